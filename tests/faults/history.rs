@@ -143,6 +143,15 @@ pub struct Header {
     pub confirm_within_ms: u64,
     /// Maximum time from `Healed` to `Available`, in milliseconds.
     pub available_within_ms: u64,
+    /// The size with which the nodes were started, if any. The leader stores it in the table, which takes one revision.
+    pub initial_size: Option<ClusterSize>,
+}
+
+/// The values of `serve --voters` and `--replace-after`.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct ClusterSize {
+    pub voters: u32,
+    pub replace_after_ms: u64,
 }
 
 /// How a request ended. The module documentation explains the variants.

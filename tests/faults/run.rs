@@ -149,6 +149,7 @@ impl Run {
             complete: !plan.real,
             confirm_within_ms: CONFIRM_WITHIN_MS,
             available_within_ms: AVAILABLE_WITHIN.as_millis() as u64,
+            initial_size: None,
         };
         let recorder = Recorder::create(history, header).map_err(|e| e.to_string())?;
         let recorder = Arc::new(recorder);

@@ -15,7 +15,7 @@ use crate::caller::{Caller, Ended};
 use crate::checker::{self, Report};
 use crate::clients::{self, WatcherProgress};
 use crate::cluster::NodeState;
-use crate::history::{Header, History, Record, Recorder};
+use crate::history::{ClusterSize, Header, History, Record, Recorder};
 use crate::nemesis;
 use crate::plan::{AVAILABLE_WITHIN, Plan};
 use crate::sim::{Failure, Sim};
@@ -59,6 +59,10 @@ pub fn run(plan: Plan, dir: &Path, command: String) -> Result<Outcome, String> {
         complete: true,
         confirm_within_ms: plan.settings.lifecycle.confirm_within.as_millis() as u64,
         available_within_ms: AVAILABLE_WITHIN.as_millis() as u64,
+        initial_size: plan.settings.sizing.map(|sizing| ClusterSize {
+            voters: sizing.voters,
+            replace_after_ms: sizing.replace_after.0,
+        }),
     };
     let recorder = Recorder::create(&history, header).map_err(|error| error.to_string())?;
     let mut sim = Sim::new(plan, dir, Arc::new(recorder));

@@ -3,11 +3,11 @@
 
 use portwarden::grpc::replay::{Request, Response};
 use portwarden::proto::v1;
-use portwarden::table::{Command, Leader, LeaseId, Millis, State, apply};
+use portwarden::table::{Command, Leader, LeaseId, Millis, Sizing, State, apply};
 
 use super::inspect::{self, ADMIN, SCHEDULER};
 use super::{Report, Rule, check};
-use crate::history::{Header, History, Nanos, Record};
+use crate::history::{ClusterSize, Header, History, Nanos, Record};
 
 const MS: Nanos = 1_000_000;
 const WITHIN: Millis = Millis(600_000);
@@ -50,6 +50,7 @@ impl Script {
             complete,
             confirm_within_ms: WITHIN.0,
             available_within_ms: 100,
+            initial_size: None,
         };
         let records = vec![Record::Header(header)];
         let (state, events) = (State::default(), Vec::new());
@@ -593,6 +594,38 @@ fn rejects_execution_of_failed_request() {
             s.watch(1, 1);
         }
         assert!(s.assert_breaks(Rule::Linear).contains("no operation explains revision 2"));
+    }
+}
+
+/// A history in which the leader stores a size of three voters. The nodes were started with `configured_voters`.
+fn with_stored_size(configured_voters: Option<u32>, watched: bool) -> Script {
+    let mut s = Script::new();
+    let replace_after = Sizing::REPLACE_AFTER;
+    let Record::Header(header) = &mut s.records[0] else {
+        panic!("the first record is the header")
+    };
+    header.initial_size =
+        configured_voters.map(|voters| ClusterSize { voters, replace_after_ms: replace_after.0 });
+    s.apply(&Command::SetSizing { sizing: Sizing { voters: 3, replace_after }, initial: true });
+    s.worker("w", 40_009);
+    if watched {
+        s.watch(1, 1);
+    }
+    s
+}
+
+#[test]
+fn accepts_configured_cluster_size() {
+    for watched in [false, true] {
+        with_stored_size(Some(3), watched).assert_valid();
+    }
+}
+
+#[test]
+fn rejects_cluster_size_that_was_not_configured() {
+    for (configured_voters, watched) in [(None, false), (None, true), (Some(5), true)] {
+        let violation = with_stored_size(configured_voters, watched).assert_breaks(Rule::Linear);
+        assert!(violation.contains("no operation explains revision 1"), "{violation}");
     }
 }
 

@@ -40,7 +40,7 @@ use portwarden::table::{Command, State, check_invariants};
 use super::inspect;
 use crate::history::{History, Nanos, Op};
 use facts::{Facts, apply_to_copy, subject_of_read, subjects_of_events};
-use system::{possible_system_commands, system_commands_for};
+use system::{initial_sizing, possible_system_commands, system_commands_for};
 
 /// Maximum number of changes that the replay applies to the model before it gives up.
 const TRIES_MAX: u64 = 1_000_000;
@@ -206,10 +206,13 @@ impl Search<'_> {
         let seen = facts.seen.get(&revision).into_iter().flatten().map(|held| &held.name);
         let seen = seen.chain(facts.granted.get(&revision).into_iter().flatten());
         let seen: BTreeSet<_> = seen.map(|name| format!("instance {name}")).collect();
+        let by_leader = |commands: Vec<Command>| {
+            let sizing = initial_sizing(&facts.history.header, state);
+            sizing.into_iter().chain(commands).map(Box::new).map(Cause::System)
+        };
         match facts.events.get(&revision) {
             Some(events) => {
-                let system =
-                    system_commands_for(state, events).into_iter().map(Box::new).map(Cause::System);
+                let system = by_leader(system_commands_for(state, events));
                 answered.chain(system).chain(about(subjects_of_events(events))).collect()
             }
             None => {
@@ -222,8 +225,7 @@ impl Search<'_> {
                     .collect();
                 // Recent requests are more likely to be the cause than requests from long ago.
                 unknown.reverse();
-                let system =
-                    possible_system_commands(state).into_iter().map(Box::new).map(Cause::System);
+                let system = by_leader(possible_system_commands(state));
                 answered.chain(unknown).chain(system).collect()
             }
         }

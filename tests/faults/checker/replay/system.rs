@@ -10,6 +10,8 @@ use portwarden::table::{
     State, Worker, WorkerName, WorkerPhase,
 };
 
+use crate::history::Header;
+
 /// The commands of the leader that may have caused these watch events.
 pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Command> {
     let mut commands = Vec::new();
@@ -27,9 +29,6 @@ pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Comm
             commands.extend(phases(&worker.name));
             commands.extend(quarantines(state, worker));
         }
-        if event.r#type == "sizing" {
-            commands.extend(first_size(&event.reason));
-        }
     }
     commands
 }
@@ -40,11 +39,6 @@ pub fn possible_system_commands(state: &State) -> Vec<Command> {
     let leases = state.leases_after(None).map(|lease| lease.id);
     let mut commands: Vec<_> =
         leases.map(|id| Command::ExpireLease { id, under: Leader::default() }).collect();
-    if state.sizing().is_none() {
-        // No result depends on the values.
-        let sizing = Sizing { voters: 3, replace_after: Sizing::REPLACE_AFTER };
-        commands.push(Command::SetSizing { sizing, initial: true });
-    }
     commands.extend(state.reserved().filter_map(|held| unconfirmed(state, held.name())));
     for worker in state.workers_after(None) {
         if worker.has_agent() {
@@ -58,13 +52,11 @@ pub fn possible_system_commands(state: &State) -> Vec<Command> {
     commands
 }
 
-/// The command that stores the size of a new cluster, with the values from the watch event.
-fn first_size(reason: &str) -> Option<Command> {
-    let voters = reason.split(' ').next()?.parse().ok()?;
-    // Without a time, the text is "never replaced".
-    let time = reason.rsplit_once(" after ").map(|(_, time)| humantime::parse_duration(time));
-    let replace_after = time.transpose().ok()?.unwrap_or_default().as_millis();
-    let sizing = Sizing { voters, replace_after: Millis(replace_after.try_into().ok()?) };
+/// The command that stores the size of a new cluster. `None` if the nodes were started without a size, or if the
+/// table already has one.
+pub fn initial_sizing(header: &Header, state: &State) -> Option<Command> {
+    let size = header.initial_size.filter(|_| state.sizing().is_none())?;
+    let sizing = Sizing { voters: size.voters, replace_after: Millis(size.replace_after_ms) };
     Some(Command::SetSizing { sizing, initial: true })
 }
 
