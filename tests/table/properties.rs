@@ -136,6 +136,13 @@ enum Op {
     /// Starts the agent of a lost worker with allocations in a new namespace of the same boot, as after a
     /// restart of its container.
     Restart,
+    /// Expires the lease of a bound allocation. This and the next two operations look for an allocation in the
+    /// right phase, because a random choice causes their [`PHASE_CHANGES`] too rarely.
+    ExpireBound,
+    /// Reclaims a lingering allocation on new evidence.
+    ReclaimLingering,
+    /// Removes the worker of a lingering allocation by force.
+    EvictLingering,
 }
 
 impl Op {
@@ -148,6 +155,7 @@ impl Op {
         };
         let lease = |n| on(Some(n)).unwrap_or(LeaseId(1));
         let later = |revision: u64, by: i64| Revision(revision.saturating_add_signed(by));
+        let in_phase = |phase| model.held.values().filter(move |held| held.phase == phase);
         Some(match self {
             Op::As(command) => command.clone(),
             Op::Allocate(claims, lease, ago) => {
@@ -220,6 +228,18 @@ impl Op {
                     model.workers.iter().find(|(name, host)| away(host) && runs_on(name))?;
                 let present = host.spec.identity.clone()?;
                 reboot(name.as_str(), Identity { cookie: present.cookie + 1, ..present })
+            }
+            Op::ExpireBound => {
+                let id = in_phase(Phase::Bound).find_map(|held| held.lease)?;
+                Command::ExpireLease { id, under: LEADER }
+            }
+            Op::ReclaimLingering => {
+                let name = model.held.values().position(|held| held.phase == Phase::Lingering)?;
+                let target = Target { name, right: true, version: Version::Present };
+                Op::Gone(target, 0, true, LEADER).command(model)?
+            }
+            Op::EvictLingering => {
+                evict(in_phase(Phase::Lingering).next()?.worker.as_str(), "burned")
             }
             Op::Boot(on, boot, cookie) => {
                 reboot(on, Identity { cookie: *cookie, ..identity(on, boot) })
@@ -411,6 +431,7 @@ fn any_worker_op() -> impl Strategy<Value = Op> {
         4 => (host(), select(&BOOTS[..]), 0..5u64)
             .prop_map(|(w, boot, cookie)| Op::Boot(w, boot, cookie)),
         14 => Just(Op::Restart),
+        3 => Just(Op::EvictLingering),
         2 => (host(), select(vec![Ready, Ready, Cordoned, Draining]), operator).prop_map(set),
         5 => (host(), select(vec![Ready, Ready, Ready, Lost]), leader()).prop_map(set),
         3 => (host(), leader()).prop_map(verified),
@@ -449,6 +470,8 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         3 => Just(Op::As(grant_lease(1_000))),
         1 => (0..=SOME).prop_map(Op::Revoke),
         2 => (0..=SOME, any_leader()).prop_map(|(n, under)| Op::Expire(n, under)),
+        3 => Just(Op::ExpireBound),
+        1 => Just(Op::ReclaimLingering),
         4 => (any_judged(), any_leader()).prop_map(|(target, under)| Op::Miss(target, under)),
         6 => (any_judged(), -1..9i64, proptest::bool::weighted(0.9), any_leader())
             .prop_map(|(target, seen, here, under)| Op::Gone(target, seen, here, under)),
@@ -692,9 +715,10 @@ fn table_agrees_with_model_and_restored_copies() {
         );
     }
     result.map_err(|e| e.to_string()).unwrap();
+    println!("results and phase changes: {:?}", seen.borrow());
     if cases >= CASES {
         let missing = |kind: &&&str| seen.borrow().get(**kind).copied().unwrap_or(0) < 10;
         let rare: Vec<_> = RESULTS.iter().chain(&PHASE_CHANGES).filter(missing).collect();
-        assert!(rare.is_empty(), "{rare:?} occurred fewer than 10 times: {seen:?}");
+        assert!(rare.is_empty(), "{rare:?} occurred fewer than 10 times");
     }
 }
