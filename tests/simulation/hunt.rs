@@ -5,7 +5,7 @@
 //! violation. If none does within the budget, it runs the other test binaries. The search shows that the
 //! tests would detect such bugs. Without a bug, the same seeds must pass.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,13 +19,16 @@ use crate::runner::{self, Args};
 /// Bugs that a simulation cannot show, because they only appear in a cluster of several processes.
 const NOT_SIMULATED: &[Bug] = &[Bug::DependsOnProcess];
 
+/// The test targets that run for a bug that no simulation detects, as arguments of `cargo test`.
+const OTHER_TESTS: [&str; 3] = ["--test=table", "--lib", "--test=planted"];
+
 /// Check that the tests detect every planted bug
 #[derive(Debug, clap::Parser)]
 #[command(name = "scripts/planted")]
 pub struct HuntArgs {
-    /// Search only for these bugs, separated by commas
-    #[arg(long, value_delimiter = ',')]
-    bugs: Vec<String>,
+    /// Search only for these bugs, separated by commas; `NAME:SEED` tries that seed before the search
+    #[arg(long, value_delimiter = ',', value_parser = parse_bug)]
+    bugs: Vec<ChosenBug>,
     /// Maximum time to search for each bug in simulations, in seconds
     #[arg(long, default_value_t = 120)]
     budget: u64,
@@ -41,18 +44,29 @@ pub struct HuntArgs {
     /// Directory for the histories of failed runs
     #[arg(long, default_value = "target/planted/found")]
     keep: PathBuf,
-    /// Test binaries to run for bugs that no simulation detects
-    #[arg(long = "ask", value_name = "BINARY")]
-    asked: Vec<PathBuf>,
+}
+
+/// An item of `--bugs`.
+#[derive(Debug, Clone)]
+struct ChosenBug {
+    bug: Bug,
+    /// A seed that has detected the bug before. It saves time until a change of the code gives the seed another run.
+    known_seed: Option<u64>,
+}
+
+fn parse_bug(text: &str) -> Result<ChosenBug, String> {
+    let (name, seed) = text.split_once(':').map_or((text, None), |(name, seed)| (name, Some(seed)));
+    let found = ALL.iter().find(|(_, known, _)| *known == name);
+    let (bug, ..) = found.ok_or("src/planted.rs has no bug with this name")?;
+    let known_seed = seed.map(str::parse).transpose().map_err(|_| "the seed must be a number")?;
+    Ok(ChosenBug { bug: *bug, known_seed })
 }
 
 /// Searches for all chosen bugs. Returns true if each of them was caught.
 pub fn hunt(args: &HuntArgs) -> Result<bool, String> {
-    let chosen = |name: &str| args.bugs.is_empty() || args.bugs.iter().any(|bug| bug == name);
-    let bugs: Vec<_> = ALL.iter().filter(|(_, name, _)| chosen(name)).collect();
-    if bugs.is_empty() || bugs.len() < args.bugs.len() {
-        return Err(format!("unknown bug in --bugs {:?}", args.bugs));
-    }
+    let chosen = |bug: &Bug| args.bugs.iter().find(|chosen| chosen.bug == *bug);
+    let bugs: Vec<_> =
+        ALL.iter().filter(|(bug, ..)| args.bugs.is_empty() || chosen(bug).is_some()).collect();
     let simulated = Args {
         seconds: args.seconds,
         jobs: args.jobs,
@@ -67,11 +81,12 @@ pub fn hunt(args: &HuntArgs) -> Result<bool, String> {
     let mut caught = 0;
     for (bug, name, what) in &bugs {
         let began = real_now();
-        let mut found = None;
-        if !NOT_SIMULATED.contains(bug) {
+        let known_seed = chosen(bug).and_then(|chosen| chosen.known_seed);
+        let mut found = known_seed.and_then(|seed| by_seed(&simulated, name, seed));
+        if found.is_none() && !NOT_SIMULATED.contains(bug) {
             found = by_simulation(&simulated, name, Duration::from_secs(args.budget));
         }
-        let found = found.or_else(|| by_tests(&args.asked, name));
+        let found = found.or_else(|| by_tests(name));
         let took = (real_now() - began).as_secs_f64();
         match found {
             Some(by) => {
@@ -96,16 +111,8 @@ fn by_simulation(args: &Args, bug: &str, budget: Duration) -> Option<String> {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) && real_now() < until {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let violations = match runner::run_in_process(args, seed, Some(bug)) {
-                        Ok(summary) => summary.violations,
-                        Err(why) => vec![why],
-                    };
-                    let Some(first) = violations.first().and_then(|v| v.lines().next()) else {
-                        continue;
-                    };
+                    let Some(by) = by_seed(args, bug, seed) else { continue };
                     done.store(true, Ordering::Relaxed);
-                    let shown: String = first.chars().take(160).collect();
-                    let by = format!("the simulation, seed {seed}: {shown}");
                     found.lock().expect("nobody panics").get_or_insert(by);
                 }
             });
@@ -114,24 +121,39 @@ fn by_simulation(args: &Args, bug: &str, budget: Duration) -> Option<String> {
     found.into_inner().expect("nobody panics")
 }
 
+/// Runs one seed with the bug. Describes its first violation, if it has one.
+fn by_seed(args: &Args, bug: &str, seed: u64) -> Option<String> {
+    let violations = match runner::run_in_process(args, seed, Some(bug)) {
+        Ok(summary) => summary.violations,
+        Err(why) => vec![why],
+    };
+    let shown: String = violations.first()?.lines().next()?.chars().take(160).collect();
+    Some(format!("the simulation, seed {seed}: {shown}"))
+}
+
 /// Finds a test that fails because of the bug: it fails with the bug, alone too, and passes alone without
-/// it.
-fn by_tests(binaries: &[PathBuf], bug: &str) -> Option<String> {
-    let run = |binary: &Path, bug: &str, args: &[&str]| {
-        Command::new(binary).args(args).env(CHOSEN, bug).stdin(Stdio::null()).output().ok()
-    };
-    let passes = |binary: &Path, bug: &str, test: &str| {
-        run(binary, bug, &[test, "--exact"]).is_some_and(|ran| ran.status.success())
-    };
-    binaries.iter().find_map(|binary| {
-        let said = run(binary, bug, &[])?.stdout;
-        let said = String::from_utf8_lossy(&said);
-        let mut failed = said.lines().filter_map(|line| {
+/// it. Each test target is built only when it is needed, because that takes minutes.
+fn by_tests(bug: &str) -> Option<String> {
+    OTHER_TESTS.into_iter().find_map(|target| {
+        let cargo_test = || {
+            let mut command = Command::new("cargo");
+            command.args(["test", "--locked", target]).stdin(Stdio::null());
+            command
+        };
+        let built = cargo_test().arg("--no-run").status();
+        assert!(built.is_ok_and(|status| status.success()), "cannot build `cargo test {target}`");
+        let run = |bug: &str, args: &[&str]| {
+            cargo_test().arg("--").args(args).env(CHOSEN, bug).output().ok()
+        };
+        let passes = |bug: &str, test: &str| {
+            run(bug, &[test, "--exact"]).is_some_and(|ran| ran.status.success())
+        };
+        let printed = run(bug, &[])?.stdout;
+        let printed = String::from_utf8_lossy(&printed);
+        let mut failed = printed.lines().filter_map(|line| {
             line.strip_prefix("test ").and_then(|line| line.strip_suffix(" ... FAILED"))
         });
-        let test = failed.find(|test| !passes(binary, bug, test) && passes(binary, "", test))?;
-        let name = binary.file_name()?.to_string_lossy();
-        let name = name.rsplit_once('-').map_or(name.as_ref(), |(name, _)| name);
-        Some(format!("the tests of {name}: {test}"))
+        let test = failed.find(|test| !passes(bug, test) && passes("", test))?;
+        Some(format!("`cargo test {target} {test}`"))
     })
 }
