@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use portwarden::storage::codec::{Batch, MembershipRecord, SnapshotHead, decode_payload};
-use portwarden::storage::{LogRecord, LogStore, SnapshotFile, write_snapshot};
-use portwarden::table::{
+use portwarden_storage::codec::{Batch, MembershipRecord, SnapshotHead, decode_payload};
+use portwarden_storage::{LogRecord, LogStore, SnapshotFile, write_snapshot};
+use portwarden_table::{
     Allocation, Applied, Authority, Claim, Command, GpuSpec, LabelValue, Labels, Millis, Origin,
     Outcome, Placement, Policy, Port, PortRequest, Ports, RangeSpec, Selector, State, Uid,
     WorkerSpec, apply, digest,
@@ -66,7 +66,7 @@ fn table_of(workers: u32, labels: usize) -> State {
     state
 }
 
-fn worker(i: u32) -> portwarden::table::WorkerName {
+fn worker(i: u32) -> portwarden_table::WorkerName {
     format!("worker-{i:06}").parse().expect("a name")
 }
 
@@ -377,7 +377,7 @@ fn bench_log(c: &mut Criterion) {
                 || {
                     let records = (0..entries).map(|_| {
                         index += 1;
-                        let at = portwarden::storage::codec::Position { term: 1, node: 1, index };
+                        let at = portwarden_storage::codec::Position { term: 1, node: 1, index };
                         LogRecord::new(at, vec![7; bytes])
                     });
                     records.collect::<Vec<_>>()

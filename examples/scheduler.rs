@@ -12,8 +12,8 @@ use std::error::Error;
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use portwarden::client::{Client, ClientError, Keeper, Options, StartAttempt};
-use portwarden::proto::v1;
+use portwarden_client::v1;
+use portwarden_client::{Client, ClientError, Keeper, Options, StartAttempt};
 use tokio::net::TcpListener;
 
 /// The leader frees the ports of a crashed scheduler after this time, unless an agent sees that they are in use.

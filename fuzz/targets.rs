@@ -2,10 +2,10 @@
 //! everything that it accepts must be valid. `tests/corpora.rs` also runs the targets on the stored inputs,
 //! without a fuzzer.
 
-use portwarden::grpc::replay::Request;
-use portwarden::proto::{peer, v1};
-use portwarden::storage::codec;
-use portwarden::table::{Millis, Origin, State, apply, check_invariants};
+use portwarden_grpc::replay::Request;
+use portwarden_proto::{peer, v1};
+use portwarden_storage::codec;
+use portwarden_table::{Millis, Origin, State, apply, check_invariants};
 use prost::Message;
 
 /// A fuzz target.
@@ -81,9 +81,9 @@ fn next_request(bytes: &[u8]) -> Option<(Option<Request>, &[u8])> {
 /// Decodes a log entry as a peer sends it. Encoding and decoding it again must not change it.
 pub fn peer_messages(bytes: &[u8]) {
     if let Ok(entry) = peer::Entry::decode(bytes)
-        && let Ok(again) = portwarden::raft::reread_entry(entry)
+        && let Ok(again) = portwarden_raft::reread_entry(entry)
     {
-        let once_more = portwarden::raft::reread_entry(again.clone());
+        let once_more = portwarden_raft::reread_entry(again.clone());
         assert_eq!(once_more, Ok(again), "encoding and decoding must not change it");
     }
 }
@@ -125,7 +125,7 @@ pub fn snapshot_blocks(bytes: &[u8]) {
 /// behind it.
 pub fn snapshot_files(bytes: &[u8]) {
     let dir = tempfile::tempdir().expect("a directory");
-    let store = portwarden::storage::SnapshotStore::open(dir.path()).expect("a store");
+    let store = portwarden_storage::SnapshotStore::open(dir.path()).expect("a store");
     let mut incoming = store.receive().expect("a file");
     incoming.write(bytes).expect("a write");
     let crc32 = crc32fast::hash(bytes);
@@ -139,21 +139,21 @@ pub fn snapshot_files(bytes: &[u8]) {
 /// Parses configuration files and gang files.
 pub fn config(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
-        portwarden::cli::edge::config(text);
-        portwarden::cli::edge::gang(text);
+        portwarden_cli::edge::config(text);
+        portwarden_cli::edge::gang(text);
     }
 }
 
 /// Parses the arguments of the command line.
 pub fn command_lines(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
-        portwarden::cli::edge::command_line(text);
+        portwarden_cli::edge::command_line(text);
     }
 }
 
 /// Parses the values of flags.
 pub fn values(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
-        portwarden::cli::edge::value(text);
+        portwarden_cli::edge::value(text);
     }
 }

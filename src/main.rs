@@ -7,5 +7,5 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     // Only test builds have failpoints.
     let _failpoints = fail::has_failpoints().then(fail::FailScenario::setup);
-    portwarden::cli::main()
+    portwarden_cli::main()
 }

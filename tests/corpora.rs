@@ -80,7 +80,7 @@ fn write_initial_corpora() {
 }
 
 mod seeds {
-    use portwarden::proto::{peer, v1};
+    use portwarden_proto::{peer, v1};
     use prost::Message;
 
     type Keep<'a> = dyn Fn(&str, &str, &[u8]) + 'a;

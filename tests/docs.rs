@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use portwarden::proto::methods::{self, MethodInfo};
+use portwarden_proto::methods::{self, MethodInfo};
 
 fn read(path: &str) -> String {
     fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
@@ -97,9 +97,9 @@ fn limits_page_lists_every_node_limit() {
 #[test]
 fn dependencies_page_lists_every_dependency() {
     let manifest: toml::Table = read("Cargo.toml").parse().unwrap();
-    let sections = ["dependencies", "build-dependencies", "dev-dependencies"];
-    let tables = sections.iter().filter_map(|section| manifest.get(*section)?.as_table());
-    let used: BTreeSet<String> = tables.flat_map(|table| table.keys().cloned()).collect();
+    let declared = manifest["workspace"]["dependencies"].as_table().unwrap().keys();
+    let used: BTreeSet<String> =
+        declared.filter(|name| !name.starts_with("portwarden-")).cloned().collect();
     let listed: BTreeSet<String> =
         rows(&read("docs/dependencies.md")).into_iter().map(|row| row[0].clone()).collect();
     assert_eq!(used, listed);

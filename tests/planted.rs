@@ -22,9 +22,7 @@ fn replica_with_bug_exits(choose: impl Fn(usize) -> usize) {
     let leader = cluster.leader();
     cluster.kill(differing);
     let mut buggy = Command::new(BINARY);
-    buggy
-        .args(cluster.serve_args(differing))
-        .env(portwarden::planted::CHOSEN, "depends-on-process");
+    buggy.args(cluster.serve_args(differing)).env(portwarden_planted::CHOSEN, "depends-on-process");
     cluster.spawn_as(differing, buggy);
     if differing == leader {
         // A restarted leader is a follower. It leads again only if the others pause for a moment.
@@ -36,7 +34,7 @@ fn replica_with_bug_exits(choose: impl Fn(usize) -> usize) {
         let ran = cluster.cli(&[&args[..], &["--timeout", "20s"]].concat());
         assert!(matches!(ran.code(), 0 | 6), "{}", ran.stderr()); // exit status 6: the leader has just exited
     }
-    assert_eq!(cluster.ended(differing), Some(portwarden::server::DISAGREES_EXIT));
+    assert_eq!(cluster.ended(differing), Some(portwarden_server::DISAGREES_EXIT));
     let log_text = cluster.log(differing);
     let (id, line) = (cluster.nodes[differing].id, "does not agree with the cluster: at log entry");
     let line = log_text.lines().find(|l| l.starts_with("portwarden:") && l.contains(line));

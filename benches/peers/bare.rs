@@ -31,16 +31,16 @@ use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt as _};
-use portwarden::cli::bench::claim;
-use portwarden::cli::bench::load::{Caller, Done};
-use portwarden::client::batch::{Answer, Command as CommandKind, release};
-use portwarden::net::coalesce::{Coalesced, channel};
-use portwarden::proto::batch::BATCH_COMMANDS_MAX;
-use portwarden::proto::v1::{self, BatchCommand, BatchRequest, BatchResponse, BatchResult};
-use portwarden::table::{
-    self, Authority, Claim, Command, Labels, Millis, Origin, Placement, PortRequest, Ports,
-    RangeSpec, State, Token, Uid, WorkerSpec, apply,
+use portwarden_cli::bench::claim;
+use portwarden_cli::bench::load::{Caller, Done};
+use portwarden_client::batch::{Answer, Command as CommandKind, release};
+use portwarden_proto::batch::BATCH_COMMANDS_MAX;
+use portwarden_proto::v1::{self, BatchCommand, BatchRequest, BatchResponse, BatchResult};
+use portwarden_table::{
+    self as table, Authority, Claim, Command, Labels, Millis, Origin, Placement, PortRequest,
+    Ports, RangeSpec, State, Token, Uid, WorkerSpec, apply,
 };
+use portwarden_transport::coalesce::{Coalesced, channel};
 use prost::Message;
 use rustix::process::Signal;
 use tokio::net::TcpStream;

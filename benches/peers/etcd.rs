@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use portwarden::cli::bench::load::{Caller, Done};
-use portwarden::net::coalesce;
+use portwarden_cli::bench::load::{Caller, Done};
+use portwarden_transport::coalesce;
 use prost::Message;
 use rustix::process::Signal;
 use tonic::codegen::http::uri::PathAndQuery;

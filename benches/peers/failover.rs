@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use portwarden::cli::bench::callers::{Pairs, Turns};
-use portwarden::cli::bench::load::Caller as _;
-use portwarden::cli::bench::{self, spec};
-use portwarden::client::{Client, ClientError, Options};
-use portwarden::proto::v1;
+use portwarden_cli::bench::callers::{Pairs, Turns};
+use portwarden_cli::bench::load::Caller as _;
+use portwarden_cli::bench::{self, spec};
+use portwarden_client::{Client, ClientError, Options};
+use portwarden_proto::v1;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 

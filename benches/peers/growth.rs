@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use itertools::Itertools as _;
-use portwarden::cli::bench;
-use portwarden::cli::bench::load::{self, Caller, Done, Report};
-use portwarden::client::batch::{Answer, Command};
-use portwarden::client::{Client, Holding, Keeper, LeaseStatus};
-use portwarden::proto::v1;
+use portwarden_cli::bench;
+use portwarden_cli::bench::load::{self, Caller, Done, Report};
+use portwarden_client::batch::{Answer, Command};
+use portwarden_client::{Client, Holding, Keeper, LeaseStatus};
+use portwarden_proto::v1;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 

@@ -24,15 +24,15 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Parser;
-use portwarden::cli::bench::load::{self, Caller, Report};
+use portwarden_cli::bench::load::{self, Caller, Report};
 use tokio::signal::unix::{SignalKind, signal};
 
-use bare::BareCluster;
-use etcd::Etcd;
-use failover::Loss;
-use ours::Ours;
-use postgres::Postgres;
-use report::{Results, Summary};
+use self::bare::BareCluster;
+use self::etcd::Etcd;
+use self::failover::Loss;
+use self::ours::Ours;
+use self::postgres::Postgres;
+use self::report::{Results, Summary};
 
 /// Compare portwarden with etcd and PostgreSQL, in interleaved rounds
 #[derive(Debug, Parser)]
@@ -188,7 +188,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let args = Args::parse();
     let runtime = match args.serve_bare.is_wanted() {
-        true => portwarden::cli::runtime(),
+        true => portwarden_cli::runtime(),
         false => tokio::runtime::Builder::new_multi_thread().enable_all().build(),
     };
     match runtime.map_err(anyhow::Error::from).and_then(|r| r.block_on(run(args))) {

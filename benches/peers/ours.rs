@@ -5,10 +5,10 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use portwarden::cli::bench::load::Caller;
-use portwarden::cli::bench::{Args, Bench, Workload, leader_first};
-use portwarden::client::{Client, Options};
-use portwarden::proto::v1;
+use portwarden_cli::bench::load::Caller;
+use portwarden_cli::bench::{Args, Bench, Workload, leader_first};
+use portwarden_client::{Client, Options};
+use portwarden_proto::v1;
 use rustix::process::Signal;
 
 use super::processes::end_with_parent;

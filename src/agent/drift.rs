@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use portwarden_proto::v1;
 use tracing::{info, warn};
-
-use crate::proto::v1;
 
 /// The current differences with their details, by kind, name and port. A report has a limited number of them, so the
 /// map is bounded, too.

@@ -4,9 +4,9 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::{Client, Holding, Keeper, Options};
-use crate::grpc::fake::{Fake, claim, fake, listen, spec};
-use crate::proto::v1;
+use portwarden_client::{Client, Holding, Keeper, Options};
+use portwarden_grpc::fake::{Fake, claim, fake, listen, spec};
+use portwarden_proto::v1;
 
 /// Starts a node.
 pub async fn start_node() -> (Arc<Fake>, Client) {

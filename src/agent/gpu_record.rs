@@ -17,9 +17,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use portwarden_proto::v1;
+use portwarden_table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX, REASON_MAX_BYTES};
+
 use super::host::gpus::{GpuSeen, Look};
-use crate::proto::v1;
-use crate::table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX, REASON_MAX_BYTES};
 
 /// Lists the GPUs of the record that respond, and those that cannot be used, for a report. A GPU whose state is
 /// unknown is in neither list. `is_holder(index, pid)` returns whether the process belongs to an allocation that

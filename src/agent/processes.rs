@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 
-use crate::proto::v1;
+use portwarden_proto::v1;
 
 /// A process, as it is visible in the agent's PID namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -137,8 +137,9 @@ pub fn names_container(cgroup: &str, id: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use v1::liveness::Handle;
+
+    use super::*;
 
     fn process(pid: u32, parent: u32, group: u32) -> Process {
         let start_ticks = u64::from(pid) * 100;

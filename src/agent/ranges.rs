@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::proto::v1;
+use portwarden_proto::v1;
 
 /// A range of ports, both ends included.
 pub type Span = (u16, u16);

@@ -14,12 +14,12 @@
 //! cluster refuses a new identity, and this agent waits. It does not touch the record of another machine, unless it
 //! was started with `--take-over`.
 
+use portwarden_client::{Client, ClientError, Refused};
+use portwarden_proto::{Precondition, Reason, v1};
 use tonic::Code;
 use tracing::{info, warn};
 
 use super::AgentError;
-use crate::client::{Client, ClientError, Refused};
-use crate::proto::{Precondition, Reason, v1};
 
 /// The settings of the worker from the flags and the configuration file of the agent.
 #[derive(Debug, Clone, Default)]
@@ -185,10 +185,11 @@ fn differs(field: &str, record: &v1::WorkerSpec, spec: &v1::WorkerSpec) -> bool 
 
 #[cfg(test)]
 mod tests {
+    use portwarden_grpc::fake;
+    use portwarden_table as table;
+
     use super::*;
-    use crate::agent::fake::start_node;
-    use crate::grpc::fake;
-    use crate::table;
+    use crate::fake::start_node;
 
     fn identity(machine: &str, boot: &str) -> v1::Identity {
         v1::Identity { machine_id: machine.into(), boot_id: boot.into(), namespace: 1, cookie: 0 }

@@ -11,6 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
 use prost::Message as _;
 
 use super::gpu_record;
@@ -18,8 +20,6 @@ use super::host::sockets::State;
 use super::host::{SampleRequest, Seen};
 use super::ranges::LocalPorts;
 use super::worker_view::WorkerView;
-use crate::proto::v1;
-use crate::proto::v1::liveness::Handle;
 
 /// Most drift entries in one report. More of them have a single cause, such as a wrong range.
 const DRIFT_MAX: usize = 1024;
@@ -268,8 +268,8 @@ fn describe_handle(handle: &Handle) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::host::sockets::Socket;
-    use crate::agent::processes::Process;
+    use crate::host::sockets::Socket;
+    use crate::processes::Process;
 
     const KERNEL: LocalPorts = LocalPorts { first: 32768, last: 60999, reserved: vec![] };
 

@@ -10,13 +10,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_client::{Client, ClientError, Filter, FollowUpdate};
+use portwarden_proto::v1;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::RepeatedWarning;
-use crate::client::{Client, ClientError, Filter, FollowUpdate};
-use crate::proto::v1;
 
 /// Pause before a new listing after a failure.
 const RELIST_PAUSE: Duration = Duration::from_secs(1);

@@ -7,16 +7,16 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_agent::host::Linux;
+use portwarden_agent::host::gpus::Driver;
+use portwarden_agent::{Agent, AgentError, WorkerOptions};
+use portwarden_table::WorkerName;
 use serde::Deserialize;
 
 use super::worker::SpecFlags;
 use super::{
     CliError, Globals, LogFormat, log_to_stderr, notify_ready, parse, stop_signals, usage,
 };
-use crate::agent::host::Linux;
-use crate::agent::host::gpus::Driver;
-use crate::agent::{Agent, AgentError, WorkerOptions};
-use crate::table::WorkerName;
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 const LOG_LEVEL: &str = "info";

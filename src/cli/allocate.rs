@@ -14,11 +14,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{ArgGroup, ValueEnum};
+use portwarden_proto::v1;
+use portwarden_table::{InstanceName, RangeName, Uid, WorkerName, limits};
 use serde::Deserialize;
 
 use super::{CliError, Globals, output, parse};
-use crate::proto::v1;
-use crate::table::{InstanceName, RangeName, Uid, WorkerName, limits};
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -11,13 +11,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_identity::{Principal, Role, Scope};
+use portwarden_net::tls::{Authority, CA_LIFETIME, CERTIFICATE_LIFETIME, SigningError, new_key};
+use portwarden_runtime::write_file;
 use serde::Serialize;
 
 use super::{CliError, Globals, output, parse, usage};
-use crate::agent::host::wall_clock_ms;
-use crate::net::tls::{Authority, CA_LIFETIME, CERTIFICATE_LIFETIME, SigningError, new_key};
-use crate::proto::principal::{Principal, Role, Scope};
-use crate::runtime::write_file;
 
 /// Maximum of `--days`.
 const DAYS_MAX: u32 = 36_500;

@@ -8,12 +8,12 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use portwarden_client::Client;
+use portwarden_runtime::write_file;
+use portwarden_table::WorkerName;
 use serde::{Deserialize, Serialize};
 
 use super::{parse, paths, usage};
-use crate::client::Client;
-use crate::runtime::write_file;
-use crate::table::WorkerName;
 
 const HEADER: &str = "\
 # `portwarden up` has written this file, and every portwarden command reads it.

@@ -6,11 +6,11 @@
 use std::process::ExitCode;
 
 use clap::ArgGroup;
+use portwarden_agent::host;
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
 
 use super::{CliError, Globals, output, parse, usage};
-use crate::agent::host;
-use crate::proto::v1;
-use crate::proto::v1::liveness::Handle;
 
 #[derive(Debug, clap::Args)]
 #[command(

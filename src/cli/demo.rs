@@ -18,6 +18,11 @@ use std::time::Duration;
 use anyhow::anyhow;
 use futures::future::try_join_all;
 use itertools::Itertools as _;
+use portwarden_client::{Client, Options};
+use portwarden_grpc::startup::Server;
+use portwarden_proto::v1;
+use portwarden_runtime::guard;
+use portwarden_server::NodeId;
 use serde_json::json;
 use tokio::sync::{Barrier, watch};
 use tokio::task::{JoinSet, yield_now};
@@ -25,11 +30,6 @@ use tokio::task::{JoinSet, yield_now};
 use super::embedded::{self, NodePorts};
 use super::output::{self, table};
 use super::{Format, Globals, LogFormat, log_to_stderr, usage};
-use crate::client::{Client, Options};
-use crate::grpc::startup::Server;
-use crate::proto::v1;
-use crate::runtime::guard;
-use crate::server::NodeId;
 
 /// The schedulers of the demo place instances like the example does.
 #[allow(dead_code)]

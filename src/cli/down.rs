@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use portwarden_storage::DataDir;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{CliError, Globals, output, paths};
-use crate::storage::DataDir;
 
 /// The process ends by itself within 20 s, even if its disk does not respond.
 const STOP_MAX: Duration = Duration::from_secs(30);

@@ -7,11 +7,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use portwarden_grpc::startup::{Listeners, Server};
+use portwarden_server::{ClusterStart, Lifecycle, NodeConfig, Upkeep};
 use tokio::time::{Instant, sleep};
 
 use super::serve::SNAPSHOT_EVERY;
-use crate::grpc::startup::{Listeners, Server};
-use crate::server::{ClusterStart, Lifecycle, NodeConfig, Upkeep};
 
 /// Ports of one node. With 0, the system chooses a free port.
 #[derive(Clone, Copy)]

@@ -18,14 +18,14 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use portwarden_client::{ClientError, Refused};
+use portwarden_grpc::error_json;
+use portwarden_proto::{DOMAIN, Precondition, Reason};
 use serde_json::Value;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::{Format, output};
-use crate::client::{ClientError, Refused};
-use crate::grpc::error_json;
-use crate::proto::{DOMAIN, Precondition, Reason};
 
 /// An error of a subcommand with an exit code of its own. Every other error ends the process with code 1.
 #[derive(Debug, thiserror::Error)]

@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use itertools::Itertools as _;
+use portwarden_proto::v1;
 
 use super::allocate::Source;
 use super::output::{json_objects, non_empty};
 use super::{Globals, output};
-use crate::proto::v1;
 
 #[derive(Debug, clap::Args)]
 #[command(

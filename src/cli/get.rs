@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_table::InstanceName;
+
 use super::{Globals, output, parse};
-use crate::agent::host::wall_clock_ms;
-use crate::table::InstanceName;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

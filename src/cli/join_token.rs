@@ -15,6 +15,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_client::{
+    Client, ClientError, ClientTls, Options, TOKEN_PREFIX, TokenFile, read_token,
+};
+use portwarden_identity::Role;
+use portwarden_net::host_of;
+use portwarden_net::tls::{MachineCertificates, MachineRequest, find_authority, fingerprint};
+use portwarden_proto::v1;
+use portwarden_table::JOIN_TOKENS;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tonic::Code;
@@ -22,13 +31,6 @@ use tonic::Code;
 use super::serve::UP_PORTS;
 use super::token::Secret;
 use super::{CliError, Globals, output, parse, usage};
-use crate::agent::host::wall_clock_ms;
-use crate::client::{Client, ClientError, ClientTls, Options, TOKEN_PREFIX, TokenFile, read_token};
-use crate::net::host_of;
-use crate::net::tls::{MachineCertificates, MachineRequest, find_authority, fingerprint};
-use crate::proto::principal::Role;
-use crate::proto::v1;
-use crate::table::JOIN_TOKENS;
 
 /// How long the first connection to the cluster can take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use itertools::Itertools as _;
+use portwarden_agent::host::boot_clock;
+use portwarden_client::{Client, Holding, Keeper, LeaseStatus};
+use portwarden_proto::v1;
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::{CliError, Format, Globals, output, parse, stop_signals};
-use crate::agent::host::boot_clock;
-use crate::client::{Client, Holding, Keeper, LeaseStatus};
-use crate::proto::v1;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

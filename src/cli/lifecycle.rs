@@ -16,6 +16,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use futures::future::try_join_all;
+use portwarden_client::{Client, ClientError, Options};
+use portwarden_grpc::startup::Server;
+use portwarden_proto::v1;
+use portwarden_server::Lifecycle;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use tokio::net::TcpListener;
@@ -24,10 +28,6 @@ use tokio::time::{Instant, sleep};
 
 use super::embedded::{self, NodePorts};
 use super::{Format, Globals, output};
-use crate::client::{Client, ClientError, Options};
-use crate::grpc::startup::Server;
-use crate::proto::v1;
-use crate::server::Lifecycle;
 
 const WORKER: &str = "sealgpuhost4090";
 const RANGE: &str = "service=40000-40015";

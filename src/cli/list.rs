@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 use clap::ValueEnum;
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_client::{Client, ClientError};
+use portwarden_proto::v1;
+use portwarden_table::WorkerName;
 
 use super::{Format, Globals, output, parse};
-use crate::agent::host::wall_clock_ms;
-use crate::client::{Client, ClientError};
-use crate::proto::v1;
-use crate::table::WorkerName;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

@@ -8,11 +8,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use portwarden_client::{Client, ClientError};
+use portwarden_proto::v1;
 use tokio::time::sleep;
 
 use super::{CliError, Globals, output, parse};
-use crate::client::{Client, ClientError};
-use crate::proto::v1;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

@@ -12,11 +12,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytesize::ByteSize;
 use comfy_table::{Table, presets};
 use itertools::Itertools as _;
+use portwarden_proto::v1;
+use portwarden_table::{Millis, Sizing};
 use serde::Serialize;
 
 use super::Format;
-use crate::proto::v1;
-use crate::table::{Millis, Sizing};
 
 /// Writes to stdout. It is not an error if the reader has closed the pipe, as in `portwarden list | head`.
 pub fn emit(text: &str) -> anyhow::Result<()> {

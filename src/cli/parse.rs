@@ -13,19 +13,19 @@ use std::time::Duration;
 use clap::builder::{RangedU64ValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use itertools::Itertools as _;
+use portwarden_client::TOKEN_PREFIX;
+use portwarden_grpc::check_host_port;
+use portwarden_identity::Role;
+use portwarden_proto::v1;
+use portwarden_table::{
+    InstanceName, Invalid, LabelKey, LabelValue, Millis, Port, PortName, RangeName, Selector,
+    limits,
+};
 use serde::de::DeserializeOwned;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::error::CliError;
 use super::usage;
-use crate::client::TOKEN_PREFIX;
-use crate::grpc::check_host_port;
-use crate::proto::principal::Role;
-use crate::proto::v1;
-use crate::table::{
-    InstanceName, Invalid, LabelKey, LabelValue, Millis, Port, PortName, RangeName, Selector,
-    limits,
-};
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 const TOKEN_TTL_MIN: Duration = Duration::from_secs(1);

@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use portwarden_raft::{NodeId, Table, salvage};
+use portwarden_storage::DataDir;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::snapshot::create_cluster;
 use super::{CliError, Globals, output, parse, usage};
-use crate::raft::{NodeId, Table, salvage};
-use crate::storage::DataDir;
 
 /// Time limit for a connection to another member.
 const CONNECT_MAX: Duration = Duration::from_secs(2);

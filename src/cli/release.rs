@@ -8,15 +8,15 @@ use std::process::ExitCode;
 
 use clap::ArgGroup;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_client::{Client, ClientError};
+use portwarden_proto::{Precondition, v1};
+use portwarden_table::InstanceName;
 use serde::Serialize;
 
 use super::list::{SELECTION, Selection};
 use super::output::json_objects;
 use super::{CliError, Format, Globals, output, parse, question};
-use crate::agent::host::wall_clock_ms;
-use crate::client::{Client, ClientError};
-use crate::proto::{Precondition, v1};
-use crate::table::InstanceName;
 
 /// Number of release requests in flight at the same time.
 const RELEASES_AT_ONCE_MAX: usize = 32;
@@ -161,9 +161,10 @@ async fn release_as_listed(client: &Client, held: &v1::Allocation) -> Result<boo
 
 #[cfg(test)]
 mod tests {
+    use portwarden_client::Options;
+    use portwarden_grpc::fake::{claim, fake, listen};
+
     use super::*;
-    use crate::client::Options;
-    use crate::grpc::fake::{claim, fake, listen};
 
     #[tokio::test]
     async fn release_by_selection_keeps_newer_grants() {

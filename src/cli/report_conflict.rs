@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
+use portwarden_proto::v1;
+
 use super::output::json_objects;
 use super::{CliError, Format, Globals, output, parse};
-use crate::proto::v1;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

@@ -1,6 +1,6 @@
 //! `portwarden run`: allocates ports and GPUs, runs a program on them, and releases them when it has ended.
 //!
-//! This file turns the flags into a [`Job`]. [`crate::agent::run`] does the work, and `to_cli_error` maps its
+//! This file turns the flags into a [`Job`]. [`portwarden_agent::run`] does the work, and `to_cli_error` maps its
 //! errors to exit codes.
 
 use std::ffi::OsString;
@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use portwarden_agent::host::Linux;
+use portwarden_agent::host::gpus::NoGpus;
+use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
+use portwarden_table::{InstanceName, WorkerName, limits};
 
 use super::allocate::ClaimFlags;
 use super::client_config::ClientConfig;
 use super::{CliError, Globals, LogFormat, log_to_stderr, parse, up, usage};
-use crate::agent::host::Linux;
-use crate::agent::host::gpus::NoGpus;
-use crate::agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
-use crate::table::{InstanceName, WorkerName, limits};
 
 /// Time for a confirmation after `--start-timeout`, when `--confirm-within` is not given.
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);

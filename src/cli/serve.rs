@@ -19,6 +19,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::future::{join_all, select_all, try_join_all};
+use portwarden_client::read_token;
+use portwarden_grpc::WebAccess;
+use portwarden_grpc::startup::{Listeners, Server, find_cluster};
+use portwarden_net::tls::{NodeTls, TlsFiles};
+use portwarden_server::backups::BackupPlan;
+use portwarden_server::formation::Seeds;
+use portwarden_server::{ClusterStart, Lifecycle, NodeConfig, NodeId, Upkeep};
+use portwarden_storage::{DataDir, FATAL_EXIT, exit_at_once};
+use portwarden_table::{Millis, Sizing};
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use tracing::{info, warn};
@@ -26,15 +35,6 @@ use tracing::{info, warn};
 use super::{
     DEFAULT_ENDPOINT, Globals, LogFormat, log_to_stderr, notify_ready, parse, stop_signals, usage,
 };
-use crate::client::read_token;
-use crate::grpc::WebAccess;
-use crate::grpc::startup::{Listeners, Server, find_cluster};
-use crate::net::tls::{NodeTls, TlsFiles};
-use crate::server::backups::BackupPlan;
-use crate::server::formation::Seeds;
-use crate::server::{ClusterStart, Lifecycle, NodeConfig, NodeId, Upkeep};
-use crate::storage::{DataDir, FATAL_EXIT, exit_at_once};
-use crate::table::{Millis, Sizing};
 
 const DEFAULT_LISTEN_PEER: &str = "127.0.0.1:7701";
 /// The ports on which the node of `portwarden up` listens: for clients, for other nodes, and for HTTP.

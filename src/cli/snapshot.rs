@@ -17,16 +17,16 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_client::{BackupError, BackupSummary};
+use portwarden_raft::{Backup, NodeId, RestoreError, restore};
+use portwarden_table::{Millis, State, Worker, WorkerPhase};
 use serde::Serialize;
 use tempfile::NamedTempFile;
 
 use super::serve::parse_initial_cluster;
 use super::up::copy_settings;
 use super::{CliError, Globals, output, parse, paths, usage};
-use crate::agent::host::wall_clock_ms;
-use crate::client::{BackupError, BackupSummary};
-use crate::raft::{Backup, NodeId, RestoreError, restore};
-use crate::table::{Millis, State, Worker, WorkerPhase};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
@@ -260,7 +260,7 @@ impl Summary {
         let unverified = |w: &&Arc<Worker>| w.phase == WorkerPhase::Unverified;
         Summary {
             cluster_id: backup.cluster_id().to_string(),
-            format: crate::storage::codec::VERSION,
+            format: portwarden_storage::codec::VERSION,
             feature_level: state.feature_level,
             revision: state.revision.0,
             log_index: head.last.map_or(0, |at| at.index),

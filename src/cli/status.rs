@@ -2,8 +2,9 @@
 
 use std::process::ExitCode;
 
+use portwarden_proto::v1;
+
 use super::{Globals, output};
-use crate::proto::v1;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

@@ -6,6 +6,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
 use futures::future::join;
+use portwarden_client::{ClientError, Refused, read_token};
+use portwarden_identity::{Principal, Role, Scope};
+use portwarden_net::tls::{ClientTls, ServerTls, TlsFiles};
+use portwarden_proto::{DOMAIN, Reason, v1};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
@@ -16,10 +20,6 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 use super::client_config::ClientConfig;
 use super::error::{describe, to_json};
 use super::{Cli, CliError, DEFAULT_TIMEOUT, Format, Globals, output};
-use crate::client::{ClientError, Refused, read_token};
-use crate::net::tls::{ClientTls, ServerTls, TlsFiles};
-use crate::proto::principal::{Principal, Role, Scope};
-use crate::proto::{DOMAIN, Reason, v1};
 
 /// Parses a command line. The command then ignores the `client.toml` of this machine.
 fn parse(line: &str) -> Result<Cli, clap::Error> {
@@ -652,14 +652,16 @@ async fn certificates_connect_a_client_to_a_node() {
 }
 
 /// Serves an in-memory node over TCP until the test ends. Returns the node and its address.
-async fn node() -> (std::sync::Arc<crate::grpc::fake::Fake>, String) {
+async fn node() -> (std::sync::Arc<portwarden_grpc::fake::Fake>, String) {
     node_with(None).await
 }
 
-async fn node_with(tls: Option<ServerTls>) -> (std::sync::Arc<crate::grpc::fake::Fake>, String) {
-    use crate::grpc::{Readiness, serve};
-    use crate::net::connections::{Kind, tcp_incoming};
-    let (fake, api) = crate::grpc::fake::fake();
+async fn node_with(
+    tls: Option<ServerTls>,
+) -> (std::sync::Arc<portwarden_grpc::fake::Fake>, String) {
+    use portwarden_grpc::{Readiness, serve};
+    use portwarden_net::connections::{Kind, tcp_incoming};
+    let (fake, api) = portwarden_grpc::fake::fake();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let incoming = tcp_incoming(listener, Kind::Client, tls);

@@ -12,6 +12,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_client::{Client, ClientError, Options, TOKEN_PREFIX};
+use portwarden_identity::Role;
+use portwarden_proto::v1;
+use portwarden_storage::BOOTSTRAP_SECRET;
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 use serde::Serialize;
@@ -23,11 +28,6 @@ use tonic::Code;
 use super::certs::ScopeFlags;
 use super::error::CREATE_ADMIN;
 use super::{CliError, Format, Globals, output, parse, paths, usage};
-use crate::agent::host::wall_clock_ms;
-use crate::client::{Client, ClientError, Options, TOKEN_PREFIX};
-use crate::proto::principal::Role;
-use crate::proto::v1;
-use crate::storage::BOOTSTRAP_SECRET;
 
 /// The name of the token that `token bootstrap` creates.
 const FIRST_TOKEN: &str = "admin";

@@ -20,25 +20,25 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_agent::host::gpus::Driver;
+use portwarden_agent::host::probe::describe_owner;
+use portwarden_agent::host::{Host as _, Linux, host_name};
+use portwarden_agent::{Agent, AgentError};
+use portwarden_client::Client;
+use portwarden_proto::v1;
+use portwarden_storage::DataDir;
+use portwarden_table::{Millis, Sizing, WorkerName};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
+use self::machine::Machine;
+pub(super) use self::machine::copy_settings;
 use super::client_config::ClientConfig;
 use super::serve::{UP_PORTS, until_stopped};
 use super::{
     CliError, Format, Globals, LogFormat, agent, log_to_stderr, output, parse, paths, stop_signals,
 };
-use crate::agent::host::gpus::Driver;
-use crate::agent::host::probe::describe_owner;
-use crate::agent::host::{Host as _, Linux, host_name};
-use crate::agent::{Agent, AgentError};
-use crate::client::Client;
-use crate::proto::v1;
-use crate::storage::DataDir;
-use crate::table::{Millis, Sizing, WorkerName};
-use machine::Machine;
-pub(super) use machine::copy_settings;
 
 const CHECK_PAUSE: Duration = Duration::from_millis(50);
 const MEMBERS_CHECK_EVERY: Duration = Duration::from_secs(5);
@@ -322,8 +322,9 @@ fn announce(
 
 #[cfg(test)]
 mod tests {
+    use portwarden_table::WorkerName;
+
     use super::*;
-    use crate::table::WorkerName;
 
     #[test]
     fn every_host_name_becomes_a_valid_worker_name() {

@@ -7,12 +7,12 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use portwarden_client::{ClientError, Watch, WatchUpdate};
+use portwarden_proto::v1;
+use portwarden_table::WorkerName;
 use serde::Serialize;
 
 use super::{Format, Globals, output, parse, stop_signals};
-use crate::client::{ClientError, Watch, WatchUpdate};
-use crate::proto::v1;
-use crate::table::WorkerName;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

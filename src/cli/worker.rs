@@ -9,16 +9,16 @@ use std::process::ExitCode;
 
 use clap::ArgGroup;
 use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError, Filter};
+use portwarden_grpc::worker_spec;
+use portwarden_proto::v1;
+use portwarden_table::{WorkerName, limits};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::allocate::{list_or_key, read};
 use super::output::json_objects;
 use super::{CliError, Format, Globals, output, parse, question};
-use crate::client::{Client, ClientError, Filter};
-use crate::grpc::worker_spec;
-use crate::proto::v1;
-use crate::table::{WorkerName, limits};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

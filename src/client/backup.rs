@@ -2,14 +2,14 @@
 
 use std::io::{self, Write};
 
+use portwarden_proto::methods::{self, Effect};
+use portwarden_proto::v1;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
 use super::call::with_endpoint;
 use super::error::{AttemptError, classify};
 use super::{Client, ClientError};
-use crate::proto::methods::{self, Effect};
-use crate::proto::v1;
 
 /// The reason why a backup failed.
 #[derive(Debug, thiserror::Error)]

@@ -1,9 +1,9 @@
 //! Many commands in one request, for schedulers that place hundreds of instances at a time.
 //!
 //! ```no_run
-//! use portwarden::client::batch::{Answer, Command};
-//! use portwarden::client::{Client, ClientError};
-//! use portwarden::proto::v1;
+//! use portwarden_client::batch::{Answer, Command};
+//! use portwarden_client::{Client, ClientError};
+//! use portwarden_client::v1;
 //!
 //! # async fn example(client: Client, claims: Vec<v1::Claim>) -> Result<(), ClientError> {
 //! let batcher = client.batcher();
@@ -44,21 +44,21 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, stream};
+use portwarden_proto::batch::Size;
+use portwarden_proto::methods::{self, Effect};
+use portwarden_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
+pub use v1::batch_command::Command;
+pub use v1::batch_result::Answer;
 
 use super::Client;
 use super::call::with_endpoint;
 use super::endpoints::NamedChannel;
 use super::error::{AttemptError, ClientError, classify};
 use super::rotation::EndpointRotation;
-use crate::proto::batch::Size;
-use crate::proto::methods::{self, Effect};
-use crate::proto::v1;
-pub use v1::batch_command::Command;
-pub use v1::batch_result::Answer;
 
 /// Maximum number of `Batch` requests in flight. Further commands wait, and share the next ones.
 const REQUESTS_IN_FLIGHT_MAX: usize = 16;
@@ -593,12 +593,12 @@ async fn send_batches(client: Client, mut queue: Queue) {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_proto::batch::BATCH_MAX_BYTES;
+    use portwarden_proto::{DOMAIN, Reason};
     use tonic_types::{ErrorDetails, StatusExt as _};
 
     use super::*;
-    use crate::client::Options;
-    use crate::proto::batch::BATCH_MAX_BYTES;
-    use crate::proto::{DOMAIN, Reason};
+    use crate::Options;
 
     const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -3,10 +3,14 @@
 //!
 //! Each method has an [`Effect`], which decides whether the client may repeat an attempt whose
 //! outcome is uncertain, and what a refused repeat proves. The table of all methods is in
-//! [`methods`](crate::proto::methods).
+//! [`methods`](portwarden_proto::methods).
 
 use std::time::Duration;
 
+use portwarden_proto::methods::{Effect, Method, MethodInfo};
+use portwarden_proto::{BytesCodec, Precondition};
+use portwarden_runtime::guard;
+use portwarden_transport::error::causes;
 use prost::Message;
 use prost::bytes::Bytes;
 use rand::Rng as _;
@@ -22,10 +26,6 @@ use super::Client;
 use super::endpoints::NamedChannel;
 use super::error::{AttemptError, ClientError, classify};
 use super::rotation::EndpointRotation;
-use crate::net::transport_error::causes;
-use crate::proto::methods::{Effect, Method, MethodInfo};
-use crate::proto::{BytesCodec, Precondition};
-use crate::runtime::guard;
 
 /// Minimum time for another attempt, or a twentieth of the timeout if that is less. An attempt that
 /// times out before the response can arrive would turn "not done" into "outcome unknown".
@@ -332,7 +332,7 @@ mod tests {
     use tonic_types::{ErrorDetails, StatusExt as _};
 
     use super::*;
-    use crate::client::Refused;
+    use crate::Refused;
 
     #[test]
     fn only_permanent_refusals_settle_an_uncertain_attempt() {

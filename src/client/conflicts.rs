@@ -5,8 +5,9 @@
 
 use std::fmt;
 
+use portwarden_proto::v1;
+
 use super::{Client, ClientError};
-use crate::proto::v1;
 
 /// The result of one attempt to start an instance.
 pub enum StartAttempt<T> {
@@ -69,8 +70,8 @@ impl Client {
     /// use std::io::ErrorKind;
     /// use std::net::TcpListener;
     ///
-    /// use portwarden::client::{Client, StartError, StartAttempt};
-    /// use portwarden::proto::v1;
+    /// use portwarden_client::{Client, StartError, StartAttempt};
+    /// use portwarden_client::v1;
     ///
     /// # async fn example(client: Client, allocation: v1::Allocation) -> Result<(), StartError<std::io::Error>> {
     /// let (allocation, listener) = client

@@ -17,13 +17,13 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, select_ok};
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use portwarden_proto::methods;
+use portwarden_proto::v1::ListMembersRequest;
 use tokio::time::{Instant, timeout};
 
 use super::Client;
 use super::endpoints::NamedChannel;
 use super::error::AttemptError;
-use crate::proto::methods;
-use crate::proto::v1::ListMembersRequest;
 
 /// After this time without a response, the client also asks the next endpoint.
 pub(super) const NEXT_AFTER: Duration = Duration::from_millis(200);

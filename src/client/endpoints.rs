@@ -13,6 +13,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
+use portwarden_proto::v1::ListMembersResponse;
+use portwarden_runtime::guard;
 use tokio::net::lookup_host;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -20,8 +22,6 @@ use tonic::transport::Channel;
 
 use super::saved_members::{Members, SavedMembers};
 use super::{ClientError, TokenFile};
-use crate::proto::v1::ListMembersResponse;
-use crate::runtime::guard;
 
 /// Maximum number of saved members, and of addresses of one host name, that the client tries.
 const CANDIDATES_MAX: usize = 16;
@@ -213,9 +213,10 @@ impl Endpoints {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_proto::v1::Member;
+
     use super::super::Client;
     use super::*;
-    use crate::proto::v1::Member;
 
     const REFRESH_EVERY: Duration = Duration::from_secs(10);
 

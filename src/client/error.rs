@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
-use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
-
-use crate::net::transport_error::{
+use portwarden_proto::{DOMAIN, Precondition, Reason};
+use portwarden_transport::error::{
     describe_cause, is_connect_error, is_tls_mismatch, is_unreachable,
 };
-use crate::proto::{DOMAIN, Precondition, Reason};
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
 
 /// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -173,8 +172,9 @@ const NOT_SERVED: &str = "the server does not implement this method; check that 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::HashMap;
+
+    use super::*;
 
     fn sent(code: Code, reason: Reason, domain: &str) -> Status {
         let details = ErrorDetails::with_error_info(reason, domain, HashMap::new());

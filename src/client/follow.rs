@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use portwarden_proto::{Reason, v1};
+
 use super::{Client, ClientError, Watch, WatchUpdate};
-use crate::proto::{Reason, v1};
 
 /// Selects allocations. All non-empty fields must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -23,6 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, OptionFuture};
+use portwarden_proto::methods::{self, Effect};
+use portwarden_proto::{KEEP_ALIVE_LEASES_MAX, v1};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -30,8 +32,6 @@ use super::call::with_endpoint;
 use super::error::AttemptError;
 use super::rotation::EndpointRotation;
 use super::{Client, ClientError};
-use crate::proto::methods::{self, Effect};
-use crate::proto::{KEEP_ALIVE_LEASES_MAX, v1};
 
 /// A lease is renewed after its TTL divided by this number.
 const RENEWALS_PER_TTL: u32 = 3;

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use portwarden_proto::{methods, v1};
+
 use super::{Client, ClientError, Listing};
-use crate::proto::{methods, v1};
 
 impl Client {
     /// Creates a lease with this TTL (1 s to 24 h), counted in whole milliseconds.

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_proto::methods::Effect;
+use portwarden_transport::error::is_unreachable;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Client;
@@ -13,8 +15,6 @@ use super::call::with_endpoint;
 use super::discovery::{NEXT_AFTER, refresh_members};
 use super::endpoints::{Endpoints, NamedChannel};
 use super::error::AttemptError;
-use crate::net::transport_error::is_unreachable;
-use crate::proto::methods::Effect;
 
 /// Pause after the first round over all endpoints. It doubles after each further round, up to
 /// [`PAUSE_MAX`].

@@ -8,6 +8,14 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::HeaderMap;
 use futures::future::{join, join_all, pending};
+use portwarden_grpc::fake::{Fake, allocate, claim, fake, listen, spec, table};
+use portwarden_grpc::{REQUEST_MAX_BYTES, Readiness, serve};
+use portwarden_net::connections::{Kind, tcp_incoming};
+use portwarden_proto::v1;
+use portwarden_raft::ApplyObserver as _;
+use portwarden_server::{CallError, MemberReport};
+use portwarden_table as table;
+use portwarden_transport::reloaded::CHECK_INTERVAL;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -22,14 +30,6 @@ use super::{
     Batcher, Client, ClientError, ClientTls, Filter, Follow, FollowUpdate, Keeper, LeaseStatus,
     Options, StartAttempt, StartError, TokenFile,
 };
-use crate::grpc::fake::{Fake, allocate, claim, fake, listen, spec, table};
-use crate::grpc::{REQUEST_MAX_BYTES, Readiness, serve};
-use crate::net::connections::{Kind, tcp_incoming};
-use crate::net::reloaded::CHECK_INTERVAL;
-use crate::proto::v1;
-use crate::raft::ApplyObserver as _;
-use crate::server::{CallError, MemberReport};
-use crate::table;
 
 const PATIENT: Duration = Duration::from_secs(60);
 
@@ -827,7 +827,7 @@ async fn client_replaces_only_its_own_expired_uids() {
         client.allocate(vec![own.clone(), unnamed("f")]).await.unwrap_err(),
         client.batcher().allocate(vec![own]).await.unwrap_err(),
     ] {
-        assert_eq!(refused.reason(), Some(crate::proto::Reason::UidExpired));
+        assert_eq!(refused.reason(), Some(portwarden_proto::Reason::UidExpired));
     }
 }
 

@@ -7,11 +7,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use portwarden_proto::{methods, v1};
+use portwarden_transport::reloaded::Reloaded;
 use tonic::metadata::AsciiMetadataValue;
 
 use super::{Client, ClientError};
-use crate::net::reloaded::Reloaded;
-use crate::proto::{methods, v1};
 
 /// The first characters of an access token, so that people and tools can recognise one.
 pub const TOKEN_PREFIX: &str = "pwt_";

@@ -17,6 +17,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use portwarden_proto::methods::{self, Effect};
+use portwarden_proto::{Reason, v1};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Streaming};
 
@@ -24,8 +26,6 @@ use super::call::with_endpoint;
 use super::error::{AttemptError, classify};
 use super::rotation::EndpointRotation;
 use super::{Client, ClientError, Refused};
-use crate::proto::methods::{self, Effect};
-use crate::proto::{Reason, v1};
 
 /// Maximum time without a message from the node, which is three progress intervals.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
@@ -48,8 +48,8 @@ pub struct WatchUpdate {
 /// A watch on the table. Create it with [`Client::watch`], then call [`Watch::next`] in a loop.
 ///
 /// ```no_run
-/// use portwarden::client::{Client, ClientError};
-/// use portwarden::proto::v1;
+/// use portwarden_client::{Client, ClientError};
+/// use portwarden_client::v1;
 ///
 /// # async fn example(client: Client) -> Result<(), ClientError> {
 /// let request = v1::WatchRequest { worker: "gpu1".into(), ..Default::default() };
@@ -231,11 +231,12 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::client::Options;
-    use crate::proto::DOMAIN;
+    use portwarden_proto::DOMAIN;
     use tonic::Status;
     use tonic_types::{ErrorDetails, StatusExt as _};
+
+    use super::*;
+    use crate::Options;
 
     fn watch(from_revision: u64) -> Watch {
         let endpoints = ["127.0.0.1:1", "127.0.0.1:2"].map(String::from).to_vec();

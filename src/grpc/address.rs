@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::table::{Invalid, check_text, limits};
+use portwarden_table::{Invalid, check_text, limits};
 
 /// Checks the address of a worker: a host name or IP address without a port.
 pub(super) fn check_host(field: &str, value: &str) -> Result<(), Invalid> {

@@ -6,6 +6,11 @@
 
 use std::sync::Arc;
 
+use portwarden_proto::{methods, v1};
+use portwarden_table::{
+    self as table, Authority, Claim, Command, InstanceName, Invalid, Millis, Origin, Outcome, Port,
+    Refusal, Revision, State, Token, WorkerName, limits,
+};
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
@@ -15,11 +20,6 @@ use super::dispatch::{Api, Context, Encoded, Failure, Freshness, Method, Read, W
 use super::filter::Filter;
 use super::pagination::{PageToken, fill, page_size};
 use super::{convert, errors};
-use crate::proto::{methods, v1};
-use crate::table::{
-    self, Authority, Claim, Command, InstanceName, Invalid, Millis, Origin, Outcome, Port, Refusal,
-    Revision, State, Token, WorkerName, limits,
-};
 
 /// Size limit for the workers in an explanation. The other parts of the response are far smaller
 /// than the rest of the maximum response.

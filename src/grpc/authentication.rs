@@ -21,6 +21,12 @@ use axum::extract::State;
 use axum::http::header::AUTHORIZATION;
 use axum::http::{self, HeaderMap};
 use axum::middleware::Next;
+use portwarden_identity::{Principal, Role, Scope};
+use portwarden_net::connections::{Caller, ConnectInfo};
+use portwarden_proto::v1;
+use portwarden_runtime::guard;
+use portwarden_server::Deadline;
+use portwarden_table::{Allocation, TokenHash};
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Extensions, Status};
@@ -28,12 +34,6 @@ use tonic::{Extensions, Status};
 use super::convert::{self, FindSpec};
 use super::dispatch::{Api, Context};
 use super::{errors, middleware};
-use crate::net::connections::{Caller, ConnectInfo};
-use crate::proto::principal::{Principal, Role, Scope};
-use crate::proto::v1;
-use crate::runtime::guard;
-use crate::server::Deadline;
-use crate::table::{Allocation, TokenHash};
 
 /// How long ago the node may have asked the leader about revoked tokens.
 const CONFIRMED_MAX: Duration = Duration::from_millis(500);

@@ -4,18 +4,18 @@
 //! response has one result for each command.
 
 use futures::future;
+use portwarden_identity::Principal;
+use portwarden_proto::batch::Size;
+use portwarden_proto::{methods, v1};
+use portwarden_server::{CallError, Written};
+use portwarden_table::{Command, InstanceName, Invalid, Millis, Outcome, State};
 use tonic::Status;
+use v1::batch_command::Command as CommandMessage;
+use v1::batch_result::Answer;
 
 use super::allocator::{Allocate, Attach, Confirm, Release, ReportConflict, allocate_command, get};
 use super::dispatch::{Api, Context, Encoded, Failure, Method, Write, denial_of};
 use super::{convert, errors};
-use crate::proto::batch::Size;
-use crate::proto::principal::Principal;
-use crate::proto::{methods, v1};
-use crate::server::{CallError, Written};
-use crate::table::{Command, InstanceName, Invalid, Millis, Outcome, State};
-use v1::batch_command::Command as CommandMessage;
-use v1::batch_result::Answer;
 
 pub(super) struct Batch;
 

@@ -17,6 +17,9 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{Extensions, HeaderMap, Response};
 use axum::middleware::Next;
 use http_body::{Frame, SizeHint};
+use portwarden_net::budget::{CallPermit, ConnectionBudget, RequestBytes, UNCOUNTED_MAX_BYTES};
+use portwarden_net::connections;
+use portwarden_server::{CallError, Deadline};
 use prost::bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Sleep, sleep, timeout};
@@ -26,9 +29,6 @@ use super::authentication::Identity;
 use super::dispatch::Api;
 use super::errors;
 use super::large_responses::acquire_before;
-use crate::net::budget::{CallPermit, ConnectionBudget, RequestBytes, UNCOUNTED_MAX_BYTES};
-use crate::net::connections;
-use crate::server::{CallError, Deadline};
 
 /// How long a request can take to arrive completely.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
@@ -298,12 +298,12 @@ mod tests {
 
     use futures::{FutureExt as _, StreamExt as _, stream};
     use http_body::Body as _;
+    use portwarden_net::budget::{LARGE_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX_BYTES};
+    use portwarden_net::pool::{Place, Pool};
     use tokio::time::Instant;
     use tonic::Code;
 
     use super::*;
-    use crate::net::budget::{LARGE_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX_BYTES};
-    use crate::net::pool::{Place, Pool};
 
     fn connection() -> (Place, CallBudget) {
         let place = Pool::new(1).enter().expect("there is a free place");

@@ -6,6 +6,12 @@ use std::future::ready;
 
 use futures::StreamExt as _;
 use futures::stream;
+use portwarden_identity::Role;
+use portwarden_net::tls::{MachineCertificates, MachineRequest, unique_name};
+use portwarden_proto::{methods, v1};
+use portwarden_server::leader::membership::{MEMBERS_MAX, MemberChange, NotChanged};
+use portwarden_server::{CertifyError, Deadline, MemberReport, StatusReport};
+use portwarden_table::{Invalid, Millis, Sizing, TokenHash};
 use sha2::{Digest as _, Sha256};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response};
@@ -15,12 +21,6 @@ use super::authentication::Identity;
 use super::dispatch::{Api, Context, Encoded, Failure, Method, Responses};
 use super::errors;
 use super::middleware::authorize;
-use crate::net::tls::{MachineCertificates, MachineRequest, unique_name};
-use crate::proto::principal::Role;
-use crate::proto::{methods, v1};
-use crate::server::leader::membership::{MEMBERS_MAX, MemberChange, NotChanged};
-use crate::server::{CertifyError, Deadline, MemberReport, StatusReport};
-use crate::table::{Invalid, Millis, Sizing, TokenHash};
 
 fn member(report: MemberReport) -> v1::Member {
     let MemberReport { id, role, state, endpoint, peer_endpoint, applied, lag, version, .. } =

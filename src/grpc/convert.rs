@@ -1,4 +1,4 @@
-//! Converts between the messages of `portwarden.v1` and the types of [`crate::table`].
+//! Converts between the messages of `portwarden.v1` and the types of [`portwarden_table`].
 //!
 //! Requests are parsed once and checked against their limits. An error names the path of the field
 //! in the message, its value and the limit, for example `claims[0].ports[1].count`. Converting
@@ -8,19 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Itertools as _;
-use tonic::Status;
-
-use super::address::check_host;
-use super::errors;
-use crate::proto::v1;
-use crate::server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
-use crate::table::{
+use portwarden_proto::v1;
+use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
+use portwarden_table::{
     Allocation, Claim, Gpu, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle, HeldGpu, HeldPort,
     Identity, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId, Liveness,
     Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports, RangeName,
     RangeSpec, Revision, Selector, Source, Specs, State, Token, Uid, Worker, WorkerName,
     WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
 };
+use tonic::Status;
+
+use super::address::check_host;
+use super::errors;
 
 /// Maximum number of quarantined ports, and of closing ports, in a response about a worker.
 pub const PORTS_SHOWN_MAX: usize = 2048;
@@ -34,32 +34,6 @@ pub const REPORTED_DRIFT_MAX: usize = 1024;
 pub const HOLDERS_SHOWN_MAX: usize = 64;
 
 // Requests.
-
-impl From<&v1::Identity> for Identity {
-    fn from(identity: &v1::Identity) -> Self {
-        let v1::Identity { machine_id, boot_id, namespace, cookie } = identity.clone();
-        Identity { machine_id, boot_id, namespace, cookie }
-    }
-}
-
-impl From<&Identity> for v1::Identity {
-    fn from(identity: &Identity) -> Self {
-        let Identity { machine_id, boot_id, namespace, cookie } = identity.clone();
-        v1::Identity { machine_id, boot_id, namespace, cookie }
-    }
-}
-
-impl v1::Identity {
-    /// See [`Identity::is_same_namespace`].
-    pub fn is_same_namespace(&self, other: &v1::Identity) -> bool {
-        Identity::from(self).is_same_namespace(&other.into())
-    }
-
-    /// See [`Identity::is_same_machine`].
-    pub fn is_same_machine(&self, other: &v1::Identity) -> bool {
-        Identity::from(self).is_same_machine(&other.into())
-    }
-}
 
 pub fn instance(name: &str) -> Result<InstanceName, Status> {
     InstanceName::parse(name).map_err(errors::invalid)

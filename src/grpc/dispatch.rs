@@ -29,6 +29,26 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::Stream;
+use portwarden_identity::{Principal, Role};
+use portwarden_net::connections::Caller;
+use portwarden_net::tls::{MachineCertificates, MachineRequest};
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+use portwarden_proto::methods::{self, MethodInfo};
+use portwarden_proto::v1;
+use portwarden_runtime::guard;
+use portwarden_server::backups::Pieces;
+use portwarden_server::leader::membership::{MemberChange, NotChanged};
+use portwarden_server::leader::sweeper::{ReportAck, ReportError, Sample};
+use portwarden_server::watch::Hub;
+use portwarden_server::{
+    CallError, CertifyError, Deadline, ForwardError, LocalCalls, Node, NodeId, RETRY_AFTER,
+    StatusReport, Written,
+};
+use portwarden_table::{
+    Authority, Command, Invalid, LeaseId, Millis, Outcome, Revision, Specs, State, TokenHash,
+    WorkerName,
+};
 use prost::Message;
 use prost::bytes::Bytes;
 use tokio::sync::{Semaphore, watch};
@@ -43,30 +63,10 @@ use super::large_responses::Builders;
 use super::middleware::DenialLog;
 use super::pagination::{PageToken, VIEWS_EXPIRE_EVERY, Views};
 use super::{errors, middleware, services};
-use crate::net::connections::Caller;
-use crate::net::tls::{MachineCertificates, MachineRequest};
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::proto::methods::{self, MethodInfo};
-use crate::proto::principal::{Principal, Role};
-use crate::proto::v1;
-use crate::runtime::guard;
-use crate::server::backups::Pieces;
-use crate::server::leader::membership::{MemberChange, NotChanged};
-use crate::server::leader::sweeper::{ReportAck, ReportError, Sample};
-use crate::server::watch::Hub;
-use crate::server::{
-    CallError, CertifyError, Deadline, ForwardError, LocalCalls, Node, NodeId, RETRY_AFTER,
-    StatusReport, Written,
-};
-use crate::table::{
-    Authority, Command, Invalid, LeaseId, Millis, Outcome, Revision, Specs, State, TokenHash,
-    WorkerName,
-};
 
 /// Maximum number of concurrent calls on a node. Further calls are refused with `OVERLOADED`.
 pub const CALLS_IN_FLIGHT_MAX: usize = 16_384;
-/// Additional capacity for calls with [`Priority::Urgent`](crate::proto::methods::Priority).
+/// Additional capacity for calls with [`Priority::Urgent`](portwarden_proto::methods::Priority).
 pub const URGENT_CALLS_MAX: usize = 4_096;
 /// First pause between attempts while no leader is known. It doubles each time, up to
 /// [`PAUSE_MAX`].

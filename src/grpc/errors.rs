@@ -8,16 +8,15 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
-
-use crate::proto::{DOMAIN, Precondition, Reason};
-use crate::server::CallError;
-use crate::server::leader::membership::NotChanged;
-use crate::table::{
+use portwarden_proto::{DOMAIN, Precondition, Reason};
+use portwarden_server::CallError;
+use portwarden_server::leader::membership::NotChanged;
+use portwarden_table::{
     Allocation, Invalid, Lack, LackKind, Refusal, ReleaseReason, Revision, Shortage, Tombstone,
     WorkerName,
 };
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
 
 /// `INVALID_ARGUMENT` with the field, its value and the limit.
 pub fn invalid(error: Invalid) -> Status {

@@ -4,6 +4,20 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use portwarden_identity::Principal;
+use portwarden_net::connections::{Kind, tcp_incoming};
+use portwarden_net::tls::{MachineCertificates, MachineRequest};
+use portwarden_proto::methods::Method;
+use portwarden_proto::v1;
+use portwarden_server::leader::membership::{MemberChange, NotChanged};
+use portwarden_server::watch::Hub;
+use portwarden_server::{
+    CallError, CertifyError, Deadline, ForwardError, MemberReport, Node, NodeId, StatusReport,
+    Written,
+};
+use portwarden_table::{
+    Command, LeaseId, Millis, Origin, Revision, Specs, State, TokenHash, WorkerName, apply,
+};
 use prost::Message;
 use prost::bytes::Bytes;
 use tokio::net::TcpListener;
@@ -14,22 +28,8 @@ use tonic::{Request, Status};
 use super::dispatch::{Api, Backend, Backup, Context};
 use super::{Readiness, serve};
 use super::{convert, services};
-use crate::net::connections::{Kind, tcp_incoming};
-use crate::net::tls::{MachineCertificates, MachineRequest};
-use crate::proto::methods::Method;
-use crate::proto::principal::Principal;
-use crate::proto::v1;
-use crate::server::leader::membership::{MemberChange, NotChanged};
-use crate::server::watch::Hub;
-use crate::server::{
-    CallError, CertifyError, Deadline, ForwardError, MemberReport, Node, NodeId, StatusReport,
-    Written,
-};
-use crate::table::{
-    Command, LeaseId, Millis, Origin, Revision, Specs, State, TokenHash, WorkerName, apply,
-};
 
-pub(crate) fn claim(name: &str) -> v1::Claim {
+pub fn claim(name: &str) -> v1::Claim {
     v1::Claim {
         name: name.into(),
         uid: format!("{name}-uid"),
@@ -39,15 +39,15 @@ pub(crate) fn claim(name: &str) -> v1::Claim {
     }
 }
 
-pub(crate) fn count(n: u32) -> v1::PortRequest {
+pub fn count(n: u32) -> v1::PortRequest {
     request(v1::port_request::Ports::Count(n))
 }
 
-pub(crate) fn request(ports: v1::port_request::Ports) -> v1::PortRequest {
+pub fn request(ports: v1::port_request::Ports) -> v1::PortRequest {
     v1::PortRequest { ports: Some(ports), ..Default::default() }
 }
 
-pub(crate) fn spec() -> v1::WorkerSpec {
+pub fn spec() -> v1::WorkerSpec {
     v1::WorkerSpec {
         address: "10.0.0.1".into(),
         ranges: vec![v1::PortRange { name: "service".into(), first: 40000, last: 40063 }],
@@ -56,7 +56,7 @@ pub(crate) fn spec() -> v1::WorkerSpec {
 }
 
 /// A table with worker `w` and, on it, allocation `a`.
-pub(crate) fn table() -> State {
+pub fn table() -> State {
     let mut state = State::default();
     let register = Command::RegisterWorker {
         name: "w".parse().unwrap(),
@@ -68,15 +68,15 @@ pub(crate) fn table() -> State {
 }
 
 /// The command for [`claim`].
-pub(crate) fn allocate(name: &str) -> Command {
+pub fn allocate(name: &str) -> Command {
     Command::allocate(convert::claims(&[claim(name)]).unwrap(), Millis(600_000))
 }
 
-pub(crate) type Forwarded = Result<Result<Bytes, Status>, ForwardError>;
+pub type Forwarded = Result<Result<Bytes, Status>, ForwardError>;
 
 /// A leader with its own table. It returns the queued failures first.
 #[derive(Default)]
-pub(crate) struct Fake {
+pub struct Fake {
     pub state: Mutex<State>,
     /// Errors that `propose` and `read` return before they use the table.
     pub failures: Mutex<VecDeque<CallError>>,
@@ -210,13 +210,13 @@ impl Backend for Fake {
     }
 }
 
-pub(crate) fn fake() -> (Arc<Fake>, Api) {
+pub fn fake() -> (Arc<Fake>, Api) {
     let fake = Arc::new(Fake { state: Mutex::new(table()), ..Fake::default() });
     (fake.clone(), Api::over(fake))
 }
 
 /// Calls a unary method like a client with a timeout of 1 s.
-pub(crate) async fn call<Req: Message, Res: Message + Default>(
+pub async fn call<Req: Message, Res: Message + Default>(
     api: &Api,
     method: Method<Req, Res>,
     request: Req,
@@ -229,10 +229,7 @@ pub(crate) async fn call<Req: Message, Res: Message + Default>(
 }
 
 /// Serves on a new local address until `shutdown` resolves, and returns the address.
-pub(crate) async fn listen(
-    api: Api,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> String {
+pub async fn listen(api: Api, shutdown: impl Future<Output = ()> + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let readiness = Readiness::new().await;

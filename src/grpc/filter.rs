@@ -1,9 +1,9 @@
 //! The filter of listings and watches.
 
+use portwarden_table::{Allocation, Selector, WorkerName, check_text, limits};
 use tonic::Status;
 
 use super::{convert, errors};
-use crate::table::{Allocation, Selector, WorkerName, check_text, limits};
 
 /// Selects allocations. All conditions must match; empty conditions match everything.
 pub(super) struct Filter {

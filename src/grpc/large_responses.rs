@@ -5,7 +5,7 @@
 //! explanations and dry runs use the blocking thread pool, [`LARGE_AT_ONCE_MAX`] at a time.
 //!
 //! - Calls wait in the order of their arrival, at most until their deadlines.
-//! - At most [`LARGE_PER_CONNECTION_MAX`](crate::net::budget::LARGE_PER_CONNECTION_MAX) calls of one
+//! - At most [`LARGE_PER_CONNECTION_MAX`](portwarden_net::budget::LARGE_PER_CONNECTION_MAX) calls of one
 //!   connection are in this queue, or have a response that is not sent yet. Its other calls wait
 //!   outside, so a client that requests a thousand pages at once delays other clients only a little.
 //! - A waiting call holds no view of the table, because a view keeps all data in memory that
@@ -14,15 +14,15 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use portwarden_proto::methods;
+use portwarden_runtime::blocking;
+use portwarden_server::{CallError, Deadline, RETRY_AFTER};
+use portwarden_table::State;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::dispatch::{Api, Context, Encoded, Failure, Freshness, Method, Read};
-use crate::proto::methods;
-use crate::runtime::blocking;
-use crate::server::{CallError, Deadline, RETRY_AFTER};
-use crate::table::State;
 
 /// Maximum number of large responses that a node builds concurrently.
 pub const LARGE_AT_ONCE_MAX: usize = 2;

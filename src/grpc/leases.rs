@@ -1,13 +1,13 @@
 //! The service `portwarden.v1.Leases`: grants, renews and ends leases.
 
+use portwarden_proto::{KEEP_ALIVE_LEASES_MAX, methods, v1};
+use portwarden_table::{Command, Invalid, LeaseId, Millis, Outcome, Refusal, State};
 use tonic::Status;
 
 use super::convert::FindSpec;
 use super::dispatch::{Api, Context, Encoded, Failure, Freshness, Method, Read, Write};
 use super::pagination::{PageToken, fill, page_size};
 use super::{convert, errors};
-use crate::proto::{KEEP_ALIVE_LEASES_MAX, methods, v1};
-use crate::table::{Command, Invalid, LeaseId, Millis, Outcome, Refusal, State};
 
 pub(super) struct Grant;
 

@@ -8,6 +8,11 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use metrics::counter;
+use portwarden_net::connections::{Caller, ConnectInfo};
+use portwarden_net::request_id;
+use portwarden_proto::methods::{self, MethodInfo};
+use portwarden_runtime::guard;
+use portwarden_server::Deadline;
 use prost::bytes::Bytes;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
@@ -19,11 +24,6 @@ use super::authentication::Identity;
 use super::bodies::wait_for_large_response;
 use super::dispatch::{Api, Context, Handler, Inner};
 use super::errors;
-use crate::net::connections::{Caller, ConnectInfo};
-use crate::net::request_id;
-use crate::proto::methods::{self, MethodInfo};
-use crate::runtime::guard;
-use crate::server::Deadline;
 
 /// The timeout of calls without a `grpc-timeout` header.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -358,7 +358,7 @@ mod tests {
 
     #[tokio::test]
     async fn too_long_request_id_is_replaced() {
-        let (_, api) = crate::grpc::fake::fake();
+        let (_, api) = crate::fake::fake();
         let is_accepted = |id: String| {
             let mut metadata = MetadataMap::new();
             metadata.insert("x-request-id", id.parse().unwrap());

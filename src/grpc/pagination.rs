@@ -18,13 +18,13 @@ use std::mem;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_runtime::BackgroundDrop;
+use portwarden_table::{Invalid, Revision, State};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::errors;
-use crate::runtime::BackgroundDrop;
-use crate::table::{Invalid, Revision, State};
 
 pub const PAGE_SIZE_DEFAULT: u32 = 1000;
 pub const PAGE_SIZE_MAX: u32 = 10_000;

@@ -4,14 +4,14 @@
 //! The checker of recorded histories and the fuzz targets use them to compare a server with the
 //! table. They run the same code as the services.
 
+use portwarden_proto::v1;
+use portwarden_table::{Applied, Command, Event, LeaseId, Millis, Revision, State};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::dispatch::{Context, Read as _, Write as _};
 use super::{allocator, convert, errors, leases, watch, workers};
-use crate::proto::v1;
-use crate::table::{Applied, Command, Event, LeaseId, Millis, Revision, State};
 
 macro_rules! calls {
     ($($name:ident: $request:ident => $response:ident,)*) => {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use axum::middleware::from_fn_with_state;
 use futures::future::try_join;
 use futures::{FutureExt as _, StreamExt as _};
+use portwarden_net::connections::ConnectInfo;
+use portwarden_proto::DESCRIPTORS;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
@@ -25,8 +27,6 @@ use super::bodies::limit_service;
 use super::dispatch::Api;
 use super::json::serve_http;
 use super::services::{self, SERVICES};
-use crate::net::connections::ConnectInfo;
-use crate::proto::DESCRIPTORS;
 
 /// Maximum size of a request, as protobuf or as JSON.
 ///

@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use axum::Router;
 use axum::routing::any;
 use http_body::Body as _;
+use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
+use portwarden_proto::{BytesCodec, methods, v1};
 use prost::bytes::Bytes;
 use tonic::body::Body;
 use tonic::codec::Codec;
@@ -26,8 +28,6 @@ use super::dispatch::{Api, Handler, ReadMethod, WriteMethod};
 use super::large_responses::LargeRead;
 use super::server::{ANSWER_MAX_BYTES, BATCH_ANSWER_MAX_BYTES, REQUEST_MAX_BYTES};
 use super::{allocator, batch, cluster, json, leases, tokens, watch, workers};
-use crate::net::budget::UNCOUNTED_MAX_BYTES;
-use crate::proto::{BytesCodec, methods, v1};
 
 /// The services for clients. The peer protocol has its own listener.
 pub(super) const SERVICES: [&str; 5] = [

@@ -13,14 +13,20 @@ use std::pin::Pin;
 use std::sync::OnceLock;
 use std::time::{Duration, UNIX_EPOCH};
 
-use axum::extract::{ConnectInfo, connect_info};
+use axum::extract::ConnectInfo;
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::from_fn;
 use axum::routing::get;
-use axum::serve::IncomingStream;
+use axum::serve::{ListenerExt as _, TapIo};
 use futures::{Stream, StreamExt as _};
 use metrics::gauge;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use portwarden_identity::Role;
+use portwarden_net::connections::{self, Caller, Connection, Kind, tcp_incoming};
+use portwarden_net::tls::{NodeTls, ServerTls};
+use portwarden_proto::{Precondition, methods, v1};
+use portwarden_server::{Node, NodeConfig, StartError, formation, telemetry};
+use portwarden_storage::bootstrap_secret;
 use prost::Message as _;
 use prost::bytes::Bytes;
 use sha2::{Digest as _, Sha256};
@@ -38,12 +44,6 @@ use super::authentication::token_of;
 use super::bodies::count_http;
 use super::dispatch::Context;
 use super::{Api, Readiness, TIMEOUT_DEFAULT, WebAccess, describe_metrics, serve, services};
-use crate::net::connections::{self, Caller, Connection, Kind, tcp_incoming};
-use crate::net::tls::{NodeTls, ServerTls};
-use crate::proto::principal::Role;
-use crate::proto::{Precondition, methods, v1};
-use crate::server::{Node, NodeConfig, StartError, formation, telemetry};
-use crate::storage::bootstrap_secret;
 
 /// How long a stopping server waits for its open calls.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -122,9 +122,10 @@ struct HttpListener {
 }
 
 impl HttpListener {
-    fn over(listener: TcpListener, tls: Option<ServerTls>) -> Self {
+    fn over(listener: TcpListener, tls: Option<ServerTls>) -> TapIo<Self, fn(&mut Connection)> {
         let incoming = Box::pin(tcp_incoming(listener, Kind::Http, tls));
-        HttpListener { incoming }
+        // axum passes the `Addr` of a custom listener to the handlers only if the listener is a `TapIo`.
+        HttpListener { incoming }.tap_io(|_| {})
     }
 }
 
@@ -145,13 +146,6 @@ impl axum::serve::Listener for HttpListener {
 
     fn local_addr(&self) -> io::Result<connections::ConnectInfo> {
         Err(io::ErrorKind::Unsupported.into())
-    }
-}
-
-/// Makes the identity of the caller available to the handlers.
-impl connect_info::Connected<IncomingStream<'_, HttpListener>> for connections::ConnectInfo {
-    fn connect_info(stream: IncomingStream<'_, HttpListener>) -> connections::ConnectInfo {
-        stream.remote_addr().clone()
     }
 }
 

@@ -6,6 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
+use portwarden_identity::{Principal, Role, Scope};
+use portwarden_proto::v1::batch_command::Command as BatchCommand;
+use portwarden_proto::v1::batch_result::Answer;
+use portwarden_proto::v1::name_taken::Difference;
+use portwarden_proto::{KEEP_ALIVE_LEASES_MAX, Reason, methods, v1};
+use portwarden_raft::ApplyObserver as _;
+use portwarden_server::{CallError, ForwardError};
+use portwarden_table::{
+    self as table, Command, Invalid, LeaseId, Millis, Origin, Refusal, Revision, apply, limits,
+};
 use prost::Message as _;
 use prost::bytes::Bytes;
 use tokio::time::{Instant, sleep};
@@ -18,16 +28,6 @@ use super::fake::{call, claim, count, fake, request, spec, table};
 use super::pagination::{PAGE_SIZE_MAX, PAGE_SOFT_BYTES, SCAN_MAX, fill, page_size};
 use super::workers::Report;
 use super::{convert, errors};
-use crate::proto::principal::{Principal, Role, Scope};
-use crate::proto::v1::batch_command::Command as BatchCommand;
-use crate::proto::v1::batch_result::Answer;
-use crate::proto::v1::name_taken::Difference;
-use crate::proto::{KEEP_ALIVE_LEASES_MAX, Reason, methods, v1};
-use crate::raft::ApplyObserver as _;
-use crate::server::{CallError, ForwardError};
-use crate::table::{
-    self, Command, Invalid, LeaseId, Millis, Origin, Refusal, Revision, apply, limits,
-};
 
 // Conversions.
 
@@ -286,12 +286,12 @@ fn every_refusal_has_a_code_and_details() {
         (
             Refusal::AddressTaken {
                 address: "h".into(),
-                range: crate::table::RangeSpec {
+                range: portwarden_table::RangeSpec {
                     name: "s".parse().unwrap(),
                     first: port,
                     last: port,
                 },
-                rival: crate::table::Site {
+                rival: portwarden_table::Site {
                     address: "h".into(),
                     first: 1,
                     last: 2,

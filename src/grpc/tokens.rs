@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use portwarden_identity::{Principal, Role, Scope};
+use portwarden_proto::{methods, v1};
+use portwarden_table::{AccessToken, Command, Invalid, Millis, Outcome, State, TokenHash};
 use tonic::Status;
 
 use super::convert::FindSpec;
 use super::dispatch::{Context, Freshness, Read, Write};
 use super::{Api, errors};
-use crate::proto::principal::{Principal, Role, Scope};
-use crate::proto::{methods, v1};
-use crate::table::{AccessToken, Command, Invalid, Millis, Outcome, State, TokenHash};
 
 fn message(token: &AccessToken) -> v1::AccessToken {
     let AccessToken { principal: _, hash: _, expires_at, created_at, created_by } = token;

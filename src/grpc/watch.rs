@@ -10,6 +10,15 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_net::connections::Caller;
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+use portwarden_proto::{methods, peer, v1};
+use portwarden_server::Deadline;
+use portwarden_server::watch::{
+    EventBatch, Group, SubscribeError, Subscription, WatchEnd, WatchMessage,
+};
+use portwarden_table::{Allocation, ChangeKind, Event, ReleaseReason, Revision, Specs, WorkerName};
 use prost::Message;
 use prost::bytes::Bytes;
 use tokio::sync::mpsc;
@@ -23,15 +32,6 @@ use super::dispatch::{Api, Context, Encoded, Failure, Handler, Method, Responses
 use super::filter::Filter;
 use super::middleware::authorize;
 use super::{convert, errors};
-use crate::net::connections::Caller;
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::proto::{methods, peer, v1};
-use crate::server::Deadline;
-use crate::server::watch::{
-    EventBatch, Group, SubscribeError, Subscription, WatchEnd, WatchMessage,
-};
-use crate::table::{Allocation, ChangeKind, Event, ReleaseReason, Revision, Specs, WorkerName};
 
 /// Time between two progress messages.
 const PROGRESS_EVERY: Duration = Duration::from_secs(3);
@@ -445,11 +445,12 @@ impl Api {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_raft::ApplyObserver as _;
+    use portwarden_server::CallError;
+    use portwarden_table::Millis;
+
     use super::*;
-    use crate::grpc::fake::fake;
-    use crate::raft::ApplyObserver as _;
-    use crate::server::CallError;
-    use crate::table::Millis;
+    use crate::fake::fake;
 
     #[test]
     fn only_large_revisions_are_split_over_several_messages() {

@@ -1,17 +1,17 @@
 //! The service `portwarden.v1.Workers`: registers and manages the machines on which instances run.
 
+use portwarden_identity::Principal;
+use portwarden_proto::{methods, v1};
+use portwarden_server::leader::sweeper::{ReportAck, ReportError, Sample};
+use portwarden_table::{
+    Actor, Command, Invalid, Outcome, Refusal, Revision, Selector, State, SuspectGpu, WorkerName,
+};
 use tonic::Status;
 
 use super::convert::FindSpec;
 use super::dispatch::{Api, Context, Encoded, Failure, Freshness, Method, Read, Write};
 use super::pagination::{PageToken, fill, page_size};
 use super::{convert, errors};
-use crate::proto::principal::Principal;
-use crate::proto::{methods, v1};
-use crate::server::leader::sweeper::{ReportAck, ReportError, Sample};
-use crate::table::{
-    Actor, Command, Invalid, Outcome, Refusal, Revision, Selector, State, SuspectGpu, WorkerName,
-};
 
 fn worker_answer(revision: u64, outcome: Outcome) -> Option<v1::WorkerResponse> {
     let Outcome::Worker(worker) = outcome else { return None };

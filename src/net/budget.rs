@@ -23,13 +23,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
+use portwarden_runtime::guard;
 use prost::bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
 use super::connections::Caller;
 use super::pool::{CloseSignal, Place};
-use crate::runtime::guard;
 
 /// Maximum number of concurrent calls of one caller: half of those that the node can serve.
 pub const CALLS_PER_CALLER_MAX: usize = 8_192;
@@ -338,10 +338,10 @@ mod tests {
     use std::future::poll_fn;
 
     use futures::FutureExt as _;
+    use portwarden_identity::{Principal, Role, Scope};
 
     use super::*;
-    use crate::net::pool::Pool;
-    use crate::proto::principal::{Principal, Role, Scope};
+    use crate::pool::Pool;
 
     /// The connections of a listener.
     struct Connections {

@@ -35,6 +35,9 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::{self, Stream};
 use metrics::{counter, gauge};
+use portwarden_identity::{Principal, Role};
+use portwarden_runtime::guard;
+use portwarden_transport::coalesce::Coalesced;
 use rustix::net::sockopt::set_tcp_user_timeout;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -44,12 +47,9 @@ use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use tracing::{debug, warn};
 
 use super::budget::{ConnectionBudget, NodeBudget};
-use super::coalesce::Coalesced;
 use super::handshakes::{HANDSHAKES_MAX, Handshakes};
 use super::pool::{Place, Pool};
 use super::tls::{ServerTls, Socket};
-use crate::proto::principal::{Principal, Role};
-use crate::runtime::guard;
 
 /// Maximum number of open client connections. If the process can open fewer than twice as many files, the limit is
 /// half of those.
@@ -403,7 +403,8 @@ impl Connection {
         let is_anonymous = caller == Caller::Anonymous && open.kind != Kind::Http;
         let limit = if is_anonymous { UNPROVEN_MAX } else { PREFACE_TIMEOUT };
         let until = Instant::now() + limit;
-        let (tcp, has_agreed_on_http2) = (socket.connect_info(), socket.has_agreed_on_http2());
+        let (tcp, has_agreed_on_http2) =
+            (socket.tcp().connect_info(), socket.has_agreed_on_http2());
         let info = ConnectInfo { tcp, caller, has_agreed_on_http2, open: Arc::new(open) };
         Connection {
             socket: Coalesced::new(socket),
@@ -541,12 +542,12 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
     use std::task::Waker;
 
+    use portwarden_identity::Scope;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
     use super::*;
-    use crate::proto::principal::Scope;
 
     async fn listener() -> (TcpListener, std::net::SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

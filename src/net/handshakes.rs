@@ -10,13 +10,13 @@
 use std::io;
 use std::time::Duration;
 
+use portwarden_identity::Principal;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 
 use super::tls::ServerTls;
-use crate::proto::principal::Principal;
 
 /// Maximum number of concurrent TLS handshakes on one listener. If the process can open fewer than 32 times as many
 /// files, the limit is a 32nd of those.

@@ -14,8 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
-
-use crate::runtime::guard;
+use portwarden_runtime::guard;
 
 /// The places for one kind of connection.
 #[derive(Debug)]

@@ -9,7 +9,8 @@
 
 use std::marker::PhantomData;
 
-use super::principal::Role;
+use portwarden_identity::Role;
+
 use super::v1::batch_command::Command;
 use super::v1::*;
 
@@ -158,19 +159,16 @@ methods! {
 }
 
 /// The request for the newest revision, which nodes send to the leader for their watches. Clients cannot call it.
-#[cfg(feature = "server")]
-pub(crate) const NEWEST_REVISION: Method<
-    super::peer::RevisionRequest,
-    super::peer::RevisionResponse,
-> = Method {
-    info: MethodInfo {
-        path: "/portwarden.peer.v1.Peer/Revision",
-        effect: Effect::Read,
-        priority: Priority::Normal,
-        role: Role::Node,
-    },
-    types: PhantomData,
-};
+pub const NEWEST_REVISION: Method<super::peer::RevisionRequest, super::peer::RevisionResponse> =
+    Method {
+        info: MethodInfo {
+            path: "/portwarden.peer.v1.Peer/Revision",
+            effect: Effect::Read,
+            priority: Priority::Normal,
+            role: Role::Node,
+        },
+        types: PhantomData,
+    };
 
 /// [`ALLOCATE`] with `dry_run`.
 pub const DRY_RUN: Method<AllocateRequest, AllocateResponse> = ALLOCATE.variant(Effect::Read);
@@ -185,7 +183,7 @@ pub const FORCE_WORKER_REMOVE: Method<RemoveRequest, RemoveResponse> =
 
 impl Command {
     /// Returns the unary method for this command of a batch.
-    pub(crate) fn method(&self) -> MethodInfo {
+    pub fn method(&self) -> MethodInfo {
         match self {
             Command::Allocate(_) => ALLOCATE.info,
             Command::Confirm(_) => CONFIRM.info,
@@ -202,7 +200,7 @@ mod tests {
     use prost::Message as _;
 
     use super::ALL;
-    use crate::proto::DESCRIPTORS;
+    use crate::DESCRIPTORS;
 
     /// The part of `google.protobuf.FileDescriptorSet` that lists the methods.
     #[derive(Clone, PartialEq, prost::Message)]

@@ -18,12 +18,13 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use portwarden_storage::codec::{Ballot, Member, MembershipRecord, Position, SnapshotHead};
+use portwarden_storage::{self as storage, DataDir, SnapshotFile, StoreError};
+use portwarden_table::{self as table, Applied, Command, Event, Origin};
+
 use super::convert;
 use super::state_machine::{ApplyObserver, StateMachine, Table};
 use super::types::{NodeId, SnapshotMeta};
-use crate::storage::codec::{Ballot, Member, MembershipRecord, Position, SnapshotHead};
-use crate::storage::{self, DataDir, SnapshotFile, StoreError};
-use crate::table::{self, Applied, Command, Event, Origin};
 
 /// Writes a backup of the table to `out`, with the membership of its cluster.
 pub fn write_backup(table: &Table, out: &mut impl Write) -> io::Result<()> {

@@ -3,11 +3,13 @@
 use bytes::Bytes;
 use openraft::EntryPayload as Payload;
 use openraft::entry::RaftEntry as _;
+use portwarden_proto::peer as proto;
+use portwarden_storage::LogRecord;
+use portwarden_storage::codec::{
+    self, Ballot, CodecError, MembershipRecord, Position, SnapshotHead,
+};
 
 use super::types::{Entry, LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, Vote};
-use crate::proto::peer as proto;
-use crate::storage::LogRecord;
-use crate::storage::codec::{self, Ballot, CodecError, MembershipRecord, Position, SnapshotHead};
 
 // Records on disk.
 

@@ -40,12 +40,12 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 use openraft::raft::AppendEntriesRequest;
+use portwarden_runtime::guard;
 use tokio::time::{Instant, sleep};
 
 use super::log::READ_BYTES;
 use super::peer_client::STREAM_WINDOW_BYTES;
 use super::types::{Entry, EntryPayload, TypeConfig};
-use crate::runtime::guard;
 
 /// How long a request that only announces a new commit index waits for entries that can carry it.
 const COMMIT_WAIT: Duration = Duration::from_millis(1);
@@ -283,6 +283,7 @@ pub(super) fn paced(
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use portwarden_table::{Command, Millis};
     use rand::rngs::StdRng;
     use rand::{Rng as _, SeedableRng as _};
     use tokio::sync::mpsc;
@@ -290,8 +291,7 @@ mod tests {
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
     use super::*;
-    use crate::raft::types::{Batch, LeaderId, LogId, Vote};
-    use crate::table::{Command, Millis};
+    use crate::types::{Batch, LeaderId, LogId, Vote};
 
     const SEEDS: u64 = 300;
 
@@ -414,14 +414,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn no_request_is_produced_beyond_the_bytes_in_flight() {
         let large = |index| {
-            let spec = crate::table::WorkerSpec {
+            let spec = portwarden_table::WorkerSpec {
                 address: "x".repeat(IN_FLIGHT_MAX_BYTES / 2),
                 labels: Default::default(),
                 ranges: Vec::new(),
                 reserved: Default::default(),
                 gpus: Vec::new(),
                 identity: None,
-                ..crate::table::WorkerSpec::default()
+                ..portwarden_table::WorkerSpec::default()
             };
             let register = Command::RegisterWorker { name: "w1".parse().unwrap(), spec };
             let batch = Batch::new(Millis(0), vec![register]);

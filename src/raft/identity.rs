@@ -36,15 +36,15 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::type_config::alias::WatchReceiverOf;
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+use portwarden_proto::peer::{self as proto, Header};
+use portwarden_runtime::guard;
 
 use super::claims::Claim;
 use super::convert::{self, Malformed};
 use super::state_machine::TableView;
 use super::types::{LeaderId, LogId, Member, Membership, Metrics, NodeId, TypeConfig, Vote};
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::proto::peer::{self as proto, Header};
-use crate::runtime::guard;
 
 /// How far the term of a vote can be above the term of this node.
 ///

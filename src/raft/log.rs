@@ -7,10 +7,10 @@ use std::ops::{Bound, Range, RangeBounds};
 use futures::{Stream, StreamExt as _, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
+use portwarden_storage::LogStore;
 
 use super::convert;
 use super::types::{Entry, LogId, TypeConfig, Vote};
-use crate::storage::LogStore;
 
 /// Maximum size of the entries that one read returns, for a follower or for the state machine.
 pub(super) const READ_BYTES: usize = 4 << 20;

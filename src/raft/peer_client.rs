@@ -39,6 +39,18 @@ use openraft::raft::{
 };
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{OptionalSend, RPCTypes};
+use portwarden_identity::Role;
+use portwarden_net::tls::NodeTls;
+use portwarden_proto::peer as proto;
+use portwarden_proto::peer::append_response::Result as AppendResult;
+use portwarden_proto::peer::peer_client::PeerClient as Rpc;
+use portwarden_proto::peer::snapshot_request::Part;
+use portwarden_proto::peer::transfer_response::Refusal;
+use portwarden_runtime::blocking;
+use portwarden_runtime::guard;
+use portwarden_storage::{SnapshotFile, codec, fatal};
+use portwarden_transport::coalesce::channel;
+use portwarden_transport::error::{causes, is_connect_error, nobody_listens};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
@@ -52,18 +64,6 @@ use super::identity::{ClusterCell, Identities, LocalIdentity, RefusalKind};
 use super::state_machine::TableView;
 use super::types::{LeaderId, LogId, Member, Metrics, NodeId, Snapshot, TypeConfig, Vote};
 use super::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES};
-use crate::net::coalesce::channel;
-use crate::net::tls::NodeTls;
-use crate::net::transport_error::{causes, is_connect_error, nobody_listens};
-use crate::proto::peer as proto;
-use crate::proto::peer::append_response::Result as AppendResult;
-use crate::proto::peer::peer_client::PeerClient as Rpc;
-use crate::proto::peer::snapshot_request::Part;
-use crate::proto::peer::transfer_response::Refusal;
-use crate::proto::principal::Role;
-use crate::runtime::blocking;
-use crate::runtime::guard;
-use crate::storage::{SnapshotFile, codec, fatal};
 
 /// Time limit for a new TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

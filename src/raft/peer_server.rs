@@ -31,6 +31,19 @@ use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError,
     TransferLeaderRequest, VoteRequest,
 };
+use portwarden_identity::Role;
+use portwarden_net::connections::{Caller, ConnectInfo};
+use portwarden_proto::methods::{self, ISSUE_CERTIFICATES, NEWEST_REVISION};
+use portwarden_proto::peer as proto;
+use portwarden_proto::peer::append_response::Result as AppendResult;
+use portwarden_proto::peer::forward_response::Result as ForwardResult;
+use portwarden_proto::peer::peer_server::{Peer, PeerServer};
+use portwarden_proto::peer::snapshot_request::Part;
+use portwarden_proto::peer::transfer_response::Refusal;
+use portwarden_proto::{DOMAIN, Reason};
+use portwarden_runtime::{blocking, guard};
+use portwarden_storage::codec::{self, SnapshotHead};
+use portwarden_storage::{LogStore, SnapshotFile, SnapshotStore, StoreError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -50,19 +63,6 @@ use super::peer_client::{
 };
 use super::types::{LogId, NodeId, Raft, Snapshot, TypeConfig, Vote};
 use super::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES};
-use crate::net::connections::{Caller, ConnectInfo};
-use crate::proto::methods::{self, ISSUE_CERTIFICATES, NEWEST_REVISION};
-use crate::proto::peer as proto;
-use crate::proto::peer::append_response::Result as AppendResult;
-use crate::proto::peer::forward_response::Result as ForwardResult;
-use crate::proto::peer::peer_server::{Peer, PeerServer};
-use crate::proto::peer::snapshot_request::Part;
-use crate::proto::peer::transfer_response::Refusal;
-use crate::proto::principal::Role;
-use crate::proto::{DOMAIN, Reason};
-use crate::runtime::{blocking, guard};
-use crate::storage::codec::{self, SnapshotHead};
-use crate::storage::{LogStore, SnapshotFile, SnapshotStore, StoreError};
 
 /// How long a member can take to confirm that a new process with its id is really its own.
 const SESSION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -919,11 +919,11 @@ async fn on_disk<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use openraft::entry::RaftEntry as _;
+    use portwarden_storage::{DataDir, LogRecord, SimulatedDisk};
 
     use super::*;
-    use crate::raft::convert::position;
-    use crate::raft::types::{Entry, EntryPayload, LeaderId};
-    use crate::storage::{DataDir, LogRecord, SimulatedDisk};
+    use crate::convert::position;
+    use crate::types::{Entry, EntryPayload, LeaderId};
 
     fn at(index: u64) -> LogId {
         LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index }

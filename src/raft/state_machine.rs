@@ -26,6 +26,12 @@ use metrics::histogram;
 use openraft::entry::RaftPayload as _;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use portwarden_identity::Principal;
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+use portwarden_runtime::{BackgroundDrop, blocking};
+use portwarden_storage::{SnapshotFile, SnapshotStore, StoreError, fatal};
+use portwarden_table::{self as table, Applied, Checkpoint, Command, Event, Leader, Origin, Specs};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -34,12 +40,6 @@ use super::convert;
 use super::types::{
     Batch, BatchReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::proto::principal::Principal;
-use crate::runtime::{BackgroundDrop, blocking};
-use crate::storage::{SnapshotFile, SnapshotStore, StoreError, fatal};
-use crate::table::{self, Applied, Checkpoint, Command, Event, Leader, Origin, Specs};
 
 /// Pause before the next attempt to write a snapshot, if the disk was full.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
@@ -226,7 +226,7 @@ impl StateMachine {
         let apply = |((command, caller), number): ((&Command, Option<&Arc<Principal>>), u32)| {
             origin.caller = caller.cloned();
             #[cfg(planted)]
-            let command = &planted::on_this_process(command);
+            let command = &on_this_process(command);
             let (applied, events) = table::apply(state, &origin, command);
             self.observer.applied(&origin, command, &applied, &events);
             if let Command::Checkpoint(checkpoint) = command {
@@ -393,12 +393,25 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
+/// Returns the command, with the id of this process in it if [`planted::Bug::DependsOnProcess`] is on.
+#[cfg(planted)]
+fn on_this_process(command: &Command) -> Command {
+    let mut command = command.clone();
+    if let Command::Quarantine { reason, .. } = &mut command
+        && planted::is(planted::Bug::DependsOnProcess)
+    {
+        reason.push_str(&std::process::id().to_string());
+    }
+    command
+}
+
 #[cfg(test)]
 mod tests {
+    use portwarden_storage::DataDir;
+    use portwarden_table::Revision;
+
     use super::*;
-    use crate::raft::backup::NoObserver;
-    use crate::storage::DataDir;
-    use crate::table::Revision;
+    use crate::backup::NoObserver;
 
     /// A node with an older version can receive an entry that raises the feature level above what it supports.
     #[test]

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-pub use crate::storage::codec::{Batch, Member};
-use crate::table::{Applied, Specs};
+pub use portwarden_storage::codec::{Batch, Member};
+use portwarden_table::{Applied, Specs};
 
 /// The id of a member. After its removal, the id is never used again.
 pub type NodeId = u64;
@@ -36,5 +36,5 @@ pub type Membership = openraft::Membership<NodeId, Member>;
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 pub type Snapshot =
-    openraft::type_config::alias::SnapshotOf<TypeConfig, crate::storage::SnapshotFile>;
+    openraft::type_config::alias::SnapshotOf<TypeConfig, portwarden_storage::SnapshotFile>;
 pub type Metrics = openraft::RaftMetrics<TypeConfig>;

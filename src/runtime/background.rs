@@ -93,9 +93,10 @@ impl<T: Send> Drop for BackgroundDrop<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::mpsc::{Receiver, Sender, channel};
     use std::thread::{ThreadId, current};
+
+    use super::*;
 
     struct SendsThreadOnDrop(Sender<ThreadId>);
 

@@ -10,13 +10,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use portwarden_net::tls::{Authority, MachineCertificates, MachineRequest, SigningError, TlsError};
+use portwarden_proto::peer;
+use portwarden_runtime::blocking;
 use tonic::Status;
 
 use super::wall_clock::wall_clock;
 use super::{Node, NodeId};
-use crate::net::tls::{Authority, MachineCertificates, MachineRequest, SigningError, TlsError};
-use crate::proto::peer;
-use crate::runtime::blocking;
 
 /// The directory for `ca.crt` and `ca.key` in the data directory.
 pub(super) const CA_DIR: &str = "ca";

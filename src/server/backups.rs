@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use fail::fail_point;
 use metrics::{counter, gauge};
+use portwarden_raft::{self as raft, Table};
+use portwarden_table::Revision;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -20,8 +22,6 @@ use tokio::time::timeout;
 use tracing::{error, info};
 
 use super::{CallError, Node, RETRY_AFTER, ticks};
-use crate::raft::{self, Table};
-use crate::table::Revision;
 
 /// Size of one piece of a streamed backup.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -209,10 +209,10 @@ mod tests {
             .unwrap();
         std::fs::write(dir.path().join("notes"), "").unwrap();
         for revision in 1..=4 {
-            let restore = crate::table::StateBuilder::new(1, Revision(revision));
+            let restore = portwarden_table::StateBuilder::new(1, Revision(revision));
             table.state = restore.finish().unwrap();
             let path = write_one(dir.path(), &table, "c").unwrap();
-            let read = crate::raft::Backup::read(&path).unwrap();
+            let read = portwarden_raft::Backup::read(&path).unwrap();
             assert_eq!(read.state, table.state);
             retain(dir.path(), "c", 2).unwrap();
         }

@@ -19,14 +19,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fail::fail_point;
+use portwarden_proto::peer;
+use portwarden_raft::{JoinError, Member, NodeId, PeerNetwork, Raft};
+use portwarden_storage::Proposal;
+use portwarden_table::FEATURE_LEVEL;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{NodeConfig, StartError};
-use crate::proto::peer;
-use crate::raft::{JoinError, Member, NodeId, PeerNetwork, Raft};
-use crate::storage::Proposal;
-use crate::table::FEATURE_LEVEL;
 
 /// Pause between two rounds of probes.
 const PROBE_PAUSE: Duration = Duration::from_millis(200);

@@ -17,9 +17,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use portwarden_raft::{Metrics, NodeId};
+use portwarden_storage::LogStore;
+
 use super::{Inner, Node, ticks};
-use crate::raft::{Metrics, NodeId};
-use crate::storage::LogStore;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
@@ -90,8 +91,9 @@ fn shortening(id: NodeId, metrics: &Metrics, every: u64) -> u64 {
 mod tests {
     use std::collections::BTreeMap;
 
+    use portwarden_raft::{Member, Membership, StoredMembership};
+
     use super::*;
-    use crate::raft::{Member, Membership, StoredMembership};
 
     #[test]
     fn first_spans_of_members_differ() {

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use portwarden_raft::NodeId;
+use portwarden_table::Sizing;
+
 use super::backups::BackupPlan;
 use super::formation::Seeds;
-use crate::raft::NodeId;
-use crate::table::Sizing;
 
 /// The settings of one node.
 #[derive(Debug, Clone)]

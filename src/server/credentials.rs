@@ -14,6 +14,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use portwarden_net::host_of;
+use portwarden_net::tls::{
+    Authority, CA_LIFETIME, ClientTls, MachineCertificates, MachineRequest, ServerTls,
+    SigningError, TlsError, TlsFiles, is_valid_during, new_key, signing_request, unique_name,
+};
+use portwarden_runtime::write_file;
 use rcgen::KeyPair;
 use tokio::time::sleep;
 use tracing::warn;
@@ -21,12 +27,6 @@ use tracing::warn;
 use super::Node;
 use super::authority::{CA_DIR, Certified};
 use super::wall_clock::wall_clock;
-use crate::net::host_of;
-use crate::net::tls::{
-    Authority, CA_LIFETIME, ClientTls, MachineCertificates, MachineRequest, ServerTls,
-    SigningError, TlsError, TlsFiles, is_valid_during, new_key, signing_request, unique_name,
-};
-use crate::runtime::write_file;
 
 /// The directories for the files, in the data directory.
 const DIRS: [&str; 2] = [CA_DIR, "tls"];

@@ -3,8 +3,7 @@
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt as _;
-
-use crate::storage::{fatal, panic_text};
+use portwarden_storage::{fatal, panic_text};
 
 /// Runs a background task. If the task panics, the process exits. Otherwise the node could still lead, vote or look
 /// ready while a part of its work has stopped.

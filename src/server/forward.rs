@@ -15,14 +15,14 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use portwarden_identity::Principal;
+use portwarden_proto::peer;
+use portwarden_raft::{NodeId, PeerHooks};
+use portwarden_runtime::guard;
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{Deadline, Inner, LocalCalls, Node};
-use crate::proto::peer;
-use crate::proto::principal::Principal;
-use crate::raft::{NodeId, PeerHooks};
-use crate::runtime::guard;
 
 /// Maximum number of abandoned calls that are remembered. The oldest is dropped first.
 const ABANDONED_MAX: usize = 16_384;
@@ -43,7 +43,7 @@ pub(super) fn forwarded(
         method: method.into(),
         request,
         remaining_ms: remaining.as_millis() as u64,
-        request_id: crate::net::request_id::id(),
+        request_id: portwarden_net::request_id::id(),
         call: 0,
         caller: caller.map(|caller| (&**caller).into()),
     }

@@ -19,13 +19,18 @@
 //! The only voter of a cluster records its own move. A copy of its directory would be a cluster of its own, and nobody
 //! could notice it.
 //!
-//! [`PeerNetwork::relocate`]: crate::raft::PeerNetwork::relocate
+//! [`PeerNetwork::relocate`]: portwarden_raft::PeerNetwork::relocate
 
 use std::net::ToSocketAddrs as _;
 use std::time::Duration;
 
 use itertools::Itertools as _;
 use openraft::{ChangeMembers, ServerState};
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+use portwarden_raft::{JoinError, Member};
+use portwarden_runtime::blocking;
+use portwarden_table::Refusal;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::{info, warn};
@@ -35,11 +40,6 @@ use super::leader::membership::{MembershipView, NotChanged};
 use super::outcome::CallError;
 use super::status::Probed;
 use super::{Deadline, Node, NodeId, StartError};
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::raft::{JoinError, Member};
-use crate::runtime::blocking;
-use crate::table::Refusal;
 
 /// How long the leader waits for a response from the old and the new address. Each is asked twice at most.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);

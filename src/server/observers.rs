@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::raft::{ApplyObserver, CommandAt};
-use crate::table::{Applied, Checkpoint, Command, Event, Origin, State};
+use portwarden_raft::{ApplyObserver, CommandAt};
+use portwarden_table::{Applied, Checkpoint, Command, Event, Origin, State};
 
 pub(super) struct Observers(pub Vec<Arc<dyn ApplyObserver>>);
 

@@ -21,9 +21,8 @@
 use std::time::Duration;
 
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
-
-pub use crate::raft::ForwardError;
-use crate::raft::{NodeId, TypeConfig};
+pub use portwarden_raft::ForwardError;
+use portwarden_raft::{NodeId, TypeConfig};
 
 /// Why a call has no result. For each variant except `Unknown`, nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -32,16 +32,16 @@ use std::time::Duration;
 use fail::fail_point;
 use futures::future::join_all;
 use itertools::Itertools as _;
+use portwarden_identity::Principal;
+use portwarden_raft::{Batch, BatchReply, Raft};
+use portwarden_runtime::guard;
+use portwarden_storage::codec::Callers;
+use portwarden_table::{Applied, Command, Specs};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::outcome::{CallError, RETRY_AFTER, write_error};
 use super::wall_clock::wall_clock;
-use crate::proto::principal::Principal;
-use crate::raft::{Batch, BatchReply, Raft};
-use crate::runtime::guard;
-use crate::storage::codec::Callers;
-use crate::table::{Applied, Command, Specs};
 
 /// Maximum number of commands that wait in each lane.
 const LANE_COMMANDS_MAX: usize = 8192;
@@ -607,9 +607,9 @@ fn weight_bytes(command: &Command) -> usize {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use portwarden_table::{LeaseId, Millis};
 
     use super::*;
-    use crate::table::{LeaseId, Millis};
 
     #[tokio::test]
     async fn full_lane_rejects_commands_and_urgent_lane_has_its_own_capacity() {

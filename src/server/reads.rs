@@ -13,14 +13,14 @@
 use std::time::Duration;
 
 use openraft::ReadPolicy;
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+use portwarden_raft::{Raft, TableView};
+use portwarden_table::State;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::outcome::{CallError, RETRY_AFTER, read_error};
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::raft::{Raft, TableView};
-use crate::table::State;
 
 /// Maximum number of readers that wait for the next round.
 const READERS_MAX: usize = 16_384;
@@ -116,9 +116,9 @@ async fn round(raft: &Raft, view: &TableView) -> Result<State, CallError> {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use portwarden_table::{Revision, StateBuilder};
 
     use super::*;
-    use crate::table::{Revision, StateBuilder};
 
     fn at(revision: u64) -> State {
         StateBuilder::new(1, Revision(revision)).finish().unwrap()

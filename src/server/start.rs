@@ -7,6 +7,15 @@ use std::sync::{Arc, OnceLock};
 use futures::Stream;
 use openraft::Config;
 use openraft::async_runtime::watch::WatchReceiver;
+use portwarden_net::connections::{Kind, tcp_incoming};
+use portwarden_net::tls::NodeTls;
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+use portwarden_raft::{
+    ApplyObserver as _, ClusterCell, ClusterMismatch, Dial, LocalIdentity, NodeId, PeerNetwork,
+    Raft, RaftCell, StateMachine, peer_service, peer_transport, raft_config,
+};
+use portwarden_storage::{DataDir, StoreError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -26,15 +35,6 @@ use super::{
     STALE_READERS_MAX, backups, bootstrap, compaction, moves, observers, proposer, reads,
     telemetry, watch,
 };
-use crate::net::connections::{Kind, tcp_incoming};
-use crate::net::tls::NodeTls;
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::raft::{
-    ApplyObserver as _, ClusterCell, ClusterMismatch, Dial, LocalIdentity, NodeId, PeerNetwork,
-    Raft, RaftCell, StateMachine, peer_service, peer_transport, raft_config,
-};
-use crate::storage::{DataDir, StoreError};
 
 /// Why a node cannot start. Each message says what to do.
 #[derive(Debug, thiserror::Error)]

@@ -6,14 +6,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::future::join_all;
 use itertools::Itertools as _;
 use openraft::ServerState;
+use portwarden_proto::peer;
+use portwarden_raft::{Member, NodeId};
+use portwarden_table::{FEATURE_LEVEL, Millis, Phase, Sizing};
 use tokio::time::Instant;
 
 use super::health::lag::LAG_PROBLEM_ENTRIES;
 use super::wall_clock::wall_clock;
 use super::{Deadline, Node};
-use crate::proto::peer;
-use crate::raft::{Member, NodeId};
-use crate::table::{FEATURE_LEVEL, Millis, Phase, Sizing};
 
 /// Timeout of a probe to a member.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
@@ -294,7 +294,7 @@ impl Node {
             voter_peer: String::new(),
             voter_peer_at: None,
             last_acknowledged: None,
-            formation: self.inner.data.proposal().as_ref().map(peer::Formation::from),
+            formation: self.inner.data.proposal().as_ref().map(crate::formation::formation_of),
             recovering: !self.has_recovered(),
             certificate_expires_at_ms: self.inner.tls.get().map_or(0, |tls| {
                 let since_1970 = tls.expires_at().duration_since(UNIX_EPOCH).unwrap_or_default();

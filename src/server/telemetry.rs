@@ -12,18 +12,18 @@ use metrics::{
     Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
 use openraft::ServerState;
+use portwarden_net::connections::Kind;
+use portwarden_raft::{ApplyObserver, Metrics, NodeId};
+use portwarden_runtime::guard;
+use portwarden_table::limits::{ALLOCATIONS_MAX, LEASES_MAX, WORKERS_MAX};
+use portwarden_table::{
+    Applied, Cause, ChangeKind, Command, Event, FEATURE_LEVEL, Origin, Outcome, Phase, Refusal,
+    ReleaseReason, State, WorkerPhase,
+};
 
 use super::health::lag::Lags;
 use super::leader::sizing;
 use super::{Node, ticks};
-use crate::net::connections::Kind;
-use crate::raft::{ApplyObserver, Metrics, NodeId};
-use crate::runtime::guard;
-use crate::table::limits::{ALLOCATIONS_MAX, LEASES_MAX, WORKERS_MAX};
-use crate::table::{
-    Applied, Cause, ChangeKind, Command, Event, FEATURE_LEVEL, Origin, Outcome, Phase, Refusal,
-    ReleaseReason, State, WorkerPhase,
-};
 
 /// How often gauges are updated.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -416,9 +416,9 @@ fn show_lag(raft: &Metrics, lags: &mut Lags, shown: &mut BTreeSet<NodeId>) {
 #[cfg(test)]
 mod tests {
     use metrics_exporter_prometheus::PrometheusBuilder;
+    use portwarden_table::{Millis, apply};
 
     use super::*;
-    use crate::table::{Millis, apply};
 
     #[test]
     fn replayed_commands_are_not_counted() {

@@ -26,12 +26,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use imbl::Vector;
+use portwarden_raft::ApplyObserver;
+use portwarden_runtime::guard;
+use portwarden_table::{
+    Applied, Command, Event, Millis, Origin, Revision, Specs, State, WorkerName,
+};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
-
-use crate::raft::ApplyObserver;
-use crate::runtime::guard;
-use crate::table::{Applied, Command, Event, Millis, Origin, Revision, Specs, State, WorkerName};
 
 /// Maximum number of events that are kept for watchers that resume.
 pub const HISTORY_MAX_EVENTS: usize = 100_000;
@@ -464,9 +465,9 @@ impl Drop for Subscription {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use portwarden_table::{Outcome, WorkerSpec};
 
     use super::*;
-    use crate::table::{Outcome, WorkerSpec};
 
     fn worker(name: &str) -> WorkerName {
         name.parse().unwrap()
@@ -498,7 +499,7 @@ mod tests {
     }
 
     fn at(revision: u64) -> State {
-        crate::table::StateBuilder::new(1, Revision(revision)).finish().unwrap()
+        portwarden_table::StateBuilder::new(1, Revision(revision)).finish().unwrap()
     }
 
     /// Publishes a revision, and sends the events at once.

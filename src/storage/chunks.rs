@@ -211,7 +211,7 @@ pub(super) fn read_disk(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::ENTRY_MAX_BYTES;
+    use crate::ENTRY_MAX_BYTES;
 
     #[test]
     fn chunk_format_is_stable() {

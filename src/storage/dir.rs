@@ -27,12 +27,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use portwarden_runtime::guard;
 use tokio::sync::watch;
 
 use super::proposal::{self, Proposal};
 use super::purge_limit::Coverage;
 use super::{LogStore, SimulatedDisk, SnapshotStore, StoreError};
-use crate::runtime::guard;
 
 const IDENTITY: &str = "identity";
 /// The file whose lock the process holds, with the id of the process.

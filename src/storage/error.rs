@@ -33,7 +33,7 @@ pub enum StoreError {
     #[error("{}: {what}", .path.display())]
     Misuse { path: PathBuf, what: String },
     #[error(
-        "this binary uses the sync_file_range of the C library and not that of portwarden::storage::sync, so flushes would not be durable; build it with the default linker settings"
+        "this binary uses the sync_file_range of the C library and not that of portwarden_storage::sync, so flushes would not be durable; build it with the default linker settings"
     )]
     /// See [`super::sync`].
     NotDurable,
@@ -54,7 +54,7 @@ impl StoreError {
         move |source| StoreError::Io { path, what, source }
     }
 
-    pub(crate) fn damaged(path: &Path, what: impl Into<String>) -> StoreError {
+    pub fn damaged(path: &Path, what: impl Into<String>) -> StoreError {
         StoreError::Damaged { path: path.to_path_buf(), what: what.into() }
     }
 

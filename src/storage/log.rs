@@ -38,6 +38,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use metrics::histogram;
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+use portwarden_runtime::guard;
 use tokio::sync::Notify;
 
 use super::chunks::{chunks, key, parse_key, read_disk, read_entries};
@@ -50,9 +53,6 @@ use super::purge_limit::{Coverage, PurgeLimit};
 use super::recovery::{catch_panics, create_database, open_sled, sync_all_files};
 use super::simulated_disk::SimulatedDisk;
 use super::{StoreError, fatal, sync};
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::runtime::guard;
 
 /// Largest payload of one entry, in bytes.
 pub const ENTRY_MAX_BYTES: usize = 16 << 20;
@@ -964,8 +964,9 @@ fn scan(
 
 #[cfg(test)]
 mod tests {
+    use portwarden_table::{Command, Millis};
+
     use super::*;
-    use crate::table::{Command, Millis};
 
     /// After a restart, a committed position beyond the end of the log would be ignored. The node would
     /// then treat no entry as committed.

@@ -1,6 +1,6 @@
 //! The proposal for a new cluster that a node has accepted, in the file `proposal` of its data directory.
 //!
-//! `crate::server::formation` has the protocol. The file is text:
+//! `portwarden_server::formation` has the protocol. The file is text:
 //!
 //! ```text
 //! portwarden proposal, format 1

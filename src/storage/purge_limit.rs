@@ -12,9 +12,10 @@
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
 
+use portwarden_runtime::guard;
+
 use super::StoreError;
 use super::codec::Position;
-use crate::runtime::guard;
 
 /// The last known state of the log and of the snapshots.
 #[derive(Debug)]

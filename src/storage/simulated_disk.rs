@@ -7,6 +7,7 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use portwarden_runtime::guard;
 use sled::IVec;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -14,7 +15,6 @@ use tokio::time::{Instant, timeout_at};
 use super::codec::{self, Ballot, Position};
 use super::disk::{Changes, Disk, Key, Pairs};
 use super::{chunks, log};
-use crate::runtime::guard;
 
 /// Clones share the same disk.
 #[derive(Debug, Clone, Default)]

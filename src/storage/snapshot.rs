@@ -22,6 +22,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use portwarden_runtime::guard;
+use portwarden_table::State;
 use rustix::fs::{Advice, fadvise};
 use tempfile::{NamedTempFile, TempPath};
 
@@ -29,8 +31,6 @@ use super::StoreError;
 use super::codec::{self, SnapshotHead, StateDecoder};
 use super::dir::{DirLock, sync_dir};
 use super::purge_limit::Coverage;
-use crate::runtime::guard;
-use crate::table::State;
 
 const MAGIC: &[u8; 6] = b"PWSNAP";
 const VERSION: u16 = 1;

@@ -13,12 +13,12 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use portwarden_identity::{Principal, Role};
 
 use super::claim::{Claim, Placement};
 use super::command::{Command, Refusal};
 use super::name::{InstanceName, LeaseId, Millis};
 use super::state::State;
-use crate::proto::principal::{Principal, Role};
 
 /// Refuses a command that would change an object of somebody else.
 pub(super) fn check_access(

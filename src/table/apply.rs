@@ -13,6 +13,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use portwarden_identity::Principal;
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
 
 use super::access::{AccessToken, TokenHash, check_access};
 use super::allocation::{
@@ -31,9 +34,6 @@ use super::ports::{Pool, PortUnavailable, Quarantine, Source};
 use super::sizing::Sizing;
 use super::state::{FEATURE_LEVEL, State, uuids};
 use super::worker::{GpuSpec, Identity, Worker, WorkerPatch, WorkerPhase, WorkerSpec};
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::proto::principal::Principal;
 
 /// Applies one command. This never fails: the outcome may be a refusal, which changes nothing.
 ///

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use portwarden_identity::Principal;
 use smallvec::SmallVec;
 
 use super::access::{AccessToken, TokenHash};
@@ -21,7 +22,6 @@ use super::name::{
 use super::ports::PortUnavailable;
 use super::sizing::Sizing;
 use super::worker::{Identity, RangeSpec, Worker, WorkerPatch, WorkerPhase, WorkerSpec};
-use crate::proto::principal::Principal;
 
 /// A change of the table, proposed by a client, an operator or the leader itself.
 ///

@@ -9,6 +9,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use portwarden_identity::{Principal, Scope};
 use sha2::{Digest as _, Sha256};
 
 use super::access::AccessToken;
@@ -22,7 +23,6 @@ use super::ports::{PastPortState, Pool, Quarantine};
 use super::sizing::Sizing;
 use super::state::State;
 use super::worker::{GpuSpec, Identity, RangeSpec, Worker, WorkerSpec};
-use crate::proto::principal::{Principal, Scope};
 
 /// A SHA-256 digest. Equal tables have equal digests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -54,7 +54,7 @@ pub(super) fn place(state: &mut State, claim: &Claim) -> Result<WorkerName, Refu
                 .candidates(least, *policy)
                 .take(PLACEMENT_CANDIDATES_MAX);
             #[cfg(planted)]
-            let found = crate::planted::in_hash_order(found);
+            let found = portwarden_planted::in_hash_order(found);
             let mut tally = ShortageTally::new(claim, selector, state.feature_level);
             for worker in found.filter_map(|name| state.worker(name)) {
                 if tally.ports_left == 0 {

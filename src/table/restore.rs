@@ -14,13 +14,14 @@
 //! - **Members.** The new cluster may use all node ids again.
 //! - **Access tokens.** The new cluster has none: some may have been revoked since the backup.
 
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+
 use super::allocation::Allocation;
 use super::invariants::COUNTER_MAX;
 use super::name::{Millis, Revision, Token};
 use super::state::State;
 use super::worker::{Worker, WorkerPhase};
-#[cfg(planted)]
-use crate::planted::{self, Bug};
 
 /// The amount by which a restore raises the revision if the clock cannot be used. A cluster with 1000 changes
 /// per second needs more than 30 years for it. It is also small enough that programs can store revisions as

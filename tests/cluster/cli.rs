@@ -420,7 +420,7 @@ fn subcommands(command: &clap::Command, path: &[String], all: &mut Vec<Vec<Strin
 #[test]
 fn help_has_examples_and_completion_covers_all_subcommands() {
     let mut all = Vec::new();
-    subcommands(&portwarden::cli::Cli::command(), &[], &mut all);
+    subcommands(&portwarden_cli::Cli::command(), &[], &mut all);
     assert!(all.len() > 20, "{all:?}");
     let mut without = Vec::new();
     for path in &all {

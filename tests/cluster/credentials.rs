@@ -4,11 +4,11 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use portwarden::client::read_token;
-use portwarden::net::coalesce::channel;
-use portwarden::net::tls::organization;
-use portwarden::proto::methods::{self, MethodInfo};
-use portwarden::proto::principal::Role;
+use portwarden_client::read_token;
+use portwarden_identity::Role;
+use portwarden_net::tls::organization;
+use portwarden_proto::methods::{self, MethodInfo};
+use portwarden_transport::coalesce::channel;
 use rcgen::{CertificateParams, DistinguishedName, DnType, Issuer, KeyPair};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;

@@ -10,9 +10,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use portwarden::client::{Client, Options};
-use portwarden::proto::v1;
-use portwarden::storage::FATAL_EXIT;
+use portwarden_client::{Client, Options};
+use portwarden_proto::v1;
+use portwarden_storage::FATAL_EXIT;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

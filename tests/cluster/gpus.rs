@@ -3,11 +3,11 @@
 
 use serde_json::{Value, json};
 
+use self::stand_in::StandIn;
 use crate::requires;
 use crate::run::worker_here;
 use crate::spawned::Spawned;
 use crate::support::{Cluster, wait_for};
-use stand_in::StandIn;
 
 #[path = "../../src/agent/host/stand_in.rs"]
 mod stand_in;

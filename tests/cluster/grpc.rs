@@ -5,10 +5,10 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use portwarden::proto::v1::batch_command::Command;
-use portwarden::proto::v1::batch_result::Answer;
-use portwarden::proto::v1::{self, claim::Placement, port_request::Ports};
-use portwarden::proto::{DOMAIN, Reason};
+use portwarden_proto::v1::batch_command::Command;
+use portwarden_proto::v1::batch_result::Answer;
+use portwarden_proto::v1::{self, claim::Placement, port_request::Ports};
+use portwarden_proto::{DOMAIN, Reason};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 use tonic_health::pb::health_check_response::ServingStatus;

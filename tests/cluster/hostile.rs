@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::future::Either;
-use portwarden::proto::{Reason, v1};
+use portwarden_proto::{Reason, v1};
 use prost::Message as _;
 use prost::bytes::{Buf, BufMut as _, Bytes};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -284,7 +284,7 @@ fn every_one_of_2000_concurrent_calls_gets_a_response() {
 #[test]
 fn idle_connections_do_not_block_other_clients() {
     let Some(()) = requires::time() else { return };
-    portwarden::net::connections::raise_file_limit();
+    portwarden_net::connections::raise_file_limit();
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_999);
     let pids = cluster.pids();
@@ -309,7 +309,7 @@ fn idle_connections_do_not_block_other_clients() {
 #[test]
 fn node_with_too_many_connections_stays_in_the_cluster() {
     let Some(()) = requires::time() else { return };
-    portwarden::net::connections::raise_file_limit();
+    portwarden_net::connections::raise_file_limit();
     let mut cluster = Cluster::prepare(3);
     for at in 0..3 {
         let mut command = Command::new("bash");

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
-use portwarden::client::ClientTls;
-use portwarden::net::connections::raise_file_limit;
-use portwarden::proto::v1;
-use portwarden::proto::v1::allocator_client::AllocatorClient;
+use portwarden_client::ClientTls;
+use portwarden_net::connections::raise_file_limit;
+use portwarden_proto::v1;
+use portwarden_proto::v1::allocator_client::AllocatorClient;
 use prost::bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use portwarden::proto::peer::peer_client::PeerClient;
-use portwarden::proto::peer::{self, Header};
+use portwarden_proto::peer::peer_client::PeerClient;
+use portwarden_proto::peer::{self, Header};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
-use portwarden::client::read_token;
+use portwarden_client::read_token;
 use serde_json::{Value, json};
 
 use crate::requires;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use portwarden::proto::{Reason, v1};
+use portwarden_proto::{Reason, v1};
 use tokio::task::JoinSet;
 use tonic::{Code, Request};
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use fail::FailScenario;
-use portwarden::grpc::startup::{Listeners, Server};
-use portwarden::server::{ClusterStart, Lifecycle, NodeConfig, Upkeep};
-use portwarden::table::FEATURE_LEVEL;
+use portwarden_grpc::startup::{Listeners, Server};
+use portwarden_server::{ClusterStart, Lifecycle, NodeConfig, Upkeep};
+use portwarden_table::FEATURE_LEVEL;
 
 use crate::support::{Cluster, wait_for};
 use crate::wire::block_on;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use portwarden::server::leader::membership::MEMBERS_MAX;
-use portwarden::table::FEATURE_LEVEL;
+use portwarden_server::leader::membership::MEMBERS_MAX;
+use portwarden_table::FEATURE_LEVEL;
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;

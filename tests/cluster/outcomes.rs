@@ -17,9 +17,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use fail::FailScenario;
-use portwarden::grpc::startup::{Listeners, Server};
-use portwarden::proto::{Reason, v1};
-use portwarden::server::{CallError, ClusterStart, Lifecycle, NodeConfig, Upkeep};
+use portwarden_grpc::startup::{Listeners, Server};
+use portwarden_proto::{Reason, v1};
+use portwarden_server::{CallError, ClusterStart, Lifecycle, NodeConfig, Upkeep};
 use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};

@@ -7,11 +7,11 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use futures::future::join_all;
-use portwarden::net::tls::{new_key, principal_of, signing_request};
-use portwarden::proto::peer::forward_response::Result as ForwardResult;
-use portwarden::proto::peer::peer_client::PeerClient;
-use portwarden::proto::peer::{self, Header, LeaderId};
-use portwarden::table::FEATURE_LEVEL;
+use portwarden_net::tls::{new_key, principal_of, signing_request};
+use portwarden_proto::peer::forward_response::Result as ForwardResult;
+use portwarden_proto::peer::peer_client::PeerClient;
+use portwarden_proto::peer::{self, Header, LeaderId};
+use portwarden_table::FEATURE_LEVEL;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio_rustls::rustls::pki_types::CertificateDer;

@@ -15,8 +15,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use portwarden::client::{Client, ClientError};
-use portwarden::proto::v1;
+use portwarden_client::{Client, ClientError};
+use portwarden_proto::v1;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 

@@ -30,7 +30,7 @@ impl Disk {
     }
 
     fn free_bytes(&self) -> u64 {
-        portwarden::storage::free_bytes(&self.0).expect("its free space")
+        portwarden_storage::free_bytes(&self.0).expect("its free space")
     }
 
     /// The file with which a test uses up the space.

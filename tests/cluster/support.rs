@@ -26,12 +26,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use portwarden::client::{Client, Options};
+use portwarden_client::{Client, Options};
 use rustix::process::Signal;
 use serde_json::Value;
 
-pub use runner::{Node, http_get};
-use runner::{PEER_PORT, loopback_addresses, metric, poll_within};
+pub use self::runner::{Node, http_get};
+use self::runner::{PEER_PORT, loopback_addresses, metric, poll_within};
 
 /// The time after which [`wait_for`] panics. It is long enough for a busy machine: no test measures speed.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);

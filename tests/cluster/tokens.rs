@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use portwarden::client::read_token;
+use portwarden_client::read_token;
 
 use crate::requires;
 use crate::support::{BINARY, CliOutput, Cluster, wait_for};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use itertools::Itertools as _;
-use portwarden::table::FEATURE_LEVEL;
+use portwarden_table::FEATURE_LEVEL;
 use serde_json::Value;
 
 use crate::backup::{restored, same_holdings};

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use portwarden::proto::v1::allocator_client::AllocatorClient;
-use portwarden::proto::v1::cluster_client::ClusterClient;
-use portwarden::proto::v1::leases_client::LeasesClient;
-use portwarden::proto::v1::workers_client::WorkersClient;
-use portwarden::proto::v1::{self, claim::Placement, port_request::Ports};
-use portwarden::proto::{DOMAIN, Reason};
+use portwarden_proto::v1::allocator_client::AllocatorClient;
+use portwarden_proto::v1::cluster_client::ClusterClient;
+use portwarden_proto::v1::leases_client::LeasesClient;
+use portwarden_proto::v1::workers_client::WorkersClient;
+use portwarden_proto::v1::{self, claim::Placement, port_request::Ports};
+use portwarden_proto::{DOMAIN, Reason};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};

@@ -17,8 +17,8 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
 use serde::{Deserialize, Serialize};
 
 pub type Nanos = u64;

@@ -38,8 +38,8 @@ use std::path::PathBuf;
 
 use clap::Parser as _;
 
-use history::History;
-use run::{Plan, command_line};
+use self::history::History;
+use self::run::{Plan, command_line};
 
 /// Run a cluster of real processes under faults, and check all responses. Needs root
 #[derive(clap::Parser)]

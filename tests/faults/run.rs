@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use portwarden::client::{self, Client};
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
+use portwarden_client::{self as client, Client};
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use sha2::{Digest as _, Sha256};

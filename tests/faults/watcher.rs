@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use portwarden::proto::{Reason, v1};
+use portwarden_proto::{Reason, v1};
 use tokio::time::{sleep, timeout};
 use tonic_types::StatusExt as _;
 use v1::allocator_client::AllocatorClient;

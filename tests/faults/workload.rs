@@ -8,8 +8,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use tokio::time::sleep;

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use portwarden::client::Client;
-use portwarden::grpc::replay::Request;
-use portwarden::proto::v1;
-use portwarden::server::NodeId;
+use portwarden_client::Client;
+use portwarden_grpc::replay::Request;
+use portwarden_proto::v1;
+use portwarden_server::NodeId;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use tokio::time::sleep;

@@ -13,13 +13,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use portwarden::client::Client;
-use portwarden::grpc::WebAccess;
-use portwarden::grpc::startup::Server;
-use portwarden::raft::{self, Dial, NodeId};
-use portwarden::server::{ClusterStart, Lifecycle, Node, NodeConfig, Upkeep};
-use portwarden::storage::{DataDir, SimulatedDisk};
-use portwarden::table::Sizing;
+use portwarden_client::Client;
+use portwarden_grpc::WebAccess;
+use portwarden_grpc::startup::Server;
+use portwarden_raft::{self as raft, Dial, NodeId};
+use portwarden_server::{ClusterStart, Lifecycle, Node, NodeConfig, Upkeep};
+use portwarden_storage::{DataDir, SimulatedDisk};
+use portwarden_table::Sizing;
 use tokio::sync::Notify;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
@@ -371,7 +371,7 @@ impl Cluster {
         dir: PathBuf,
         id: NodeId,
         disk: SimulatedDisk,
-        state: portwarden::table::State,
+        state: portwarden_table::State,
         members: BTreeMap<NodeId, String>,
     ) -> Result<String, String> {
         let data = DataDir::simulated(&dir, id, disk).map_err(|error| error.to_string())?;

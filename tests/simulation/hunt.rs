@@ -1,6 +1,6 @@
 //! Searches for planted bugs: `scripts/planted`.
 //!
-//! The build contains several known bugs ([`portwarden::planted`]), and the environment variable [`CHOSEN`]
+//! The build contains several known bugs ([`portwarden_planted`]), and the environment variable [`CHOSEN`]
 //! enables one of them. For each bug this program runs seeds of the simulation until one reports a
 //! violation. If none does within the budget, it runs the other test binaries. The search shows that the
 //! tests would detect such bugs. Without a bug, the same seeds must pass.
@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use portwarden::planted::{ALL, Bug, CHOSEN};
+use portwarden_planted::{ALL, Bug, CHOSEN};
 
 use crate::entropy::real_now;
 use crate::runner::{self, Args};

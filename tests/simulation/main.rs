@@ -69,7 +69,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-use runner::{Args, Summary};
+use self::runner::{Args, Summary};
 
 /// Environment variable with the arguments of `scripts/simulate`.
 const ARGUMENTS: &str = "PORTWARDEN_SIMULATION";

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use portwarden::server::Lifecycle;
-use portwarden::table::{Millis, Sizing};
+use portwarden_server::Lifecycle;
+use portwarden_table::{Millis, Sizing};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 
-use portwarden::client::{Client, ClientError};
-use portwarden::proto::v1;
-use portwarden::table::{Allocation, Millis, State};
+use portwarden_client::{Client, ClientError};
+use portwarden_proto::v1;
+use portwarden_table::{Allocation, Millis, State};
 
 use crate::cluster::Cluster;
 use crate::plan::AVAILABLE_WITHIN;

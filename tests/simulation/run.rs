@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
-use portwarden::table;
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
+use portwarden_table as table;
 
 use crate::background::until_answered;
 use crate::caller::{Caller, Ended};

@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden::client::{Client, Options};
-use portwarden::server::DISAGREES_EXIT;
-use portwarden::storage::{FATAL_EXIT, SimulatedDisk};
+use portwarden_client::{Client, Options};
+use portwarden_server::DISAGREES_EXIT;
+use portwarden_storage::{FATAL_EXIT, SimulatedDisk};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 

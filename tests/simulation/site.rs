@@ -17,12 +17,12 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use portwarden::agent::host::sockets::{Socket, State};
-use portwarden::agent::host::{Host, SampleRequest, Seen};
-use portwarden::agent::{Agent, LocalPorts, Process, WorkerOptions};
-use portwarden::client::{Client, Clock, Holding, Keeper, LeaseStatus, Options};
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
+use portwarden_agent::host::sockets::{Socket, State};
+use portwarden_agent::host::{Host, SampleRequest, Seen};
+use portwarden_agent::{Agent, LocalPorts, Process, WorkerOptions};
+use portwarden_client::{Client, Clock, Holding, Keeper, LeaseStatus, Options};
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};

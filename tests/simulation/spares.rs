@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use portwarden::server::NodeId;
+use portwarden_server::NodeId;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;

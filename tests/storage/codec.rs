@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use portwarden::storage::SnapshotStore;
-use portwarden::storage::codec::*;
-use portwarden::table::{
+use portwarden_storage::SnapshotStore;
+use portwarden_storage::codec::*;
+use portwarden_table::{
     Claim, Command, FEATURE_LEVEL, Millis, Placement, Ports, Sizing, State, digest,
 };
 use proptest::prelude::*;
@@ -397,7 +397,7 @@ proptest! {
         let (block, place) = *place.get(&bytes);
         blocks[block][place] = byte;
         if let Ok(state) = decode(&blocks) {
-            prop_assert!(portwarden::table::check_invariants(&state).is_ok());
+            prop_assert!(portwarden_table::check_invariants(&state).is_ok());
         }
     }
 }

@@ -3,16 +3,17 @@
 //!
 //! `PORTWARDEN_ROUNDS` sets the number of rounds, and `PORTWARDEN_SEED` the random seed.
 
-use crate::requires;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use portwarden::storage::codec::{Ballot, Position};
-use portwarden::storage::{LogRecord, LogStore};
+use portwarden_storage::codec::{Ballot, Position};
+use portwarden_storage::{LogRecord, LogStore};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+
+use crate::requires;
 
 const ROUNDS: u64 = 40;
 /// Time limit for opening a damaged log.

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc;
 
-use portwarden::storage::codec::{Ballot, Position};
-use portwarden::storage::{DataDir, FATAL_EXIT, LogRecord, LogStore};
+use portwarden_storage::codec::{Ballot, Position};
+use portwarden_storage::{DataDir, FATAL_EXIT, LogRecord, LogStore};
 
 use crate::requires;
 

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::mpsc;
 
-use portwarden::storage::codec::{Ballot, Position};
-use portwarden::storage::{ENTRY_MAX_BYTES, LogRecord, LogStore};
+use portwarden_storage::codec::{Ballot, Position};
+use portwarden_storage::{ENTRY_MAX_BYTES, LogRecord, LogStore};
 
 fn at(term: u64, index: u64) -> Position {
     Position { term, node: 1, index }

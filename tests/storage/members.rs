@@ -1,7 +1,7 @@
 //! The members in log entries and snapshots: their encoding, and malformed lists.
 
-use portwarden::storage::codec::{self, *};
-use portwarden::table::{State, digest};
+use portwarden_storage::codec::{self, *};
+use portwarden_table::{State, digest};
 
 fn membership() -> MembershipRecord {
     let member = Member {

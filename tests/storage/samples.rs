@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use portwarden::proto::principal::{Principal, Role, Scope};
-use portwarden::table::*;
+use portwarden_identity::{Principal, Role, Scope};
+use portwarden_table::*;
 
 /// The origin of all sample commands.
 pub const ORIGIN: Origin =

@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use portwarden::storage::codec::{Member, MembershipRecord, Position, SnapshotHead};
-use portwarden::storage::{DataDir, LogRecord, SnapshotStore};
-use portwarden::table::limits::{QUARANTINE_PORTS_MAX, REASON_MAX_BYTES};
-use portwarden::table::{
-    self, Actor, Cause, ChangeKind, Command, Phase, RangeSpec, ReleaseReason, State, Tombstone,
-    WorkerPhase, WorkerSpec, digest,
+use portwarden_storage::codec::{Member, MembershipRecord, Position, SnapshotHead};
+use portwarden_storage::{DataDir, LogRecord, SnapshotStore};
+use portwarden_table::limits::{QUARANTINE_PORTS_MAX, REASON_MAX_BYTES};
+use portwarden_table::{
+    self as table, Actor, Cause, ChangeKind, Command, Phase, RangeSpec, ReleaseReason, State,
+    Tombstone, WorkerPhase, WorkerSpec, digest,
 };
 
 use crate::requires;

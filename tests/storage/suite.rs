@@ -1,22 +1,24 @@
 //! openraft's test suite for log stores and state machines.
 
-use crate::requires;
+use std::sync::Arc;
+
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
-use portwarden::raft::{ApplyObserver, StateMachine, TypeConfig};
-use portwarden::storage::{LogStore, SnapshotStore};
-use std::sync::Arc;
+use portwarden_raft::{ApplyObserver, StateMachine, TypeConfig};
+use portwarden_storage::{LogStore, SnapshotStore};
 use tempfile::TempDir;
+
+use crate::requires;
 
 struct Ignore;
 
 impl ApplyObserver for Ignore {
     fn applied(
         &self,
-        _: &portwarden::table::Origin,
-        _: &portwarden::table::Command,
-        _: &portwarden::table::Applied,
-        _: &[portwarden::table::Event],
+        _: &portwarden_table::Origin,
+        _: &portwarden_table::Command,
+        _: &portwarden_table::Applied,
+        _: &[portwarden_table::Event],
     ) {
     }
 }

@@ -1,12 +1,9 @@
 //! Tests of the table module through its public interface. [`properties`] compares it with a simple model
 //! over random commands, and [`golden`] with the recorded behavior of earlier releases.
 
-use portwarden::table::*;
+use portwarden_table::*;
 
 mod golden;
-#[allow(dead_code)] // the unit tests of the table module use the rest
-#[path = "../../src/table/tests/make.rs"]
-mod make;
 mod model;
 mod properties;
 

@@ -23,8 +23,9 @@ use std::io::{self, ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use portwarden_runtime::guard;
+
 use super::gpus::{AMD, ANSWER_MAX, GpuCalls, GpuSeen, Gpus, HANG_MAX, Look, collect};
-use crate::runtime::guard;
 
 const NODES: &str = "class/kfd/kfd/topology/nodes";
 const PROCESSES: &str = "class/kfd/kfd/proc";

@@ -10,10 +10,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use portwarden_proto::v1::liveness::Handle;
 use rustix::io::Errno;
 
-use crate::agent::processes::names_container;
-use crate::proto::v1::liveness::Handle;
+use crate::processes::names_container;
 
 /// `CGROUP_NS_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial cgroup namespace. In other
 /// namespaces, paths are relative to another root.

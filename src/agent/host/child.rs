@@ -15,6 +15,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use portwarden_proto::v1;
+use portwarden_runtime::spawn_blocking;
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitOptions, child_subreaper, getpid, getppid, kill_process,
     kill_process_group, pidfd_open, pidfd_send_signal, set_child_subreaper,
@@ -26,9 +28,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::processes;
-use crate::agent::{Process as Seen, Processes};
-use crate::proto::v1;
-use crate::runtime::spawn_blocking;
+use crate::{Process as Seen, Processes};
 
 /// Pause between two searches for orphans that have ended. Each search scans all processes.
 const REAP_PAUSE: Duration = Duration::from_secs(1);

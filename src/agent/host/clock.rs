@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use portwarden_client::Clock;
 use rustix::time::{ClockId, clock_gettime};
-
-use crate::client::Clock;
 
 /// Time since the boot, including suspensions: a lease also expires while the machine sleeps.
 pub fn boot_clock() -> Clock {

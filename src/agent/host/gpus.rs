@@ -27,9 +27,9 @@ use std::time::{Duration, Instant};
 use nvml_wrapper::enums::device::UsedGpuMemory;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};
+use portwarden_runtime::guard;
 
 use super::amd::Amd;
-use crate::runtime::guard;
 
 /// How long one look waits for the driver.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -344,7 +344,7 @@ impl<T: Send + 'static> Call<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::host::stand_in::StandIn;
+    use crate::host::stand_in::StandIn;
 
     fn driver(library: &StandIn) -> Nvidia {
         Nvidia::new(Some(library.path().into()))

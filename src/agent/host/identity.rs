@@ -5,9 +5,8 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 
+use portwarden_proto::v1;
 use rustix::net::{AddressFamily, SocketType, socket};
-
-use crate::proto::v1;
 
 /// The files that may contain the machine's id, in order of preference. systemd writes the first one at the first
 /// boot. The last one comes from the firmware, and only root can read it.

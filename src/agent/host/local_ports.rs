@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 
-use crate::agent::ranges::{LocalPorts, parse_spans};
+use crate::ranges::{LocalPorts, parse_spans};
 
 pub fn local_ports() -> io::Result<LocalPorts> {
     let read = |name: &str| {

@@ -4,7 +4,13 @@
 //! sample ([`Seen`]), so tests can run the rules over an invented host. [`Linux`] is the real implementation.
 //!
 //! All functions here block, because they read `/proc` and wait for the kernel. Asynchronous callers use
-//! `crate::runtime::spawn_blocking`.
+//! `portwarden_runtime::spawn_blocking`.
+
+#![expect(
+    clippy::disallowed_types,
+    clippy::disallowed_methods,
+    reason = "this module is the adapter to the host"
+)]
 
 mod amd;
 mod cgroups;
@@ -27,21 +33,23 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+use portwarden_runtime::guard;
 use rustix::process::{Pid, Signal, kill_process};
 
+pub use self::clock::{boot_clock, wall_clock_ms};
+use self::firewall::Firewall;
+use self::gpus::Gpus;
+pub use self::identity::{boot_id, host_name};
+pub use self::processes::start_ticks;
+pub use self::processes::{
+    describe as describe_process, pid_namespace, process_with, sees_other_users,
+};
+use self::proxies::Containers;
+use self::sockets::{Socket, State};
 use super::processes::Processes;
 use super::ranges::LocalPorts;
-use crate::proto::v1;
-use crate::proto::v1::liveness::Handle;
-use crate::runtime::guard;
-pub use clock::{boot_clock, wall_clock_ms};
-use firewall::Firewall;
-use gpus::Gpus;
-pub use identity::{boot_id, host_name};
-pub use processes::start_ticks;
-pub use processes::{describe as describe_process, pid_namespace, process_with, sees_other_users};
-use proxies::Containers;
-use sockets::{Socket, State};
 
 /// The ports and liveness handles to look at in one sample.
 #[derive(Debug, Clone, Default, PartialEq)]

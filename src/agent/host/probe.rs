@@ -106,11 +106,12 @@ pub fn describe_owner(port: u16) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::fmt::Debug;
     use std::net::{TcpListener, TcpStream, UdpSocket};
     use std::sync::atomic::{AtomicU16, Ordering};
     use std::time::{Duration, Instant};
+
+    use super::*;
 
     fn in_use(probe: &Probe, shown: &str) -> bool {
         matches!(probe, Probe::InUse(why) if why.starts_with(shown))

@@ -5,13 +5,12 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 
+use portwarden_proto::v1;
 use procfs::process::{FDTarget, Process as Proc, all_processes};
 use procfs::{ProcError, ProcResult};
-
 use rustix::io::Errno;
 
-use crate::agent::processes::{Process, Processes};
-use crate::proto::v1;
+use crate::processes::{Process, Processes};
 
 /// `PROC_PID_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial PID namespace.
 const INIT_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
@@ -205,9 +204,10 @@ pub fn in_time_namespace() -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::net::TcpListener;
     use std::process::{Command, Stdio};
+
+    use super::*;
 
     #[test]
     fn pids_are_read_if_the_program_name_is_not_utf8() {

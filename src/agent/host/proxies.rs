@@ -15,7 +15,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::processes;
-use crate::agent::processes::Processes;
+use crate::processes::Processes;
 
 /// The program names of port proxies. Docker's proxy has the container's address in its arguments. The others have a
 /// child in the container's network namespace, or the path of the namespace in their arguments.

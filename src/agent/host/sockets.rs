@@ -147,11 +147,12 @@ fn read(mut datagram: &[u8], found: &mut Vec<Socket>) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::net::{TcpListener, TcpStream, UdpSocket};
     use std::os::fd::AsFd;
 
     use rustix::net::{AddressFamily, SocketType, bind, socket};
+
+    use super::*;
 
     /// The states of this socket only. Other sockets may use its port for other remote addresses.
     fn states(of: impl AsFd, port: u16, udp: bool) -> Vec<State> {

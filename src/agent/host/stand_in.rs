@@ -17,7 +17,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/agent/host/stand_in.c");
+const SOURCE: &str = include_str!("stand_in.c");
 
 pub struct StandIn(tempfile::TempDir);
 
@@ -32,7 +32,9 @@ impl StandIn {
         let library = StandIn(tempfile::tempdir().expect("a directory"));
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-O1", "-Wall", "-Werror", "-o"]);
-        let built = compiler.arg(library.path()).arg(SOURCE).args(["-ldl"]).status();
+        let source = library.0.path().join("stand_in.c");
+        std::fs::write(&source, SOURCE).expect("the directory is there");
+        let built = compiler.arg(library.path()).arg(source).args(["-ldl"]).status();
         assert!(built.expect("the system has a C compiler, `cc`").success());
         library
     }

@@ -15,18 +15,18 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+use portwarden_runtime::spawn_blocking;
+use portwarden_table::limits::{CONTAINER_ID_MAX_BYTES, CONTAINER_ID_MIN_BYTES};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::agent::Processes;
-use crate::agent::host::child::{Child, ENDING, Program, start};
-use crate::agent::host::{Host, SampleRequest, liveness_of, signal_contained};
-use crate::proto::v1;
-use crate::proto::v1::liveness::Handle;
-use crate::runtime::spawn_blocking;
-use crate::table::limits::{CONTAINER_ID_MAX_BYTES, CONTAINER_ID_MIN_BYTES};
+use crate::Processes;
+use crate::host::child::{Child, ENDING, Program, start};
+use crate::host::{Host, SampleRequest, liveness_of, signal_contained};
 
 /// Pause between two checks of a container whose client has ended.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -17,14 +17,14 @@
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError, Holding, Keeper, LeaseStatus};
+use portwarden_proto::v1;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::{debug, info, warn};
 
 use super::super::RepeatedWarning;
 use super::{port_numbers, probe_ports};
-use crate::client::{Client, ClientError, Holding, Keeper, LeaseStatus};
-use crate::proto::v1;
 
 /// Pause between two attempts to confirm the allocation.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -326,10 +326,11 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 
+    use portwarden_grpc::fake::Fake;
+    use portwarden_table as table;
+
     use super::*;
-    use crate::agent::fake::{allocate_on_lease, start_node_with_worker};
-    use crate::grpc::fake::Fake;
-    use crate::table;
+    use crate::fake::{allocate_on_lease, start_node_with_worker};
 
     fn hold_with_keep(
         client: &Client,

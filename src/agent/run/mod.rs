@@ -40,26 +40,26 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_client::{Client, ClientError, Keeper, NoPortLeft, StartAttempt, StartError};
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+use portwarden_runtime::spawn_blocking;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+pub use self::container::ContainerSource;
+use self::container::Running;
+pub use self::hold::OnLeaseLost;
+use self::hold::{Hold, StopReason};
+pub use self::program::{check as check_command, names_cidfile};
+pub use self::readiness::Ready;
+use self::readiness::{Stage, stage};
+use self::reserve::{Reserved, reserve};
+use self::signals::{Signals, requests_termination};
 use super::host::child::{self, exit_code};
 use super::host::probe::{Probe, probe};
 use super::host::{Host, SampleRequest, boot_clock};
-use crate::client::{Client, ClientError, Keeper, NoPortLeft, StartAttempt, StartError};
-use crate::proto::v1;
-use crate::proto::v1::liveness::Handle;
-use crate::runtime::spawn_blocking;
-pub use container::ContainerSource;
-use container::Running;
-pub use hold::OnLeaseLost;
-use hold::{Hold, StopReason};
-pub use program::{check as check_command, names_cidfile};
-pub use readiness::Ready;
-use readiness::{Stage, stage};
-use reserve::{Reserved, reserve};
-use signals::{Signals, requests_termination};
 
 /// Shortest and longest pause between two checks whether a starting program listens.
 const CHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -584,7 +584,7 @@ mod tests {
     use super::super::host::Linux;
     use super::super::host::gpus::NoGpus;
     use super::*;
-    use crate::agent::fake::{allocate_on_lease, start_node_with_worker};
+    use crate::fake::{allocate_on_lease, start_node_with_worker};
 
     /// Another program may already use the ports and the GPU memory.
     #[tokio::test]

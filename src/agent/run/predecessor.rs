@@ -8,13 +8,14 @@
 use std::io;
 use std::ops::RangeInclusive;
 
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+
 use super::port_numbers;
-use crate::agent::host::{
+use crate::host::{
     Host, SampleRequest, boot_id, describe_process, pid_namespace, process_with, sees_other_users,
     start_ticks,
 };
-use crate::proto::v1;
-use crate::proto::v1::liveness::Handle;
 
 /// The process of a `run`. Pids and start times tell processes apart only on one boot and in one PID
 /// namespace.
@@ -136,10 +137,11 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
 
 #[cfg(test)]
 mod tests {
+    use portwarden_table::Uid;
+
     use super::*;
-    use crate::agent::host::Linux;
-    use crate::agent::host::gpus::NoGpus;
-    use crate::table::Uid;
+    use crate::host::Linux;
+    use crate::host::gpus::NoGpus;
 
     #[test]
     fn uid_identifies_the_process_and_is_valid() {

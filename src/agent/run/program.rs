@@ -22,9 +22,10 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
 
-use crate::agent::host::child::Program;
-use crate::agent::host::gpus::AMD;
-use crate::proto::v1;
+use portwarden_proto::v1;
+
+use crate::host::child::Program;
+use crate::host::gpus::AMD;
 
 /// A placeholder in an argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

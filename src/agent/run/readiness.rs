@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::agent::host::Seen;
-use crate::agent::host::sockets::State;
+use crate::host::Seen;
+use crate::host::sockets::State;
 
 /// The ports on which a program must listen before its allocation is confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,8 +61,8 @@ pub fn stage(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::Process;
-    use crate::agent::host::sockets::Socket;
+    use crate::Process;
+    use crate::host::sockets::Socket;
 
     fn stage_of(ready: Ready, sockets: &[(u16, State, u32)]) -> Stage {
         let socket = |&(port, state, pid): &(u16, State, u32)| {

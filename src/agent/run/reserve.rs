@@ -14,16 +14,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_client::{Client, ClientError, Holding, Keeper};
+use portwarden_proto::{Precondition, Reason, v1};
+use portwarden_runtime::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 use tracing::{debug, info, warn};
 
 use super::predecessor::{self, Predecessor, remains_of};
 use super::{Job, RunError, check_host, hold};
-use crate::agent::host::Host;
-use crate::client::{Client, ClientError, Holding, Keeper};
-use crate::proto::{Precondition, Reason, v1};
-use crate::runtime::spawn_blocking;
+use crate::host::Host;
 
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);

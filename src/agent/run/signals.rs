@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-use crate::agent::host::child::ENDING;
+use crate::host::child::ENDING;
 
 /// The signals that `run` forwards. None of them ends `run` itself. Signals that were ignored when `run` started, as
 /// by `nohup`, stay ignored by `run` and by the program.

@@ -4,10 +4,11 @@
 
 use std::sync::Arc;
 
+use portwarden_client::batch::{Answer, Command, release};
+use portwarden_client::{Batcher, Client};
+use portwarden_proto::v1;
+
 use super::load::{Caller, Done};
-use crate::client::batch::{Answer, Command, release};
-use crate::client::{Batcher, Client};
-use crate::proto::v1;
 
 /// Prepares claims for their next use, after they were granted. Each claim gets a new uid and the next worker in
 /// turn. Without workers, the placement stays the same.

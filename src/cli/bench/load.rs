@@ -9,11 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use portwarden_runtime::guard;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-
-use crate::runtime::guard;
 
 /// Upper limit of the latency histogram. Longer calls are counted as this long.
 const LONGEST: Duration = Duration::from_secs(120);

@@ -20,13 +20,13 @@ use std::time::Duration;
 use clap::ValueEnum;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use indicatif::{ProgressBar, ProgressStyle};
+use portwarden_client::{Client, ClientError, Options, batch};
+use portwarden_proto::v1;
 use tokio::time::sleep;
 
+use self::callers::{BatchReads, Batches, Pairs, Reads, Turns};
+use self::load::{Caller, Report};
 use super::{Globals, output};
-use crate::client::{Client, ClientError, Options, batch};
-use crate::proto::v1;
-use callers::{BatchReads, Batches, Pairs, Reads, Turns};
-use load::{Caller, Report};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "Examples:

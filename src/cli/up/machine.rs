@@ -7,25 +7,25 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use itertools::Itertools as _;
+use portwarden_agent::host::gpus::NoGpus;
+use portwarden_agent::host::{Host as _, Linux};
+use portwarden_agent::{AgentError, WorkerOptions, check_owner};
+use portwarden_client::{Client, Options};
+use portwarden_grpc::startup::Server;
+use portwarden_net::host_of;
+use portwarden_net::tls::TlsFiles;
+use portwarden_proto::v1;
+use portwarden_server::Credentials;
+use portwarden_storage::DataDir;
+use portwarden_table::Sizing;
 use serde::{Deserialize, Serialize};
 
 use super::{Args, worker_of_host};
-use crate::agent::host::gpus::NoGpus;
-use crate::agent::host::{Host as _, Linux};
-use crate::agent::{AgentError, WorkerOptions, check_owner};
-use crate::cli::agent::to_cli_error;
-use crate::cli::certs::write;
-use crate::cli::client_config::ClientConfig;
-use crate::cli::serve::{UP_PORTS, UpNode};
-use crate::cli::{CliError, join_token, parse, usage};
-use crate::client::{Client, Options};
-use crate::grpc::startup::Server;
-use crate::net::host_of;
-use crate::net::tls::TlsFiles;
-use crate::proto::v1;
-use crate::server::Credentials;
-use crate::storage::DataDir;
-use crate::table::Sizing;
+use crate::agent::to_cli_error;
+use crate::certs::write;
+use crate::client_config::ClientConfig;
+use crate::serve::{UP_PORTS, UpNode};
+use crate::{CliError, join_token, parse, usage};
 
 /// The address of a machine without `--address`.
 const LOOPBACK: &str = "127.0.0.1";
@@ -330,7 +330,7 @@ mod tests {
         assert_eq!((again.host(), &*again.worker()), ("127.65.0.1", "gpu1"));
         let chain = |machine: &Machine| {
             let files = machine.credentials.as_ref().unwrap().of_node();
-            let tls = crate::net::tls::ServerTls::load(files.clone()).unwrap();
+            let tls = portwarden_net::tls::ServerTls::load(files.clone()).unwrap();
             (tls.name(), fs::read_to_string(files.cert).unwrap())
         };
         let before = chain(&first);

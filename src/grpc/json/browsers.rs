@@ -18,9 +18,8 @@ use axum::http::header::{
 use axum::http::uri::Authority;
 use axum::http::{HeaderValue, Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
+use portwarden_net::connections::{Caller, ConnectInfo};
 use tonic::Status;
-
-use crate::net::connections::{Caller, ConnectInfo};
 
 /// The headers that a page may send.
 const ALLOWED_HEADERS: &str = "authorization, content-type, connect-protocol-version, connect-timeout-ms, \

@@ -13,7 +13,7 @@ use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Status};
 
 use super::{JSON, messages};
-use crate::grpc::code_name;
+use crate::code_name;
 
 /// Converts a status into a response.
 pub(super) fn of(status: &Status) -> Response<Body> {

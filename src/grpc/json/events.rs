@@ -14,6 +14,7 @@ use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
+use portwarden_proto::v1;
 use prost::Message as _;
 use prost::bytes::Bytes;
 use serde_json::{Map, json};
@@ -23,11 +24,10 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use super::{convert, error_json, messages};
-use crate::grpc::bodies::RequestBody;
-use crate::grpc::dispatch::Api;
-use crate::grpc::errors;
-use crate::grpc::middleware::TIMEOUT_MAX;
-use crate::proto::v1;
+use crate::bodies::RequestBody;
+use crate::dispatch::Api;
+use crate::errors;
+use crate::middleware::TIMEOUT_MAX;
 
 /// The node sends a comment after this time without an event, so that proxies do not close the connection.
 const COMMENT_AFTER: Duration = Duration::from_secs(5);

@@ -7,14 +7,13 @@
 use std::fmt::Display;
 use std::sync::LazyLock;
 
+use portwarden_proto::DESCRIPTORS;
 use prost::Message as _;
 use prost::bytes::Bytes;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde_json::{Deserializer, Value};
 use tonic::Status;
 use tonic_types::pb;
-
-use crate::proto::DESCRIPTORS;
 
 /// Maximum length of the reason why a request is invalid.
 const ERROR_MAX_CHARS: usize = 500;

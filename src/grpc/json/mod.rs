@@ -28,25 +28,24 @@ use axum::http::header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::{self, HeaderMap, HeaderValue, Method, StatusCode, Version};
 use axum::middleware::Next;
 use http_body::Body as _;
+use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
+use portwarden_proto::methods;
+use portwarden_server::{CallError, Deadline};
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, body};
 use tower::Service;
 
-pub use browsers::WebAccess;
-pub(crate) use error_response::error_json;
-pub(super) use events::watch;
-
+pub use self::browsers::WebAccess;
+pub use self::error_response::error_json;
+pub(super) use self::events::watch;
 use super::authentication::Identity;
 use super::bodies::{RequestBody, wait_for_large_response};
 use super::dispatch::Api;
 use super::middleware::{TIMEOUT_MAX, timeout_of};
 use super::server::REQUEST_MAX_BYTES;
 use super::{errors, services};
-use crate::net::budget::UNCOUNTED_MAX_BYTES;
-use crate::proto::methods;
-use crate::server::{CallError, Deadline};
 
 const JSON: &str = "application/json";
 const GRPC_TIMEOUT: &str = "grpc-timeout";

@@ -4,6 +4,10 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_proto::{methods, v1};
+use portwarden_raft::ApplyObserver as _;
+use portwarden_server::CallError;
+use portwarden_table::{self as table, Origin};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -11,12 +15,8 @@ use tokio::time::timeout;
 
 use super::events::last_complete;
 use super::{REQUEST_MAX_BYTES, WebAccess};
-use crate::grpc::fake::{Fake, allocate, fake, listen};
-use crate::grpc::services;
-use crate::proto::{methods, v1};
-use crate::raft::ApplyObserver as _;
-use crate::server::CallError;
-use crate::table::{self, Origin};
+use crate::fake::{Fake, allocate, fake, listen};
+use crate::services;
 
 const JSON: &str = "Content-Type: application/json\r\n";
 

@@ -8,6 +8,8 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use itertools::Itertools as _;
+use portwarden_identity::{Principal, Role, Scope};
+use portwarden_transport::tls::{TlsError, invalid, read, read_certificates, read_own};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateSigningRequestParams,
     DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -17,11 +19,8 @@ use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::server::ParsedCertificate;
 
-use super::{
-    PrincipalError, TlsError, invalid, organization, principal_of, read, read_certificates,
-    read_own, read_validity, scope_uris,
-};
-use crate::proto::principal::{Principal, Role, Scope};
+use super::server::read_validity;
+use super::{PrincipalError, organization, principal_of, scope_uris};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// How long a CA is valid, unless an operator chooses another time.

@@ -10,6 +10,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_transport::tls::{provider, tls13};
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -20,8 +21,6 @@ use tokio_rustls::rustls::client::danger::{
 };
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{DigitallySignedStruct, Error, SignatureScheme};
-
-use super::{provider, tls13};
 
 /// Returns the CA of the node at `address`, if its certificate has this SHA-256 (in hexadecimal digits).
 pub async fn find_authority(

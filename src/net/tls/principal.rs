@@ -7,11 +7,10 @@
 //! | Subject Alternative Name, URI | its [`Scope`]: `portwarden:names:PREFIX`, `portwarden:worker:NAME` |
 
 use itertools::Itertools as _;
+use portwarden_identity::{Principal, Role, Scope};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
-
-use crate::proto::principal::{Principal, Role, Scope};
 
 const ROLE: &str = "portwarden:";
 const NAMES: &str = "portwarden:names:";
@@ -92,10 +91,10 @@ pub fn scope_uris(scope: &Scope) -> impl Iterator<Item = String> {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_identity::PRINCIPAL_TEXT_MAX_BYTES;
     use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType};
 
     use super::*;
-    use crate::proto::principal::PRINCIPAL_TEXT_MAX_BYTES;
 
     /// Creates a certificate with these fields.
     fn certificate(fields: &[(DnType, &str)], uris: &[String]) -> CertificateDer<'static> {

@@ -1,10 +1,17 @@
 //! The server side of TLS.
 
+#![expect(clippy::disallowed_types, reason = "certificates expire in real time")]
+
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use portwarden_identity::{Principal, Role};
+use portwarden_transport::reloaded::Reloaded;
+use portwarden_transport::tls::{
+    ClientTls, TlsError, invalid, provider, read_own, read_roots, tls13,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -15,11 +22,8 @@ use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::{TlsAcceptor, server};
 use x509_parser::parse_x509_certificate;
 
-use super::{
-    ClientTls, Reloaded, TlsError, invalid, principal_of, provider, read_own, read_roots, tls13,
-};
-use crate::net::host_of;
-use crate::proto::principal::{Principal, Role};
+use super::principal_of;
+use crate::host_of;
 
 /// The PEM files of a node.
 #[derive(Debug, Clone)]

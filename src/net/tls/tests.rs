@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::join;
+use portwarden_identity::{Principal, Role, Scope};
+use portwarden_transport::reloaded::CHECK_INTERVAL;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair,
     date_time_ymd,
@@ -23,8 +25,6 @@ use super::{
     find_authority, fingerprint, is_valid_during, new_key, organization, principal_of,
     signing_request,
 };
-use crate::net::reloaded::CHECK_INTERVAL;
-use crate::proto::principal::{Principal, Role, Scope};
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 

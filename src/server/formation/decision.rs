@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools as _;
-
-use crate::storage::Proposal;
+use portwarden_storage::Proposal;
 
 /// The flags `--join` and `--expect`, which are the same on all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

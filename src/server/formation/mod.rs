@@ -38,23 +38,24 @@ use std::time::Duration;
 
 use fail::fail_point;
 use futures::future::join_all;
+use portwarden_net::connections::{Kind, tcp_incoming};
+use portwarden_net::tls::NodeTls;
+use portwarden_proto::peer::{self, peer_server::PeerServer};
+use portwarden_raft::{
+    CALL_MAX_BYTES, ClusterCell, Dial, LocalIdentity, PeerNetwork, peer_transport,
+};
+use portwarden_runtime::guard;
+use portwarden_storage::{DataDir, Proposal, StoreError};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info, warn};
 
-pub use decision::Seeds;
-use decision::{NodeState, Report, Reports, Step, after_accepting, before_accepting};
-use peer_service::WaitingNode;
-
+pub use self::decision::Seeds;
+use self::decision::{NodeState, Report, Reports, Step, after_accepting, before_accepting};
+use self::peer_service::WaitingNode;
 use super::bootstrap::{Joined, try_to_join};
 use super::{ClusterStart, NodeConfig, NodeId, StartError};
-use crate::net::connections::{Kind, tcp_incoming};
-use crate::net::tls::NodeTls;
-use crate::proto::peer::{self, peer_server::PeerServer};
-use crate::raft::{CALL_MAX_BYTES, ClusterCell, Dial, LocalIdentity, PeerNetwork, peer_transport};
-use crate::runtime::guard;
-use crate::storage::{DataDir, Proposal, StoreError};
 
 /// Pause between two rounds of questions.
 const ASK_PAUSE: Duration = Duration::from_millis(200);
@@ -321,10 +322,9 @@ impl From<&Seeds> for peer::Formation {
     }
 }
 
-impl From<&Proposal> for peer::Formation {
-    fn from(proposal: &Proposal) -> peer::Formation {
-        let addresses: Vec<_> = proposal.peers().into_values().collect();
-        let expected = addresses.len() as u32;
-        peer::Formation { addresses, expected, accepted: proposal.cluster_id().into() }
-    }
+/// Describes the new cluster that this node has agreed to.
+pub(crate) fn formation_of(proposal: &Proposal) -> peer::Formation {
+    let addresses: Vec<_> = proposal.peers().into_values().collect();
+    let expected = addresses.len() as u32;
+    peer::Formation { addresses, expected, accepted: proposal.cluster_id().into() }
 }

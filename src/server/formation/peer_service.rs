@@ -4,14 +4,14 @@
 use std::sync::{Arc, Mutex};
 
 use futures::stream::BoxStream;
+use portwarden_proto::peer::{self, peer_server::Peer};
+use portwarden_runtime::guard;
+use portwarden_storage::Proposal;
+use portwarden_table::FEATURE_LEVEL;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::decision::Seeds;
-use crate::proto::peer::{self, peer_server::Peer};
-use crate::runtime::guard;
-use crate::server::bootstrap::listed;
-use crate::storage::Proposal;
-use crate::table::FEATURE_LEVEL;
+use crate::bootstrap::listed;
 
 /// The state that the node reports. Clones share the proposal.
 #[derive(Debug, Clone)]
@@ -62,7 +62,7 @@ impl Peer for WaitingNode {
             feature_level_max: FEATURE_LEVEL,
             version: env!("CARGO_PKG_VERSION").into(),
             formation: match (&proposal, &self.seeds) {
-                (Some(proposal), _) => Some(proposal.into()),
+                (Some(proposal), _) => Some(super::formation_of(proposal)),
                 (None, seeds) => seeds.as_ref().map(peer::Formation::from),
             },
             ..Default::default()

@@ -29,17 +29,19 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 
 use metrics::{counter, gauge, histogram};
+use portwarden_proto::peer;
+use portwarden_raft::{ApplyObserver, CommandAt, NodeId};
+use portwarden_runtime::guard;
+use portwarden_runtime::{BackgroundDrop, spawn_blocking};
+use portwarden_storage::exit_at_once;
+use portwarden_table::{
+    Applied, Checkpoint, Command, Digest, Event, Origin, Revision, State, digest,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::proto::peer;
-use crate::raft::{ApplyObserver, CommandAt, NodeId};
-use crate::runtime::guard;
-use crate::runtime::{BackgroundDrop, spawn_blocking};
-use crate::server::Node;
-use crate::server::status::PROBE_TIMEOUT;
-use crate::storage::exit_at_once;
-use crate::table::{Applied, Checkpoint, Command, Digest, Event, Origin, Revision, State, digest};
+use crate::Node;
+use crate::status::PROBE_TIMEOUT;
 
 /// Exit status of a replica whose table differs (`EX_SOFTWARE` of sysexits.h).
 pub const DISAGREES_EXIT: i32 = 70;
@@ -69,7 +71,7 @@ const TAKEN_KEPT: usize = 16;
 
 /// A digest of the table, and the point in the log at which it was taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) struct Taken {
+pub(crate) struct Taken {
     pub at: CommandAt,
     pub revision: Revision,
     pub digest: Digest,
@@ -141,7 +143,7 @@ impl DigestQueue {
 
 /// The consistency check of one replica. It observes all applied commands. Clones share it.
 #[derive(Clone)]
-pub(in crate::server) struct ConsistencyCheck(Arc<Shared>);
+pub(crate) struct ConsistencyCheck(Arc<Shared>);
 
 struct Shared {
     node: NodeId,
@@ -275,7 +277,7 @@ impl ApplyObserver for ConsistencyCheck {
 }
 
 /// Starts checks while this node leads: after `every_entries` applied entries, or after [`CHECKPOINT_EVERY`].
-pub(in crate::server) async fn run(node: Node, every_entries: u64) {
+pub(crate) async fn run(node: Node, every_entries: u64) {
     let mut last = Instant::now();
     let mut rest = Duration::ZERO;
     while node.runs() {
@@ -377,7 +379,7 @@ fn from_proto(answer: &peer::ProbeResponse) -> Option<Taken> {
 }
 
 /// Converts a digest for the response to a probe.
-pub(in crate::server) fn to_proto(taken: Taken) -> peer::TakenDigest {
+pub(crate) fn to_proto(taken: Taken) -> peer::TakenDigest {
     let Taken { at: (entry, command), revision, digest } = taken;
     peer::TakenDigest { entry, command, revision: revision.0, digest: digest.0.to_vec().into() }
 }
@@ -387,7 +389,7 @@ mod tests {
     use super::*;
 
     fn state(revision: u64) -> State {
-        crate::table::StateBuilder::new(1, Revision(revision)).finish().unwrap()
+        portwarden_table::StateBuilder::new(1, Revision(revision)).finish().unwrap()
     }
 
     fn taken(entry: u64, revision: u64) -> Taken {

@@ -23,15 +23,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use metrics::gauge;
+use portwarden_raft::NodeId;
+use portwarden_runtime::blocking;
+use portwarden_runtime::guard;
+use portwarden_storage::Reserve;
+use portwarden_table::{Command, State, WorkerPatch};
 use tokio::time::Instant;
 
-use crate::raft::NodeId;
-use crate::runtime::blocking;
-use crate::runtime::guard;
-use crate::server::status::PROBE_TIMEOUT;
-use crate::server::{CallError, Node, ticks};
-use crate::storage::Reserve;
-use crate::table::{Command, State, WorkerPatch};
+use crate::status::PROBE_TIMEOUT;
+use crate::{CallError, Node, ticks};
 
 /// How often a node checks its own disk.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -48,14 +48,14 @@ const RESERVE_DIVISOR: u64 = 4;
 
 /// The disk space of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) struct DiskSpace {
+pub(crate) struct DiskSpace {
     pub free_bytes: u64,
     pub low: bool,
 }
 
 /// The disk space of this node and, on the leader, of the others. Clones share it.
 #[derive(Clone)]
-pub(in crate::server) struct Space(Arc<Shared>);
+pub(crate) struct Space(Arc<Shared>);
 
 struct Shared {
     low_bytes: u64,
@@ -177,7 +177,7 @@ fn grows(command: &Command, state: &State) -> bool {
 
 impl Node {
     /// Decides for each command whether there is enough disk space to propose it. Used on the leader.
-    pub(in crate::server) fn admit(&self, commands: &[Command]) -> Vec<Result<(), CallError>> {
+    pub(crate) fn admit(&self, commands: &[Command]) -> Vec<Result<(), CallError>> {
         let Some(why) = self.refuses_growth() else { return vec![Ok(()); commands.len()] };
         let state = &self.table().state;
         let admit = |command| match grows(command, state) {
@@ -192,7 +192,7 @@ impl Node {
     }
 
     /// Returns why commands that make the table grow are refused now, or `None` if they are not.
-    pub(in crate::server) fn refuses_growth(&self) -> Option<String> {
+    pub(crate) fn refuses_growth(&self) -> Option<String> {
         if !self.inner.health.space.any_low() {
             return None;
         }
@@ -203,7 +203,7 @@ impl Node {
 }
 
 /// Checks the node's own disk while Raft runs.
-pub(in crate::server) async fn run(node: Node) {
+pub(crate) async fn run(node: Node) {
     let id = node.id().to_string();
     let mut every = ticks(CHECK_EVERY);
     while node.runs() {
@@ -218,7 +218,7 @@ pub(in crate::server) async fn run(node: Node) {
 }
 
 /// Probes the disk space of the other members while this node leads.
-pub(in crate::server) async fn probe_others(node: Node) {
+pub(crate) async fn probe_others(node: Node) {
     let mut every = ticks(LEADER_CHECK_EVERY);
     let mut probed_at: Option<Instant> = None;
     while node.runs() {
@@ -248,8 +248,9 @@ pub(in crate::server) async fn probe_others(node: Node) {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_table::Identity;
+
     use super::*;
-    use crate::table::Identity;
 
     #[test]
     fn boot_report_is_allowed_with_low_disk() {

@@ -12,17 +12,17 @@ use std::mem;
 use std::time::Duration;
 
 use metrics::gauge;
+use portwarden_storage::LogStore;
 use tracing::{info, warn};
 
-use crate::server::{Node, ticks};
-use crate::storage::LogStore;
+use crate::{Node, ticks};
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The disk counts as stalled if it has accepted nothing for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 /// Watches the disk while Raft runs.
-pub(in crate::server) async fn run(node: Node, log: LogStore) {
+pub(crate) async fn run(node: Node, log: LogStore) {
     let id = node.id().to_string();
     let mut every = ticks(CHECK_EVERY);
     let mut stalled = false;

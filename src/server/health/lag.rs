@@ -4,19 +4,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use portwarden_raft::NodeId;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::raft::NodeId;
-
 /// A follower counts as lagging if it is more entries than this behind the leader.
-pub(in crate::server) const LAG_PROBLEM_ENTRIES: u64 = 1000;
+pub(crate) const LAG_PROBLEM_ENTRIES: u64 = 1000;
 /// Minimum time between two messages about the same follower.
 const MESSAGE_EVERY: Duration = Duration::from_secs(5);
 
 /// For each follower that lags: the time of the last message about it, and its lag at that time.
 #[derive(Default)]
-pub(in crate::server) struct Lags(BTreeMap<NodeId, (Instant, u64)>);
+pub(crate) struct Lags(BTreeMap<NodeId, (Instant, u64)>);
 
 /// The message to log.
 #[derive(Debug, PartialEq, Eq)]

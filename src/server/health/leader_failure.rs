@@ -21,11 +21,11 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
+use portwarden_raft::Vote;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::raft::Vote;
-use crate::server::Node;
+use crate::Node;
 
 /// How often a follower checks the leader if nothing else indicates a failure.
 const CHECK_EVERY: Duration = Duration::from_millis(300);
@@ -35,7 +35,7 @@ const ELECTION_SPACING: Duration = Duration::from_millis(50);
 const ATTEMPTS: u32 = 8;
 
 /// Checks the leader while this node runs.
-pub(in crate::server) async fn watch(node: Node) {
+pub(crate) async fn watch(node: Node) {
     let network = &node.inner.network;
     let mut logged = None;
     loop {

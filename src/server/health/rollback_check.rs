@@ -23,12 +23,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use portwarden_proto::peer;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
-use crate::proto::peer;
-use crate::server::status::{PROBE_TIMEOUT, Probed};
-use crate::server::{Node, NodeId, StartError};
+use crate::status::{PROBE_TIMEOUT, Probed};
+use crate::{Node, NodeId, StartError};
 
 /// Maximum number of attempts. The node tries again if a member did not respond in time and no leader was found.
 const ATTEMPTS: u32 = 4;
@@ -40,7 +40,7 @@ type Answer<'a> = (NodeId, &'a peer::ProbeResponse);
 
 /// Fails if the leader has received the acknowledgement of an entry that this node does not have. Returns the last
 /// responses of the other members.
-pub(in crate::server) async fn check(node: &Node) -> Result<Probed, StartError> {
+pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
     let log = node.inner.data.log()?;
     let last_vote = log.vote().map_or((0, 0), |ballot| (ballot.term, ballot.node));
     let applied = node.inner.view.table().applied.map_or(0, |at| at.index);

@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use metrics::gauge;
+use portwarden_runtime::blocking;
+use portwarden_table::{Pool, Quarantine, Revision, Site, State, WorkerName, WorkerPhase};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::runtime::blocking;
-use crate::server::{Node, ticks};
-use crate::table::{Pool, Quarantine, Revision, Site, State, WorkerName, WorkerPhase};
+use crate::{Node, ticks};
 
 /// How often the metrics are updated.
 const EVERY: Duration = Duration::from_secs(5);
@@ -23,7 +23,7 @@ const NEARLY_FULL_DIVISOR: u32 = 10;
 
 /// Statistics over all workers at one revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(in crate::server) struct TableStats {
+pub(crate) struct TableStats {
     revision: Revision,
     /// The number of workers in each phase, in the order of [`WorkerPhase::ALL`].
     workers: [u64; WorkerPhase::ALL.len()],
@@ -172,7 +172,7 @@ impl TableStats {
 
 /// The newest statistics, and when they were counted.
 #[derive(Default)]
-pub(in crate::server) struct StatsCache(Mutex<(TableStats, Option<Instant>)>);
+pub(crate) struct StatsCache(Mutex<(TableStats, Option<Instant>)>);
 
 impl StatsCache {
     /// Returns statistics of the table that `now` returns. A caller that arrives while they are being counted
@@ -195,13 +195,13 @@ impl StatsCache {
 
 impl Node {
     /// Returns statistics of this node's own copy of the table.
-    pub(in crate::server) async fn table_stats(&self) -> TableStats {
+    pub(crate) async fn table_stats(&self) -> TableStats {
         self.inner.health.table_stats.of(|| self.table().state.clone()).await
     }
 }
 
 /// Updates the metrics while Raft runs.
-pub(in crate::server) async fn report(node: Node) {
+pub(crate) async fn report(node: Node) {
     let id = node.id().to_string();
     let mut every = ticks(EVERY);
     while node.runs() {
@@ -212,11 +212,12 @@ pub(in crate::server) async fn report(node: Node) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::table::{
+    use portwarden_table::{
         Claim, Command, InstanceName, Labels, Millis, Origin, Placement, Port, PortRequest, Ports,
         RangeSpec, Uid, WorkerSpec, apply,
     };
+
+    use super::*;
 
     fn port(number: u64) -> Port {
         Port::new("port", number).unwrap()

@@ -24,16 +24,16 @@ use itertools::Itertools as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
+use portwarden_proto::peer;
+use portwarden_raft::{LeaderId, LogId, Member, Metrics, NodeId, TypeConfig};
+use portwarden_table::{Command, Millis, Refusal};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 use tracing::{info, warn};
 
-use crate::proto::peer;
-use crate::raft::{LeaderId, LogId, Member, Metrics, NodeId, TypeConfig};
-use crate::server::outcome::{CallError, write_error};
-use crate::server::status::PROBE_TIMEOUT;
-use crate::server::{Deadline, Node, bootstrap, ticks};
-use crate::table::{Command, Millis, Refusal};
+use crate::outcome::{CallError, write_error};
+use crate::status::PROBE_TIMEOUT;
+use crate::{Deadline, Node, bootstrap, ticks};
 
 /// Maximum number of log entries that a learner may be behind when it is promoted. Under load, this many entries
 /// are always in flight.
@@ -42,7 +42,7 @@ pub const PROMOTE_LAG_MAX_ENTRIES: u64 = 256;
 pub const MEMBERS_MAX: usize = 16;
 /// A follower counts as live if it has responded to the leader within this time. A leader counts as live if its
 /// follower has received a message from it within this time.
-pub(in crate::server) const LIVE_WITHIN: Duration = Duration::from_millis(1500);
+pub(crate) const LIVE_WITHIN: Duration = Duration::from_millis(1500);
 /// How often the leader checks the membership for unfinished changes and incomplete records.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// How long a node tries to join again through one member, before it tries the next one.
@@ -150,7 +150,7 @@ pub enum NotChanged {
 }
 
 /// The membership from the leader's point of view, at one moment.
-pub(in crate::server) struct MembershipView {
+pub(crate) struct MembershipView {
     metrics: Metrics,
     /// The last leader that has contacted this node, and when.
     last_led: Option<(NodeId, Instant)>,
@@ -275,7 +275,7 @@ impl MembershipView {
 }
 
 impl Node {
-    pub(in crate::server) fn membership_view(&self) -> MembershipView {
+    pub(crate) fn membership_view(&self) -> MembershipView {
         MembershipView { metrics: self.inner.metrics(), last_led: self.inner.network.last_led() }
     }
 
@@ -490,10 +490,7 @@ impl Node {
     }
 
     /// Returns the voter that should lead after this node. Waits until one has caught up.
-    pub(in crate::server) async fn successor(
-        &self,
-        deadline: Deadline,
-    ) -> Result<NodeId, NotChanged> {
+    pub(crate) async fn successor(&self, deadline: Deadline) -> Result<NodeId, NotChanged> {
         successor(|| self.membership_view(), |id| self.answers(id), deadline).await
     }
 
@@ -581,7 +578,7 @@ impl Node {
 
     /// Makes one change, provided that the membership is still the one in `membership_view`. A voter that another member
     /// replaces becomes a learner.
-    pub(in crate::server) async fn change(
+    pub(crate) async fn change(
         &self,
         membership_view: &MembershipView,
         change: ChangeMembers<NodeId, Member>,
@@ -648,7 +645,7 @@ impl Node {
 
     /// Handles the request of a node that wants to join. A follower responds with the address of the leader. The
     /// caller has checked the header. `certificate` is the name in the node's certificate, and empty without TLS.
-    pub(in crate::server) async fn handle_join(
+    pub(crate) async fn handle_join(
         &self,
         request: peer::JoinRequest,
         certificate: &str,
@@ -817,26 +814,6 @@ fn remove_shared_certificates(
     shared
 }
 
-impl Member {
-    /// Returns the record with the incarnation and client address that the node reports, and with its certificate. An
-    /// incarnation and a certificate never change once they are set.
-    fn joined(&self, incarnation: &str, client: &str, certificate: &str) -> Member {
-        let is_other = !self.incarnation.is_empty() && self.incarnation != incarnation;
-        if incarnation.is_empty() || is_other {
-            return self.clone();
-        }
-        let client = if client.is_empty() { &self.client } else { client };
-        let bound = &self.certificate;
-        let certificate = if bound.is_empty() { certificate } else { bound };
-        Member {
-            incarnation: incarnation.into(),
-            client: client.into(),
-            certificate: certificate.into(),
-            ..self.clone()
-        }
-    }
-}
-
 /// Fails unless every member supports the feature level. Each member comes with the highest level that it supports.
 fn all_support(asked: u32, members: Vec<(NodeId, Option<u32>)>) -> Result<(), NotChanged> {
     for (id, known) in members {
@@ -904,7 +881,7 @@ async fn successor<Answer: Future<Output = bool>>(
 
 /// Runs on every node. On the leader, it finishes joint configurations, and keeps the records of the members up to
 /// date. On a learner, it repeats a request to join that was lost.
-pub(in crate::server) async fn maintain(node: Node) {
+pub(crate) async fn maintain(node: Node) {
     let mut every = ticks(CHECK_EVERY);
     let mut last_logged = None;
     let mut last_asked_all: Option<Instant> = None;
@@ -963,9 +940,9 @@ mod tests {
     use std::cell::Cell;
 
     use openraft::{Membership, StoredMembership};
+    use portwarden_raft::LeaderId;
 
     use super::*;
-    use crate::raft::LeaderId;
 
     /// The view of leader 1 with voters 1 to 3 and 1000 log entries. For each follower: its lag, and whether it is
     /// live.

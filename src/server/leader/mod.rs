@@ -2,6 +2,6 @@
 //! changes the membership.
 
 pub mod membership;
-pub(in crate::server) mod sizing;
+pub(crate) mod sizing;
 pub mod sweeper;
-pub(in crate::server) mod timers;
+pub(crate) mod timers;

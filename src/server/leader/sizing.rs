@@ -30,22 +30,22 @@ use futures::future::join_all;
 use itertools::Itertools as _;
 use metrics::{counter, gauge};
 use openraft::ChangeMembers;
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+use portwarden_raft::{Member, NodeId};
+use portwarden_runtime::guard;
+use portwarden_table::{Command, Invalid, Millis, Refusal, Sizing};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::membership::{MembershipView, NotChanged, PROMOTE_LAG_MAX_ENTRIES, TIDY_MAX};
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::raft::{Member, NodeId};
-use crate::runtime::guard;
-use crate::server::{ClusterStart, Deadline, Node};
-use crate::table::{Command, Invalid, Millis, Refusal, Sizing};
+use crate::{ClusterStart, Deadline, Node};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A new cluster gets its size before anybody stops it again.
 const PROPOSE_PAUSE: Duration = Duration::from_millis(50);
 /// The values of the label `kind` of the metric for automatic changes.
-pub(in crate::server) const KINDS: [&str; 3] = ["growth", "replacement", "removal"];
+pub(crate) const KINDS: [&str; 3] = ["growth", "replacement", "removal"];
 
 /// A member, as the leader sees it.
 #[derive(Debug, Clone)]
@@ -184,7 +184,7 @@ impl Absences {
 
 /// The voters that are gone, as this leader reports them in the status. Empty on all other nodes.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Replacements(Mutex<Reported>);
+pub(crate) struct Replacements(Mutex<Reported>);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Reported {
@@ -232,7 +232,7 @@ impl Reported {
 }
 
 /// Runs on every node, and keeps the number of voters while the node leads.
-pub(in crate::server) async fn run(node: Node) {
+pub(crate) async fn run(node: Node) {
     let overdue = gauge!("portwarden_voters_overdue", "node" => node.id().to_string());
     let mut absences = Absences::default();
     while node.runs() {

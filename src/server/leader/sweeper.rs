@@ -19,20 +19,20 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use metrics::{counter, gauge};
-use tokio::time::Instant;
-use tracing::{info, warn};
-
-use crate::raft::ApplyObserver;
-use crate::runtime::guard;
-use crate::server::leader::timers::millis;
-use crate::server::outcome::CallError;
-use crate::server::{Deadline, Node};
-use crate::table::{
+use portwarden_raft::ApplyObserver;
+use portwarden_runtime::guard;
+use portwarden_table::{
     Actor, Applied, Command, Event, Identity, Leader, Millis, Origin, Revision, WorkerName,
     WorkerPhase,
 };
-pub use evidence::{Drift, GpuUse, InUse, Sample};
-use evidence::{SampleContext, WorkerHistory};
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+pub use self::evidence::{Drift, GpuUse, InUse, Sample};
+use self::evidence::{SampleContext, WorkerHistory};
+use crate::leader::timers::millis;
+use crate::outcome::CallError;
+use crate::{Deadline, Node};
 /// Timeout of a proposal. If it fails, the next sample leads to the same command again.
 const PROPOSAL_MAX: Duration = Duration::from_secs(5);
 
@@ -72,7 +72,7 @@ fn describe(identity: Option<&Identity>) -> String {
 
 /// The evidence from all samples. Clones share it.
 #[derive(Clone, Default)]
-pub(in crate::server) struct Sweeper(Arc<Mutex<Sweeps>>);
+pub(crate) struct Sweeper(Arc<Mutex<Sweeps>>);
 
 #[derive(Default)]
 struct Sweeps {

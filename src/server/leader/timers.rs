@@ -26,20 +26,20 @@ use std::time::Duration;
 use futures::future::join_all;
 use metrics::counter;
 use openraft::ServerState;
-use tokio::time::{Instant, sleep};
-use tracing::{debug, info, warn};
-
+use portwarden_identity::Principal;
 #[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::proto::principal::Principal;
-use crate::raft::ApplyObserver;
-use crate::runtime::guard;
-use crate::server::outcome::CallError;
-use crate::server::{Lifecycle, Node, ticks};
-use crate::table::{
+use portwarden_planted::{self as planted, Bug};
+use portwarden_raft::ApplyObserver;
+use portwarden_runtime::guard;
+use portwarden_table::{
     Actor, Allocation, Applied, Command, Event, InstanceName, Leader, Lease, LeaseId, Millis,
     Origin, Phase, Port, ReclaimReason, Revision, Source, State, Worker, WorkerName, WorkerPhase,
 };
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+
+use crate::outcome::CallError;
+use crate::{Lifecycle, Node, ticks};
 
 /// How often the leader checks for timers that have run out.
 const TICK: Duration = Duration::from_millis(100);
@@ -80,7 +80,7 @@ struct Deadline {
 
 /// The timers of this node. Clones share them. They run only while the node leads.
 #[derive(Clone)]
-pub(in crate::server) struct Timers(Arc<Mutex<TimerQueue>>);
+pub(crate) struct Timers(Arc<Mutex<TimerQueue>>);
 
 #[derive(Default)]
 struct TimerQueue {
@@ -114,7 +114,7 @@ impl LeaderTerm {
 
 /// The result of an attempt to renew a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) enum Renewal {
+pub(crate) enum Renewal {
     Renewed,
     /// The expiry of the lease is being proposed. The table may still refuse it.
     Ending,
@@ -385,7 +385,7 @@ fn expects_reports(worker: &Worker) -> bool {
     worker.has_agent() && !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified)
 }
 
-pub(in crate::server) fn millis(span: Duration) -> Millis {
+pub(crate) fn millis(span: Duration) -> Millis {
     Millis(span.as_millis() as u64)
 }
 
@@ -408,7 +408,7 @@ impl Node {
         &self,
         ids: &[LeaseId],
         caller: Option<&Principal>,
-        deadline: crate::server::Deadline,
+        deadline: crate::Deadline,
     ) -> Result<Vec<Option<Millis>>, CallError> {
         let read = self.inner.reads.read_for_keepalive(deadline).await;
         if matches!(read, Err(CallError::Overloaded { .. })) {
@@ -464,7 +464,7 @@ impl Node {
     }
 
     /// Returns the term in which this node leads, or `None` if it does not lead.
-    pub(in crate::server) fn leads(&self) -> Option<Leader> {
+    pub(crate) fn leads(&self) -> Option<Leader> {
         let metrics = self.inner.metrics();
         let leads = metrics.state == ServerState::Leader;
         leads.then_some(Leader { term: metrics.current_term, node: self.id() })
@@ -472,7 +472,7 @@ impl Node {
 }
 
 /// Runs the timers while this node leads, until Raft ends.
-pub(in crate::server) async fn run(node: Node) {
+pub(crate) async fn run(node: Node) {
     let mut every = ticks(TICK);
     let timers = node.inner.leader.timers.clone();
     let mut last = Instant::now();
@@ -557,8 +557,9 @@ async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_table::{Identity, Origin, RangeSpec, WorkerPatch, WorkerSpec, apply};
+
     use super::*;
-    use crate::table::{Identity, Origin, RangeSpec, WorkerPatch, WorkerSpec, apply};
 
     const LEADER: Leader = Leader { term: 3, node: 1 };
 

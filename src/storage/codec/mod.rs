@@ -2,7 +2,7 @@
 //!
 //! Every value begins with a letter for its kind and a byte for the version of the format. The rest is
 //! encoded by bincode from *mirror structs* (module `v1`). They exist only for the format, so the types
-//! of openraft and of [`crate::table`] can change freely. Decoding uses the same checked constructors
+//! of openraft and of [`portwarden_table`] can change freely. Decoding uses the same checked constructors
 //! as requests do. Damaged or malicious bytes are therefore rejected.
 //!
 //! Example: a vote of term 7 for node 2, not yet committed, is `V`, 2 (the version), 7, 2, 0.
@@ -31,11 +31,11 @@ use std::sync::Arc;
 
 use bincode::error::{DecodeError, EncodeError};
 use bytes::Bytes;
+use portwarden_identity::Principal;
+use portwarden_table::{Command, Millis};
 
 use self::since::{Since2, Version};
 pub use self::state::{StateDecoder, encode_state};
-use crate::proto::principal::Principal;
-use crate::table::{Command, Millis};
 
 /// The version that this program writes. It reads this version and all earlier ones.
 pub const VERSION: u8 = 2;
@@ -92,7 +92,7 @@ pub struct Member {
     pub peer: String,
     /// The address for clients, `host:port`.
     pub client: String,
-    /// The random id of the member's data directory (see [`crate::storage::DataDir`]). Empty until the
+    /// The random id of the member's data directory (see [`crate::DataDir`]). Empty until the
     /// member has joined. After that it never changes.
     pub incarnation: String,
     /// The feature level of a new cluster, in its first membership. 0 for members that joined later.
@@ -100,6 +100,26 @@ pub struct Member {
     /// The name in the certificate of the member. Only this certificate can speak for the member. Empty
     /// if the cluster has no TLS, and until the leader has read the name. After that it never changes.
     pub certificate: String,
+}
+
+impl Member {
+    /// Returns the record with the incarnation and client address that the node reports, and with its certificate. An
+    /// incarnation and a certificate never change once they are set.
+    pub fn joined(&self, incarnation: &str, client: &str, certificate: &str) -> Member {
+        let is_other = !self.incarnation.is_empty() && self.incarnation != incarnation;
+        if incarnation.is_empty() || is_other {
+            return self.clone();
+        }
+        let client = if client.is_empty() { &self.client } else { client };
+        let bound = &self.certificate;
+        let certificate = if bound.is_empty() { certificate } else { bound };
+        Member {
+            incarnation: incarnation.into(),
+            client: client.into(),
+            certificate: certificate.into(),
+            ..self.clone()
+        }
+    }
 }
 
 /// The members of the cluster at one moment.

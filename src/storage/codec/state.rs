@@ -5,10 +5,11 @@ use std::num::NonZero;
 use std::sync::{Arc, Mutex, mpsc};
 use std::{mem, thread};
 
+use portwarden_runtime::blocking_threads_disabled;
+use portwarden_runtime::guard;
+use portwarden_table::{Allocation, FEATURE_LEVEL, State, StateBuilder};
+
 use super::{CodecError, Kind, VERSION, append, decode_part, v1};
-use crate::runtime::blocking_threads_disabled;
-use crate::runtime::guard;
-use crate::table::{Allocation, FEATURE_LEVEL, State, StateBuilder};
 
 /// Number of allocations that a thread encodes before it takes new ones. The code calls this group a
 /// *turn*.
@@ -204,9 +205,10 @@ impl StateDecoder {
 mod tests {
     use std::convert::Infallible;
 
+    use portwarden_table::apply;
+    use portwarden_table::make::{Ask as _, ORIGIN, allocate, claim, register, spec};
+
     use super::*;
-    use crate::table::apply;
-    use crate::table::tests::make::{Ask as _, ORIGIN, allocate, claim, register, spec};
 
     /// A table with one worker and the given number of allocations.
     fn state(allocations: u32) -> State {

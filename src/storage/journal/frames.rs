@@ -14,9 +14,9 @@ use std::path::Path;
 
 use super::files::NAMES;
 use super::{Layer, Transferred};
-use crate::storage::StoreError;
-use crate::storage::chunks::take;
-use crate::storage::disk::{Changes, Key};
+use crate::StoreError;
+use crate::chunks::take;
+use crate::disk::{Changes, Key};
 
 const VERSION: u8 = 1;
 /// Version, CRC-32, length of the body, run id, frame number, number of the last synced frame.

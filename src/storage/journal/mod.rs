@@ -46,6 +46,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use itertools::{EitherOrBoth, Itertools as _};
+use portwarden_runtime::guard;
 use sled::IVec;
 
 use self::files::{Journal, Sizes};
@@ -53,7 +54,6 @@ use super::chunks::take;
 use super::disk::{Changes, Disk, Key, Pairs};
 use super::log::ExitOnPanic;
 use super::{StoreError, dir};
-use crate::runtime::guard;
 
 /// Size of each journal file, in bytes. A frame that does not fit makes its file larger.
 const FILE_BYTES: u64 = 2 << 20;

@@ -10,7 +10,7 @@ use rand::{Rng as _, SeedableRng as _};
 use super::files::{BLOCK_BYTES, NAMES};
 use super::frames::{ALIGNMENT, CRC, FileFrames, Frame, HEADER_BYTES, checksum, entry_bytes};
 use super::*;
-use crate::storage::SimulatedDisk;
+use crate::SimulatedDisk;
 
 const SIZES: Sizes = Sizes { file: 4096, frame: 1024 };
 /// Larger files, so that frames cross the ends of blocks and of files.

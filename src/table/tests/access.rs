@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use portwarden_identity::{Principal, Role, Scope};
+
 use super::*;
-use crate::proto::principal::{Principal, Role, Scope};
 
 fn caller(name: &str, role: Role, names: &str, worker: &str) -> Arc<Principal> {
     let scope = Scope { names: names.into(), worker: worker.into() };

@@ -16,9 +16,6 @@ mod levels;
 mod life;
 mod limits_hold;
 mod lingering;
-#[allow(dead_code)] // the integration test `table` uses the rest
-#[path = "make.rs"]
-pub(crate) mod make;
 mod phases;
 mod placement;
 mod quarantines;
@@ -29,7 +26,7 @@ mod snapshots;
 mod tombstones;
 mod workers;
 
-use make::*;
+use crate::make::*;
 
 /// A table under test. After every command, [`Table::apply`] checks that:
 ///

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use portwarden::grpc::replay::Response;
-use portwarden::proto::v1;
+use portwarden_grpc::replay::Response;
+use portwarden_proto::v1;
 
 use super::inspect;
 use crate::history::{End, History, Nanos, Op, Record};

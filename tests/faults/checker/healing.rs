@@ -4,7 +4,7 @@
 //! - After everything was released, no port and no GPU memory is held any more.
 //! - No node exits on its own during the whole run.
 
-use portwarden::grpc::replay::Response;
+use portwarden_grpc::replay::Response;
 
 use super::inspect;
 use crate::history::{End, History, Nanos, Record};

@@ -20,8 +20,8 @@
 
 use std::collections::BTreeMap;
 
-use portwarden::grpc::replay::Request;
-use portwarden::proto::v1;
+use portwarden_grpc::replay::Request;
+use portwarden_proto::v1;
 
 use super::inspect;
 use crate::history::{End, History, Nanos, Op, Record};

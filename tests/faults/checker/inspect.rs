@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use portwarden::grpc::replay::{self, Request, Response};
-use portwarden::proto::principal::{Principal, Role, Scope};
-use portwarden::proto::v1;
-use portwarden::table::{Command, Event, Origin, State};
+use portwarden_grpc::replay::{self, Request, Response};
+use portwarden_identity::{Principal, Role, Scope};
+use portwarden_proto::v1;
+use portwarden_table::{Command, Event, Origin, State};
 
 use crate::history::{End, History, Nanos, Op};
 

@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
 use tonic::Code;
 
 use super::inspect;

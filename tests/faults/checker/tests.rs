@@ -1,9 +1,9 @@
 //! Tests of the checker itself with handmade histories. Valid histories must pass all rules. For each rule
 //! there are invalid histories that this rule alone rejects.
 
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
-use portwarden::table::{Command, Leader, LeaseId, Millis, Sizing, State, apply};
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
+use portwarden_table::{Command, Leader, LeaseId, Millis, Sizing, State, apply};
 
 use super::inspect::{self, ADMIN, SCHEDULER};
 use super::{Report, Rule, check};
@@ -86,7 +86,7 @@ impl Script {
         }
     }
 
-    fn apply(&mut self, command: &Command) -> portwarden::table::Applied {
+    fn apply(&mut self, command: &Command) -> portwarden_table::Applied {
         let (applied, events) = apply(&mut self.state, &inspect::origin(self.caller), command);
         if !events.is_empty() {
             self.events.push(inspect::watch_events(&events, self.caller, &self.state));

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
 
 use super::inspect;
 use crate::history::{End, History, Stream};

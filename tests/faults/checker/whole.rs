@@ -1,8 +1,8 @@
 //! Rule `Whole`: a grant has everything that the request asked for. In particular, the cluster grants all
 //! claims of a gang or none.
 
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
 use v1::port_request::Ports;
 
 use crate::history::{End, History};

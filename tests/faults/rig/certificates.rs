@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use portwarden::client::ClientTls;
+use portwarden_client::ClientTls;
 
 use super::LIBFAKETIME;
 use crate::caller::Credentials;

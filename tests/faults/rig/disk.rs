@@ -89,7 +89,7 @@ impl Disk {
 
     /// Fills the disk until `leave_bytes` are free.
     pub fn fill(&self, leave_bytes: u64) {
-        let free = portwarden::storage::free_bytes(self.path()).unwrap_or(0);
+        let free = portwarden_storage::free_bytes(self.path()).unwrap_or(0);
         let take = free.saturating_sub(leave_bytes);
         let file = std::fs::File::options().append(true).create(true).open(self.filler());
         if let (Ok(file), 1..) = (file, take) {

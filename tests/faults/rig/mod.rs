@@ -15,11 +15,10 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use certificates::Certificates;
-use disk::Disk;
-use net::{Host, Net};
-use proxy::Proxy;
-
+use self::certificates::Certificates;
+use self::disk::Disk;
+use self::net::{Host, Net};
+use self::proxy::Proxy;
 use crate::checker::inspect::ADMIN;
 use crate::history::{Record, Recorder};
 use crate::lossy_fs::Cut;
@@ -229,7 +228,7 @@ impl Rig {
             let Some(status) = node.server.exit_status(Duration::ZERO) else { continue };
             node.state = NodeState::Dead;
             let code = status.code().unwrap_or(-1);
-            let full = node.disk.is_small() && code == portwarden::storage::FATAL_EXIT;
+            let full = node.disk.is_small() && code == portwarden_storage::FATAL_EXIT;
             let id = node.server.id;
             match (full, node.leaving) {
                 (true, _) => self.recorder.fault(format!("node {id} exited: its disk is full")),

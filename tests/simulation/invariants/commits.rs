@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use portwarden::server::NodeId;
-use portwarden::storage::codec::Position;
-use portwarden::storage::{LogRecord, SimulatedDisk};
+use portwarden_server::NodeId;
+use portwarden_storage::codec::Position;
+use portwarden_storage::{LogRecord, SimulatedDisk};
 
 use super::{NodeView, quorums};
 

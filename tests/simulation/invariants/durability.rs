@@ -4,7 +4,7 @@
 //! This module checks votes: the metrics of openraft show a vote only after it was flushed.
 //! [`super::commits`] checks entries when a leader counts them.
 
-use portwarden::storage::codec::Ballot;
+use portwarden_storage::codec::Ballot;
 
 use super::NodeView;
 

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use portwarden::server::NodeId;
-use portwarden::storage::LogRecord;
-use portwarden::storage::codec::Position;
+use portwarden_server::NodeId;
+use portwarden_storage::LogRecord;
+use portwarden_storage::codec::Position;
 
 use super::{NodeView, TraceLines};
 

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portwarden::server::NodeId;
-use portwarden::storage::SimulatedDisk;
-use portwarden::storage::codec::{MembershipRecord, Position};
+use portwarden_server::NodeId;
+use portwarden_storage::SimulatedDisk;
+use portwarden_storage::codec::{MembershipRecord, Position};
 
 /// The last committed membership.
 #[derive(Default)]

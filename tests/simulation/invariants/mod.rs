@@ -11,9 +11,9 @@
 //! | log matching | [`logs`] | Raft §5.3 |
 //! | leader completeness | [`leaders`] | Raft §5.4 |
 //! | committed entries persist, on the disks of a majority | [`commits`] | Raft §5.3, §5.4 |
-//! | the other voters have the new address of a moved voter | [`members`] | `portwarden::server` |
+//! | the other voters have the new address of a moved voter | [`members`] | `portwarden_server` |
 //! | term, vote, commit, applied entry and revision never decrease | [`monotonic`] | Raft figure 2 |
-//! | state machine safety, and the invariants of the table | [`tables`] | Raft §5.4.3; `portwarden::table` |
+//! | state machine safety, and the invariants of the table | [`tables`] | Raft §5.4.3; `portwarden_table` |
 //!
 //! "Raft" is Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX ATC 2014.
 //! The leader id of openraft is (term, node), so two leaders of one term differ by their node. This code
@@ -31,10 +31,10 @@ mod tables;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use portwarden::raft::{Metrics, Table};
-use portwarden::server::{Node, NodeId};
-use portwarden::storage::codec::Position;
-use portwarden::storage::{LogRecord, SimulatedDisk};
+use portwarden_raft::{Metrics, Table};
+use portwarden_server::{Node, NodeId};
+use portwarden_storage::codec::Position;
+use portwarden_storage::{LogRecord, SimulatedDisk};
 
 /// The term in which a leader was elected, and its node.
 pub type Leader = (u64, NodeId);

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portwarden::server::NodeId;
+use portwarden_server::NodeId;
 
 use super::NodeView;
 

@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use portwarden::grpc::replay;
-use portwarden::proto::v1;
-use portwarden::server::NodeId;
-use portwarden::storage::LogRecord;
-use portwarden::storage::codec::{self, MembershipRecord, Payload, Position};
-use portwarden::table::{self, State, check_invariants};
+use portwarden_grpc::replay;
+use portwarden_proto::v1;
+use portwarden_server::NodeId;
+use portwarden_storage::LogRecord;
+use portwarden_storage::codec::{self, MembershipRecord, Payload, Position};
+use portwarden_table::{self as table, State, check_invariants};
 
 use super::NodeView;
 use super::commits::Commits;

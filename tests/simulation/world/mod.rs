@@ -21,8 +21,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::Instant;
 
+pub use self::net::{HostId, Net};
 use crate::entropy;
-pub use net::{HostId, Net};
 
 /// The duration of one step.
 pub const STEP: Duration = Duration::from_millis(1);

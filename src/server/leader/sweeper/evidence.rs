@@ -46,17 +46,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 #[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::server::Lifecycle;
-use crate::table::limits::QUARANTINE_PORTS_MAX;
-use crate::table::{
+use portwarden_planted::{self as planted, Bug};
+use portwarden_table::limits::QUARANTINE_PORTS_MAX;
+use portwarden_table::{
     Actor, Allocation, Cause, ChangeKind, Command, Gpu, GpuShare, GpuSpec, HeldGpu, Identity,
     InstanceName, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State,
     SuspectGpu, Token, Worker, WorkerName, WorkerPhase,
 };
+use tokio::time::Instant;
+
+use crate::Lifecycle;
 
 /// Samples in a row that prove that a process has ended, or that the ports of a failed start are closed.
 const GONE_SAMPLES: u32 = 3;

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::evidence::{COMMANDS_MAX, InUse};
-use super::*;
-use crate::server::Lifecycle;
-use crate::table::{
+use portwarden_table::{
     Allocation, Claim, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle, Labels, LeaseId, Liveness,
     Origin, Outcome, Phase, Placement, Port, PortRequest, Ports, RangeSpec, ReclaimReason,
     ReleaseReason, State, Token, Uid, WorkerSpec, apply,
 };
+
+use super::evidence::{COMMANDS_MAX, InUse};
+use super::*;
+use crate::Lifecycle;
 
 const LEADER: Leader = Leader { term: 3, node: 1 };
 const ZOMBIE_AFTER: Duration = Duration::from_secs(60);
@@ -159,8 +160,10 @@ impl Scene {
             Command::SetWorkerPhase { name: name.clone(), phase, by }
         };
         self.ok(is_now(WorkerPhase::Lost));
-        let patch =
-            crate::table::WorkerPatch { identity: Some(identity.clone()), ..Default::default() };
+        let patch = portwarden_table::WorkerPatch {
+            identity: Some(identity.clone()),
+            ..Default::default()
+        };
         self.ok(Command::UpdateWorker { name: name.clone(), patch });
         self.ok(is_now(WorkerPhase::Ready));
         self.sample.identity = identity;
@@ -479,7 +482,7 @@ async fn new_agent_keeps_existing_allocations() {
     };
     s.ok(Command::allocate([claim], Millis(600_000)));
     let identity = Some(s.sample.identity.clone());
-    let patch = crate::table::WorkerPatch { identity, ..Default::default() };
+    let patch = portwarden_table::WorkerPatch { identity, ..Default::default() };
     s.ok(Command::UpdateWorker { name: "w2".parse().unwrap(), patch });
     let number = s.held("a").ports[0].number;
     s.open(number, true);
@@ -752,7 +755,7 @@ async fn port_released_after_sample_is_not_quarantined() {
     s.report(1).await;
     let seen = s.state.revision;
     let token = s.held("a").token;
-    let authority = crate::table::Authority::Holder(token);
+    let authority = portwarden_table::Authority::Holder(token);
     s.ok(Command::Release { name: "a".parse().unwrap(), authority });
     tokio::time::advance(Duration::from_secs(1)).await;
     (s.sample.number, s.sample.revision) = (s.sample.number + 1, seen);
@@ -770,7 +773,7 @@ async fn nomad_24904() {
     s.open(number, true);
     s.report(1).await;
     let seen = s.state.revision;
-    let authority = crate::table::Authority::Holder(s.held("a").token);
+    let authority = portwarden_table::Authority::Holder(s.held("a").token);
     s.ok(Command::Release { name: "a".parse().unwrap(), authority });
     let is_free = |s: &Scene| s.state.worker(&s.sample.worker).unwrap().pools[0].is_free(number);
     s.report(20).await;
@@ -790,7 +793,7 @@ async fn released_port_still_in_use_after_a_minute_is_quarantined() {
     let mut s = Scene::new();
     let number = s.allocate_port("a", true);
     s.open(number, true);
-    let authority = crate::table::Authority::Holder(s.held("a").token);
+    let authority = portwarden_table::Authority::Holder(s.held("a").token);
     s.ok(Command::Release { name: "a".parse().unwrap(), authority });
     s.report(60).await;
     assert!(s.done.is_empty(), "{:?}", s.done);
@@ -849,7 +852,7 @@ async fn new_leader_starts_counting_again() {
 #[tokio::test(start_paused = true)]
 async fn commands_per_sample_are_bounded() {
     let mut s = Scene::new();
-    let patch = crate::table::WorkerPatch {
+    let patch = portwarden_table::WorkerPatch {
         ranges: Some(vec![RangeSpec {
             name: "s".parse().unwrap(),
             first: port(40_000),

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::iter::{once, repeat};
 
 use bincode::{BorrowDecode, Decode, Encode};
+use portwarden_table::{self as table, LeaseId, Millis};
 
 use super::worker::{Pairs, labels, pairs};
 use super::{Checked, InvalidData, each, optional, port};
-use crate::storage::codec::since::{Since2, Version};
-use crate::storage::codec::small_list::SmallList;
-use crate::table::{self as table, LeaseId, Millis};
+use crate::codec::since::{Since2, Version};
+use crate::codec::small_list::SmallList;
 
 #[derive(Debug, Encode, BorrowDecode)]
 #[bincode(decode_context = "Version")]

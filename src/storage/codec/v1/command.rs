@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bincode::{BorrowDecode, Decode, Encode};
+use portwarden_identity::{Role, Scope};
+use portwarden_table::{self as table, LeaseId, Millis, Port, Revision, Token};
 
 use super::claim::Claim;
 use super::worker::{Identity, WorkerPatch, WorkerPhase, WorkerSpec};
 use super::{Checked, each, optional, port};
-use crate::proto::principal::{self, Role, Scope};
-use crate::storage::codec;
-use crate::storage::codec::since::{Since2, Version};
-use crate::table::{self as table, LeaseId, Millis, Port, Revision, Token};
+use crate::codec;
+use crate::codec::since::{Since2, Version};
 
 #[derive(Debug, Encode, BorrowDecode)]
 #[bincode(decode_context = "Version")]
@@ -155,9 +155,10 @@ pub struct Principal<'a> {
     worker: &'a str,
 }
 
-impl<'a> From<&'a principal::Principal> for Principal<'a> {
-    fn from(principal: &'a principal::Principal) -> Self {
-        let principal::Principal { name, role, scope: Scope { names, worker } } = principal;
+impl<'a> From<&'a portwarden_identity::Principal> for Principal<'a> {
+    fn from(principal: &'a portwarden_identity::Principal) -> Self {
+        let portwarden_identity::Principal { name, role, scope: Scope { names, worker } } =
+            principal;
         Principal { name, role: role.name(), names, worker }
     }
 }
@@ -172,11 +173,11 @@ pub fn restore_callers(
 }
 
 impl Principal<'_> {
-    pub(super) fn restore(self) -> Checked<Arc<principal::Principal>> {
+    pub(super) fn restore(self) -> Checked<Arc<portwarden_identity::Principal>> {
         let Principal { name, role, names, worker } = self;
         let role = Role::from_name(role).ok_or_else(|| format!("there is no role {role:?}"))?;
         let scope = Scope { names: names.into(), worker: worker.into() };
-        let principal = principal::Principal::new(name, role, scope);
+        let principal = portwarden_identity::Principal::new(name, role, scope);
         let principal = principal.map_err(|(field, value, limit)| {
             format!("{field} of a caller: {value:?} must be {limit}")
         })?;

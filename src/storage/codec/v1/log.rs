@@ -7,13 +7,13 @@ use bincode::de::BorrowDecoder;
 use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
+use portwarden_table as table;
 
 use super::InvalidData;
 use super::command::{Command, Principal};
-use crate::storage::codec::since::{Since2, Version};
-use crate::storage::codec::small_list::{read_length, write_length};
-use crate::storage::codec::{self, MembershipRecord};
-use crate::table;
+use crate::codec::since::{Since2, Version};
+use crate::codec::small_list::{read_length, write_length};
+use crate::codec::{self, MembershipRecord};
 
 #[derive(Debug, Encode, BorrowDecode)]
 #[bincode(decode_context = "Version")]

@@ -2,7 +2,7 @@
 //!
 //! They are encoded by bincode's standard configuration: little-endian, with variable-length integers,
 //! and enum variants by their position. Strings borrow from the encoded or decoded data. For each type
-//! of [`crate::table`] that is stored, a struct here has the same name. `From` converts into it, and
+//! of [`portwarden_table`] that is stored, a struct here has the same name. `From` converts into it, and
 //! `restore` converts back and checks the values.
 //!
 //! Fields and variants are never reordered or removed. The rules for new ones are in [`super`]. A field in `Since2` is
@@ -16,18 +16,18 @@ macro_rules! mirror_enum {
             $($variant,)*
         }
 
-        impl From<crate::table::$name> for $name {
-            fn from(value: crate::table::$name) -> Self {
+        impl From<portwarden_table::$name> for $name {
+            fn from(value: portwarden_table::$name) -> Self {
                 match value {
-                    $(crate::table::$name::$variant => $name::$variant,)*
+                    $(portwarden_table::$name::$variant => $name::$variant,)*
                 }
             }
         }
 
-        impl From<$name> for crate::table::$name {
+        impl From<$name> for portwarden_table::$name {
             fn from(value: $name) -> Self {
                 match value {
-                    $($name::$variant => crate::table::$name::$variant,)*
+                    $($name::$variant => portwarden_table::$name::$variant,)*
                 }
             }
         }
@@ -40,13 +40,13 @@ mod log;
 mod snapshot;
 mod worker;
 
-pub use command::restore_callers;
-pub use log::{Commands, Payload};
-pub use snapshot::{
+use portwarden_table::{Invalid, Port};
+
+pub use self::command::restore_callers;
+pub use self::log::{Commands, Payload};
+pub use self::snapshot::{
     PartialState, Record, SnapshotHead, records_after, records_before, records_of, take_record,
 };
-
-use crate::table::{Invalid, Port};
 
 /// The reason why a decoded value is invalid.
 #[derive(Debug)]

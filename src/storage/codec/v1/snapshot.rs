@@ -4,18 +4,18 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use bincode::{BorrowDecode, Decode, Encode};
+#[cfg(planted)]
+use portwarden_planted::{self as planted, Bug};
+use portwarden_table::{self as table, LeaseId, Millis, Revision, Token};
 
 use super::claim::Claim;
 use super::command::{Liveness, Principal, Sizing};
 use super::log::Membership;
 use super::worker::{WorkerPhase, WorkerSpec};
 use super::{Checked, InvalidData, each, optional};
-#[cfg(planted)]
-use crate::planted::{self, Bug};
-use crate::storage::codec;
-use crate::storage::codec::since::{Since2, Version};
-use crate::storage::codec::small_list::SmallList;
-use crate::table::{self as table, LeaseId, Millis, Revision, Token};
+use crate::codec;
+use crate::codec::since::{Since2, Version};
+use crate::codec::small_list::SmallList;
 
 #[derive(Debug, Encode, BorrowDecode)]
 #[bincode(decode_context = "Version")]

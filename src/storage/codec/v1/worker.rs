@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use bincode::{BorrowDecode, Encode};
+use portwarden_table::{self as table, Port};
 
 use super::{Checked, each, optional, port};
-use crate::storage::codec::since::{Since2, Version};
-use crate::storage::codec::small_list::SmallList;
-use crate::table::{self as table, Port};
+use crate::codec::since::{Since2, Version};
+use crate::codec::small_list::SmallList;
 
 pub(super) type Pairs<'a> = SmallList<(&'a str, &'a str)>;
 

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
-use portwarden::table::{Applied, Command, Millis, State, apply};
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
+use portwarden_table::{Applied, Command, Millis, State, apply};
 use tonic::Status;
 
 use super::super::inspect;

@@ -33,14 +33,14 @@ mod system;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portwarden::grpc::replay::{Request, Response};
-use portwarden::proto::v1;
-use portwarden::table::{Command, State, check_invariants};
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
+use portwarden_table::{Command, State, check_invariants};
 
+use self::facts::{Facts, apply_to_copy, subject_of_read, subjects_of_events};
+use self::system::{initial_sizing, possible_system_commands, system_commands_for};
 use super::inspect;
 use crate::history::{History, Nanos, Op};
-use facts::{Facts, apply_to_copy, subject_of_read, subjects_of_events};
-use system::{initial_sizing, possible_system_commands, system_commands_for};
 
 /// Maximum number of changes that the replay applies to the model before it gives up.
 const TRIES_MAX: u64 = 1_000_000;

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portwarden::proto::v1;
-use portwarden::table::{
+use portwarden_proto::v1;
+use portwarden_table::{
     Actor, Command, InstanceName, Leader, LeaseId, Millis, Port, ReclaimReason, Revision, Sizing,
     State, Worker, WorkerName, WorkerPhase,
 };

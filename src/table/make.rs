@@ -1,7 +1,4 @@
 //! Short functions that build commands, claims and workers for tests.
-//!
-//! The integration test `tests/table` includes this file too. So it uses only the public items of the table
-//! module.
 
 use super::*;
 

@@ -20,7 +20,6 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufWriter, ReadBuf}
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::codegen::http::Uri;
-#[cfg(feature = "server")]
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint};
 use tower::{ServiceExt as _, service_fn};
@@ -44,7 +43,6 @@ impl<Io: AsyncWrite> Coalesced<Io> {
     }
 }
 
-#[cfg(feature = "server")]
 impl<Io: AsyncWrite + Connected> Connected for Coalesced<Io> {
     type ConnectInfo = Io::ConnectInfo;
 
@@ -157,14 +155,14 @@ mod tests {
     use std::task::{Wake, Waker};
 
     use futures::FutureExt as _;
+    use portwarden_proto::v1::StatusRequest;
+    use portwarden_proto::v1::cluster_client::ClusterClient;
     use tokio::io::AsyncWriteExt as _;
     use tokio::net::{TcpSocket, TcpStream};
     use tokio::time::timeout;
 
     use super::*;
-    use crate::net::transport_error::is_connect_error;
-    use crate::proto::v1::StatusRequest;
-    use crate::proto::v1::cluster_client::ClusterClient;
+    use crate::error::is_connect_error;
 
     /// Records each write.
     #[derive(Default)]

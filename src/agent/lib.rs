@@ -36,22 +36,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_client::{Client, ClientError};
+use portwarden_proto::{Precondition, Reason, v1};
+use portwarden_runtime::spawn_blocking;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
 use tracing::{info, warn};
 
-use crate::client::{Client, ClientError};
-use crate::proto::{Precondition, Reason, v1};
-use crate::runtime::spawn_blocking;
-use drift::Differences;
-use host::gpus::Look;
-use host::{Host, Seen};
-pub use processes::{Process, Processes};
-pub use ranges::LocalPorts;
-pub use register::{WorkerOptions, check_owner};
-use sample::{Plan, ReportHeader, SeenOpen};
-use worker_view::WorkerView;
+use self::drift::Differences;
+use self::host::gpus::Look;
+use self::host::{Host, Seen};
+pub use self::processes::{Process, Processes};
+pub use self::ranges::LocalPorts;
+pub use self::register::{WorkerOptions, check_owner};
+use self::sample::{Plan, ReportHeader, SeenOpen};
+use self::worker_view::WorkerView;
 
 /// Pause between two attempts to register the worker.
 const REGISTER_RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -2,7 +2,7 @@
 //!
 //! Each subcommand has its own file with two items: a struct `Args`, whose doc comments are the help texts of
 //! the flags, and a function `run`, which executes the subcommand and returns its exit code. Most subcommands
-//! are thin: they parse flags into a request, send it with [`crate::client::Client`], and print the response.
+//! are thin: they parse flags into a request, send it with [`portwarden_client::Client`], and print the response.
 //!
 //! - Results go to stdout, as a table or as JSON (`output.rs`). Logs, notes and errors go to stderr.
 //! - Flag values are parsed and checked in `parse.rs`, so that an error names the flag and its limit.
@@ -75,6 +75,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use portwarden_client::{Client, ClientTls, Options, TokenFile};
+use portwarden_net::host_of;
 use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch::Sender;
@@ -82,10 +84,8 @@ use tokio::time::sleep;
 use tracing::warn;
 use tracing_subscriber::EnvFilter;
 
-use crate::client::{Client, ClientTls, Options, TokenFile};
-use crate::net::host_of;
-use client_config::ClientConfig;
-pub use error::{CliError, client_exit_code, report};
+use self::client_config::ClientConfig;
+pub use self::error::{CliError, client_exit_code, report};
 
 /// A replicated allocator of network ports and GPUs. It never grants the same port of a worker, or the
 /// same GPU memory, to two instances
@@ -411,7 +411,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// Starts logging to stderr. `filter` is a level such as `info`, or a filter such as `info,portwarden::raft=debug`.
+/// Starts logging to stderr. `filter` is a level such as `info`, or a filter such as `info,portwarden_raft=debug`.
 ///
 /// Only the subcommands that keep running call this; the others log nothing.
 fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
@@ -420,7 +420,7 @@ fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
     let bad = |why: &str| {
         usage(format!(
             "--log-level: {filter:?} must be error, warn, info, debug or trace, or a filter such as \
-             info,portwarden::raft=debug: {why}"
+             info,portwarden_raft=debug: {why}"
         ))
     };
     // EnvFilter takes a misspelled level for the name of a target, and then logs nothing else.

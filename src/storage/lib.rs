@@ -28,14 +28,20 @@
 //! Invariants:
 //!
 //! - No write is acknowledged before it is durable, and a failed sync is never retried.
-//! - Only [`codec`] defines the bytes on disk. The types of openraft and of [`crate::table`] can change
+//! - Only [`codec`] defines the bytes on disk. The types of openraft and of [`portwarden_table`] can change
 //!   without changing the format.
 //! - The newest good snapshot ends at or after the entry where the log begins, so no entries are
 //!   missing between them.
-//! - This module does not depend on openraft; `crate::raft` implements openraft's traits on top of it.
+//! - This module does not depend on openraft; `portwarden_raft` implements openraft's traits on top of it.
 //!
 //! All functions block on the disk, except the `async` ones. Only this layer may use operating system
 //! threads, file times and randomness that the async runtime does not control.
+
+#![expect(
+    clippy::disallowed_types,
+    clippy::disallowed_methods,
+    reason = "storage has threads of its own, and measures the real disk"
+)]
 
 mod bootstrap_secret;
 mod chunks;

@@ -51,7 +51,7 @@
 //! Replicas that have applied the same log entries have equal digests. [`check_invariants`] checks everything
 //! that can be checked on one table.
 
-// `clippy.toml` lists the disallowed types and methods, with the reason for each.
+// The `clippy.toml` of this crate lists the disallowed types and methods, with the reason for each.
 #![deny(clippy::disallowed_types, clippy::disallowed_methods, clippy::float_arithmetic)]
 
 mod access;
@@ -64,6 +64,8 @@ mod digest;
 mod fence;
 mod invariants;
 pub mod limits;
+#[cfg(any(test, feature = "testing"))]
+pub mod make;
 mod name;
 mod place;
 mod ports;
@@ -73,7 +75,7 @@ mod sizing;
 mod slots;
 mod state;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod worker;
 
 pub use access::{AccessToken, AccessTokens, JOIN_TOKENS, TokenHash};

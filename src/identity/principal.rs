@@ -124,32 +124,6 @@ impl Principal {
     }
 }
 
-#[cfg(feature = "server")]
-impl From<&Principal> for super::peer::Principal {
-    fn from(principal: &Principal) -> Self {
-        let Principal { name, role, scope: Scope { names, worker } } = principal;
-        super::peer::Principal {
-            name: name.to_string(),
-            role: role.name().into(),
-            names: names.to_string(),
-            worker: worker.to_string(),
-        }
-    }
-}
-
-#[cfg(feature = "server")]
-impl TryFrom<&super::peer::Principal> for Principal {
-    type Error = String;
-
-    fn try_from(message: &super::peer::Principal) -> Result<Principal, String> {
-        let role = Role::from_name(&message.role);
-        let role = role.ok_or_else(|| format!("there is no role {:?}", message.role))?;
-        let (names, worker) = (message.names.as_str().into(), message.worker.as_str().into());
-        Principal::new(&message.name, role, Scope { names, worker })
-            .map_err(|(field, value, limit)| format!("{field}: {value:?} must be {limit}"))
-    }
-}
-
 fn check_text(field: &'static str, value: &str, min_bytes: usize) -> Result<(), InvalidPrincipal> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:/".contains(&byte);
     let span = min_bytes..=PRINCIPAL_TEXT_MAX_BYTES;

@@ -4,17 +4,17 @@
 #![allow(missing_docs, clippy::all)]
 
 mod bytes_codec;
+mod identity;
 pub mod methods;
-pub mod principal;
 
-pub(crate) use bytes_codec::BytesCodec;
 pub use v1::error::{Precondition, Reason};
+
+pub use self::bytes_codec::BytesCodec;
 
 pub mod v1 {
     tonic::include_proto!("portwarden.v1");
 }
 
-#[cfg(feature = "server")]
 pub mod peer {
     tonic::include_proto!("portwarden.peer.v1");
 }

@@ -6,11 +6,16 @@
 //! the source, next to the code that it breaks. The environment variable [`CHOSEN`] selects one bug when the process
 //! starts.
 
+#![cfg(planted)]
+
+#[cfg(not(debug_assertions))]
+compile_error!(
+    "PORTWARDEN_PLANTABLE is set: planted bugs are for tests, and this is no test build"
+);
+
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::OnceLock;
-
-use crate::table::Command;
 
 /// The environment variable that has the name of the bug.
 pub const CHOSEN: &str = "PORTWARDEN_PLANTED";
@@ -79,15 +84,4 @@ pub fn in_hash_order<T: Hash + Eq>(all: impl Iterator<Item = T>) -> std::vec::In
     }
     let mixed: HashMap<T, ()> = all.into_iter().map(|item| (item, ())).collect();
     mixed.into_keys().collect::<Vec<_>>().into_iter()
-}
-
-/// Returns the command, with the id of this process in it if [`Bug::DependsOnProcess`] is on.
-pub fn on_this_process(command: &Command) -> Command {
-    let mut command = command.clone();
-    if let Command::Quarantine { reason, .. } = &mut command
-        && is(Bug::DependsOnProcess)
-    {
-        reason.push_str(&std::process::id().to_string());
-    }
-    command
 }

@@ -10,10 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, fs};
 
+use portwarden_runtime::guard;
 use tokio::time::Instant;
 use tracing::{info, warn};
-
-use crate::runtime::guard;
 
 /// Minimum interval between two checks whether the files have changed.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);

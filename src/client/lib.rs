@@ -3,8 +3,8 @@
 //! ```no_run
 //! use std::time::Duration;
 //!
-//! use portwarden::client::{Client, Keeper, Options};
-//! use portwarden::proto::v1;
+//! use portwarden_client::{Client, Keeper, Options};
+//! use portwarden_client::v1;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let endpoints = vec!["10.0.0.1:7601".to_string(), "10.0.0.2:7601".to_string()];
@@ -97,26 +97,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use portwarden_proto::methods;
+pub use portwarden_proto::{Reason, v1};
+use portwarden_runtime::guard;
+use portwarden_transport::coalesce::channel_to;
+pub use portwarden_transport::tls::{ClientTls, TlsError};
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::net::coalesce::channel_to;
-pub use crate::net::tls::{ClientTls, TlsError};
-use crate::proto::{Reason, methods, v1};
-use crate::runtime::guard;
-pub use backup::{BackupError, BackupSummary};
-pub use batch::Batcher;
-pub use conflicts::{NoPortLeft, StartAttempt, StartError};
-use endpoints::{Connect, Endpoints};
-pub use error::{ClientError, Refused};
-pub use follow::{Filter, Follow, FollowUpdate};
-pub use keeper::{Clock, Holding, Keeper, LeaseStatus};
-use saved_members::SavedMembers;
-pub use tokens::{TOKEN_PREFIX, TokenFile, TokenFileError, read_token};
-pub use watch::{Watch, WatchUpdate};
+pub use self::backup::{BackupError, BackupSummary};
+pub use self::batch::Batcher;
+pub use self::conflicts::{NoPortLeft, StartAttempt, StartError};
+use self::endpoints::{Connect, Endpoints};
+pub use self::error::{ClientError, Refused};
+pub use self::follow::{Filter, Follow, FollowUpdate};
+pub use self::keeper::{Clock, Holding, Keeper, LeaseStatus};
+use self::saved_members::SavedMembers;
+pub use self::tokens::{TOKEN_PREFIX, TokenFile, TokenFileError, read_token};
+pub use self::watch::{Watch, WatchUpdate};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -165,7 +166,7 @@ impl Default for Options {
 
 /// A client of one cluster.
 ///
-/// It is cheap to clone, and clones share their connections. See the [module documentation](crate::client)
+/// It is cheap to clone, and clones share their connections. See the [module documentation](crate)
 /// for an example, and for the rules of retries.
 ///
 /// Every method waits at most for the timeout in [`Options`]. The methods share these errors:

@@ -30,15 +30,15 @@ mod cluster;
 mod convert;
 mod dispatch;
 mod errors;
-#[cfg(test)]
-pub(crate) mod fake;
+#[cfg(any(test, feature = "testing"))]
+pub mod fake;
 mod filter;
 mod json;
 mod large_responses;
 mod leases;
 mod middleware;
 mod pagination;
-#[doc(hidden)]
+#[cfg(any(test, feature = "testing"))]
 pub mod replay;
 mod server;
 mod services;
@@ -50,10 +50,10 @@ mod watch;
 mod workers;
 
 pub use address::check_host_port;
-pub(crate) use convert::worker_spec;
+pub use convert::worker_spec;
 pub use dispatch::{Api, Backend, CALLS_IN_FLIGHT_MAX};
 pub use json::WebAccess;
-pub(crate) use json::error_json;
+pub use json::error_json;
 pub use middleware::{TIMEOUT_DEFAULT, TIMEOUT_MAX, code_name, describe_metrics};
 pub use pagination::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 pub use server::{ANSWER_MAX_BYTES, REQUEST_MAX_BYTES, Readiness, serve};

@@ -1,0 +1,10 @@
+//! The identities of callers ([`Principal`]) and of machines ([`Identity`]).
+//!
+//! The table stores them and the API transmits them. They have a crate of their own so that the table does not depend
+//! on gRPC, and the client does not depend on the table.
+
+mod machine;
+mod principal;
+
+pub use machine::Identity;
+pub use principal::{InvalidPrincipal, PRINCIPAL_TEXT_MAX_BYTES, Principal, Role, Scope};

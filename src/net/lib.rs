@@ -1,0 +1,20 @@
+//! The listeners of a node: code that the client listener and the peer listener share.
+//!
+//! - [`connections`] accepts connections and limits their number. `handshakes` and [`pool`] decide which connection must
+//!   close when there are too many.
+//! - [`budget`] limits how much of a node one caller can use.
+//! - [`tls`] accepts TLS connections, identifies callers by their certificates, and signs certificates.
+//! - [`request_id`] keeps the id of the current request, for the logs.
+
+pub mod budget;
+pub mod connections;
+mod handshakes;
+pub mod pool;
+pub mod request_id;
+pub mod tls;
+
+/// Returns the host in `host:port`, without the brackets of an IPv6 address.
+pub fn host_of(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']')
+}

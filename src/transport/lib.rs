@@ -1,0 +1,14 @@
+//! Connections to a node, as clients and other nodes open them.
+//!
+//! - [`coalesce`] opens gRPC channels, and combines small writes into larger ones.
+//! - [`tls`] encrypts connections, and verifies the certificate of the server.
+//! - [`reloaded`] reads certificates and access tokens again after their files have changed.
+//! - [`error`] finds the cause of a failed call.
+//!
+//! The Rust client depends on this crate, so it contains nothing that only a listener needs. That code is in
+//! `portwarden_net`.
+
+pub mod coalesce;
+pub mod error;
+pub mod reloaded;
+pub mod tls;

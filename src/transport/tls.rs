@@ -1,0 +1,253 @@
+//! The client side of TLS, and the PEM files and the configuration that both sides share.
+//!
+//! `portwarden_net::tls` has the server side, and describes how certificates are replaced while a process runs.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::{fmt, fs, io};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::rustls::client::ClientConfig;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject as _};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::version::TLS13;
+use tokio_rustls::rustls::{
+    ConfigBuilder, ConfigSide, Error, RootCertStore, WantsVerifier, WantsVersions,
+};
+use tokio_rustls::{TlsConnector, TlsStream, client};
+use tracing::warn;
+
+use super::reloaded::Reloaded;
+
+/// A PEM file that cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error("{}: cannot be read: {error}; check the path and its permissions", .file.display())]
+    Unreadable { file: PathBuf, error: io::Error },
+    #[error("{}: contains no {expected} in PEM format", .file.display())]
+    Missing { file: PathBuf, expected: &'static str },
+    #[error("{}: is not valid: {problem}; create it again", .file.display())]
+    Invalid { file: PathBuf, problem: String },
+    #[error(
+        "{}: does not belong to the certificate in {}; use two files that were created together",
+        .key.display(),
+        .cert.display()
+    )]
+    KeyMismatch { key: PathBuf, cert: PathBuf },
+    #[error(
+        "{} has the role {role}: `serve` needs a certificate from `portwarden certs node`",
+        .cert.display()
+    )]
+    NotOfNode { cert: PathBuf, role: &'static str },
+}
+
+pub fn invalid(file: &Path, problem: impl fmt::Display) -> TlsError {
+    TlsError::Invalid { file: file.into(), problem: problem.to_string() }
+}
+
+/// The client side of TLS. It checks that the server's certificate is valid for the host name, and shows its own
+/// certificate if it has one.
+#[derive(Debug, Clone)]
+pub struct ClientTls(Arc<Reloaded<TlsConnector>>);
+
+impl ClientTls {
+    /// Reads the certificates of the CA, and the client's own certificate with its key.
+    pub fn load(ca: PathBuf, own: Option<(PathBuf, PathBuf)>) -> Result<ClientTls, TlsError> {
+        let mut files = vec![ca.clone()];
+        files.extend(own.iter().flat_map(|(cert, key)| [cert.clone(), key.clone()]));
+        Reloaded::new(files, move || connector(read_roots(&ca)?, own.as_ref())).map(ClientTls)
+    }
+
+    /// Trusts only this CA, and shows no certificate.
+    pub fn trusting(ca: CertificateDer<'static>) -> Result<ClientTls, TlsError> {
+        let mut roots = RootCertStore::empty();
+        roots.add(ca).map_err(|error| invalid(Path::new("the certificate of the CA"), error))?;
+        Reloaded::new(Vec::new(), move || connector(roots.clone(), None)).map(ClientTls)
+    }
+
+    /// Performs the handshake with the server at `host`, which is a DNS name or an IP address. The caller must limit
+    /// the time.
+    ///
+    /// The server checks the client's certificate after the client's part of the handshake. If the server refuses the
+    /// certificate, only the first read fails.
+    pub async fn connect<IO>(&self, host: &str, io: IO) -> io::Result<client::TlsStream<IO>>
+    where
+        IO: AsyncRead + AsyncWrite + Unpin,
+    {
+        // In a URI, an IPv6 address has brackets.
+        let name = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+        let name = ServerName::try_from(name.to_string()).map_err(|_| {
+            let problem = format!("{host:?} must be a host name or an IP address");
+            io::Error::new(io::ErrorKind::InvalidInput, problem)
+        })?;
+        self.0.current().connect(name, io).await
+    }
+}
+
+fn connector(
+    roots: RootCertStore,
+    own: Option<&(PathBuf, PathBuf)>,
+) -> Result<TlsConnector, TlsError> {
+    let config = tls13(ClientConfig::builder_with_provider(provider()));
+    let config = config.with_root_certificates(roots);
+    let mut config = match own {
+        Some((cert, key)) => {
+            let own = SingleCertAndKey::from(read_own(cert, key)?);
+            config.with_client_cert_resolver(Arc::new(own))
+        }
+        None => config.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(TlsConnector::from(Arc::new(config)))
+}
+
+/// The cryptography of all connections. rustls also has a default for the whole process, which another library could
+/// set.
+#[expect(
+    deprecated,
+    reason = "aws-lc-rs has post-quantum key exchange, but needs a C compiler and minutes to build"
+)]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+/// Restricts a configuration to TLS 1.3.
+pub fn tls13<Side: ConfigSide>(
+    config: ConfigBuilder<Side, WantsVersions>,
+) -> ConfigBuilder<Side, WantsVerifier> {
+    let config = config.with_protocol_versions(&[&TLS13]);
+    config.unwrap_or_else(|error| unreachable!("ring supports TLS 1.3: {error}"))
+}
+
+pub fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
+    fs::read(file).map_err(|error| TlsError::Unreadable { file: file.into(), error })
+}
+
+pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(file)?).collect();
+    let found = found.map_err(|error| invalid(file, error))?;
+    if found.is_empty() {
+        return Err(TlsError::Missing { file: file.into(), expected: "certificate" });
+    }
+    Ok(found)
+}
+
+/// Reads the certificates of the trusted CAs.
+pub fn read_roots(file: &Path) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in read_certificates(file)? {
+        roots.add(certificate).map_err(|error| invalid(file, error))?;
+    }
+    Ok(roots)
+}
+
+/// Reads the own certificate and its key.
+pub fn read_own(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
+    let chain = read_certificates(cert)?;
+    let private_key = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|error| match error {
+        pem::Error::NoItemsFound => {
+            TlsError::Missing { file: key.into(), expected: "unencrypted private key" }
+        }
+        error => invalid(key, error),
+    })?;
+    let own = CertifiedKey::from_der(chain, private_key, &provider());
+    let own = own.map_err(|error| match error {
+        Error::InconsistentKeys(_) => TlsError::KeyMismatch { key: key.into(), cert: cert.into() },
+        Error::InvalidCertificate(_) => invalid(cert, error),
+        error => invalid(key, error),
+    })?;
+    if fs::metadata(key).is_ok_and(|metadata| metadata.mode() & 0o004 != 0) {
+        let file = key.display();
+        warn!(%file, "every user of this host can read the private key; use chmod 600");
+    }
+    Ok(own)
+}
+
+/// A TCP connection with or without TLS.
+#[derive(Debug)]
+pub enum Socket {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+impl Socket {
+    /// Returns the underlying TCP stream.
+    pub fn tcp(&self) -> &TcpStream {
+        match self {
+            Socket::Plain(tcp) => tcp,
+            Socket::Tls(tls) => tls.get_ref().0,
+        }
+    }
+
+    /// Returns whether both sides have agreed on HTTP/2 in the TLS handshake.
+    pub fn has_agreed_on_http2(&self) -> bool {
+        match self {
+            Socket::Plain(_) => false,
+            Socket::Tls(tls) => tls.get_ref().1.alpn_protocol() == Some(b"h2"),
+        }
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Socket::Plain(tcp) => Pin::new(tcp).poll_read(cx, buf),
+            Socket::Tls(tls) => Pin::new(tls).poll_read(cx, buf),
+        }
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Socket::Plain(tcp) => Pin::new(tcp).poll_write(cx, buf),
+            Socket::Tls(tls) => Pin::new(tls).poll_write(cx, buf),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Socket::Plain(tcp) => Pin::new(tcp).poll_write_vectored(cx, bufs),
+            Socket::Tls(tls) => Pin::new(tls).poll_write_vectored(cx, bufs),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        match self {
+            Socket::Plain(tcp) => tcp.is_write_vectored(),
+            Socket::Tls(tls) => tls.is_write_vectored(),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Socket::Plain(tcp) => Pin::new(tcp).poll_flush(cx),
+            Socket::Tls(tls) => Pin::new(tls).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Socket::Plain(tcp) => Pin::new(tcp).poll_shutdown(cx),
+            Socket::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
+        }
+    }
+}
