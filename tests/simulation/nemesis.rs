@@ -431,7 +431,7 @@ fn lost_disk(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
 /// Loses a voter for good. A spare must replace it without an operator. In half of the cases, the machine starts
 /// again with an empty disk, and joins as a new member.
 fn lose_node(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
-    let at = sim.expendable(rng)?;
+    let at = sim.expendable(rng).filter(|_| sim.has_spare())?;
     let what = ids(sim, &[at]);
     sim.lose(at);
     if rng.random() {

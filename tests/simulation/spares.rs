@@ -7,6 +7,9 @@
 //!
 //! It knows only some of the times at which a voter responds or is silent for certain. In doubt it accepts the
 //! change.
+//!
+//! A lost voter is replaced if there is a spare. Otherwise it stays a voter, and `status` reports it. This also holds
+//! if an operator has promoted the last spare, so that the cluster has more voters than it needs.
 
 use std::time::Duration;
 
@@ -106,18 +109,27 @@ impl Sim {
         self.cluster.nodes.iter().any(is_lost)
     }
 
-    /// Chooses a running voter that can be lost for good, because there is a spare for it. At least one of the
-    /// first nodes always remains, because clients know only these.
+    fn remaining_nodes(&self) -> impl Iterator<Item = &NodeSlot> {
+        self.cluster.nodes.iter().filter(|slot| slot.state != NodeState::Gone)
+    }
+
+    /// Whether a member is available to replace a voter: it does not vote, and the cluster does not need it to grow.
+    pub fn has_spare(&self) -> bool {
+        let Some(sizing) = self.plan.settings.sizing else { return false };
+        let members = &self.invariants.members;
+        let joined = self.remaining_nodes().filter(|slot| members.address(slot.id).is_some());
+        joined.count() > members.voters().len().max(sizing.voters as usize)
+    }
+
+    /// Chooses a running voter whose permanent loss the cluster tolerates. At least one of the first nodes always
+    /// remains, because clients know only these.
     pub fn expendable(&self, rng: &mut StdRng) -> Option<usize> {
-        let wanted = self.plan.settings.sizing?.voters as usize;
         let voters = self.invariants.members.voters();
-        let left = || self.cluster.nodes.iter().filter(|slot| slot.state != NodeState::Gone);
-        let members = left().filter(|slot| self.invariants.members.address(slot.id).is_some());
-        let first = left().filter(|slot| slot.id <= self.plan.nodes);
+        let first = self.remaining_nodes().filter(|slot| slot.id <= self.plan.nodes);
         let replacing =
             self.pending.iter().any(|pending| matches!(pending, Pending::Replace { .. }));
         let is_busy = replacing || self.has_lost_voter() || self.is_moving(None);
-        if is_busy || members.count() <= wanted || first.count() < 2 {
+        if is_busy || first.count() < 2 {
             return None;
         }
         let is_voter = |at: &usize| voters.contains(&self.cluster.nodes[*at].id);
@@ -135,9 +147,12 @@ impl Sim {
     pub fn check_spares(&mut self) -> Result<(), Failure> {
         let lost = self.expendable(&mut StdRng::seed_from_u64(self.plan.seed));
         let (Some(limit), Some(lost)) = (self.replace_after(), lost) else { return Ok(()) };
-        let id = self.cluster.nodes[lost].id;
+        let (id, has_spare) = (self.cluster.nodes[lost].id, self.has_spare());
         self.fault(format!("node {id} is lost for good"));
         self.lose(lost);
+        if !has_spare {
+            return self.check_lost_voter_stays(id);
+        }
         if self.invariants.members.voters().len() >= 5 {
             // The leader can replace the first one at `limit` after it has noticed the loss. By then it has noticed the
             // loss of the second one, too.
@@ -149,6 +164,26 @@ impl Sim {
             second.into_iter().for_each(|at| self.start(at));
         }
         self.wait_for_size()
+    }
+
+    /// Checks a cluster without a spare: `status` reports the lost voter, the voters stay the same, and the remaining
+    /// nodes serve.
+    fn check_lost_voter_stays(&mut self, lost: NodeId) -> Result<(), Failure> {
+        let before = self.invariants.members.voters();
+        let expected = format!("voters that are gone ({lost}): there is no spare");
+        self.run_until_empty("the status reports the lost voter", FREED_WITHIN, |sim| {
+            let client = sim.operator();
+            let status = sim.run_as_operator(async move { client.status().await })?;
+            Ok(match status.map(|status| status.problems) {
+                Ok(problems) if problems.iter().any(|found| found.contains(&expected)) => vec![],
+                other => vec![format!("{other:?}")],
+            })
+        })?;
+        self.wait_until_available()?;
+        match self.invariants.members.voters() {
+            after if after == before => Ok(()),
+            after => Err(format!("spares: voters {before:?} became {after:?} without a spare")),
+        }
     }
 
     /// Waits until the cluster has all its voters again, without an operator.

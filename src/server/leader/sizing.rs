@@ -428,6 +428,8 @@ mod tests {
             // The number of voters stays the same, also if it is too high or even.
             ("1 2 3 4:gone 5:spare", "5 for 4"),
             ("1 2 3 4 5:gone 6:spare", "6 for 5"),
+            ("1 2 3 4:gone", "4: there is no spare"),
+            ("1 2 3 4 5 6:gone", "6: there is no spare"),
             ("1 2 3:gone", "3: there is no spare"),
             ("1 2 3:gone 4:slow-spare", "3: there is no spare"),
             ("1 2 3:gone 4:gone-spare", "3: there is no spare"),
