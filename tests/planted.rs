@@ -1,7 +1,4 @@
-//! Tests for a planted bug that appears only in a cluster of several processes: one replica computes a
-//! different result for the same command. `scripts/planted` runs them. Without `cfg(planted)` this file is
-//! empty.
-#![cfg(planted)]
+//! One replica computes a different result for the same command. These tests use a planted bug to cause that.
 
 #[allow(dead_code)] // the tests in `cluster` use the rest
 #[path = "cluster/support.rs"]

@@ -32,7 +32,6 @@ use futures::Stream;
 use portwarden_identity::{Principal, Role};
 use portwarden_net::connections::Caller;
 use portwarden_net::tls::{MachineCertificates, MachineRequest};
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::methods::{self, MethodInfo};
 use portwarden_proto::v1;
@@ -480,7 +479,6 @@ pub(super) enum Freshness {
 
 impl Freshness {
     pub fn parse(options: Option<&v1::ReadOptions>) -> Result<Self, Status> {
-        #[cfg(planted)]
         if planted::is(Bug::ReadFromFollower) {
             return Ok(Freshness::Stale { min: Revision(0) });
         }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_net::connections::Caller;
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::{methods, peer, v1};
 use portwarden_server::Deadline;
@@ -401,7 +400,6 @@ impl Api {
         let now = self.latest_revision(deadline).await?;
         let from = match request.from_revision {
             0 => Revision(now.0 + 1),
-            #[cfg(planted)]
             from if planted::is(Bug::WatchSkips) => Revision(from + 1),
             from if from > now.0 + 1 => return Err(errors::ahead(Revision(from), now)),
             from => Revision(from),

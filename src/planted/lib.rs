@@ -1,24 +1,19 @@
-//! Known bugs that tests switch on, to prove that the other tests would find them (docs/testing.md,
-//! `scripts/planted`).
+//! Known bugs that tests enable, to prove that the other tests would find them (docs/testing.md, `scripts/planted`).
 //!
-//! This module exists only under `cfg(planted)`. build.rs sets it if the environment variable `PORTWARDEN_PLANTABLE`
-//! is set, and a build without debug assertions then fails. So no normal build has this code. Each bug is one line in
-//! the source, next to the code that it breaks. The environment variable [`CHOSEN`] selects one bug when the process
-//! starts.
+//! Each bug is a branch on [`is`], next to the code that it breaks. In the builds of `cargo test`, the environment
+//! variable [`CHOSEN`] enables one bug for a process. In all other builds [`is`] is the constant `false`, so the compiler
+//! removes the branch.
 
-#![cfg(planted)]
-
-#[cfg(not(debug_assertions))]
-compile_error!(
-    "PORTWARDEN_PLANTABLE is set: planted bugs are for tests, and this is no test build"
-);
-
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::hash::Hash;
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 
 /// The environment variable that has the name of the bug.
 pub const CHOSEN: &str = "PORTWARDEN_PLANTED";
+
+/// Whether this build contains the bugs. The feature alone is not enough, because `cargo bench` and
+/// `cargo build --release --all-targets` also build the program with the features of the dev-dependencies.
+const HAS_BUGS: bool = cfg!(all(feature = "testing", debug_assertions));
 
 macro_rules! bugs {
     ($($bug:ident = $name:literal: $what:literal;)*) => {
@@ -61,27 +56,22 @@ bugs! {
     DependsOnProcess = "depends-on-process": "a stored reason contains the process id";
 }
 
-/// Whether this bug is on in this process. Panics if [`CHOSEN`] has an unknown name; [`check`] finds that earlier.
+/// Whether this bug is enabled in this process. Panics if [`CHOSEN`] has an unknown name.
+#[inline(always)]
 pub fn is(bug: Bug) -> bool {
-    static PLANTED: OnceLock<Option<Bug>> = OnceLock::new();
-    *PLANTED.get_or_init(|| check().unwrap_or_else(|why| panic!("{why}"))) == Some(bug)
+    static ENABLED: LazyLock<Option<Bug>> = LazyLock::new(chosen);
+    HAS_BUGS && *ENABLED == Some(bug)
 }
 
-/// The bug that the environment selects. Fails if there is none with that name.
-pub fn check() -> Result<Option<Bug>, String> {
-    let Some(name) = std::env::var_os(CHOSEN).filter(|name| !name.is_empty()) else {
-        return Ok(None);
-    };
+fn chosen() -> Option<Bug> {
+    let name = std::env::var_os(CHOSEN).filter(|name| !name.is_empty())?;
     let found = ALL.iter().find(|(_, known, _)| name == *known);
-    found.map(|(bug, ..)| Some(*bug)).ok_or_else(|| format!("{CHOSEN}={name:?}: no such bug"))
+    Some(found.unwrap_or_else(|| panic!("{CHOSEN}={name:?}: no such bug")).0)
 }
 
 /// Returns the items in their order, or with [`Bug::HashOrder`] in an order that differs between processes.
-pub fn in_hash_order<T: Hash + Eq>(all: impl Iterator<Item = T>) -> std::vec::IntoIter<T> {
-    let all: Vec<T> = all.collect();
-    if !is(Bug::HashOrder) {
-        return all.into_iter();
-    }
-    let mixed: HashMap<T, ()> = all.into_iter().map(|item| (item, ())).collect();
-    mixed.into_keys().collect::<Vec<_>>().into_iter()
+pub fn in_hash_order<T: Hash + Eq>(all: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+    let mut all = all.fuse();
+    let shuffled: Option<HashSet<T>> = is(Bug::HashOrder).then(|| all.by_ref().collect());
+    shuffled.into_iter().flatten().chain(all)
 }

@@ -36,7 +36,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::type_config::alias::WatchReceiverOf;
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer::{self as proto, Header};
 use portwarden_runtime::guard;
@@ -550,7 +549,6 @@ impl Identities {
             );
             return refuse(RefusalKind::Cluster, why);
         }
-        #[cfg(planted)]
         if planted::is(Bug::WipedNodeVotes) {
             return Ok(());
         }

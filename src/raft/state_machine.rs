@@ -27,7 +27,6 @@ use openraft::entry::RaftPayload as _;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use portwarden_identity::Principal;
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_runtime::{BackgroundDrop, blocking};
 use portwarden_storage::{SnapshotFile, SnapshotStore, StoreError, fatal};
@@ -186,7 +185,7 @@ impl StateMachine {
         self.apply_one(entry.log_id, &entry.payload).map(drop)
     }
 
-    #[cfg(planted)]
+    /// Implements the planted bug [`Bug::ExpiryOutsideLog`].
     pub fn apply_outside_log(&mut self, command: &Command) {
         let Command::ExpireLease { under, .. } = command else { return };
         let origin = Origin { leader: *under, ..Origin::default() };
@@ -225,8 +224,8 @@ impl StateMachine {
         let mut origin = Origin { leader, at: batch.at(), caller: None };
         let apply = |((command, caller), number): ((&Command, Option<&Arc<Principal>>), u32)| {
             origin.caller = caller.cloned();
-            #[cfg(planted)]
-            let command = &on_this_process(command);
+            let altered = with_process_id(command);
+            let command = altered.as_ref().unwrap_or(command);
             let (applied, events) = table::apply(state, &origin, command);
             self.observer.applied(&origin, command, &applied, &events);
             if let Command::Checkpoint(checkpoint) = command {
@@ -319,7 +318,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let state = self.view.with_table(|table| (table.applied, table.membership.clone()));
-        #[cfg(planted)]
         if planted::is(Bug::AppliedTwice)
             && let (Some(at), membership) = &state
             && at.index > 0
@@ -393,16 +391,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Returns the command, with the id of this process in it if [`planted::Bug::DependsOnProcess`] is on.
-#[cfg(planted)]
-fn on_this_process(command: &Command) -> Command {
-    let mut command = command.clone();
-    if let Command::Quarantine { reason, .. } = &mut command
-        && planted::is(planted::Bug::DependsOnProcess)
-    {
-        reason.push_str(&std::process::id().to_string());
-    }
-    command
+/// Returns a copy of the command with the id of this process in it, if [`Bug::DependsOnProcess`] applies to it.
+fn with_process_id(command: &Command) -> Option<Command> {
+    let mut command = planted::is(Bug::DependsOnProcess).then(|| command.clone())?;
+    let Command::Quarantine { reason, .. } = &mut command else { return None };
+    reason.push_str(&std::process::id().to_string());
+    Some(command)
 }
 
 #[cfg(test)]

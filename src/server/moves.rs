@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use openraft::{ChangeMembers, ServerState};
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::{JoinError, Member};
 use portwarden_runtime::blocking;
@@ -72,7 +71,6 @@ pub(super) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, Star
         return Ok(Settled::RecordsItself);
     }
     info!(from = old, to = address, "this node has moved, and the other voters must record that");
-    #[cfg(planted)]
     if planted::is(Bug::MovedNodeVotesEarly) {
         let node = node.clone();
         tokio::spawn(async move { wait_until_recorded(&node, &old).await });
@@ -115,7 +113,6 @@ async fn is_same_place(first: &str, second: &str) -> bool {
 ///
 /// Entries are compared by their terms first: a later leader may have replaced an entry that was never committed.
 fn check_directory(node: &Node, probed: &Probed) -> Result<(), StartError> {
-    #[cfg(planted)]
     if planted::is(Bug::MoveOfOutdatedCopy) {
         return Ok(());
     }
@@ -237,7 +234,6 @@ impl Node {
             return Err(Status::failed_precondition(refusal.to_string()));
         }
         let (old, new) = tokio::join!(session_at(self, id, from), session_at(self, id, to));
-        #[cfg(planted)]
         let old = old.filter(|_| !planted::is(Bug::MoveWithOldSelfAlive));
         if old.is_some_and(|old| old != session) {
             return Err(Status::failed_precondition(still_runs(id, from)));

@@ -13,7 +13,6 @@
 use std::time::Duration;
 
 use openraft::ReadPolicy;
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::{Raft, TableView};
 use portwarden_table::State;
@@ -79,7 +78,6 @@ where
     while queue.recv_many(&mut readers, READERS_MAX + KEEPALIVES_MAX).await > 0 {
         let started = Instant::now();
         let result = round().await;
-        #[cfg(planted)]
         while planted::is(Bug::ReadJoinsRound)
             && let Ok(late) = queue.try_recv()
         {
@@ -96,7 +94,6 @@ where
 
 /// Confirms that this node leads, and returns a copy of the table with everything that was committed before.
 async fn round(raft: &Raft, view: &TableView) -> Result<State, CallError> {
-    #[cfg(planted)]
     if planted::is(Bug::ReadWithoutRound) {
         return Ok(view.table().state.clone());
     }

@@ -9,7 +9,6 @@ use openraft::Config;
 use openraft::async_runtime::watch::WatchReceiver;
 use portwarden_net::connections::{Kind, tcp_incoming};
 use portwarden_net::tls::NodeTls;
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::{
     ApplyObserver as _, ClusterCell, ClusterMismatch, Dial, LocalIdentity, NodeId, PeerNetwork,
@@ -347,7 +346,6 @@ impl Node {
 async fn watch_recovery(node: Node, applied: telemetry::ApplyMetrics) {
     let mut goal = None;
     let reached = node.raft_comes_to(|now| {
-        #[cfg(planted)]
         if planted::is(Bug::RecoveredEarly)
             && now.last_applied.as_ref().map(|at| at.index)
                 >= node.inner.recovery.last_index_at_start

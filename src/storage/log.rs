@@ -38,7 +38,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use metrics::histogram;
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_runtime::guard;
 use tokio::sync::Notify;
@@ -464,7 +463,6 @@ impl LogStore {
         {
             let mut index = self.index();
             index.vote = Some(ballot);
-            #[cfg(planted)]
             if planted::is(Bug::VoteNotDurable) {
                 return;
             }
@@ -739,7 +737,6 @@ impl Writer {
                 None => break,
             }
         }
-        #[cfg(planted)]
         if planted::is(Bug::AckedBeforeSync) {
             round.appended.drain(..).for_each(|done| done());
         }

@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use portwarden_identity::Principal;
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 
 use super::access::{AccessToken, TokenHash, check_access};
@@ -51,7 +50,6 @@ pub fn apply(state: &mut State, origin: &Origin, command: &Command) -> (Applied,
     let caller = origin.caller.as_deref().filter(|_| state.feature_level >= 2);
     let mut change = Change { revision, at: origin.at, caller, state, events: Events::new() };
     let under = command.under();
-    #[cfg(planted)]
     let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
     let outcome = match under {
         Some(proposed) if proposed != origin.leader => {
@@ -398,7 +396,6 @@ impl Change<'_> {
         for claim in claims {
             match self.grant(claim, within) {
                 Ok(granted) => allocations.push(granted),
-                #[cfg(planted)]
                 Err(_) if planted::is(Bug::GangInPart) && !allocations.is_empty() => break,
                 Err(refusal) => {
                     match before {
@@ -456,7 +453,6 @@ impl Change<'_> {
         }
         match found.first() {
             None => Ok(None),
-            #[cfg(planted)]
             Some(_) if planted::is(Bug::RetryGrantsAnew) => Ok(None),
             Some(first) if found.len() < claims.len() => Err(name_taken(first, "gang")),
             Some(_) => Ok(Some(found)),
@@ -650,7 +646,6 @@ impl Change<'_> {
         reason: String,
     ) -> Result<Outcome, Refusal> {
         let watched = self.worker(&held.worker)?.has_agent();
-        #[cfg(planted)]
         let watched = watched && !planted::is(Bug::LeaseLossFrees);
         if !watched {
             self.free(held, ReleaseReason::Reclaimed { cause, reason }, false);
@@ -674,7 +669,6 @@ impl Change<'_> {
         };
         let why = match authority {
             Authority::Holder(token) | Authority::HolderSawClosed(token) => {
-                #[cfg(planted)]
                 let token = if planted::is(Bug::ReleaseIgnoresToken) { &held.token } else { token };
                 check_token(&held, *token)?;
                 ReleaseReason::ByHolder

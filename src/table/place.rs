@@ -53,7 +53,6 @@ pub(super) fn place(state: &mut State, claim: &Claim) -> Result<WorkerName, Refu
             let found = smallest_sets(state, selector, resource)
                 .candidates(least, *policy)
                 .take(PLACEMENT_CANDIDATES_MAX);
-            #[cfg(planted)]
             let found = portwarden_planted::in_hash_order(found);
             let mut tally = ShortageTally::new(claim, selector, state.feature_level);
             for worker in found.filter_map(|name| state.worker(name)) {

@@ -14,7 +14,6 @@
 //! - **Members.** The new cluster may use all node ids again.
 //! - **Access tokens.** The new cluster has none: some may have been revoked since the backup.
 
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 
 use super::allocation::Allocation;
@@ -45,7 +44,6 @@ impl State {
             // The clock is added here too, so that a second restore of the same backup gets another revision.
             false => Revision(self.revision.0 + RESTORE_GAP + from_clock % RESTORE_GAP),
         };
-        #[cfg(planted)]
         let revision = match planted::is(Bug::RestoreReusesTokens) {
             true => self.revision,
             false => revision,

@@ -40,7 +40,6 @@ mod cluster;
 mod entropy;
 #[path = "../faults/history.rs"]
 mod history;
-#[cfg(planted)]
 mod hunt;
 mod invariants;
 mod log;
@@ -74,7 +73,6 @@ use self::runner::{Args, Summary};
 /// Environment variable with the arguments of `scripts/simulate`.
 const ARGUMENTS: &str = "PORTWARDEN_SIMULATION";
 /// Environment variable with the arguments of `scripts/planted`.
-#[cfg(planted)]
 const HUNT_ARGUMENTS: &str = "PORTWARDEN_HUNT";
 
 /// The same allocator as in the server, which is faster than that of glibc.
@@ -99,14 +97,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the tests, because there are no arguments for a simulation.
-#[cfg(not(planted))]
-fn without_simulation() -> ExitCode {
-    run_tests()
-}
-
 /// Runs `scripts/planted` if its arguments are set, and the tests otherwise.
-#[cfg(planted)]
 fn without_simulation() -> ExitCode {
     let Ok(arguments) = std::env::var(HUNT_ARGUMENTS) else { return run_tests() };
     let arguments = std::iter::once("scripts/planted").chain(arguments.split_whitespace());

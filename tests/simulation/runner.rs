@@ -138,7 +138,6 @@ fn command_of(args: &Args, seed: u64) -> String {
 }
 
 /// The default arguments.
-#[cfg(planted)]
 pub fn standard() -> Args {
     clap::Parser::parse_from(["scripts/simulate"])
 }

@@ -30,7 +30,6 @@ use futures::future::join_all;
 use itertools::Itertools as _;
 use metrics::{counter, gauge};
 use openraft::ChangeMembers;
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::{Member, NodeId};
 use portwarden_runtime::guard;
@@ -94,7 +93,6 @@ fn decide(sizing: Sizing, members: &Members<'_>) -> Step {
     let overdue = select(&|m| m.is_voter && m.gone_for.is_some_and(is_overdue));
 
     let others_gone = healthy.len() + overdue.len() < voters.len();
-    #[cfg(planted)]
     let others_gone = others_gone && !planted::is(Bug::SecondReplacementEarly);
     let why = if overdue.is_empty() {
         return match healthy == voters {
@@ -162,7 +160,6 @@ impl Absences {
         }
         let now = Instant::now();
         let is_gone = |id: &NodeId| !view.is_live(*id);
-        #[cfg(planted)]
         let is_gone = |id: &NodeId| {
             is_gone(id) || planted::is(Bug::ReplacedWhileHealthy) && self.since.contains_key(id)
         };

@@ -27,7 +27,6 @@ use futures::future::join_all;
 use metrics::counter;
 use openraft::ServerState;
 use portwarden_identity::Principal;
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
@@ -153,7 +152,6 @@ impl TimerQueue {
             _ if self.leader_term.is_none() => Renewal::Retry,
             // The lease has no timer yet, or has ended since the table was read.
             None => Renewal::Retry,
-            #[cfg(planted)]
             Some(_) if planted::is(Bug::RenewedTooLate) => {
                 self.start_lease(lease);
                 Renewal::Renewed
@@ -454,7 +452,7 @@ impl Node {
         }
     }
 
-    #[cfg(planted)]
+    /// Implements the planted bug [`Bug::ExpiryOutsideLog`].
     async fn apply_outside_log(&self, command: Command) {
         let applied = self.inner.raft.with_state_machine(move |machine| {
             machine.apply_outside_log(&command);
@@ -534,7 +532,6 @@ async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
     // `take_due` also stops the clock if the read took long, or if this process was paused around it.
     let due = timers.timers().take_due(last);
     join_all(due.into_iter().map(|(key, command)| async move {
-        #[cfg(planted)]
         if planted::is(Bug::ExpiryOutsideLog) && matches!(key, Key::Lease(_)) {
             return node.apply_outside_log(command).await;
         }

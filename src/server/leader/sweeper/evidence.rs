@@ -46,7 +46,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
@@ -228,7 +227,6 @@ fn end_evidence(
         }
     }
     let closed = !held.ports.iter().any(|port| sample.in_use.contains_key(&port.number));
-    #[cfg(planted)]
     let closed = closed || planted::is(Bug::SweepWithoutEvidence);
     let processes = |gpu: &HeldGpu| sample.gpus.get(&gpu.index).map(|seen| seen.processes);
     let idle = held.gpus.iter().all(|gpu| processes(gpu) == Some(0));

@@ -4,7 +4,6 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use bincode::{BorrowDecode, Decode, Encode};
-#[cfg(planted)]
 use portwarden_planted::{self as planted, Bug};
 use portwarden_table::{self as table, LeaseId, Millis, Revision, Token};
 
@@ -432,7 +431,6 @@ impl<'a> From<&'a table::Pool> for Pool<'a> {
     fn from(pool: &'a table::Pool) -> Self {
         let (cursor, next_freed) = pool.cursors();
         let quarantines = pool.quarantines();
-        #[cfg(planted)]
         let quarantines = quarantines.filter(|_| !planted::is(Bug::SnapshotWithoutQuarantines));
         Pool {
             cursor,
