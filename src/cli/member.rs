@@ -68,7 +68,7 @@ No data is lost.")]
     TransferLeader(Id),
     /// Enable the features of a new version, after all nodes have been upgraded to it
     #[command(after_help = "Examples:
-  portwarden member set-feature-level 2
+  portwarden member set-feature-level 3
 
 `portwarden status` shows the current level. A level cannot be lowered again:
 nodes with an older version can then no longer start or join.")]

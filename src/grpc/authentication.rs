@@ -21,7 +21,7 @@ use axum::extract::State;
 use axum::http::header::AUTHORIZATION;
 use axum::http::{self, HeaderMap};
 use axum::middleware::Next;
-use portwarden_identity::{Principal, Role, Scope};
+use portwarden_identity::{Principal, Role};
 use portwarden_net::connections::{Caller, ConnectInfo};
 use portwarden_proto::v1;
 use portwarden_runtime::guard;
@@ -107,20 +107,6 @@ pub(super) fn token_of(headers: &HeaderMap) -> Option<TokenHash> {
 
 impl Api {
     async fn identify(&self, shown: &Caller, headers: &HeaderMap) -> Result<Identity, Status> {
-        let identity = self.find_identity(shown, headers).await?;
-        let is_limited = |caller: &Arc<Principal>| caller.scope != Scope::default();
-        if identity.caller.principal().is_some_and(is_limited)
-            && self.inner.node.feature_level() < 2
-        {
-            return Err(errors::not_ready(
-                "the cluster has feature level 1, at which it cannot limit this caller to its scope; \
-                 `portwarden status` shows how to raise the level",
-            ));
-        }
-        Ok(identity)
-    }
-
-    async fn find_identity(&self, shown: &Caller, headers: &HeaderMap) -> Result<Identity, Status> {
         match (shown, token_of(headers)) {
             (Caller::Unchecked, _) => Ok(Identity::unchecked()),
             (_, Some(token)) => {

@@ -99,9 +99,6 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Vec<Result<Written, CallError>> {
         self.node().propose_all(commands, caller, deadline).await
     }
-    fn feature_level(&self) -> u32 {
-        self.node().feature_level()
-    }
     fn token_caller(&self, token: &TokenHash) -> Option<Arc<Principal>> {
         self.node().token_caller(token)
     }

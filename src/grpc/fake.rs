@@ -137,9 +137,6 @@ impl Backend for Fake {
         };
         commands.into_iter().map(propose).collect()
     }
-    fn feature_level(&self) -> u32 {
-        self.state.lock().unwrap().feature_level
-    }
     fn token_caller(&self, token: &TokenHash) -> Option<Arc<Principal>> {
         let state = self.state.lock().unwrap();
         state.access_tokens().with_hash(token).map(|token| token.caller())

@@ -159,8 +159,9 @@ impl StateMachine {
         snapshots: SnapshotStore,
         observer: Arc<dyn ApplyObserver>,
     ) -> Result<(StateMachine, TableView), StoreError> {
-        // The first membership in the log sets the feature level. If it has none, the cluster began at level 1.
-        let mut table = Table { state: table::State::at_level(1), ..Table::default() };
+        // The snapshot, or else the first membership in the log, sets the feature level.
+        let state = table::State::at_level(table::FEATURE_LEVEL_MIN);
+        let mut table = Table { state, ..Table::default() };
         while let Some(file) = snapshots.newest() {
             match load(&file) {
                 Ok(loaded) => {
@@ -207,18 +208,21 @@ impl StateMachine {
         }
         let mut current = self.view.change();
         let Table { applied, membership, state } = &mut current.table;
-        *applied = Some(at);
         if let Some(new) = payload.get_membership() {
             if membership.nodes().next().is_none()
                 && let Some(level) = new.nodes().map(|(_, member)| member.begins_at_level).max()
             {
-                state.feature_level = level.max(1);
+                if level < table::FEATURE_LEVEL_MIN {
+                    return Err(StoreError::UnreleasedFeatureLevel);
+                }
+                state.feature_level = level;
             }
             for (id, member) in new.nodes() {
                 state.remember_member(*id, &member.incarnation);
             }
             *membership = StoredMembership::new(Some(at), new);
         }
+        *applied = Some(at);
         let EntryPayload::Normal(batch) = payload else { return Ok(BatchReply::default()) };
         let leader = Leader { term: at.leader_id.term, node: at.leader_id.node_id };
         let mut origin = Origin { leader, at: batch.at(), caller: None };
@@ -401,10 +405,13 @@ fn with_process_id(command: &Command) -> Option<Command> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use portwarden_storage::DataDir;
     use portwarden_table::Revision;
 
     use super::*;
+    use crate::Member;
     use crate::backup::NoObserver;
 
     /// A node with an older version can receive an entry that raises the feature level above what it supports.
@@ -429,5 +436,26 @@ mod tests {
         let after = view.table();
         assert_eq!((after.applied, &after.state), (before.applied, &before.state));
         assert_eq!(after.state.revision, Revision(1));
+    }
+
+    /// Builds before the first release wrote level 1 into the first membership, or no level.
+    #[test]
+    fn cluster_of_feature_level_1_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = DataDir::open(dir.path(), 1).unwrap().snapshots().unwrap();
+        let (mut machine, view) = StateMachine::open(snapshots, Arc::new(NoObserver)).unwrap();
+        let mut bootstrap = |begins_at_level| {
+            let nodes = BTreeMap::from([(1, Member { begins_at_level, ..Member::default() })]);
+            let membership = openraft::Membership::new(vec![[1].into()], nodes).unwrap();
+            let leader_id = openraft::vote::leader_id_adv::LeaderId { term: 0, node_id: 1 };
+            let log_id = LogId { leader_id, index: 0 };
+            machine.apply_offline(&Entry { log_id, payload: EntryPayload::Membership(membership) })
+        };
+        for level in [0, 1] {
+            assert!(matches!(bootstrap(level), Err(StoreError::UnreleasedFeatureLevel)));
+            assert_eq!(view.table().applied, None);
+        }
+        bootstrap(2).unwrap();
+        assert_eq!(view.table().state.feature_level, 2);
     }
 }

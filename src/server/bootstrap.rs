@@ -110,7 +110,7 @@ pub(super) async fn create_cluster(
                 }
                 Ok(answer) => {
                     check(config.id, *id, ours, &answer)?;
-                    level = level.min(answer.feature_level_max.max(1));
+                    level = level.min(answer.feature_level_max);
                     members.insert(*id, new(&answer.client_endpoint, &answer.incarnation));
                 }
                 Err(why) => missing.push(format!("{id} at {addr}: {why}")),
@@ -144,10 +144,10 @@ fn check_certificates(members: &BTreeMap<NodeId, Member>) -> Result<(), Bootstra
     Ok(())
 }
 
-/// Returns the feature level to write into the log. Builds that supported only level 1 wrote no level, which is
-/// read as 0. Tests use the failpoint to create such a log.
+/// Returns the feature level to write into the log. With the failpoint, tests bootstrap a cluster as the first
+/// release does.
 fn named_in_log(level: u32) -> u32 {
-    fail_point!("begins-without-level", |_| 0);
+    fail_point!("bootstrap-at-lowest-level", |_| portwarden_table::FEATURE_LEVEL_MIN);
     level
 }
 

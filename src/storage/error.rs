@@ -22,9 +22,13 @@ pub enum StoreError {
     #[error("{}: {what} has format version {found}, this build reads {supported}; start the build that wrote it, or a newer one", .path.display())]
     Version { path: PathBuf, what: &'static str, found: u32, supported: u32 },
     #[error(
-        "the cluster has feature level {found}, this build knows 1 to {known}; start the build that the other nodes run, or a newer one"
+        "the cluster has feature level {found}, this build supports up to {known}; start the build that the other nodes run, or a newer one"
     )]
     FeatureLevel { found: u32, known: u32 },
+    #[error(
+        "the cluster has feature level 1, which only builds before version 0.1.0 created; this version cannot read its data: bootstrap a new cluster on empty data directories"
+    )]
+    UnreleasedFeatureLevel,
     #[error("{}: the log begins after entry {purged}, but {}; the entries in between are lost: remove this node from the cluster and let it join on an empty data directory with a new id",
         .path.display(), describe_newest(.newest))]
     /// Entries are missing between the newest good snapshot and the beginning of the log.
@@ -76,6 +80,7 @@ impl StoreError {
                 StoreError::Version { path, what, found, supported }
             }
             CodecError::FeatureLevel { found, known } => StoreError::FeatureLevel { found, known },
+            CodecError::UnreleasedFeatureLevel => StoreError::UnreleasedFeatureLevel,
             CodecError::Malformed { .. } => StoreError::Damaged { path, what: error.to_string() },
         }
     }

@@ -256,8 +256,7 @@ pub enum Cause {
     LeaseEnded,
     /// The worker's agent saw that the instance had ended.
     Gone,
-    /// The worker's agent came back in another network namespace of the same boot. Used from feature level 2
-    /// on.
+    /// The worker's agent came back in another network namespace of the same boot.
     NamespaceEnded,
 }
 

@@ -24,7 +24,7 @@ use super::allocation::{
 use super::claim::{Claim, Placement, PortRequest, Ports};
 use super::command::{
     Actor, Applied, Authority, Command, Event, Events, Lack, Origin, Outcome, ReclaimReason,
-    Refusal, SuspectGpu, by,
+    Refusal, SuspectGpu,
 };
 use super::limits::*;
 use super::name::{InstanceName, Invalid, LeaseId, Millis, Port, Revision, Token, WorkerName};
@@ -46,8 +46,7 @@ pub fn apply(state: &mut State, origin: &Origin, command: &Command) -> (Applied,
     // The index is updated between two commands. During the grants of a gang, a refusal would undo the update.
     state.refresh_free_index_if_due();
     let revision = Revision(state.revision.0 + 1);
-    // Feature level 1 had no callers.
-    let caller = origin.caller.as_deref().filter(|_| state.feature_level >= 2);
+    let caller = origin.caller.as_deref();
     let mut change = Change { revision, at: origin.at, caller, state, events: Events::new() };
     let under = command.under();
     let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
@@ -133,10 +132,6 @@ impl Change<'_> {
 
     fn set_feature_level(&mut self, asked: u32) -> Result<Outcome, Refusal> {
         if check_level_raise(self.state.feature_level, asked, FEATURE_LEVEL)? {
-            if self.state.feature_level < 2 && asked >= 2 {
-                // Feature level 1 did not record the uids that have ended.
-                self.state.fence.refuse_before(self.revision);
-            }
             self.state.feature_level = asked;
             self.events.push(Event::FeatureLevel(asked));
         }
@@ -164,7 +159,6 @@ impl Change<'_> {
             let identity = spec.identity.clone().or_else(|| worker.spec.identity.clone());
             return self.replace_spec(name, WorkerSpec { identity, ..spec.clone() });
         }
-        self.check_level(spec.is_of_level_1())?;
         self.check_owners(name, spec)?;
         check_room("workers", self.state.worker_count(), 1, WORKERS_MAX)?;
         Ok(self.put_worker(Worker::new(name.clone(), spec.clone(), self.revision)))
@@ -186,26 +180,21 @@ impl Change<'_> {
         if *worker.spec == spec {
             return Ok(Outcome::Worker(worker));
         }
-        self.check_level(spec.is_of_level_1())?;
         self.check_owners(name, &spec)?;
-        if let Some(what) = worker.describe_loss(&spec, self.state.feature_level) {
+        if let Some(what) = worker.describe_loss(&spec) {
             return Err(Refusal::WouldLose { worker: name.clone(), what });
         }
-        let next = worker.with_spec(spec, self.revision, self.state.feature_level);
-        let moved_from = match (&worker.spec.identity, &next.spec.identity) {
-            (Some(old), Some(new)) if !old.is_same_namespace(new) => Some(old),
-            _ => None,
-        };
-        let Some(old) = moved_from.filter(|_| self.state.feature_level >= 2) else {
-            return Ok(self.put_worker(next));
+        let next = worker.with_spec(spec, self.revision);
+        let (old, new) = match (&worker.spec.identity, &next.spec.identity) {
+            (Some(old), Some(new)) if !old.is_same_namespace(new) => (old, new),
+            _ => return Ok(self.put_worker(next)),
         };
         // The leader's timers set `Lost` when the old agent stops reporting, so no clock is needed here. An
         // `Unverified` worker comes from a backup, which may contain an earlier boot of the same machine.
         if !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified) {
             return Err(Refusal::AgentReports { worker: name.clone(), held: old.clone() });
         }
-        let is_same_boot =
-            next.spec.identity.as_ref().is_some_and(|new| new.boot_id == old.boot_id);
+        let is_same_boot = new.boot_id == old.boot_id;
         let outcome = self.put_worker(next);
         if is_same_boot {
             self.end_namespace(&worker)?;
@@ -228,14 +217,6 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Refuses values that need feature level 2, if the cluster has a lower one.
-    fn check_level(&self, is_of_level_1: bool) -> Result<(), Refusal> {
-        match self.state.feature_level {
-            held @ ..2 if !is_of_level_1 => Err(Refusal::NeedsFeatureLevel { needed: 2, held }),
-            _ => Ok(()),
-        }
-    }
-
     /// Checks that no other worker has the GPUs or the network namespace of this spec, nor the same ports at
     /// the same address.
     fn check_owners(&self, name: &WorkerName, spec: &WorkerSpec) -> Result<(), Refusal> {
@@ -251,29 +232,22 @@ impl Change<'_> {
         }
         self.check_machine(name, spec)?;
         match self.state.first_overlap(name, spec) {
-            Some((range, rival)) if self.state.feature_level >= 2 => Err(Refusal::AddressTaken {
+            Some((range, rival)) => Err(Refusal::AddressTaken {
                 address: spec.address.clone(),
                 range: range.clone(),
                 rival: rival.clone(),
             }),
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 
     /// Checks that no other worker has the network namespace of this spec, or one of its GPUs without a UUID. A
     /// GPU without a UUID is identified by the boot and its index.
-    ///
-    /// Feature level 1 allowed workers to share them. Two workers that already do can still be changed.
     fn check_machine(&self, name: &WorkerName, spec: &WorkerSpec) -> Result<(), Refusal> {
         let Some(identity) = &spec.identity else { return Ok(()) };
-        let level = self.state.feature_level;
-        let before = self.state.worker(name).map(|worker| &worker.spec);
         let others = self.state.workers_of_boot(&identity.boot_id);
         for other in others.filter(|other| other.name != *name) {
-            let shared = shared_by(spec, &other.spec, level);
-            if let Some((what, value)) = shared
-                && before.is_none_or(|before| shared_by(before, &other.spec, level).is_none())
-            {
+            if let Some((what, value)) = shared_by(spec, &other.spec) {
                 return Err(Refusal::IdentityTaken { what, value, owner: other.name.clone() });
             }
         }
@@ -379,7 +353,6 @@ impl Change<'_> {
         if let Some(repeated) = self.find_repeated(claims)? {
             return Ok(Outcome::Allocated { allocations: repeated, repeated: true });
         }
-        self.check_level(claims.iter().all(|claim| claim.is_of_level_1()))?;
         self.check_uids(claims, known)?;
         check_room("allocations", self.state.allocation_count(), claims.len(), ALLOCATIONS_MAX)?;
         // A refused gang restores the state from this clone. While the clone exists, every change has to copy
@@ -610,9 +583,8 @@ impl Change<'_> {
         ground: &ReclaimReason,
     ) -> Option<&'static str> {
         let reserved = held.phase == Phase::Reserved;
-        let is_of_worker = |identity: &Identity| match &worker.spec.identity {
-            Some(own) if self.state.feature_level >= 2 => own.is_same_namespace(identity),
-            own => own.as_ref() == Some(identity),
+        let is_of_worker = |identity: &Identity| {
+            worker.spec.identity.as_ref().is_some_and(|own| own.is_same_namespace(identity))
         };
         match ground {
             ReclaimReason::Unconfirmed => (!reserved).then_some("it is no longer RESERVED"),
@@ -686,7 +658,7 @@ impl Change<'_> {
     /// With `seen_closed`, the holder has already checked this, and the ports are free at once.
     fn free(&mut self, held: &Arc<Allocation>, why: ReleaseReason, seen_closed: bool) {
         let name = held.name();
-        let closing = self.closing_from().filter(|_| !seen_closed);
+        let closing = (!seen_closed).then_some(self.revision);
         self.state.change_worker(&held.worker, |worker| {
             let closing = closing.filter(|_| worker.has_agent());
             for port in &held.ports {
@@ -699,9 +671,7 @@ impl Change<'_> {
             worker.allocations.remove(name);
         });
         self.state.drop_allocation(held.name());
-        if self.state.feature_level >= 2 {
-            self.state.fence.record(name, &held.claim.uid, self.revision);
-        }
+        self.state.fence.record(name, &held.claim.uid, self.revision);
         if why != ReleaseReason::ByHolder {
             let tombstone = Tombstone {
                 revision: self.revision,
@@ -752,10 +722,9 @@ impl Change<'_> {
             pool.quarantine(number, Quarantine { reason, source, since: self.revision });
         }
         worker.version = self.revision;
-        let closing = self.closing_from().filter(|_| worker.has_agent());
-        let moved = replace_port(&mut worker, &held, reported, closing, self.state.feature_level);
-        if self.state.feature_level >= 2
-            && let Some(pool) = worker.pool_of_mut(number)
+        let closing = worker.has_agent().then_some(self.revision);
+        let moved = replace_port(&mut worker, &held, reported, closing);
+        if let Some(pool) = worker.pool_of_mut(number)
             && exceeds_budget(&held, pool)
         {
             match closing {
@@ -955,7 +924,6 @@ impl Change<'_> {
         expires_at: Option<Millis>,
         bootstrap: bool,
     ) -> Result<Outcome, Refusal> {
-        self.check_level(false)?;
         let tokens = &self.state.access_tokens;
         if let Some(held) = tokens.with_name(&principal.name).or(tokens.with_hash(&hash)) {
             let is_repeated =
@@ -992,12 +960,6 @@ impl Change<'_> {
 
     fn worker(&self, name: &WorkerName) -> Result<Arc<Worker>, Refusal> {
         self.state.worker(name).cloned().ok_or_else(|| Refusal::NoWorker(name.clone()))
-    }
-
-    /// The revision at which a port that is freed now starts to be closing, on a worker with an agent. `None`
-    /// at feature level 1, where such a port is free at once.
-    fn closing_from(&self) -> Option<Revision> {
-        (self.state.feature_level >= 2).then_some(self.revision)
     }
 
     fn worker_of(&self, held: &Allocation) -> Result<Worker, Refusal> {
@@ -1050,7 +1012,6 @@ fn replace_port(
     held: &Allocation,
     reported: &HeldPort,
     closing: Option<Revision>,
-    feature_level: u32,
 ) -> Result<Vec<HeldPort>, String> {
     let HeldPort { request, range, number } = reported;
     let asked = &held.claim.ports[usize::from(*request)];
@@ -1082,9 +1043,7 @@ fn replace_port(
             pool.mark_closing(port.number, since);
         }
     }
-    taken.map_err(|lack| {
-        format!("port {number} is in use, and {}", no_replacement(&lack, feature_level))
-    })?;
+    taken.map_err(|lack| format!("port {number} is in use, and {}", no_replacement(&lack)))?;
     let replacement = |port: &HeldPort| {
         let at = moved.iter().position(|m| m.number == port.number);
         at.map_or_else(|| port.clone(), |at| given[at].clone())
@@ -1095,27 +1054,14 @@ fn replace_port(
 /// Describes why there is no replacement for a port. The text becomes part of the table, so all replicas must
 /// produce the same one. For this reason it does not use the text of [`Lack`], which may change with every
 /// version.
-fn no_replacement(lack: &Lack, feature_level: u32) -> String {
+fn no_replacement(lack: &Lack) -> String {
     match lack {
-        Lack::Ports { range, wanted: 1, .. } if feature_level >= 2 => {
+        Lack::Ports { range, wanted: 1, .. } => {
             format!("range {range} has no other free port")
         }
-        Lack::Ports { range, wanted, .. } | Lack::Band { range, wanted, .. }
-            if feature_level >= 2 =>
-        {
+        Lack::Ports { range, wanted, .. } | Lack::Band { range, wanted, .. } => {
             format!("range {range} has no other {wanted} free ports in a row")
         }
-        Lack::Ports { range, wanted, free, held, quarantined, reserved, holders, closing } => {
-            let managed = free + held + quarantined + reserved + closing;
-            format!(
-                "range {range} has {free} of {managed} ports free, {wanted} more wanted ({held} held{}, \
-             {quarantined} quarantined, {reserved} reserved)",
-                by(holders)
-            )
-        }
-        Lack::Band { range, wanted, longest, free, longest_once_closed: _ } => format!(
-            "range {range} has {free} ports free but at most {longest} in a row, {wanted} wanted"
-        ),
         Lack::NoRange(range) => format!("it has no range {range}"),
         // A replacement is requested by count and with a range, so no other kind occurs.
         _ => "there is no other".into(),
@@ -1192,13 +1138,12 @@ fn no_gpu(worker: &WorkerName, index: u32) -> Refusal {
 }
 
 /// Finds a network namespace or a GPU that is part of both specs, and returns its kind and its name.
-fn shared_by(a: &WorkerSpec, b: &WorkerSpec, level: u32) -> Option<(&'static str, String)> {
+fn shared_by(a: &WorkerSpec, b: &WorkerSpec) -> Option<(&'static str, String)> {
     let (Some(own), Some(other)) = (&a.identity, &b.identity) else { return None };
-    let is_same = if level >= 2 { own.is_same_namespace(other) } else { own == other };
-    if is_same {
+    if own.is_same_namespace(other) {
         return Some(("network namespace", format!("{}:{}", own.machine_id, own.namespace)));
     }
-    if level < 2 || own.boot_id != other.boot_id {
+    if own.boot_id != other.boot_id {
         return None;
     }
     let is_shared = |gpu: &&GpuSpec| {

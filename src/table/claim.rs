@@ -10,7 +10,7 @@ use itertools::Either;
 use super::limits::*;
 use super::name::{
     InstanceName, Invalid, Labels, LeaseId, Millis, Port, PortName, RangeName, Uid, WorkerName,
-    are_labels_of_level_1, check_count,
+    check_count,
 };
 use super::selector::Selector;
 
@@ -205,20 +205,6 @@ impl Claim {
             return Err(Invalid::new("ports", 0, limit));
         }
         Ok(())
-    }
-
-    /// Whether feature level 1 accepted this claim.
-    pub(super) fn is_of_level_1(&self) -> bool {
-        /// The most ports that a claim could have.
-        const PORTS_MAX: u32 = 256;
-        let mut shares = self.gpus.iter().flat_map(|gpus| gpus.which.shares());
-        let first = shares.next();
-        let is_specific_run = |ports| matches!(ports, Ports::Specific(_, 2..));
-        !self.ports.iter().any(|request| is_specific_run(request.ports))
-            && self.ports.iter().map(|request| request.ports.count()).sum::<u32>() <= PORTS_MAX
-            && self.memory_bytes == 0
-            && shares.all(|share| Some(share) == first)
-            && are_labels_of_level_1(&self.labels)
     }
 
     /// The first field in which another request for the same name differs. The refusal of a name that is taken

@@ -559,7 +559,7 @@ pub enum Refusal {
     NothingFits { name: InstanceName, shortage: Shortage },
     #[error("the cluster has feature level {held}, which cannot be lowered to {asked}")]
     FeatureLevelPassed { asked: u32, held: u32 },
-    #[error("there is no feature level {asked}: this version has 1 to {known}")]
+    #[error("there is no feature level {asked}: this version supports up to {known}")]
     FeatureLevelUnknown { asked: u32, known: u32 },
     #[error("the cluster already has {limit} {what}, which is the limit")]
     TableFull { what: &'static str, limit: usize },
@@ -893,7 +893,7 @@ fn list(names: &[InstanceName]) -> String {
 }
 
 /// Formats ` by a, b` for use after "held"; empty if there are no names.
-pub(super) fn by(names: &[InstanceName]) -> String {
+fn by(names: &[InstanceName]) -> String {
     if names.is_empty() { String::new() } else { format!(" by {}", list(names)) }
 }
 

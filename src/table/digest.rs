@@ -77,16 +77,14 @@ pub fn digest(state: &State) -> Digest {
         sink.release_reason(why);
         sink.caller(by);
     });
-    if sink.level >= 2 {
-        sink.number(fence.evicted().0);
-        sink.each(fence.ended(), |sink, (revision, fingerprint)| {
-            sink.number(revision.0);
-            sink.number(fingerprint);
-        });
-        sink.number(u64::from(access_tokens.is_bootstrapped()));
-        sink.number(access_tokens.len() as u64);
-        access_tokens.iter().for_each(|token| sink.access_token(token));
-    }
+    sink.number(fence.evicted().0);
+    sink.each(fence.ended(), |sink, (revision, fingerprint)| {
+        sink.number(revision.0);
+        sink.number(fingerprint);
+    });
+    sink.number(u64::from(access_tokens.is_bootstrapped()));
+    sink.number(access_tokens.len() as u64);
+    access_tokens.iter().for_each(|token| sink.access_token(token));
     if sink.level >= 3 {
         sink.optional(*sizing, |sink, Sizing { voters, replace_after }| {
             sink.number(u64::from(voters));
@@ -120,11 +118,9 @@ impl Sink {
         self.hash.update(text);
     }
 
-    /// Adds the name of the caller that made a change. Level 1 had no callers.
+    /// Adds the name of the caller that made a change.
     fn caller(&mut self, name: &Option<Arc<str>>) {
-        if self.level >= 2 {
-            self.optional(name.as_deref(), Sink::text);
-        }
+        self.optional(name.as_deref(), Sink::text);
     }
 
     fn access_token(&mut self, token: &AccessToken) {
@@ -188,26 +184,24 @@ impl Sink {
         self.number(created.0);
         self.number(version.0);
         self.number(booted.0);
-        if self.level >= 2 {
-            self.each(past.iter(), |sink, (port, past)| {
-                sink.number(u64::from(*port));
-                match past {
-                    PastPortState::Freed => sink.text("freed"),
-                    PastPortState::Closing(since) => {
-                        sink.text("closing");
-                        sink.number(since.0);
-                    }
-                    PastPortState::Quarantined(quarantine) => {
-                        sink.text("quarantined");
-                        sink.quarantine(quarantine);
-                    }
+        self.each(past.iter(), |sink, (port, past)| {
+            sink.number(u64::from(*port));
+            match past {
+                PastPortState::Freed => sink.text("freed"),
+                PastPortState::Closing(since) => {
+                    sink.text("closing");
+                    sink.number(since.0);
                 }
-            });
-            self.each(worker.gpu_quarantines(), |sink, (index, quarantine)| {
-                sink.number(u64::from(index));
-                sink.quarantine(quarantine);
-            });
-        }
+                PastPortState::Quarantined(quarantine) => {
+                    sink.text("quarantined");
+                    sink.quarantine(quarantine);
+                }
+            }
+        });
+        self.each(worker.gpu_quarantines(), |sink, (index, quarantine)| {
+            sink.number(u64::from(index));
+            sink.quarantine(quarantine);
+        });
     }
 
     fn spec(&mut self, spec: &WorkerSpec) {
@@ -235,23 +229,17 @@ impl Sink {
             sink.text(uuid);
             sink.text(model);
             sink.number(*memory_bytes);
-            if sink.level >= 2 {
-                sink.text(vendor);
-            }
+            sink.text(vendor);
         });
-        if self.level >= 2 {
-            self.text(advertise_address);
-            self.number(u64::from(*gpu_overcommit_percent));
-            self.number(*memory_bytes);
-        }
+        self.text(advertise_address);
+        self.number(u64::from(*gpu_overcommit_percent));
+        self.number(*memory_bytes);
         self.optional(identity.as_ref(), |sink, identity| {
             let Identity { machine_id, boot_id, namespace, cookie } = identity;
             sink.text(machine_id);
             sink.text(boot_id);
             sink.number(*namespace);
-            if sink.level >= 2 {
-                sink.number(*cookie);
-            }
+            sink.number(*cookie);
         });
     }
 
@@ -267,13 +255,11 @@ impl Sink {
             sink.number(u64::from(port));
             sink.quarantine(quarantine);
         });
-        if self.level >= 2 {
-            let closing: Vec<_> = pool.closing().collect();
-            self.each(closing.into_iter(), |sink, (port, since)| {
-                sink.number(u64::from(port));
-                sink.number(since.0);
-            });
-        }
+        let closing: Vec<_> = pool.closing().collect();
+        self.each(closing.into_iter(), |sink, (port, since)| {
+            sink.number(u64::from(port));
+            sink.number(since.0);
+        });
     }
 
     fn quarantine(&mut self, quarantine: &Quarantine) {
@@ -433,9 +419,7 @@ impl Sink {
                     sink.each(shares.keys(), |sink, index| sink.number(u64::from(*index)));
                 }
             }
-            // Feature level 1 had one share for all GPUs.
-            let shares = if sink.level >= 2 { which.count() } else { 1 };
-            for share in which.shares().take(shares) {
+            for share in which.shares() {
                 match share {
                     GpuShare::Exclusive => sink.text("exclusive"),
                     GpuShare::MemoryBytes(bytes) => {
@@ -444,13 +428,9 @@ impl Sink {
                     }
                 }
             }
-            if sink.level >= 2 {
-                sink.optional(*policy, |sink, policy| sink.number(policy as u64));
-            }
+            sink.optional(*policy, |sink, policy| sink.number(policy as u64));
         });
-        if self.level >= 2 {
-            self.number(*memory_bytes);
-        }
+        self.number(*memory_bytes);
         self.optional(lease.as_ref(), |sink, lease| sink.number(lease.0));
         self.optional(confirm_within.as_ref(), |sink, span| sink.number(span.0));
         self.number(u64::from(*bound));

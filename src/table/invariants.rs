@@ -7,17 +7,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use imbl::{OrdMap, OrdSet};
+use itertools::Itertools as _;
 
-use super::access::AccessTokens;
 use super::allocation::{
     Allocation, ChangeKind, HeldGpu, LastChange, Lease, Phase, ReleaseReason, Tombstone,
 };
 use super::claim::{GpuChoice, GpuShare, Ports};
-use super::fence::Fence;
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use super::name::{InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
-use super::state::{FEATURE_LEVEL, Indexes, Resource, State, namespace_key, scopes, sites, uuids};
+use super::state::{
+    FEATURE_LEVEL, FEATURE_LEVEL_MIN, Indexes, Resource, State, namespace_key, scopes, sites, uuids,
+};
 use super::worker::{Worker, WorkerPhase};
 
 /// The highest value of a counter in a valid table. It is half of what the type can hold, so a counter that
@@ -27,8 +28,10 @@ pub(super) const COUNTER_MAX: u64 = u64::MAX / 2;
 /// Checks all invariants. The error describes the first violation.
 pub fn check_invariants(state: &State) -> Result<(), String> {
     let level = state.feature_level;
-    if !(1..=FEATURE_LEVEL).contains(&level) {
-        return Err(format!("feature level {level} is not in 1 to {FEATURE_LEVEL}"));
+    if !(FEATURE_LEVEL_MIN..=FEATURE_LEVEL).contains(&level) {
+        return Err(format!(
+            "feature level {level} is not in {FEATURE_LEVEL_MIN} to {FEATURE_LEVEL}"
+        ));
     }
     if state.revision.0 > COUNTER_MAX {
         return Err(format!("revision {} is too high", state.revision));
@@ -43,18 +46,26 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
     if state.fence.newest() > state.revision {
         return Err("an ended uid has a later revision than the table".into());
     }
-    if level < 2 && *state.fence() != Fence::default() {
-        return Err(format!("there are ended uids at feature level {level}"));
-    }
-    if level < 2 && *state.access_tokens() != AccessTokens::default() {
-        return Err(format!("there are access tokens at feature level {level}"));
-    }
     match state.sizing {
         Some(_) if level < 3 => return Err(format!("there is a size at feature level {level}")),
         Some(sizing) => sizing.validate().map_err(|error| error.to_string())?,
         None => {}
     }
-    check_indexes(state)
+    check_indexes(state)?;
+    check_sites(state)
+}
+
+/// Checks that no two workers manage the same port at the same address. The index of sites is ordered by address
+/// and first port, so if any ranges overlap, two adjacent ones do.
+fn check_sites(state: &State) -> Result<(), String> {
+    let mut adjacent = state.indexes.sites.iter().tuple_windows();
+    match adjacent.find(|(low, high)| low.address == high.address && high.first <= low.last) {
+        None => Ok(()),
+        Some((low, high)) => Err(format!(
+            "workers {} and {} both manage port {} at {}",
+            low.worker, high.worker, high.first, high.address
+        )),
+    }
 }
 
 fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(), String> {
@@ -125,11 +136,6 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
         if since > worker.version {
             return fail(format!("the past state of port {number} is newer than the worker"));
         }
-    }
-    if state.feature_level < 2 && !worker.past.is_empty() {
-        return fail(
-            "it has past states of ports, which its feature level does not support".into(),
-        );
     }
     for (index, quarantine) in worker.gpu_quarantines() {
         if quarantine.since > worker.version {

@@ -25,8 +25,7 @@
 //!   held, closing, quarantined or reserved.
 //! - The memory held on a GPU is at most its usable memory. An exclusive holder is the only holder of its GPU.
 //! - A GPU UUID belongs to one worker, and so does a network namespace of a machine.
-//! - From feature level 2 on, no change adds a port at an address if another worker manages the same port
-//!   there.
+//! - No two workers manage the same port at the same address.
 //!
 //! References:
 //!
@@ -37,7 +36,7 @@
 //!
 //! Callers:
 //!
-//! - From feature level 2 on, a caller with a scope changes only what is in its scope, and only its own leases.
+//! - A caller with a scope changes only what is in its scope, and only its own leases.
 //! - Each allocation, lease and tombstone has the name of the caller that created or ended it. It is missing if the
 //!   cluster itself did it, or if the node did not identify its callers.
 //!
@@ -45,8 +44,7 @@
 //!
 //! - The revision never decreases. A command that changes the table raises it by one.
 //! - The token of an allocation is the revision of its grant, so a pair of name and token identifies one grant.
-//! - From feature level 2 on, a pair of name and uid whose allocation has ended is not granted again while the
-//!   [`Fence`] stores it.
+//! - A pair of name and uid whose allocation has ended is not granted again while the [`Fence`] stores it.
 //!
 //! Replicas that have applied the same log entries have equal digests. [`check_invariants`] checks everything
 //! that can be checked on one table.
@@ -93,5 +91,5 @@ pub use ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 pub use restore::RESTORE_GAP;
 pub use selector::{Selector, Term};
 pub use sizing::Sizing;
-pub use state::{FEATURE_LEVEL, State, StateBuilder};
+pub use state::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, State, StateBuilder};
 pub use worker::*;

@@ -176,11 +176,6 @@ name_type!(
 /// The labels of a worker or a claim.
 pub type Labels = std::collections::BTreeMap<LabelKey, LabelValue>;
 
-/// Whether feature level 1 accepted these labels: their values had at most 63 bytes, without `:` and `/`.
-pub(super) fn are_labels_of_level_1(labels: &Labels) -> bool {
-    labels.values().all(|value| value.0.len() <= 63 && !value.0.contains([':', '/']))
-}
-
 /// Shows a type as its number, also in debug output.
 macro_rules! show_as_number {
     ($name:ident) => {

@@ -54,7 +54,7 @@ pub(super) fn place(state: &mut State, claim: &Claim) -> Result<WorkerName, Refu
                 .candidates(least, *policy)
                 .take(PLACEMENT_CANDIDATES_MAX);
             let found = portwarden_planted::in_hash_order(found);
-            let mut tally = ShortageTally::new(claim, selector, state.feature_level);
+            let mut tally = ShortageTally::new(claim, selector);
             for worker in found.filter_map(|name| state.worker(name)) {
                 if tally.ports_left == 0 {
                     break;
@@ -231,9 +231,8 @@ fn ports_to_examine(worker: &Worker, claim: &Claim) -> u64 {
 }
 
 impl<'a> ShortageTally<'a> {
-    fn new(claim: &'a Claim, selector: &'a Selector, feature_level: u32) -> Self {
-        // Feature level 1 had no such limit.
-        let ports_left = if feature_level >= 2 { PLACEMENT_PORTS_MAX } else { u64::MAX };
+    fn new(claim: &'a Claim, selector: &'a Selector) -> Self {
+        let ports_left = PLACEMENT_PORTS_MAX;
         ShortageTally { claim, selector, seen: BTreeSet::new(), lacks: BTreeMap::new(), ports_left }
     }
 

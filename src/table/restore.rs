@@ -51,9 +51,7 @@ impl State {
         state.revision = revision;
         state.members = Default::default();
         state.access_tokens = Default::default();
-        if state.feature_level >= 2 {
-            state.fence.refuse_before(revision);
-        }
+        state.fence.refuse_before(revision);
         for worker in self.workers.values() {
             let worker = Worker::clone(worker);
             let phase = WorkerPhase::Unverified;

@@ -26,6 +26,8 @@ use super::worker::{Identity, RangeSpec, Specs, Worker, WorkerPhase, WorkerSpec}
 
 /// The highest feature level that this build supports, and the level of a new table.
 pub const FEATURE_LEVEL: u32 = 3;
+/// The lowest feature level that this build supports, which is that of the first release.
+pub const FEATURE_LEVEL_MIN: u32 = 2;
 
 /// The data that all replicas agree on, and the indexes derived from it.
 ///
@@ -44,12 +46,11 @@ pub struct State {
     /// How allocations ended that their holders did not release: the newest [`TOMBSTONES_MAX`]. A name loses
     /// its tombstone when it is allocated again.
     pub(super) tombstones: OrdMap<InstanceName, Tombstone>,
-    /// The uids whose allocations have ended. Empty below feature level 2.
+    /// The uids whose allocations have ended.
     pub(super) fence: Fence,
     /// All node ids that were ever members of the cluster, each with the incarnation that it is bound to.
     /// Another node can never use the same id. The incarnation is empty until the node has reported it.
     pub(super) members: OrdMap<u64, String>,
-    /// Empty below feature level 2.
     pub(super) access_tokens: AccessTokens,
     /// `None` below feature level 3, and until somebody sets it.
     pub(super) sizing: Option<Sizing>,
@@ -345,9 +346,6 @@ impl State {
     /// Finds a range of `spec` with a port that another worker manages at the same address. Returns that range
     /// and the other worker's range.
     ///
-    /// Ports that the worker `name` already has at this address do not count. Feature level 1 allowed such
-    /// overlaps, and a worker with one can still be changed.
-    ///
     /// Takes O(ranges at the address).
     pub(super) fn first_overlap<'a>(
         &self,
@@ -356,13 +354,11 @@ impl State {
     ) -> Option<(&'a RangeSpec, &Site)> {
         let address = comparable(&spec.address)?;
         let before = self.worker(name).map(|worker| &worker.spec);
-        let before = before.filter(|before| comparable(&before.address).as_ref() == Some(&address));
-        let had: &[RangeSpec] = before.map_or(&[], |before| &before.ranges);
-        if spec.ranges == had {
+        if before
+            .is_some_and(|before| before.address == spec.address && before.ranges == spec.ranges)
+        {
             return None;
         }
-        let is_new =
-            |port: u16| !had.iter().any(|r| (r.first.get()..=r.last.get()).contains(&port));
         let lowest = Site { address, first: 0, last: 0, worker: WorkerName::lowest() };
         let here = self
             .indexes
@@ -371,26 +367,9 @@ impl State {
             .take_while(|s| s.address == lowest.address);
         here.filter(|site| site.worker != *name).find_map(|site| {
             let overlaps = |range: &&RangeSpec| {
-                let (first, last) =
-                    (range.first.get().max(site.first), range.last.get().min(site.last));
-                (first..=last).any(is_new)
+                range.first.get() <= site.last && site.first <= range.last.get()
             };
             spec.ranges.iter().find(overlaps).map(|range| (range, site))
-        })
-    }
-
-    /// All port ranges that overlap with a range of another worker at the same address, each with one such
-    /// range. Only feature level 1 allowed them, so there are usually none. Takes O(workers).
-    pub fn overlaps(&self) -> impl Iterator<Item = (&Site, &Site)> {
-        let mut furthest: Option<&Site> = None;
-        self.indexes.sites.iter().filter_map(move |site| {
-            // The ranges of an address are ordered by their first ports. If this range overlaps with any of the
-            // earlier ones, it overlaps with the one that has the highest last port.
-            let reached = furthest.filter(|other| other.address == site.address);
-            if reached.is_none_or(|other| other.last < site.last) {
-                furthest = Some(site);
-            }
-            reached.filter(|other| site.first <= other.last).map(|other| (site, other))
         })
     }
 

@@ -14,8 +14,7 @@ use smallvec::SmallVec;
 use super::claim::GpuShare;
 use super::limits::*;
 use super::name::{
-    InstanceName, Invalid, Labels, Port, RangeName, Revision, WorkerName, are_labels_of_level_1,
-    check_count, check_text,
+    InstanceName, Invalid, Labels, Port, RangeName, Revision, WorkerName, check_count, check_text,
 };
 use super::ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 
@@ -185,15 +184,6 @@ impl WorkerSpec {
     pub(super) fn capacity_bytes(&self, gpu: &GpuSpec) -> u64 {
         gpu.memory_bytes.saturating_mul(self.gpu_overcommit_percent.max(100).into()) / 100
     }
-
-    /// Whether feature level 1 accepted this spec.
-    pub(super) fn is_of_level_1(&self) -> bool {
-        self.advertise_address.is_empty()
-            && self.memory_bytes == 0
-            && self.gpu_overcommit_percent == 0
-            && self.gpus.iter().all(|gpu| gpu.memory_bytes > 0 && gpu.vendor.is_empty())
-            && are_labels_of_level_1(&self.labels)
-    }
 }
 
 /// The specs of some workers, by name.
@@ -333,7 +323,7 @@ pub struct Worker {
     /// Host memory that the allocations have reserved, of `spec.memory_bytes`.
     pub held_memory_bytes: u64,
     /// The last state of ports that were used before and are now reserved or outside all ranges. A port gets
-    /// this state back if a range contains it again. Empty below feature level 2.
+    /// this state back if a range contains it again.
     pub past: OrdMap<u16, PastPortState>,
     /// Quarantined GPUs by index. They are not granted to new allocations, but current holders keep them.
     ///
@@ -387,7 +377,7 @@ impl Worker {
 
     /// Returns the worker with another spec. Holders, quarantines and the order of freed ports stay. The caller
     /// must have checked with [`Worker::describe_loss`] that nothing held is lost.
-    pub(super) fn with_spec(&self, spec: WorkerSpec, revision: Revision, level: u32) -> Worker {
+    pub(super) fn with_spec(&self, spec: WorkerSpec, revision: Revision) -> Worker {
         let mut pools: SmallVec<[Pool; 1]> = spec
             .ranges
             .iter()
@@ -397,7 +387,7 @@ impl Worker {
                 pool
             })
             .collect();
-        let past = if level >= 2 { self.restore_past(&mut pools, revision) } else { OrdMap::new() };
+        let past = self.restore_past(&mut pools, revision);
         let gpus = spec
             .gpus
             .iter()
@@ -463,8 +453,7 @@ impl Worker {
     }
 
     /// Describes a held port, GPU or allocation that would be lost with another spec; `None` if there is none.
-    /// The feature level selects the rules for a changed identity.
-    pub(super) fn describe_loss(&self, spec: &WorkerSpec, level: u32) -> Option<String> {
+    pub(super) fn describe_loss(&self, spec: &WorkerSpec) -> Option<String> {
         let reserved: BTreeSet<u16> = spec.reserved.iter().map(|port| port.get()).collect();
         for pool in &self.pools {
             let range = spec.ranges.iter().find(|r| r.name == pool.name);
@@ -480,16 +469,9 @@ impl Worker {
                 }
             }
         }
-        let is_elsewhere = |old: &Identity, new: &Identity| match level >= 2 {
-            true => !old.is_same_machine(new),
-            false => {
-                old.machine_id != new.machine_id
-                    || (old.boot_id == new.boot_id && old.namespace != new.namespace)
-            }
-        };
         if let (Some(old), Some(new), Some((holder, ()))) =
             (&self.spec.identity, &spec.identity, self.allocations.get_min())
-            && is_elsewhere(old, new)
+            && !old.is_same_machine(new)
         {
             return Some(format!(
                 "it is network namespace {} of machine {}, and {holder} is held there",

@@ -1,5 +1,4 @@
-//! The upgrade of a cluster whose data directory was written at feature level 1, by a build without feature
-//! levels.
+//! The upgrade of a cluster that was bootstrapped at the lowest feature level.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -7,17 +6,16 @@ use std::process::Command;
 use fail::FailScenario;
 use portwarden_grpc::startup::{Listeners, Server};
 use portwarden_server::{ClusterStart, Lifecycle, NodeConfig, Upkeep};
-use portwarden_table::FEATURE_LEVEL;
+use portwarden_table::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 
 use crate::support::{Cluster, wait_for};
 use crate::wire::block_on;
 
-/// Creates the data directory of a build without feature levels: its log contains no entry that sets a
-/// level.
+/// Creates the data directory of a cluster with the feature level of the first release.
 fn create_data_of_first_level(cluster: &Cluster) {
     let first = cluster.dir().join("first");
     let failures = FailScenario::setup();
-    fail::cfg("begins-without-level", "return").expect("a failpoint");
+    fail::cfg("bootstrap-at-lowest-level", "return").expect("a failpoint");
     let node = &cluster.nodes[0];
     let address = |text: String| text.parse().expect("an address");
     block_on(async {
@@ -52,7 +50,7 @@ fn status_shows_how_to_raise_the_feature_level() {
     cluster.spawn(0);
     cluster.leader();
     let status = || cluster.cli(&["status", "-o", "json"]).ok();
-    assert_eq!(status()["feature_level"], 1);
+    assert_eq!(status()["feature_level"], FEATURE_LEVEL_MIN);
     let problems = status()["problems"].to_string();
     let command = format!("portwarden member set-feature-level {FEATURE_LEVEL}");
     assert!(problems.contains(&command), "{problems}");

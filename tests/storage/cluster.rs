@@ -373,7 +373,8 @@ async fn node_stops_at_an_unknown_feature_level() {
     raft.client_write(raise(known)).await.unwrap();
     assert!(raft.client_write(raise(known + 1)).await.is_err());
     let stopped = raft.metrics().borrow_watched().running_state.clone().unwrap_err().to_string();
-    let why = format!("the cluster has feature level {}, this build knows 1 to {known}", known + 1);
+    let why =
+        format!("the cluster has feature level {}, this build supports up to {known}", known + 1);
     assert!(stopped.contains(&why), "{stopped}");
     let table = nodes[0].view.table();
     assert_eq!((table.state.feature_level, table.state.revision), (known, table::Revision(1)));

@@ -200,9 +200,6 @@ fn recorded_state(version: u8) -> State {
 #[test]
 fn all_versions_of_the_table_can_be_decoded() {
     assert_eq!(digest(&recorded_state(2)), digest(&samples::state()));
-    // Version 1 was recorded when fewer commands existed.
-    let first = samples::state_at_level(1, &commands_of_version_1());
-    assert_eq!(digest(&recorded_state(1)), digest(&first));
 }
 
 /// The table keeps decoded claims, up to a million of them, so spare capacity would waste memory.
@@ -268,12 +265,14 @@ fn first_membership_has_the_feature_level_as_its_version() {
 
 /// The error names the level and does not report damage, so the operator knows to upgrade.
 #[test]
-fn newer_feature_level_is_an_error() {
+fn unsupported_feature_level_is_an_error() {
     let mut blocks = blocks(&samples::state());
     assert_eq!(blocks[0][..4], *b"R\x02\x00\x02", "kind, version, header, level");
     let (found, known) = (FEATURE_LEVEL + 1, FEATURE_LEVEL);
     blocks[0][3] = found as u8;
     assert_eq!(decode(&blocks).unwrap_err(), CodecError::FeatureLevel { found, known });
+    blocks[0][3] = 1;
+    assert_eq!(decode(&blocks).unwrap_err(), CodecError::UnreleasedFeatureLevel);
 }
 
 #[test]

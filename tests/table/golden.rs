@@ -254,17 +254,6 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
     }
 }
 
-/// Adapts a command to the recording of level 1, in which all workers share one address that is not a
-/// loopback address.
-fn as_recorded(level: u32, command: Command) -> Command {
-    match command {
-        Command::RegisterWorker { name, spec } if level == 1 => {
-            Command::RegisterWorker { name, spec: with(spec, |s| s.address = "10.0.0.1".into()) }
-        }
-        other => other,
-    }
-}
-
 fn golden_identity(boot: &str) -> Identity {
     let (machine_id, boot_id) = ("m-1".into(), boot.into());
     Identity { machine_id, boot_id, namespace: 4026531840, cookie: 0 }
@@ -290,10 +279,10 @@ fn seen_gone(name: &str, token: u64, version: u64, seen: u64) -> Command {
 fn play(level: u32) -> String {
     let mut state = State::at_level(level);
     let mut played = String::new();
-    let groups = script().into_iter().chain((2..=level).flat_map(added_by));
+    let groups = script().into_iter().chain((FEATURE_LEVEL_MIN..=level).flat_map(added_by));
     for (group, commands) in groups {
         writeln!(played, "# {group}").unwrap();
-        for command in commands.into_iter().map(|command| as_recorded(level, command)) {
+        for command in commands {
             let (applied, _) = apply(&mut state, &ORIGIN, &command);
             check_invariants(&state).unwrap();
             writeln!(played, "{}: {}", command.kind(), answer(&applied.outcome)).unwrap();
@@ -305,9 +294,9 @@ fn play(level: u32) -> String {
 
 #[test]
 fn golden_levels_are_unchanged() {
-    for level in 1..=FEATURE_LEVEL {
+    for level in FEATURE_LEVEL_MIN..=FEATURE_LEVEL {
         let (played, path) = (play(level), recorded(level));
-        // Never overwrite the levels 1 and 2, because they were released.
+        // Never overwrite level 2, because it was released.
         if level > 2 && std::env::var_os("PORTWARDEN_WRITE_GOLDEN").is_some() {
             std::fs::write(&path, &played).unwrap();
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use metrics::gauge;
 use portwarden_runtime::blocking;
-use portwarden_table::{Pool, Quarantine, Revision, Site, State, WorkerName, WorkerPhase};
+use portwarden_table::{Pool, Quarantine, Revision, State, WorkerName, WorkerPhase};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -35,9 +35,6 @@ pub(crate) struct TableStats {
     nearly_full: Ranges,
     gpu_bytes: u64,
     gpu_held_bytes: u64,
-    /// The number of port ranges that overlap with the range of another worker at the same address, and the first
-    /// pair.
-    overlaps: (u64, Option<(Site, Site)>),
     quarantined_gpus: u64,
     /// An example of a quarantined GPU, with the reason.
     quarantined_gpu: Option<String>,
@@ -97,9 +94,6 @@ impl TableStats {
                 }
             }
         }
-        let mut overlaps = state.overlaps();
-        let example = overlaps.next().map(|(one, other)| (one.clone(), other.clone()));
-        stats.overlaps = (u64::from(example.is_some()) + overlaps.count() as u64, example);
         stats
     }
 
@@ -115,20 +109,7 @@ impl TableStats {
                 }
             })
         };
-        let overlap = self.overlaps.1.as_ref().map(|(one, other)| {
-            let (first, last) = (one.first.max(other.first), one.last.min(other.last));
-            let more = match self.overlaps.0 {
-                1 => String::new(),
-                count => format!(" ({count} ranges overlap like this)"),
-            };
-            format!(
-                "workers {} and {} both manage ports {first}-{last} at {}, so a port can be granted twice: \
-                 change the ranges of one worker, or remove it{more}",
-                other.worker, one.worker, one.address
-            )
-        });
         [
-            overlap,
             of_phase(WorkerPhase::Lost, "its agent does not report, so it gets no new allocations"),
             of_phase(
                 WorkerPhase::Unverified,
@@ -279,36 +260,6 @@ mod tests {
         take(&mut state, "b", "z", 1);
         let problems = TableStats::of(&state).problems();
         assert_eq!(problems, ["2 ranges are full, for example range service of worker a"]);
-    }
-
-    /// Feature level 1 permitted such workers.
-    #[test]
-    fn overlapping_workers_are_a_problem() {
-        let mut state = State::at_level(1);
-        let mut add = |name: &str, address: &str, first, last| {
-            let name_of = |name: &str| name.parse().unwrap();
-            let range =
-                RangeSpec { name: "s".parse().unwrap(), first: port(first), last: port(last) };
-            let spec = WorkerSpec {
-                address: address.into(),
-                labels: Labels::new(),
-                ranges: vec![range],
-                reserved: Default::default(),
-                gpus: Vec::new(),
-                identity: None,
-                ..WorkerSpec::default()
-            };
-            done(&mut state, Command::RegisterWorker { name: name_of(name), spec });
-            TableStats::of(&state).problems()
-        };
-        assert_eq!(add("a", "10.9.9.9", 40_000, 40_063), [""; 0]);
-        assert_eq!(add("b", "10.9.9.9", 40_064, 40_070), [""; 0]);
-        assert_eq!(add("c", "10.9.9.8", 40_000, 40_063), [""; 0]);
-        let words = "workers a and d both manage ports 40010-40063 at 10.9.9.9, so a port can be granted twice: \
-                     change the ranges of one worker, or remove it";
-        assert_eq!(add("d", "::ffff:10.9.9.9", 40_010, 40_063), [words]);
-        let problems = add("e", "10.9.9.9", 40_070, 40_070);
-        assert!(problems[0].ends_with(" (2 ranges overlap like this)"), "{problems:?}");
     }
 
     #[tokio::test(start_paused = true)]

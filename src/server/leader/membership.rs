@@ -510,7 +510,7 @@ impl Node {
         let membership_view = self.membership_view();
         let levels = membership_view.members().into_iter().map(|(id, member)| async move {
             let answer = self.ask(id, member, PROBE_TIMEOUT).await;
-            (id, answer.map(|answer| answer.feature_level_max.max(1)))
+            (id, answer.map(|answer| answer.feature_level_max))
         });
         all_support(level, join_all(levels).await)?;
         let raised = self.propose(Command::SetFeatureLevel { level }, deadline).await?;
@@ -674,10 +674,10 @@ impl Node {
             0 => self.id_for(&incarnation, &peer),
             id => id,
         };
-        let (level, known) = (self.table().state.feature_level, feature_level_max.max(1));
+        let (level, known) = (self.table().state.feature_level, feature_level_max);
         if known < level {
             let why = format!(
-                "the cluster has feature level {level}, and node {id} supports only 1 to {known}: start \
+                "the cluster has feature level {level}, and node {id} supports only up to {known}: start \
                  the build that the other nodes run, or a newer one"
             );
             return Err(Status::failed_precondition(why));

@@ -53,8 +53,10 @@ pub enum CodecError {
     #[error("{what} has format version {found}, this build reads 1 to {supported}")]
     Version { what: &'static str, found: u32, supported: u32 },
     /// The table in a snapshot needs a newer program.
-    #[error("it has feature level {found}, this build knows 1 to {known}")]
+    #[error("it has feature level {found}, this build supports up to {known}")]
     FeatureLevel { found: u32, known: u32 },
+    #[error("it has feature level 1, which only builds before version 0.1.0 created")]
+    UnreleasedFeatureLevel,
     #[error("{what} cannot be read: {why}")]
     Malformed { what: &'static str, why: String },
 }
@@ -85,7 +87,7 @@ pub struct Ballot {
 
 /// The record of a member in the membership. Every record has the cluster id, so the first log entry and
 /// every snapshot have it too.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     pub cluster_id: String,
     /// The address for other members, `host:port`.
@@ -100,6 +102,15 @@ pub struct Member {
     /// The name in the certificate of the member. Only this certificate can speak for the member. Empty
     /// if the cluster has no TLS, and until the leader has read the name. After that it never changes.
     pub certificate: String,
+}
+
+/// The default is valid in a first membership, because the test suite of openraft builds memberships from it.
+impl Default for Member {
+    fn default() -> Member {
+        let [cluster_id, peer, client, incarnation, certificate] = Default::default();
+        let begins_at_level = portwarden_table::FEATURE_LEVEL_MIN;
+        Member { cluster_id, peer, client, incarnation, begins_at_level, certificate }
+    }
 }
 
 impl Member {

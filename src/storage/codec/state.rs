@@ -187,6 +187,9 @@ impl StateDecoder {
             if let Some(found) = record.feature_level().filter(|level| *level > FEATURE_LEVEL) {
                 return Err(CodecError::FeatureLevel { found, known: FEATURE_LEVEL });
             }
+            if record.feature_level() == Some(1) {
+                return Err(CodecError::UnreleasedFeatureLevel);
+            }
             v1::take_record(&mut self.progress, record).map_err(|why| kind.malformed(why))?;
         }
         Ok(())

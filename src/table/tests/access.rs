@@ -172,13 +172,3 @@ fn first_access_token_is_created_once() {
     let restored = t.state.restored(Millis(0));
     assert_eq!(*restored.access_tokens(), AccessTokens::default(), "the new cluster begins anew");
 }
-
-#[test]
-fn feature_level_1_has_no_access_tokens_and_no_callers() {
-    let mut t = Table { state: State::at_level(1), ..Table::default() };
-    let a = team("a");
-    assert_eq!(t.refused(create(&a, 1, false)), Refusal::NeedsFeatureLevel { needed: 2, held: 1 });
-    t.ok_as(&a, register("w", spec(&[("service", 40000, 40001)], &[])));
-    t.ok_as(&a, allocate(&[claim("b-1", "w").count(1)]));
-    assert_eq!(t.get("b-1").granted_by, None);
-}

@@ -125,15 +125,6 @@ fn gpu_without_a_memory_size_is_only_granted_exclusively() {
 }
 
 #[test]
-fn feature_level_1_refuses_gpus_without_a_memory_size() {
-    let mut state = State::at_level(1);
-    for (gib, accepted) in [(0, false), (1, true)] {
-        let (applied, _) = apply(&mut state, &ORIGIN, &register("w", spec(&[], &[gib])));
-        assert_eq!(applied.outcome.is_ok(), accepted, "{gib} GiB");
-    }
-}
-
-#[test]
 fn gpu_policy_applies_on_a_named_worker() {
     let mut t = with_gpus();
     t.grant(claim("a", "w").gpus(GpuChoice::indexes([0], GpuShare::MemoryBytes(GIB))));

@@ -84,21 +84,3 @@ fn restored_table_refuses_older_uids() {
     assert!(matches!(t.noop(repeat), Outcome::Allocated { repeated: true, .. }));
     t.ok(allocate_knowing(t.state.revision.0, &[claim("b", "w").count(1)]));
 }
-
-/// Feature level 1 does not record which uids have ended. So the table refuses all uids that were chosen
-/// before the change to level 2.
-#[test]
-fn feature_level_2_refuses_older_uids() {
-    let mut t = Table { state: State::at_level(1), ..Table::default() };
-    t.ok(register("w", spec(&[("service", 40000, 40003)], &[])));
-    let known = t.state.revision.0;
-    let late = allocate_knowing(known, &[claim("a", "w").count(1)]);
-    t.ok(late.clone());
-    t.ok(release("a", t.get("a").token));
-    t.ok(late.clone());
-    t.ok(release("a", t.get("a").token));
-    assert_eq!(t.state.fence(), &Fence::default());
-    t.ok(Command::SetFeatureLevel { level: 2 });
-    assert!(is_expired(&t.refused(late)));
-    t.ok(allocate_knowing(t.state.revision.0, &[claim("a", "w").count(1).uid("u2")]));
-}

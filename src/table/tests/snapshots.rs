@@ -128,7 +128,7 @@ fn damaged_allocation_is_rejected() {
 fn damage_in_other_records_is_rejected() {
     type Spoil = fn(&mut Parts);
     let spoilt: [(&str, Spoil); 29] = [
-        ("no feature level", |p| p.feature_level = 0),
+        ("an unreleased feature level", |p| p.feature_level = FEATURE_LEVEL_MIN - 1),
         ("a feature level of another build", |p| p.feature_level = FEATURE_LEVEL + 1),
         ("an even size", |p| p.sizing = Some(Sizing { voters: 2, replace_after: Millis(0) })),
         ("a size at feature level 2", |p| {

@@ -147,30 +147,13 @@ fn port_at_an_address_belongs_to_one_worker() {
     t.ok(update("c", moved));
 }
 
-/// Feature level 1 allowed overlaps. Workers that still have one can be updated, as long as the update adds
-/// no port to it.
 #[test]
-fn existing_overlap_does_not_prevent_updates() {
-    let mut t = Table { state: State::at_level(1), ..Table::default() };
-    for name in ["a", "b"] {
-        t.ok(register(name, at("10.9.9.9", &[("s", 40000, 40063)])));
-    }
-    t.ok(Command::SetFeatureLevel { level: 2 });
-    assert_eq!(t.state.overlaps().count(), 1);
-    let patch = |spans| WorkerPatch { ranges: Some(ranges(spans)), ..Default::default() };
-    t.ok(update("b", WorkerPatch { labels: Some(labels(&[("x", "y")])), ..Default::default() }));
-    t.ok(update("b", patch(&[("s", 40000, 40064)])));
-    t.ok(update("b", patch(&[("r", 40000, 40031), ("s", 40032, 40062)])));
-    assert!(matches!(
-        t.refused(update("b", patch(&[("s", 40000, 40063)]))),
-        Refusal::AddressTaken { .. }
-    ));
-    t.ok(update("b", patch(&[("s", 40064, 40070)])));
-    assert_eq!(t.state.overlaps().count(), 0);
-    assert!(matches!(
-        t.refused(update("b", patch(&[("s", 40000, 40000)]))),
-        Refusal::AddressTaken { .. }
-    ));
+fn snapshot_with_overlapping_workers_is_rejected() {
+    let mut t = Table::default();
+    t.ok(register("a", at("10.9.9.9", &[("s", 40000, 40063)])));
+    t.ok(register("b", at("10.9.9.8", &[("s", 40063, 40070)])));
+    let moved = with(Parts::of(&t.state), |p| p.workers[1].spec.address = "10.9.9.9".into());
+    assert_eq!(moved.restore().unwrap_err(), "workers a and b both manage port 40063 at 10.9.9.9");
 }
 
 #[test]
