@@ -97,8 +97,10 @@ pub fn log_entries(bytes: &[u8]) {
         return;
     };
     // A new batch, so that the commands are really encoded. The decoded one still has its original bytes.
-    let written = codec::Batch::new(batch.at(), batch.commands().to_vec());
-    assert_eq!(codec::decode_payload(written.payload()).as_ref(), Ok(&payload));
+    let callers = batch.callers().map(|caller| (1, caller.cloned())).collect();
+    let written = codec::Batch::with_callers(batch.at(), batch.commands().to_vec(), callers);
+    let read = codec::decode_payload(written.payload());
+    assert_eq!(read, Ok(codec::Payload::Batch(written)));
     let mut state = State::default();
     let origin = Origin { at: batch.at(), ..Origin::default() };
     for command in batch.commands() {

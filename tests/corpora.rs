@@ -6,6 +6,10 @@ mod targets;
 
 use std::path::Path;
 
+use portwarden_proto::peer;
+use portwarden_storage::{SnapshotStore, codec};
+use prost::Message as _;
+
 /// Runs a target on all its stored inputs, and returns their number. A panic names the file.
 fn run(name: &str) -> usize {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
@@ -30,6 +34,26 @@ fn targets_accept_stored_inputs() {
         println!("{name}: {count}");
         assert!(count > 0, "{name} has no inputs");
     }
+}
+
+/// A target returns at once for an input that it cannot decode, so such an input gives a fuzzer nothing to start from.
+#[test]
+fn initial_inputs_have_the_current_format() {
+    let read = |file: &str| {
+        std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(file)).unwrap()
+    };
+    codec::decode_payload(&read("log_entries/entry-03-allocate").into()).unwrap();
+    let entry = peer::Entry::decode(&read("peer_messages/entry-03-allocate")[..]).unwrap();
+    portwarden_raft::reread_entry(entry).unwrap();
+    let mut decoder = codec::StateDecoder::default();
+    decoder.block(&read("snapshot_blocks/all")).unwrap();
+    assert!(decoder.finish().unwrap().allocation_count() > 0);
+
+    let dir = tempfile::tempdir().unwrap();
+    let store = SnapshotStore::open(dir.path()).unwrap();
+    let (mut incoming, bytes) = (store.receive().unwrap(), read("snapshot_files/snapshot-file"));
+    incoming.write(&bytes).unwrap();
+    incoming.finish(bytes.len() as u64, crc32fast::hash(&bytes)).unwrap().load().unwrap();
 }
 
 /// The targets must also accept damaged inputs: truncated at up to 64 positions, and with one changed bit
@@ -61,8 +85,8 @@ fn write_initial_corpora() {
         std::fs::create_dir_all(&dir).expect("a directory");
         std::fs::write(dir.join(name), bytes).expect("a file");
     };
-    let fixtures = std::fs::read_to_string("tests/storage/fixtures/v1.txt").expect("fixtures");
-    let mut records = vec![0x52, 0x01];
+    let fixtures = std::fs::read_to_string("tests/storage/fixtures/v2.txt").expect("fixtures");
+    let mut records = b"R\x02".to_vec();
     for (name, hex) in fixtures.lines().filter_map(|line| line.split_once(' ')) {
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimal");
         let bytes: Vec<u8> = (0..hex.len() / 2).map(|i| byte(2 * i)).collect();
@@ -87,7 +111,7 @@ mod seeds {
 
     /// Log entries as peers send them.
     pub fn peers(keep: &Keep) {
-        let fixtures = std::fs::read_to_string("tests/storage/fixtures/v1.txt").expect("fixtures");
+        let fixtures = std::fs::read_to_string("tests/storage/fixtures/v2.txt").expect("fixtures");
         let entries = fixtures.lines().filter_map(|line| line.split_once(' '));
         for (name, hex) in entries.filter(|(name, _)| name.starts_with("entry-")) {
             let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimal");

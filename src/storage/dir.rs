@@ -15,8 +15,7 @@
 //! - The *cluster* line is missing until the node has started or joined a cluster. It never changes
 //!   afterwards.
 //! - The node id is 0 while a node that was started with `--expect` does not have one.
-//! - The checksum covers the lines before it. Format 1 had no checksum; opening such a directory
-//!   rewrites the file in format 2.
+//! - The checksum covers the lines before it.
 //!
 //! In addition, each opening of the directory gets a random *session* id, which is not stored. Peers
 //! use it to detect two processes that run on copies of the same directory.
@@ -38,8 +37,6 @@ const IDENTITY: &str = "identity";
 /// The file whose lock the process holds, with the id of the process.
 const LOCK: &str = "LOCK";
 const FORMAT: u32 = 2;
-/// The format without a checksum.
-const FORMAT_1: u32 = 1;
 const CHECKSUM: &str = "crc32 ";
 const FIRST_LINE: &str = "portwarden data directory, format ";
 
@@ -125,13 +122,7 @@ impl DataDir {
         let lock = Arc::new(DirLock::new(lock(&path.join(LOCK))?));
         let file = path.join(IDENTITY);
         let identity = match fs::read_to_string(&file) {
-            Ok(text) => {
-                let identity = Identity::parse(&file, &text)?;
-                if identity.text(FORMAT) != text {
-                    identity.write(path)?;
-                }
-                identity
-            }
+            Ok(text) => Identity::parse(&file, &text)?,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 return Err(StoreError::damaged(&file, "it is not an identity file"));
             }
@@ -361,16 +352,14 @@ fn create_identity(path: &Path, node_id: u64) -> Result<Identity, StoreError> {
 }
 
 impl Identity {
-    /// Returns the content of the file in the given format.
-    fn text(&self, format: u32) -> String {
+    /// Returns the content of the file.
+    fn text(&self) -> String {
         let Identity { node_id, incarnation, cluster_id } = self;
-        let mut text = format!("{FIRST_LINE}{format}\nnode {node_id}\nincarnation {incarnation}\n");
+        let mut text = format!("{FIRST_LINE}{FORMAT}\nnode {node_id}\nincarnation {incarnation}\n");
         if let Some(cluster) = cluster_id {
             text.push_str(&format!("cluster {cluster}\n"));
         }
-        if format != FORMAT_1 {
-            text.push_str(&format!("{CHECKSUM}{:08x}\n", crc32fast::hash(text.as_bytes())));
-        }
+        text.push_str(&format!("{CHECKSUM}{:08x}\n", crc32fast::hash(text.as_bytes())));
         text
     }
 
@@ -379,8 +368,11 @@ impl Identity {
         let mut lines = text.lines();
         let format = lines.next().and_then(|line| line.strip_prefix(FIRST_LINE));
         let found: u32 = format.and_then(|f| f.parse().ok()).ok_or_else(damaged)?;
-        if found != FORMAT && found != FORMAT_1 {
-            return Err(StoreError::version(file, "the data directory", found, FORMAT));
+        let what = "the data directory";
+        match found {
+            FORMAT => {}
+            1 => return Err(StoreError::Unreleased { path: file.into(), what }),
+            _ => return Err(StoreError::version(file, what, found, FORMAT)),
         }
         let mut field = |name: &str| {
             let value = lines.next().and_then(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -392,14 +384,14 @@ impl Identity {
             cluster_id: field("cluster"),
         };
         // Accept only files that this program would write in exactly the same way.
-        if identity.text(found) != text {
+        if identity.text() != text {
             return Err(damaged());
         }
         Ok(identity)
     }
 
     fn write(&self, dir: &Path) -> Result<(), StoreError> {
-        replace_file(dir, IDENTITY, &self.text(FORMAT))
+        replace_file(dir, IDENTITY, &self.text())
     }
 }
 
@@ -532,17 +524,16 @@ mod tests {
                        crc32 72f57b6d\n";
         let path = Path::new("identity");
         let identity = Identity::parse(path, fixture).unwrap();
-        assert_eq!(identity.text(FORMAT), fixture);
-        assert_eq!(Identity::parse(path, format_1).unwrap(), identity);
+        assert_eq!(identity.text(), fixture);
         assert_eq!((identity.node_id, identity.cluster_id.as_deref()), (7, Some("c-d")));
         for wrong in [
             "",
             "something else\n",
-            "portwarden data directory, format 1\nnode x\nincarnation a\n",
-            "portwarden data directory, format 1\nnode 7\nincarnation a\nmore\n",
+            "portwarden data directory, format 2\nnode x\nincarnation a\n",
+            "portwarden data directory, format 2\nnode 7\nincarnation a\nmore\n",
             &fixture.replace("node 7", "node 6"),
             &fixture.replace("c-d", "c-e"),
-            &fixture.replace("format 2", "format 1"),
+            &format_1.replace("format 1", "format 2"),
         ] {
             let error = Identity::parse(path, wrong).unwrap_err().to_string();
             assert!(error.contains("not an identity file"), "{error}");
@@ -550,5 +541,7 @@ mod tests {
         let newer = fixture.replace("format 2", "format 3");
         let error = Identity::parse(path, &newer).unwrap_err().to_string();
         assert!(error.contains("format version 3, this build reads 2"), "{error}");
+        let error = Identity::parse(path, format_1).unwrap_err().to_string();
+        assert!(error.contains("format version 1, which was never released"), "{error}");
     }
 }

@@ -1,8 +1,7 @@
 //! The formats on disk and between peers must not change.
 //!
-//! `fixtures/v1.txt` and `fixtures/v2.txt` contain one encoded value per line: its name, and its bytes
-//! in hexadecimal. This program writes version 2 and reads both versions. The files of released versions
-//! never change.
+//! `fixtures/v2.txt` contains the values that 0.1.0 writes, one per line: its name, and its bytes in hexadecimal. The
+//! files of released versions never change.
 //!
 //! `fixtures/level-3.txt` contains the commands and the records that exist since feature level 3. Until that
 //! level is released, the file is updated with `UPDATE_FIXTURES=1 cargo test --test storage codec::`.
@@ -20,10 +19,8 @@ use proptest::prelude::*;
 
 use crate::samples;
 
-const COMMANDS_OF_VERSION_1: usize = 54;
-
-fn fixtures(version: u8) -> BTreeMap<String, Vec<u8>> {
-    read_fixtures(&format!("v{version}.txt"))
+fn fixtures() -> BTreeMap<String, Vec<u8>> {
+    read_fixtures("v2.txt")
 }
 
 fn read_fixtures(file: &str) -> BTreeMap<String, Vec<u8>> {
@@ -68,19 +65,14 @@ fn batch(commands: &[Command]) -> Payload {
 }
 
 fn payloads() -> Vec<(String, Payload)> {
-    let mut all = payloads_of(samples::commands());
-    let commands = samples::commands()[..3].to_vec();
+    let commands = samples::commands();
     let callers = vec![(2, Some(samples::caller())), (1, None)];
-    let batch = Batch::with_callers(samples::ORIGIN.at, commands, callers);
-    all.push(("entry-callers".into(), Payload::Batch(batch)));
-    all
-}
-
-fn payloads_of(commands: Vec<Command>) -> Vec<(String, Payload)> {
+    let with_callers = Batch::with_callers(samples::ORIGIN.at, commands[..3].to_vec(), callers);
     let mut all = vec![
         ("entry-blank".to_string(), Payload::Blank),
         ("entry-membership".into(), Payload::Membership(membership())),
         ("entry-two-commands".into(), batch(&commands[..2])),
+        ("entry-callers".into(), Payload::Batch(with_callers)),
     ];
     for (i, command) in commands.into_iter().enumerate() {
         let name = format!("entry-{i:02}-{}", command.kind());
@@ -133,7 +125,7 @@ fn written() -> BTreeMap<String, Vec<u8>> {
 #[test]
 fn encoded_bytes_match_the_fixtures() {
     let written = written();
-    let fixtures = fixtures(VERSION);
+    let fixtures = fixtures();
     for (name, bytes) in &written {
         assert_eq!(Some(bytes), fixtures.get(name), "{name}");
     }
@@ -162,44 +154,26 @@ fn values_of_feature_level_3_match_the_fixtures() {
 }
 
 #[test]
-fn all_versions_of_values_can_be_decoded() {
-    for version in 1..=VERSION {
-        let fixtures = fixtures(version);
-        let payloads = if version == 1 { payloads_of(commands_of_version_1()) } else { payloads() };
-        let payloads: BTreeMap<_, _> = payloads.into_iter().collect();
-        for (name, bytes) in fixtures.iter().filter(|(name, _)| name.starts_with("entry-")) {
-            let read = decode_payload(&bytes.clone().into()).unwrap();
-            assert_eq!(read, payloads[name], "{name} of version {version}");
-        }
-        let vote = |committed| Ok(Ballot { term: 300, node: 2, committed });
-        assert_eq!(decode_ballot(&fixtures["vote"]), vote(false));
-        assert_eq!(decode_ballot(&fixtures["vote-committed"]), vote(true));
-        assert_eq!(decode_position(&fixtures["position"]), Ok(at(70_000)));
-        assert_eq!(decode_head(&fixtures["snapshot-head"]), Ok(head()));
-        let nothing = decode_head(&fixtures["snapshot-head-of-nothing"]);
-        assert_eq!(nothing, Ok(SnapshotHead::default()));
+fn released_values_can_be_decoded() {
+    let fixtures = fixtures();
+    for (name, payload) in payloads() {
+        assert_eq!(decode_payload(&fixtures[&name].clone().into()), Ok(payload), "{name}");
     }
-}
-
-fn commands_of_version_1() -> Vec<Command> {
-    let commands = samples::commands().into_iter().take(COMMANDS_OF_VERSION_1);
-    commands.map(samples::as_version_1).collect()
-}
-
-fn recorded_state(version: u8) -> State {
-    let fixtures = fixtures(version);
-    let records: Vec<_> = fixtures
-        .iter()
-        .filter(|(name, _)| name.starts_with("snapshot-records-"))
-        .map(|(_, bytes)| bytes.clone())
-        .collect();
-    assert!((3..10).contains(&records.len()), "the names sort in the order of the blocks");
-    decode(&records).unwrap()
+    let vote = |committed| Ok(Ballot { term: 300, node: 2, committed });
+    assert_eq!(decode_ballot(&fixtures["vote"]), vote(false));
+    assert_eq!(decode_ballot(&fixtures["vote-committed"]), vote(true));
+    assert_eq!(decode_position(&fixtures["position"]), Ok(at(70_000)));
+    assert_eq!(decode_head(&fixtures["snapshot-head"]), Ok(head()));
+    let nothing = decode_head(&fixtures["snapshot-head-of-nothing"]);
+    assert_eq!(nothing, Ok(SnapshotHead::default()));
 }
 
 #[test]
-fn all_versions_of_the_table_can_be_decoded() {
-    assert_eq!(digest(&recorded_state(2)), digest(&samples::state()));
+fn released_table_can_be_decoded() {
+    let records = fixtures().into_iter().filter(|(name, _)| name.starts_with("snapshot-records-"));
+    let records: Vec<_> = records.map(|(_, bytes)| bytes).collect();
+    assert!((3..10).contains(&records.len()), "the names sort in the order of the blocks");
+    assert_eq!(digest(&decode(&records).unwrap()), digest(&samples::state()));
 }
 
 /// The table keeps decoded claims, up to a million of them, so spare capacity would waste memory.
@@ -226,24 +200,20 @@ fn decoded_lists_have_no_spare_capacity() {
 }
 
 #[test]
-fn newer_format_version_is_an_error() {
-    let newer = |mut bytes: Vec<u8>| {
-        bytes[1] = 9;
-        bytes
-    };
-    let fixtures = fixtures(VERSION);
-    let errors = [
-        decode_payload(&newer(fixtures["entry-blank"].clone()).into()).unwrap_err(),
-        decode_ballot(&newer(fixtures["vote"].clone())).unwrap_err(),
-        decode_position(&newer(fixtures["position"].clone())).unwrap_err(),
-        decode_head(&newer(fixtures["snapshot-head"].clone())).unwrap_err(),
-        decode(&[newer(fixtures["snapshot-records-0"].clone())]).unwrap_err(),
-    ];
-    for (error, what) in
-        errors.iter().zip(["log entry", "vote", "log position", "snapshot head", "snapshot record"])
-    {
-        let expected = format!("{what} has format version 9, this build reads 1 to 3");
-        assert_eq!(error.to_string(), expected);
+fn unsupported_format_version_is_an_error() {
+    let fixtures = fixtures();
+    let newer = format!("this build reads 2 to {FEATURE_LEVEL}");
+    for (version, why) in [(1, "which was never released"), (FEATURE_LEVEL as u8 + 1, &newer)] {
+        let changed = |name: &str| [&[fixtures[name][0], version], &fixtures[name][2..]].concat();
+        for (what, error) in [
+            ("log entry", decode_payload(&changed("entry-blank").into()).unwrap_err()),
+            ("vote", decode_ballot(&changed("vote")).unwrap_err()),
+            ("log position", decode_position(&changed("position")).unwrap_err()),
+            ("snapshot head", decode_head(&changed("snapshot-head")).unwrap_err()),
+            ("snapshot record", decode(&[changed("snapshot-records-0")]).unwrap_err()),
+        ] {
+            assert_eq!(error.to_string(), format!("{what} has format version {version}, {why}"));
+        }
     }
     // A value of one kind is not accepted as another kind.
     assert!(decode_ballot(&fixtures["position"]).is_err());
@@ -366,7 +336,7 @@ proptest! {
         byte in any::<u8>(),
         cut in proptest::option::of(any::<prop::sample::Index>()),
     ) {
-        let all: Vec<Vec<u8>> = (1..=VERSION).flat_map(fixtures).map(|(_, bytes)| bytes).collect();
+        let all: Vec<Vec<u8>> = fixtures().into_values().collect();
         let mut bytes = which.get(&all).clone();
         let place = place.index(bytes.len());
         bytes[place] = byte;

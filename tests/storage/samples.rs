@@ -131,26 +131,12 @@ fn phase(name: &str, phase: WorkerPhase, by: Actor) -> Command {
     Command::SetWorkerPhase { name: worker(name), phase, by }
 }
 
-/// The command as version 1 of the format stored it, without the cookies of network namespaces.
-pub fn as_version_1(mut command: Command) -> Command {
-    let identity = match &mut command {
-        Command::RegisterWorker { spec, .. } => spec.identity.as_mut(),
-        Command::UpdateWorker { patch, .. } => patch.identity.as_mut(),
-        Command::Reclaim { ground: ReclaimReason::Gone { identity, .. }, .. } => Some(identity),
-        _ => None,
-    };
-    if let Some(identity) = identity {
-        identity.cookie = 0;
-    }
-    command
-}
-
 /// Every kind of command at least once. Most of them change the table.
 pub fn commands() -> Vec<Command> {
-    [plain(), lifecycle(), added_by_version_2(), gpus()].concat()
+    [plain(), lifecycle(), with_known_revision(), gpus()].concat()
 }
 
-fn added_by_version_2() -> Vec<Command> {
+fn with_known_revision() -> Vec<Command> {
     let late = claim("late", on("w1"), Ports::Count(1), None);
     let claims = vec![late.into()];
     vec![Command::Allocate { claims, confirm_within: Millis(600_000), known: Revision(40) }]

@@ -10,8 +10,8 @@
 //! Rules for changes. During an upgrade, nodes of the last release read what new nodes write, and each node can go
 //! back to that release until an operator raises the feature level:
 //!
-//! - A program writes [`VERSION`], and reads all versions up to it. For a newer one, it returns an error that names the
-//!   version found and the supported ones. So `VERSION` can change only if the program still writes the old version
+//! - A program writes [`VERSION`], and reads it and the newer versions that it supports. Any other version is an
+//!   error. So `VERSION` can change only if the program still writes the old version
 //!   until the feature level is raised.
 //! - The bytes of released values never change, and their structs get no new fields. `tests/storage/fixtures` contains
 //!   examples, which every later program reads.
@@ -19,7 +19,6 @@
 //! - A log entry that needs a feature level above `VERSION` has that level as its version. Otherwise an older program
 //!   would report an unknown variant as damage.
 
-mod since;
 mod small_list;
 mod state;
 mod v1;
@@ -34,10 +33,9 @@ use bytes::Bytes;
 use portwarden_identity::Principal;
 use portwarden_table::{Command, Millis};
 
-use self::since::{Since2, Version};
 pub use self::state::{StateDecoder, encode_state};
 
-/// The version that this program writes. It reads this version and all earlier ones.
+/// The version that this program writes. It is also the oldest one that it reads.
 pub const VERSION: u8 = 2;
 
 /// The newest version that this program reads. Only log entries have versions above [`VERSION`].
@@ -50,8 +48,10 @@ const DECODED_MAX_BYTES: usize = 256 << 20;
 /// The reasons why bytes cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    #[error("{what} has format version {found}, this build reads 1 to {supported}")]
+    #[error("{what} has format version {found}, this build reads {VERSION} to {supported}")]
     Version { what: &'static str, found: u32, supported: u32 },
+    #[error("{what} has format version 1, which was never released")]
+    Unreleased { what: &'static str },
     /// The table in a snapshot needs a newer program.
     #[error("it has feature level {found}, this build supports up to {known}")]
     FeatureLevel { found: u32, known: u32 },
@@ -183,7 +183,7 @@ impl Batch {
         let mirror = v1::Payload::Batch {
             at: at.0,
             commands: v1::Commands((&commands).into()),
-            callers: Since2(mirrors.collect()),
+            callers: mirrors.collect(),
         };
         let version = commands.iter().map(version_of).max().unwrap_or(VERSION);
         let payload = encode_as(Kind::Entry, version, mirror).into();
@@ -282,11 +282,12 @@ impl Kind {
         CodecError::Malformed { what: self.name(), why: why.into() }
     }
 
-    /// Checks the first two bytes. Returns the version, and the remaining bytes.
-    fn split_prefix(self, bytes: &[u8]) -> Result<(Version, &[u8]), CodecError> {
+    /// Checks the first two bytes. Returns the remaining bytes.
+    fn split_prefix(self, bytes: &[u8]) -> Result<&[u8], CodecError> {
         match bytes {
-            [letter, version @ 1..=NEWEST_READ, rest @ ..] if *letter == self as u8 => {
-                Ok((Version(*version), rest))
+            [letter, VERSION..=NEWEST_READ, rest @ ..] if *letter == self as u8 => Ok(rest),
+            [letter, 1, ..] if *letter == self as u8 => {
+                Err(CodecError::Unreleased { what: self.name() })
             }
             [letter, found, ..] if *letter == self as u8 => Err(CodecError::Version {
                 what: self.name(),
@@ -330,13 +331,12 @@ impl bincode::enc::write::Writer for Appender<'_> {
 }
 
 /// Decodes one value. Returns it with the bytes that follow it.
-fn decode_part<'a, T: bincode::BorrowDecode<'a, Version>>(
+fn decode_part<'a, T: bincode::BorrowDecode<'a, ()>>(
     kind: Kind,
-    version: Version,
     bytes: &'a [u8],
 ) -> Result<(T, &'a [u8]), CodecError> {
-    let (value, read) = bincode::borrow_decode_from_slice_with_context(bytes, config(), version)
-        .map_err(|error| match error {
+    let (value, read) =
+        bincode::borrow_decode_from_slice(bytes, config()).map_err(|error| match error {
             DecodeError::OtherString(why) => kind.malformed(why),
             error => kind.malformed(error.to_string()),
         })?;
@@ -344,12 +344,12 @@ fn decode_part<'a, T: bincode::BorrowDecode<'a, Version>>(
 }
 
 /// Decodes one value, which must use all of `bytes`.
-fn decode<'a, T: bincode::BorrowDecode<'a, Version>>(
+fn decode<'a, T: bincode::BorrowDecode<'a, ()>>(
     kind: Kind,
     bytes: &'a [u8],
 ) -> Result<T, CodecError> {
-    let (version, rest) = kind.split_prefix(bytes)?;
-    let (value, rest) = decode_part(kind, version, rest)?;
+    let rest = kind.split_prefix(bytes)?;
+    let (value, rest) = decode_part(kind, rest)?;
     match rest.len() {
         0 => Ok(value),
         n => Err(kind.malformed(format!("{n} bytes follow its end"))),
@@ -374,7 +374,7 @@ pub fn encode_payload(payload: &Payload) -> Bytes {
 pub fn decode_payload(bytes: &Bytes) -> Result<Payload, CodecError> {
     Ok(match decode(Kind::Entry, bytes)? {
         v1::Payload::Blank => Payload::Blank,
-        v1::Payload::Batch { at, commands: v1::Commands(commands), callers: Since2(callers) } => {
+        v1::Payload::Batch { at, commands: v1::Commands(commands), callers } => {
             let (at, commands, payload) = (Millis(at), commands.into_owned(), bytes.clone());
             let callers = v1::restore_callers(callers).map_err(|why| Kind::Entry.malformed(why))?;
             Payload::Batch(Batch(Arc::new(BatchParts { at, commands, callers, payload })))

@@ -180,10 +180,10 @@ impl StateDecoder {
     /// Decodes the next block.
     pub fn block(&mut self, bytes: &[u8]) -> Result<(), CodecError> {
         let kind = Kind::SnapshotRecord;
-        let (version, mut rest) = kind.split_prefix(bytes)?;
+        let mut rest = kind.split_prefix(bytes)?;
         while !rest.is_empty() {
             let record: v1::Record<'_>;
-            (record, rest) = decode_part(kind, version, rest)?;
+            (record, rest) = decode_part(kind, rest)?;
             if let Some(found) = record.feature_level().filter(|level| *level > FEATURE_LEVEL) {
                 return Err(CodecError::FeatureLevel { found, known: FEATURE_LEVEL });
             }

@@ -8,11 +8,9 @@ use portwarden_table::{self as table, LeaseId, Millis};
 
 use super::worker::{Pairs, labels, pairs};
 use super::{Checked, InvalidData, each, optional, port};
-use crate::codec::since::{Since2, Version};
 use crate::codec::small_list::SmallList;
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub struct Claim<'a> {
     pub(super) name: &'a str,
     uid: &'a str,
@@ -23,7 +21,7 @@ pub struct Claim<'a> {
     confirm_within: Option<u64>,
     bound: bool,
     labels: Pairs<'a>,
-    memory_bytes: Since2<u64>,
+    memory_bytes: u64,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -58,14 +56,13 @@ enum Ports {
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 struct GpuRequest {
     which: GpuChoice,
     /// The share of the first GPU.
     share: GpuShare,
-    policy: Since2<Option<Policy>>,
+    policy: Option<Policy>,
     /// The shares of the other GPUs. Empty if they are equal to the first one.
-    more_shares: Since2<Vec<GpuShare>>,
+    more_shares: Vec<GpuShare>,
 }
 
 mirror_enum!(Policy { Binpack, Spread });
@@ -121,7 +118,7 @@ impl<'a> From<&'a table::Claim> for Claim<'a> {
             confirm_within: claim.confirm_within.map(|span| span.0),
             bound: claim.bound,
             labels: pairs(&claim.labels),
-            memory_bytes: Since2(claim.memory_bytes),
+            memory_bytes: claim.memory_bytes,
         }
     }
 }
@@ -145,7 +142,7 @@ impl Claim<'_> {
             },
             ports: each(self.ports, PortRequest::restore)?,
             gpus: self.gpus.map(GpuRequest::restore).map(Box::new),
-            memory_bytes: self.memory_bytes.0,
+            memory_bytes: self.memory_bytes,
             lease: self.lease.map(LeaseId),
             confirm_within: self.confirm_within.map(Millis),
             bound: self.bound,
@@ -232,15 +229,15 @@ impl From<&table::GpuRequest> for GpuRequest {
             which: choice,
             // A request without GPUs is invalid, so its share does not matter.
             share: share.map_or(GpuShare::Exclusive, GpuShare::from),
-            policy: Since2(policy.map(Policy::from)),
-            more_shares: Since2(more),
+            policy: policy.map(Policy::from),
+            more_shares: more,
         }
     }
 }
 
 impl GpuRequest {
     fn restore(self) -> table::GpuRequest {
-        let GpuRequest { which, share, policy: Since2(policy), more_shares: Since2(more) } = self;
+        let GpuRequest { which, share, policy, more_shares: more } = self;
         let share = table::GpuShare::from(share);
         table::GpuRequest {
             which: match which {

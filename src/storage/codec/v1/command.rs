@@ -10,10 +10,8 @@ use super::claim::Claim;
 use super::worker::{Identity, WorkerPatch, WorkerPhase, WorkerSpec};
 use super::{Checked, each, optional, port};
 use crate::codec;
-use crate::codec::since::{Since2, Version};
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub enum Command<'a> {
     RegisterWorker {
         name: &'a str,
@@ -39,7 +37,7 @@ pub enum Command<'a> {
     Allocate {
         claims: Vec<Claim<'a>>,
         confirm_within: u64,
-        known: Since2<u64>,
+        known: u64,
     },
     Confirm {
         name: &'a str,
@@ -263,7 +261,6 @@ impl From<Actor> for table::Actor {
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub enum ReclaimReason<'a> {
     Unconfirmed,
     Gone { identity: Identity<'a>, seen: u64, reason: &'a str },
@@ -337,7 +334,6 @@ impl Liveness<'_> {
 pub enum Authority<'a> {
     Holder(u64),
     Operator(&'a str),
-    /// Added in version 2.
     HolderSawClosed(u64),
 }
 
@@ -365,7 +361,7 @@ impl<'a> From<&'a table::Command> for Command<'a> {
             table::Command::Allocate { claims, confirm_within, known } => Command::Allocate {
                 claims: claims.iter().map(|claim| Claim::from(&**claim)).collect(),
                 confirm_within: confirm_within.0,
-                known: Since2(known.0),
+                known: known.0,
             },
             table::Command::Confirm { name, token, version, liveness, lease } => Command::Confirm {
                 name: name.as_str(),
@@ -484,7 +480,7 @@ impl Command<'_> {
             Command::Allocate { claims, confirm_within, known } => table::Command::Allocate {
                 claims: each(claims, |claim| claim.restore().map(Arc::new))?,
                 confirm_within: Millis(confirm_within),
-                known: Revision(known.0),
+                known: Revision(known),
             },
             Command::Confirm { name, guard: Guard { token, version }, liveness, lease } => {
                 table::Command::Confirm {

@@ -11,27 +11,24 @@ use portwarden_table as table;
 
 use super::InvalidData;
 use super::command::{Command, Principal};
-use crate::codec::since::{Since2, Version};
 use crate::codec::small_list::{read_length, write_length};
 use crate::codec::{self, MembershipRecord};
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub struct Membership<'a> {
     configs: Vec<Vec<u64>>,
     nodes: Vec<Member<'a>>,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 struct Member<'a> {
     id: u64,
     cluster_id: &'a str,
     peer: &'a str,
     client: &'a str,
     incarnation: &'a str,
-    begins_at_level: Since2<u32>,
-    certificate: Since2<&'a str>,
+    begins_at_level: u32,
+    certificate: &'a str,
 }
 
 impl<'a> From<&'a MembershipRecord> for Membership<'a> {
@@ -46,8 +43,8 @@ impl<'a> From<&'a MembershipRecord> for Membership<'a> {
                     peer: &record.peer,
                     client: &record.client,
                     incarnation: &record.incarnation,
-                    begins_at_level: Since2(record.begins_at_level),
-                    certificate: Since2(&record.certificate),
+                    begins_at_level: record.begins_at_level,
+                    certificate: &record.certificate,
                 })
                 .collect(),
         }
@@ -67,8 +64,8 @@ impl Membership<'_> {
                         peer: member.peer.into(),
                         client: member.client.into(),
                         incarnation: member.incarnation.into(),
-                        begins_at_level: member.begins_at_level.0,
-                        certificate: member.certificate.0.into(),
+                        begins_at_level: member.begins_at_level,
+                        certificate: member.certificate.into(),
                     };
                     (member.id, record)
                 })
@@ -78,7 +75,6 @@ impl Membership<'_> {
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub enum Payload<'a> {
     Blank,
     Batch {
@@ -87,7 +83,7 @@ pub enum Payload<'a> {
         commands: Commands<'a>,
         /// The callers of the commands, in the same order, each with the number of its commands. Empty if no caller is
         /// known.
-        callers: Since2<Vec<(u32, Option<Principal<'a>>)>>,
+        callers: Vec<(u32, Option<Principal<'a>>)>,
     },
     Membership(Membership<'a>),
 }
@@ -104,8 +100,8 @@ impl Encode for Commands<'_> {
     }
 }
 
-impl<'de> BorrowDecode<'de, Version> for Commands<'_> {
-    fn borrow_decode<D: BorrowDecoder<'de, Context = Version>>(
+impl<'de, Context> BorrowDecode<'de, Context> for Commands<'_> {
+    fn borrow_decode<D: BorrowDecoder<'de, Context = Context>>(
         decoder: &mut D,
     ) -> Result<Self, DecodeError> {
         let length = read_length::<table::Command>(decoder)?;

@@ -1,12 +1,11 @@
-//! The mirror structs, which define the binary format of versions 1 and 2.
+//! The mirror structs, which define the binary format.
 //!
 //! They are encoded by bincode's standard configuration: little-endian, with variable-length integers,
 //! and enum variants by their position. Strings borrow from the encoded or decoded data. For each type
 //! of [`portwarden_table`] that is stored, a struct here has the same name. `From` converts into it, and
 //! `restore` converts back and checks the values.
 //!
-//! Fields and variants are never reordered or removed. The rules for new ones are in [`super`]. A field in `Since2` is
-//! missing in version 1.
+//! Fields and variants are never reordered or removed. The rules for new ones are in [`super`].
 
 /// Defines the mirror of an enum without data, and the conversions in both directions.
 macro_rules! mirror_enum {

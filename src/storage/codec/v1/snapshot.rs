@@ -13,11 +13,9 @@ use super::log::Membership;
 use super::worker::{WorkerPhase, WorkerSpec};
 use super::{Checked, InvalidData, each, optional};
 use crate::codec;
-use crate::codec::since::{Since2, Version};
 use crate::codec::small_list::SmallList;
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub struct SnapshotHead<'a> {
     last: Option<codec::Position>,
     membership_at: Option<codec::Position>,
@@ -50,20 +48,19 @@ impl SnapshotHead<'_> {
 /// 8. The access tokens, sorted by name. Omitted if there never were any.
 /// 9. The number of voters that the leader keeps. Omitted if it was never set, and below feature level 3.
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 #[allow(clippy::large_enum_variant)] // one exists at a time, and most are allocations
 pub enum Record<'a> {
     Header {
         feature_level: u32,
         revision: u64,
         counts: Counts,
-        /// The number of lists after the tombstones. Version 1 did not have it.
-        lists: Since2<Option<u8>>,
+        /// The number of lists after the tombstones. `None` is invalid.
+        lists: Option<u8>,
     },
     Lease {
         id: u64,
         ttl: u64,
-        owner: Since2<Option<&'a str>>,
+        owner: Option<&'a str>,
     },
     Worker(Worker<'a>),
     Allocation(Allocation<'a>),
@@ -130,7 +127,6 @@ pub struct Counts {
 
 /// A worker, without its allocations.
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub struct Worker<'a> {
     name: &'a str,
     spec: WorkerSpec<'a>,
@@ -140,8 +136,8 @@ pub struct Worker<'a> {
     created: u64,
     version: u64,
     booted: u64,
-    past: Since2<Vec<PastPortState<'a>>>,
-    quarantined_gpus: Since2<Vec<QuarantinedGpu<'a>>>,
+    past: Vec<PastPortState<'a>>,
+    quarantined_gpus: Vec<QuarantinedGpu<'a>>,
 }
 
 /// The last state of a port that was used before, and is now reserved or in no range.
@@ -182,7 +178,6 @@ impl PastPortState<'_> {
 /// The state of a port range that follows neither from the specification of the worker nor from the
 /// allocations.
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 struct Pool<'a> {
     cursor: u32,
     next_freed: u64,
@@ -190,7 +185,7 @@ struct Pool<'a> {
     freed: Vec<(u64, u16)>,
     quarantined: Vec<Quarantined<'a>>,
     /// Ports that were released but may still be open, each with the revision of its release.
-    closing: Since2<Vec<(u16, u64)>>,
+    closing: Vec<(u16, u64)>,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -228,7 +223,6 @@ impl Quarantine<'_> {
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub struct Allocation<'a> {
     claim: Claim<'a>,
     worker: &'a str,
@@ -246,8 +240,8 @@ pub struct Allocation<'a> {
     changed_at: u64,
     swaps: u32,
     last_change: Option<LastChange>,
-    granted_by: Since2<Option<&'a str>>,
-    changed_by: Since2<Option<&'a str>>,
+    granted_by: Option<&'a str>,
+    changed_by: Option<&'a str>,
 }
 
 mirror_enum!(Phase { Reserved, Bound, Lingering });
@@ -283,7 +277,6 @@ enum ChangeKind {
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub struct Tombstone<'a> {
     name: &'a str,
     revision: u64,
@@ -291,7 +284,7 @@ pub struct Tombstone<'a> {
     worker: &'a str,
     token: u64,
     why: ReleaseReason<'a>,
-    by: Since2<Option<&'a str>>,
+    by: Option<&'a str>,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -314,12 +307,12 @@ pub fn records_before(state: &table::State) -> impl Iterator<Item = Record<'_>> 
             allocations: state.allocation_count() as u64,
             tombstones: state.tombstones().count() as u64,
         },
-        lists: Since2(Some(has_lists(state).map(u8::from).iter().sum())),
+        lists: Some(has_lists(state).map(u8::from).iter().sum()),
     };
     let leases = state.leases_after(None).map(|lease| Record::Lease {
         id: lease.id.0,
         ttl: lease.ttl.0,
-        owner: Since2(lease.owner.as_deref()),
+        owner: lease.owner.as_deref(),
     });
     let workers = state.workers_after(None).map(|w| Record::Worker(Worker::from(&**w)));
     std::iter::once(header).chain(leases).chain(workers)
@@ -416,13 +409,11 @@ impl<'a> From<&'a table::Worker> for Worker<'a> {
             created: created.0,
             version: version.0,
             booted: booted.0,
-            past: Since2(past.iter().map(PastPortState::from).collect()),
-            quarantined_gpus: Since2(
-                worker
-                    .gpu_quarantines()
-                    .map(|(index, quarantine)| QuarantinedGpu { index, why: quarantine.into() })
-                    .collect(),
-            ),
+            past: past.iter().map(PastPortState::from).collect(),
+            quarantined_gpus: worker
+                .gpu_quarantines()
+                .map(|(index, quarantine)| QuarantinedGpu { index, why: quarantine.into() })
+                .collect(),
         }
     }
 }
@@ -439,14 +430,14 @@ impl<'a> From<&'a table::Pool> for Pool<'a> {
             quarantined: quarantines
                 .map(|(port, quarantine)| Quarantined { port, why: quarantine.into() })
                 .collect(),
-            closing: Since2(pool.closing().map(|(port, since)| (port, since.0)).collect()),
+            closing: pool.closing().map(|(port, since)| (port, since.0)).collect(),
         }
     }
 }
 
 impl Pool<'_> {
     fn restore(self, range: &table::RangeSpec, spec: &table::WorkerSpec) -> Checked<table::Pool> {
-        let Pool { cursor, next_freed, freed, quarantined, closing: Since2(closing) } = self;
+        let Pool { cursor, next_freed, freed, quarantined, closing } = self;
         let unused = table::Pool::new(
             range.name.clone(),
             range.first,
@@ -471,8 +462,8 @@ impl Worker<'_> {
             created,
             version,
             booted,
-            past: Since2(past),
-            quarantined_gpus: Since2(quarantined_gpus),
+            past,
+            quarantined_gpus,
         } = self;
         let name = table::WorkerName::parse(name)?;
         let spec = spec.restore()?;
@@ -540,8 +531,8 @@ impl<'a> From<&'a table::Allocation> for Allocation<'a> {
                     table::ChangeKind::Swapped { port } => ChangeKind::Swapped(*port),
                 },
             }),
-            granted_by: Since2(held.granted_by.as_deref()),
-            changed_by: Since2(held.changed_by.as_deref()),
+            granted_by: held.granted_by.as_deref(),
+            changed_by: held.changed_by.as_deref(),
         }
     }
 }
@@ -568,8 +559,8 @@ impl Allocation<'_> {
             confirm_within: Millis(self.confirm_within),
             granted_at: Millis(self.granted_at),
             changed_at: Millis(self.changed_at),
-            granted_by: self.granted_by.0.map(Arc::from),
-            changed_by: self.changed_by.0.map(Arc::from),
+            granted_by: self.granted_by.map(Arc::from),
+            changed_by: self.changed_by.map(Arc::from),
             swaps: self.swaps,
             last_change: self.last_change.map(|LastChange { from, kind }| table::LastChange {
                 from: Revision(from),
@@ -604,14 +595,14 @@ impl<'a> From<(&'a table::InstanceName, &'a table::Tombstone)> for Tombstone<'a>
                     ReleaseReason::Reclaimed { cause: (*cause).into(), reason }
                 }
             },
-            by: Since2(by.as_deref()),
+            by: by.as_deref(),
         }
     }
 }
 
 impl Tombstone<'_> {
     fn restore(self, into: &mut table::StateBuilder) -> Checked<()> {
-        let Tombstone { name, revision, at, worker, token, why, by: Since2(by) } = self;
+        let Tombstone { name, revision, at, worker, token, why, by } = self;
         let tombstone = table::Tombstone {
             revision: Revision(revision),
             at: Millis(at),
@@ -658,7 +649,7 @@ impl HeldGpu<'_> {
 pub struct PartialState {
     restore: table::StateBuilder,
     left: Counts,
-    /// The number of lists after the tombstones, if the snapshot has it.
+    /// The number of lists after the tombstones, according to the header.
     lists: Option<u8>,
     last_lease: Option<LeaseId>,
     last_worker: Option<table::WorkerName>,
@@ -687,7 +678,7 @@ impl Record<'_> {
 pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> Checked<()> {
     let out_of_place = |what: &str| Err(InvalidData(format!("{what} is out of place")));
     let progress = match (record, progress) {
-        (Record::Header { feature_level, revision, counts, lists: Since2(lists) }, slot @ None) => {
+        (Record::Header { feature_level, revision, counts, lists }, slot @ None) => {
             *slot = Some(PartialState {
                 restore: table::StateBuilder::new(feature_level, Revision(revision)),
                 left: counts,
@@ -745,7 +736,7 @@ pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> C
     }
     match record {
         Record::Header { .. } => {}
-        Record::Lease { id, ttl, owner: Since2(owner) } => {
+        Record::Lease { id, ttl, owner } => {
             if last_lease.is_some_and(|last| LeaseId(id) <= last) {
                 return out_of_place("a lease that does not follow in order");
             }
@@ -821,7 +812,7 @@ impl PartialState {
         }
         let lists = [self.members, self.fence, self.tokens, self.sizing];
         let lists = lists.map(u8::from).iter().sum::<u8>();
-        if self.lists.is_some_and(|due| due != lists) {
+        if self.lists != Some(lists) {
             return Err(InvalidData("a list after the tombstones is missing".into()));
         }
         Ok(self.restore)

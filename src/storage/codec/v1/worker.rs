@@ -6,7 +6,6 @@ use bincode::{BorrowDecode, Encode};
 use portwarden_table::{self as table, Port};
 
 use super::{Checked, each, optional, port};
-use crate::codec::since::{Since2, Version};
 use crate::codec::small_list::SmallList;
 
 pub(super) type Pairs<'a> = SmallList<(&'a str, &'a str)>;
@@ -27,7 +26,6 @@ fn distinct_ports(numbers: Vec<u16>) -> Checked<BTreeSet<Port>> {
 mirror_enum!(WorkerPhase { Ready, Cordoned, Draining, Lost, Unverified });
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub struct WorkerSpec<'a> {
     address: &'a str,
     labels: Pairs<'a>,
@@ -35,13 +33,12 @@ pub struct WorkerSpec<'a> {
     reserved: Vec<u16>,
     gpus: Vec<GpuSpec<'a>>,
     identity: Option<Identity<'a>>,
-    advertise_address: Since2<&'a str>,
-    gpu_overcommit_percent: Since2<u32>,
-    memory_bytes: Since2<u64>,
+    advertise_address: &'a str,
+    gpu_overcommit_percent: u32,
+    memory_bytes: u64,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub struct WorkerPatch<'a> {
     address: Option<&'a str>,
     labels: Option<Pairs<'a>>,
@@ -49,9 +46,9 @@ pub struct WorkerPatch<'a> {
     reserved: Option<Vec<u16>>,
     gpus: Option<Vec<GpuSpec<'a>>>,
     identity: Option<Identity<'a>>,
-    advertise_address: Since2<Option<&'a str>>,
-    gpu_overcommit_percent: Since2<Option<u32>>,
-    memory_bytes: Since2<Option<u64>>,
+    advertise_address: Option<&'a str>,
+    gpu_overcommit_percent: Option<u32>,
+    memory_bytes: Option<u64>,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -62,22 +59,20 @@ pub struct RangeSpec<'a> {
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub struct GpuSpec<'a> {
     index: u32,
     uuid: &'a str,
     model: &'a str,
     memory_bytes: u64,
-    vendor: Since2<&'a str>,
+    vendor: &'a str,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-#[bincode(decode_context = "Version")]
 pub struct Identity<'a> {
     machine_id: &'a str,
     boot_id: &'a str,
     namespace: u64,
-    cookie: Since2<u64>,
+    cookie: u64,
 }
 
 fn numbers(ports: &BTreeSet<Port>) -> Vec<u16> {
@@ -104,9 +99,9 @@ impl<'a> From<&'a table::WorkerSpec> for WorkerSpec<'a> {
             reserved: numbers(reserved),
             gpus: gpus.iter().map(GpuSpec::from).collect(),
             identity: identity.as_ref().map(Identity::from),
-            advertise_address: Since2(advertise_address),
-            gpu_overcommit_percent: Since2(*gpu_overcommit_percent),
-            memory_bytes: Since2(*memory_bytes),
+            advertise_address,
+            gpu_overcommit_percent: *gpu_overcommit_percent,
+            memory_bytes: *memory_bytes,
         }
     }
 }
@@ -115,13 +110,13 @@ impl WorkerSpec<'_> {
     pub(super) fn restore(self) -> Checked<table::WorkerSpec> {
         Ok(table::WorkerSpec {
             address: self.address.into(),
-            advertise_address: self.advertise_address.0.into(),
+            advertise_address: self.advertise_address.into(),
             labels: labels(self.labels)?,
             ranges: each(self.ranges, RangeSpec::restore)?,
             reserved: distinct_ports(self.reserved)?,
             gpus: self.gpus.into_iter().map(GpuSpec::restore).collect(),
-            gpu_overcommit_percent: self.gpu_overcommit_percent.0,
-            memory_bytes: self.memory_bytes.0,
+            gpu_overcommit_percent: self.gpu_overcommit_percent,
+            memory_bytes: self.memory_bytes,
             identity: self.identity.map(Identity::restore),
         })
     }
@@ -147,9 +142,9 @@ impl<'a> From<&'a table::WorkerPatch> for WorkerPatch<'a> {
             reserved: reserved.as_ref().map(numbers),
             gpus: gpus.as_ref().map(|list| list.iter().map(GpuSpec::from).collect()),
             identity: identity.as_ref().map(Identity::from),
-            advertise_address: Since2(advertise_address.as_deref()),
-            gpu_overcommit_percent: Since2(*gpu_overcommit_percent),
-            memory_bytes: Since2(*memory_bytes),
+            advertise_address: advertise_address.as_deref(),
+            gpu_overcommit_percent: *gpu_overcommit_percent,
+            memory_bytes: *memory_bytes,
         }
     }
 }
@@ -158,13 +153,13 @@ impl WorkerPatch<'_> {
     pub(super) fn restore(self) -> Checked<table::WorkerPatch> {
         Ok(table::WorkerPatch {
             address: self.address.map(String::from),
-            advertise_address: self.advertise_address.0.map(String::from),
+            advertise_address: self.advertise_address.map(String::from),
             labels: optional(self.labels, labels)?,
             ranges: optional(self.ranges, |list| each(list, RangeSpec::restore))?,
             reserved: optional(self.reserved, distinct_ports)?,
             gpus: self.gpus.map(|list| list.into_iter().map(GpuSpec::restore).collect()),
-            gpu_overcommit_percent: self.gpu_overcommit_percent.0,
-            memory_bytes: self.memory_bytes.0,
+            gpu_overcommit_percent: self.gpu_overcommit_percent,
+            memory_bytes: self.memory_bytes,
             identity: self.identity.map(Identity::restore),
         })
     }
@@ -190,14 +185,14 @@ impl RangeSpec<'_> {
 impl<'a> From<&'a table::GpuSpec> for GpuSpec<'a> {
     fn from(gpu: &'a table::GpuSpec) -> Self {
         let table::GpuSpec { index, uuid, model, memory_bytes, vendor } = gpu;
-        let (index, memory_bytes, vendor) = (*index, *memory_bytes, Since2(vendor.as_str()));
+        let (index, memory_bytes, vendor) = (*index, *memory_bytes, vendor.as_str());
         GpuSpec { index, uuid, model, memory_bytes, vendor }
     }
 }
 
 impl GpuSpec<'_> {
     fn restore(self) -> table::GpuSpec {
-        let GpuSpec { index, uuid, model, memory_bytes, vendor: Since2(vendor) } = self;
+        let GpuSpec { index, uuid, model, memory_bytes, vendor } = self;
         let (uuid, model, vendor) = (uuid.into(), model.into(), vendor.into());
         table::GpuSpec { index, uuid, model, memory_bytes, vendor }
     }
@@ -206,13 +201,13 @@ impl GpuSpec<'_> {
 impl<'a> From<&'a table::Identity> for Identity<'a> {
     fn from(identity: &'a table::Identity) -> Self {
         let table::Identity { machine_id, boot_id, namespace, cookie } = identity;
-        Identity { machine_id, boot_id, namespace: *namespace, cookie: Since2(*cookie) }
+        Identity { machine_id, boot_id, namespace: *namespace, cookie: *cookie }
     }
 }
 
 impl Identity<'_> {
     pub(super) fn restore(self) -> table::Identity {
-        let Identity { machine_id, boot_id, namespace, cookie: Since2(cookie) } = self;
+        let Identity { machine_id, boot_id, namespace, cookie } = self;
         let (machine_id, boot_id) = (machine_id.into(), boot_id.into());
         table::Identity { machine_id, boot_id, namespace, cookie }
     }
