@@ -371,7 +371,7 @@ impl Identity {
         let what = "the data directory";
         match found {
             FORMAT => {}
-            1 => return Err(StoreError::Unreleased { path: file.into(), what }),
+            1 => return Err(StoreError::UnreleasedVersion { path: file.into(), what }),
             _ => return Err(StoreError::version(file, what, found, FORMAT)),
         }
         let mut field = |name: &str| {

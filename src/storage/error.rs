@@ -23,7 +23,7 @@ pub enum StoreError {
     Version { path: PathBuf, what: &'static str, found: u32, supported: u32 },
     /// Only development builds before 0.1.0 wrote format 1 of the identity file and of [`crate::codec`].
     #[error("{}: {what} has format version 1, which was never released; only builds before version 0.1.0 wrote it: bootstrap a new cluster on empty data directories", .path.display())]
-    Unreleased { path: PathBuf, what: &'static str },
+    UnreleasedVersion { path: PathBuf, what: &'static str },
     #[error(
         "the cluster has feature level {found}, this build supports up to {known}; start the build that the other nodes run, or a newer one"
     )]
@@ -82,7 +82,7 @@ impl StoreError {
             CodecError::Version { what, found, supported } => {
                 StoreError::Version { path, what, found, supported }
             }
-            CodecError::Unreleased { what } => StoreError::Unreleased { path, what },
+            CodecError::UnreleasedVersion { what } => StoreError::UnreleasedVersion { path, what },
             CodecError::FeatureLevel { found, known } => StoreError::FeatureLevel { found, known },
             CodecError::UnreleasedFeatureLevel => StoreError::UnreleasedFeatureLevel,
             CodecError::Malformed { .. } => StoreError::Damaged { path, what: error.to_string() },

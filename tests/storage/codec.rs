@@ -3,10 +3,12 @@
 //! `fixtures/v2.txt` contains the values that 0.1.0 writes, one per line: its name, and its bytes in hexadecimal. The
 //! files of released versions never change.
 //!
+//! A new command, or a new field of a command, needs an example in [`later_commands`].
+//!
 //! `fixtures/level-3.txt` contains the commands and the records that exist since feature level 3. Until that
 //! level is released, the file is updated with `UPDATE_FIXTURES=1 cargo test --test storage codec::`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
@@ -18,6 +20,17 @@ use portwarden_table::{
 use proptest::prelude::*;
 
 use crate::samples;
+
+/// Commands that need a feature level above 2, each with the bytes of its log entry in hexadecimal. The bytes of a
+/// released level never change.
+fn later_commands() -> Vec<(Command, &'static str)> {
+    let sizing = Sizing { voters: 5, replace_after: Millis(0) };
+    vec![(Command::SetSizing { sizing, initial: false }, "450301fd0068e5cf8b010000011705000000")]
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
 
 fn fixtures() -> BTreeMap<String, Vec<u8>> {
     read_fixtures("v2.txt")
@@ -133,6 +146,23 @@ fn encoded_bytes_match_the_fixtures() {
 }
 
 #[test]
+fn later_commands_match_their_bytes() {
+    for (command, expected) in later_commands() {
+        let entry = batch(std::slice::from_ref(&command));
+        let bytes = encode_payload(&entry);
+        assert_eq!(hex(&bytes), expected, "{command:?}");
+        assert_eq!(decode_payload(&bytes), Ok(entry));
+    }
+}
+
+#[test]
+fn every_command_has_an_example() {
+    let later = later_commands().into_iter().map(|(command, _)| command);
+    let kinds = samples::commands().into_iter().chain(later).map(|command| command.kind());
+    assert_eq!(BTreeSet::from_iter(kinds), Command::KINDS.iter().copied().collect());
+}
+
+#[test]
 fn values_of_feature_level_3_match_the_fixtures() {
     let sizing = Sizing { voters: 3, replace_after: Millis(600_000) };
     let set = batch(&[Command::SetSizing { sizing, initial: true }]);
@@ -142,8 +172,7 @@ fn values_of_feature_level_3_match_the_fixtures() {
     if std::env::var_os("UPDATE_FIXTURES").is_some() {
         let mut text = String::new();
         for (name, bytes) in &written {
-            let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
-            writeln!(text, "{name} {hex}").unwrap();
+            writeln!(text, "{name} {}", hex(bytes)).unwrap();
         }
         std::fs::write(path("level-3.txt"), text).unwrap();
     }

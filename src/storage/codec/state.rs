@@ -9,7 +9,8 @@ use portwarden_runtime::blocking_threads_disabled;
 use portwarden_runtime::guard;
 use portwarden_table::{Allocation, FEATURE_LEVEL, State, StateBuilder};
 
-use super::{CodecError, Kind, VERSION, append, decode_part, v1};
+use super::mirror;
+use super::value::{CodecError, Kind, append, decode_part, encode};
 
 /// Number of allocations that a thread encodes before it takes new ones. The code calls this group a
 /// *turn*.
@@ -35,18 +36,19 @@ pub fn encode_state<E>(
     mut sink: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut blocks = Blocks::new(block_bytes, &mut sink);
-    blocks.add(v1::records_before(state))?;
+    blocks.add(mirror::records_before(state))?;
     if state.allocation_count() <= TURN {
-        blocks.add(v1::records_of(&state.allocations_after(None).collect::<Vec<_>>()))?;
+        blocks.add(mirror::records_of(&state.allocations_after(None).collect::<Vec<_>>()))?;
     } else {
         blocks.cut()?;
         encode_allocations(state, block_bytes, !blocking_threads_disabled(), &mut blocks.sink)?;
     }
-    blocks.add(v1::records_after(state))?;
+    blocks.add(mirror::records_after(state))?;
     blocks.cut()
 }
 
-/// Collects records into blocks of at least `block_bytes`.
+/// Collects records into blocks of at least `block_bytes`. A block ends early before a record that needs a newer format
+/// version.
 struct Blocks<S> {
     block: Vec<u8>,
     block_bytes: usize,
@@ -58,12 +60,12 @@ impl<E, S: FnMut(&[u8]) -> Result<(), E>> Blocks<S> {
         Blocks { block: Vec::with_capacity(2 * block_bytes), block_bytes, sink }
     }
 
-    fn add<'a>(&mut self, mut records: impl Iterator<Item = v1::Record<'a>>) -> Result<(), E> {
+    fn add(&mut self, mut records: impl Iterator<Item = impl bincode::Encode>) -> Result<(), E> {
         records.try_for_each(|record| {
-            if self.block.is_empty() {
-                self.block.extend(Kind::SnapshotRecord.prefix(VERSION));
+            if self.block.is_empty() || !append(&record, &mut self.block) {
+                self.cut()?;
+                self.block.extend(encode(Kind::SnapshotRecord, &record));
             }
-            append(record, &mut self.block);
             if self.block.len() >= self.block_bytes { self.cut() } else { Ok(()) }
         })
     }
@@ -142,7 +144,7 @@ fn encode_turn<E>(
     sink: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut blocks = Blocks::new(block_bytes, sink);
-    blocks.add(v1::records_of(turn))?;
+    blocks.add(mirror::records_of(turn))?;
     blocks.cut()
 }
 
@@ -173,24 +175,24 @@ fn send_turn(
 /// Decodes the blocks written by [`encode_state`]. They must be passed in the same order.
 #[derive(Debug, Default)]
 pub struct StateDecoder {
-    progress: Option<v1::PartialState>,
+    progress: Option<mirror::PartialState>,
 }
 
 impl StateDecoder {
     /// Decodes the next block.
     pub fn block(&mut self, bytes: &[u8]) -> Result<(), CodecError> {
         let kind = Kind::SnapshotRecord;
-        let mut rest = kind.split_prefix(bytes)?;
+        let (version, mut rest) = kind.split_prefix(bytes)?;
         while !rest.is_empty() {
-            let record: v1::Record<'_>;
-            (record, rest) = decode_part(kind, rest)?;
+            let record: mirror::Record<'_>;
+            (record, rest) = decode_part(kind, version, rest)?;
             if let Some(found) = record.feature_level().filter(|level| *level > FEATURE_LEVEL) {
                 return Err(CodecError::FeatureLevel { found, known: FEATURE_LEVEL });
             }
             if record.feature_level() == Some(1) {
                 return Err(CodecError::UnreleasedFeatureLevel);
             }
-            v1::take_record(&mut self.progress, record).map_err(|why| kind.malformed(why))?;
+            mirror::take_record(&mut self.progress, record).map_err(|why| kind.malformed(why))?;
         }
         Ok(())
     }
@@ -212,6 +214,7 @@ mod tests {
     use portwarden_table::make::{Ask as _, ORIGIN, allocate, claim, register, spec};
 
     use super::*;
+    use crate::codec::version::Since;
 
     /// A table with one worker and the given number of allocations.
     fn state(allocations: u32) -> State {
@@ -242,6 +245,19 @@ mod tests {
             assert!(here.len() as u32 >= allocations.div_ceil(turn));
             assert!(here == blocks(true), "{allocations} allocations");
         }
+    }
+
+    #[test]
+    fn record_that_uses_a_later_field_begins_a_block_of_that_version() {
+        let records = [(1_u8, 0_u8), (2, 0), (3, 7), (4, 0)];
+        let mut written = Vec::new();
+        let mut blocks = Blocks::new(100, |block: &[u8]| {
+            written.push(block.to_vec());
+            Ok::<_, Infallible>(())
+        });
+        let Ok(()) = blocks.add(records.into_iter().map(|(id, new)| (id, Since::<3, _>(new))));
+        let Ok(()) = blocks.cut();
+        assert_eq!(written, [&b"R\x02\x01\x02"[..], b"R\x03\x03\x07\x04\x00"]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bincode::{BorrowDecode, Encode};
 use portwarden_table::{self as table, Port};
 
-use super::{Checked, each, optional, port};
+use super::convert::{Checked, each, mirror_enum, optional, port};
 use crate::codec::small_list::SmallList;
 
 pub(super) type Pairs<'a> = SmallList<(&'a str, &'a str)>;

@@ -3,36 +3,36 @@
 use std::hint::black_box;
 use std::sync::Arc;
 
-use bincode::{BorrowDecode, Decode, Encode};
+use bincode::{BorrowDecode, Encode};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_table::{self as table, LeaseId, Millis, Revision, Token};
 
 use super::claim::Claim;
 use super::command::{Liveness, Principal, Sizing};
+use super::convert::{Checked, InvalidData, each, mirror_enum, optional};
 use super::log::Membership;
 use super::worker::{WorkerPhase, WorkerSpec};
-use super::{Checked, InvalidData, each, optional};
-use crate::codec;
+use crate::codec::metadata;
 use crate::codec::small_list::SmallList;
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub struct SnapshotHead<'a> {
-    last: Option<codec::Position>,
-    membership_at: Option<codec::Position>,
+    last: Option<metadata::Position>,
+    membership_at: Option<metadata::Position>,
     membership: Membership<'a>,
 }
 
-impl<'a> From<&'a codec::SnapshotHead> for SnapshotHead<'a> {
-    fn from(head: &'a codec::SnapshotHead) -> Self {
-        let codec::SnapshotHead { last, membership_at, membership } = head;
+impl<'a> From<&'a metadata::SnapshotHead> for SnapshotHead<'a> {
+    fn from(head: &'a metadata::SnapshotHead) -> Self {
+        let metadata::SnapshotHead { last, membership_at, membership } = head;
         SnapshotHead { last: *last, membership_at: *membership_at, membership: membership.into() }
     }
 }
 
 impl SnapshotHead<'_> {
-    pub fn restore(self) -> codec::SnapshotHead {
+    pub fn restore(self) -> metadata::SnapshotHead {
         let SnapshotHead { last, membership_at, membership } = self;
-        codec::SnapshotHead { last, membership_at, membership: membership.restore() }
+        metadata::SnapshotHead { last, membership_at, membership: membership.restore() }
     }
 }
 
@@ -117,7 +117,7 @@ impl AccessToken<'_> {
 }
 
 /// Number of records of each kind that follow the header.
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Encode, BorrowDecode)]
 pub struct Counts {
     leases: u64,
     workers: u64,
@@ -262,13 +262,13 @@ struct HeldGpu<'a> {
     exclusive: bool,
 }
 
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Encode, BorrowDecode)]
 struct LastChange {
     from: u64,
     kind: ChangeKind,
 }
 
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Encode, BorrowDecode)]
 enum ChangeKind {
     Confirmed,
     Attached,

@@ -9,10 +9,10 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Encode};
 use portwarden_table as table;
 
-use super::InvalidData;
 use super::command::{Command, Principal};
+use super::convert::InvalidData;
+use crate::codec::metadata::{self, MembershipRecord};
 use crate::codec::small_list::{read_length, write_length};
-use crate::codec::{self, MembershipRecord};
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub struct Membership<'a> {
@@ -59,7 +59,7 @@ impl Membership<'_> {
             nodes: nodes
                 .into_iter()
                 .map(|member| {
-                    let record = codec::Member {
+                    let record = metadata::Member {
                         cluster_id: member.cluster_id.into(),
                         peer: member.peer.into(),
                         client: member.client.into(),

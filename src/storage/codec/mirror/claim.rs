@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::iter::{once, repeat};
 
-use bincode::{BorrowDecode, Decode, Encode};
+use bincode::{BorrowDecode, Encode};
 use portwarden_table::{self as table, LeaseId, Millis};
 
+use super::convert::{Checked, InvalidData, each, mirror_enum, optional, port};
 use super::worker::{Pairs, labels, pairs};
-use super::{Checked, InvalidData, each, optional, port};
 use crate::codec::small_list::SmallList;
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -46,7 +46,7 @@ struct PortRequest<'a> {
     ports: Ports,
 }
 
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Encode, BorrowDecode)]
 enum Ports {
     Count(u32),
     Specific(u16),
@@ -67,13 +67,13 @@ struct GpuRequest {
 
 mirror_enum!(Policy { Binpack, Spread });
 
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Encode, BorrowDecode)]
 enum GpuChoice {
     Count(u32),
     Indexes(Vec<u32>),
 }
 
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Encode, BorrowDecode)]
 enum GpuShare {
     MemoryBytes(u64),
     Exclusive,

@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use bincode::{BorrowDecode, Decode, Encode};
+use bincode::{BorrowDecode, Encode};
 use portwarden_identity::{Role, Scope};
 use portwarden_table::{self as table, LeaseId, Millis, Port, Revision, Token};
 
 use super::claim::Claim;
+use super::convert::{Checked, each, optional, port};
 use super::worker::{Identity, WorkerPatch, WorkerPhase, WorkerSpec};
-use super::{Checked, each, optional, port};
-use crate::codec;
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub enum Command<'a> {
@@ -125,7 +124,7 @@ pub enum Command<'a> {
 }
 
 /// The number of voters that the leader keeps.
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Encode, BorrowDecode)]
 pub struct Sizing {
     voters: u32,
     replace_after: u64,
@@ -164,7 +163,7 @@ impl<'a> From<&'a portwarden_identity::Principal> for Principal<'a> {
 /// Restores the callers of a batch.
 pub fn restore_callers(
     callers: Vec<(u32, Option<Principal<'_>>)>,
-) -> Result<codec::Callers, String> {
+) -> Result<Vec<(u32, Option<Arc<portwarden_identity::Principal>>)>, String> {
     let restored =
         each(callers, |(count, caller)| Ok((count, optional(caller, Principal::restore)?)));
     restored.map_err(String::from)
@@ -205,7 +204,7 @@ impl SuspectGpu<'_> {
 }
 
 /// Identifies the state of an allocation to which a command applies: its fencing token and its version.
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Encode, BorrowDecode)]
 pub struct Guard {
     token: u64,
     version: u64,
@@ -218,7 +217,7 @@ impl Guard {
 }
 
 /// The term and the node id of a leader.
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Encode, BorrowDecode)]
 pub struct Leader {
     term: u64,
     node: u64,
@@ -236,7 +235,7 @@ impl From<Leader> for table::Leader {
     }
 }
 
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Encode, BorrowDecode)]
 pub enum Actor {
     Operator,
     Leader(Leader),

@@ -1,16 +1,11 @@
-//! The mirror structs, which define the binary format.
-//!
-//! They are encoded by bincode's standard configuration: little-endian, with variable-length integers,
-//! and enum variants by their position. Strings borrow from the encoded or decoded data. For each type
-//! of [`portwarden_table`] that is stored, a struct here has the same name. `From` converts into it, and
-//! `restore` converts back and checks the values.
-//!
-//! Fields and variants are never reordered or removed. The rules for new ones are in [`super`].
+//! Helpers for the conversions between mirror structs and the types of the table.
+
+use portwarden_table::{Invalid, Port};
 
 /// Defines the mirror of an enum without data, and the conversions in both directions.
 macro_rules! mirror_enum {
     ($name:ident { $($variant:ident),* }) => {
-        #[derive(Debug, bincode::Encode, bincode::Decode)]
+        #[derive(Debug, PartialEq, bincode::Encode, bincode::Decode)]
         pub enum $name {
             $($variant,)*
         }
@@ -33,23 +28,11 @@ macro_rules! mirror_enum {
     };
 }
 
-mod claim;
-mod command;
-mod log;
-mod snapshot;
-mod worker;
-
-use portwarden_table::{Invalid, Port};
-
-pub use self::command::restore_callers;
-pub use self::log::{Commands, Payload};
-pub use self::snapshot::{
-    PartialState, Record, SnapshotHead, records_after, records_before, records_of, take_record,
-};
+pub(super) use mirror_enum;
 
 /// The reason why a decoded value is invalid.
 #[derive(Debug)]
-pub struct InvalidData(String);
+pub struct InvalidData(pub String);
 
 impl From<InvalidData> for String {
     fn from(why: InvalidData) -> String {
@@ -70,11 +53,11 @@ impl From<String> for InvalidData {
 }
 
 /// The result of converting a decoded value.
-type Checked<T> = Result<T, InvalidData>;
+pub type Checked<T> = Result<T, InvalidData>;
 
 /// Converts all items. The result has no spare capacity, because most of these lists stay in the table
 /// for a long time.
-fn each<T, U>(
+pub fn each<T, U>(
     items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>,
     mut one: impl FnMut(T) -> Checked<U>,
 ) -> Checked<Vec<U>> {
@@ -87,10 +70,10 @@ fn each<T, U>(
 }
 
 /// Converts the item if there is one.
-fn optional<T, U>(item: Option<T>, one: impl FnOnce(T) -> Checked<U>) -> Checked<Option<U>> {
+pub fn optional<T, U>(item: Option<T>, one: impl FnOnce(T) -> Checked<U>) -> Checked<Option<U>> {
     item.map(one).transpose()
 }
 
-fn port(number: u16) -> Checked<Port> {
+pub fn port(number: u16) -> Checked<Port> {
     Ok(Port::new("port", u64::from(number))?)
 }
