@@ -17,7 +17,7 @@ use std::path::Path;
 use super::StoreError;
 use super::codec::Position;
 use super::disk::{Disk, Key};
-use super::log::LogRecord;
+use super::record::LogRecord;
 
 /// Largest value that is written to sled, in bytes. sled stores a page in a separate file if it exceeds
 /// a quarter of a segment, which is 128 KiB. A page has up to 17 values, or 20 after a merge.

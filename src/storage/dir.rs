@@ -20,15 +20,15 @@
 //! In addition, each opening of the directory gets a random *session* id, which is not stored. Peers
 //! use it to detect two processes that run on copies of the same directory.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use portwarden_runtime::guard;
-use tokio::sync::watch;
 
+use super::files::{DirLock, open_or_create, sync_dir};
 use super::proposal::{self, Proposal};
 use super::purge_limit::Coverage;
 use super::{LogStore, SimulatedDisk, SnapshotStore, StoreError};
@@ -54,20 +54,6 @@ pub struct DataDir {
     /// The simulated disk that replaces the files of the log, if any.
     disk: Option<SimulatedDisk>,
     opened: Mutex<Opened>,
-}
-
-/// The lock of a data directory, shared by everything that may still use it. When the last owner drops
-/// it, the file is unlocked, and then `released` closes.
-#[derive(Debug)]
-pub(super) struct DirLock {
-    _file: File,
-    released: watch::Sender<()>,
-}
-
-impl DirLock {
-    pub fn new(file: File) -> DirLock {
-        DirLock { _file: file, released: watch::channel(()).0 }
-    }
 }
 
 /// The log and the snapshots are opened once. Later calls return clones.
@@ -406,17 +392,6 @@ fn replace_file(dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
     fill().map_err(StoreError::io(&temp, "cannot be written"))?;
     fs::rename(&temp, &file).map_err(StoreError::io(&file, "cannot be replaced"))?;
     sync_dir(dir)
-}
-
-/// Opens a file for reading and writing. Creates it if it does not exist.
-pub(super) fn open_or_create(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path)
-}
-
-/// Syncs a directory, so that created, renamed and removed files are durable.
-pub(super) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
-    let sync = || File::open(dir)?.sync_all();
-    sync().map_err(StoreError::io(dir, "cannot be synced"))
 }
 
 #[cfg(test)]

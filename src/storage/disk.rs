@@ -11,6 +11,11 @@ use sled::IVec;
 /// Key of one chunk of a log entry: the index of the entry and the number of the chunk, big-endian.
 pub type Key = [u8; 10];
 
+/// Keys of the named values.
+pub const VOTE: &str = "vote";
+pub const COMMITTED: &str = "committed";
+pub const PURGED: &str = "purged";
+
 /// Chunks to write, or to remove (`None`).
 pub type Changes = Vec<(Key, Option<Vec<u8>>)>;
 

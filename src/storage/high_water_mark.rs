@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use super::StoreError;
 use super::codec::{Ballot, Position};
-use super::dir::{open_or_create, sync_dir};
+use super::files::{open_or_create, sync_dir};
 
 /// Longest time between a write to the mark and its sync.
 const SYNC_EVERY: Duration = Duration::from_millis(50);

@@ -36,22 +36,23 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use metrics::histogram;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_runtime::guard;
 use tokio::sync::Notify;
 
+use super::StoreError;
 use super::chunks::{chunks, key, parse_key, read_disk, read_entries};
-use super::codec::{self, Ballot, Batch, Position};
-use super::dir::DirLock;
-use super::disk::{Changes, Disk, Key, Sled};
+use super::codec::{self, Ballot, Position};
+use super::disk::{COMMITTED, Changes, Disk, Key, PURGED, Sled, VOTE};
+use super::files::DirLock;
 use super::high_water_mark::{HighWaterMark, LogEnd};
 use super::journal::JournaledDisk;
 use super::purge_limit::{Coverage, PurgeLimit};
+use super::record::LogRecord;
 use super::recovery::{catch_panics, create_database, open_sled, sync_all_files};
 use super::simulated_disk::SimulatedDisk;
-use super::{StoreError, fatal, sync};
+use super::sync::{self, ExitOnPanic, fatal};
 
 /// Largest payload of one entry, in bytes.
 pub const ENTRY_MAX_BYTES: usize = 16 << 20;
@@ -73,40 +74,6 @@ const UNFLUSHED_MAX_BYTES: usize = 64 << 20;
 const DECODED_BYTES: usize = 2 << 20;
 /// The same limit for entries that are not flushed or not committed yet.
 const DECODED_AHEAD_BYTES: usize = 8 << 20;
-
-/// A log entry: its position, and its payload as encoded by [`codec`].
-#[derive(Debug, Clone)]
-pub struct LogRecord {
-    pub at: Position,
-    pub payload: Bytes,
-    /// The decoded `payload`, if it is available in memory.
-    batch: Option<Batch>,
-}
-
-impl LogRecord {
-    pub fn new(at: Position, payload: impl Into<Bytes>) -> LogRecord {
-        LogRecord { at, payload: payload.into(), batch: None }
-    }
-
-    /// Attaches the decoded payload, so that readers need not decode it again.
-    pub fn with_batch(self, batch: Batch) -> LogRecord {
-        LogRecord { batch: Some(batch), ..self }
-    }
-
-    /// The decoded commands, if they are in memory. `None` means that the caller has to decode
-    /// `payload`.
-    pub fn batch(&self) -> Option<&Batch> {
-        self.batch.as_ref()
-    }
-}
-
-impl PartialEq for LogRecord {
-    fn eq(&self, other: &LogRecord) -> bool {
-        (self.at, &self.payload) == (other.at, &other.payload)
-    }
-}
-
-impl Eq for LogRecord {}
 
 /// Completion callback. The writer thread calls it once the append is durable, so it must not block.
 pub type Done = Box<dyn FnOnce() + Send>;
@@ -893,23 +860,6 @@ fn failed(path: &Path, error: &dyn std::fmt::Display) -> ! {
     fatal(&format!("the log in {} cannot be written", path.display()), &error)
 }
 
-/// Guard for a critical thread: if the thread panics, the process ends. Otherwise callers would wait
-/// forever for a thread that no longer exists. The field names the thread in the message.
-pub(super) struct ExitOnPanic(pub &'static str);
-
-impl Drop for ExitOnPanic {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            fatal(&format!("{} panicked", self.0), &"see the panic message above");
-        }
-    }
-}
-
-/// Keys of the values that are stored beside the entries.
-pub(super) const VOTE: &str = "vote";
-const COMMITTED: &str = "committed";
-const PURGED: &str = "purged";
-
 /// Reads the whole log and checks it.
 fn scan(
     path: &Path,
@@ -964,6 +914,7 @@ mod tests {
     use portwarden_table::{Command, Millis};
 
     use super::*;
+    use crate::codec::Batch;
 
     /// After a restart, a committed position beyond the end of the log would be ignored. The node would
     /// then treat no entry as committed.

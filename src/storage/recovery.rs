@@ -4,7 +4,8 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::Duration;
 
-use super::{StoreError, dir, panic_text};
+use super::files::sync_dir;
+use super::{StoreError, panic_text};
 
 /// Size of sled's page cache, in bytes. It is small because the log keeps recent entries in memory
 /// itself.
@@ -32,7 +33,7 @@ pub(super) fn create_database(path: &Path) -> Result<(), StoreError> {
     sync_all_files(&temporary)?;
     fs::rename(&temporary, path).map_err(StoreError::io(path, "cannot be created"))?;
     match path.parent() {
-        Some(parent) => dir::sync_dir(parent),
+        Some(parent) => sync_dir(parent),
         None => Ok(()),
     }
 }
@@ -66,8 +67,8 @@ pub(super) fn sync_all_files(path: &Path) -> Result<(), StoreError> {
         let sync = || File::open(&item)?.sync_all();
         sync().map_err(StoreError::io(&item, "cannot be synced"))?;
     }
-    dir::sync_dir(path)?;
-    path.parent().map_or(Ok(()), dir::sync_dir)
+    sync_dir(path)?;
+    path.parent().map_or(Ok(()), sync_dir)
 }
 
 /// Runs `read`, and converts a panic into an error: sled panics on some kinds of damage.

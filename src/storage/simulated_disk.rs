@@ -12,9 +12,9 @@ use sled::IVec;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use super::chunks;
 use super::codec::{self, Ballot, Position};
-use super::disk::{Changes, Disk, Key, Pairs};
-use super::{chunks, log};
+use super::disk::{Changes, Disk, Key, Pairs, VOTE};
 
 /// Clones share the same disk.
 #[derive(Debug, Clone, Default)]
@@ -130,7 +130,7 @@ impl SimulatedDisk {
     /// Returns the vote that would survive a crash now.
     pub fn durable_vote(&self) -> Option<Ballot> {
         let state = self.state();
-        state.durable.values.get(log::VOTE).and_then(|bytes| codec::decode_ballot(bytes).ok())
+        state.durable.values.get(VOTE).and_then(|bytes| codec::decode_ballot(bytes).ok())
     }
 
     /// Returns the number of completed flushes.

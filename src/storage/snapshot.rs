@@ -29,7 +29,7 @@ use tempfile::{NamedTempFile, TempPath};
 
 use super::StoreError;
 use super::codec::{self, SnapshotHead, StateDecoder};
-use super::dir::{DirLock, sync_dir};
+use super::files::{DirLock, sync_dir};
 use super::purge_limit::Coverage;
 
 const MAGIC: &[u8; 6] = b"PWSNAP";

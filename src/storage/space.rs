@@ -16,7 +16,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
 use super::StoreError;
-use super::dir::sync_dir;
+use super::files::sync_dir;
 
 /// Name of the reserve file.
 const FILE: &str = "reserve";

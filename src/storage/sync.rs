@@ -80,6 +80,18 @@ pub fn panic_text(panic: &(dyn Any + Send)) -> &str {
     text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic")
 }
 
+/// Guard for a critical thread: if the thread panics, the process ends. Otherwise callers would wait
+/// forever for a thread that no longer exists. The field names the thread in the message.
+pub(super) struct ExitOnPanic(pub &'static str);
+
+impl Drop for ExitOnPanic {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            fatal(&format!("{} panicked", self.0), &"see the panic message above");
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::panic_text;

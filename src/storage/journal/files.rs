@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use super::frames::{self, HEADER_BYTES};
-use crate::dir::open_or_create;
+use crate::files::open_or_create;
 
 /// Alignment and size unit of all writes, in the file and in memory. This is the largest sector size of
 /// common disks, as `O_DIRECT` requires.

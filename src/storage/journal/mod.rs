@@ -50,10 +50,11 @@ use portwarden_runtime::guard;
 use sled::IVec;
 
 use self::files::{Journal, Sizes};
+use super::StoreError;
 use super::chunks::take;
 use super::disk::{Changes, Disk, Key, Pairs};
-use super::log::ExitOnPanic;
-use super::{StoreError, dir};
+use super::files::sync_dir;
+use super::sync::ExitOnPanic;
 
 /// Size of each journal file, in bytes. A frame that does not fit makes its file larger.
 const FILE_BYTES: u64 = 2 << 20;
@@ -159,8 +160,8 @@ impl JournaledDisk {
     ) -> Result<JournaledDisk, StoreError> {
         let path = dir.join("journal");
         files::create(&path, sizes.file).map_err(StoreError::io(&path, "cannot be opened"))?;
-        dir::sync_dir(&path)?;
-        dir::sync_dir(dir)?;
+        sync_dir(&path)?;
+        sync_dir(dir)?;
         let transferred =
             Transferred::read(&*backing).map_err(StoreError::sled(dir, "cannot be read"))?;
         let found = frames::replay(&path, transferred)?;

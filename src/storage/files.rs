@@ -1,0 +1,34 @@
+//! File operations that the log, the snapshots and the data directory share.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::path::Path;
+
+use tokio::sync::watch;
+
+use super::StoreError;
+
+/// The lock of a data directory, shared by everything that may still use it. When the last owner drops
+/// it, the file is unlocked, and then `released` closes.
+#[derive(Debug)]
+pub(super) struct DirLock {
+    _file: File,
+    pub released: watch::Sender<()>,
+}
+
+impl DirLock {
+    pub fn new(file: File) -> DirLock {
+        DirLock { _file: file, released: watch::channel(()).0 }
+    }
+}
+
+/// Opens a file for reading and writing. Creates it if it does not exist.
+pub(super) fn open_or_create(path: &Path) -> io::Result<File> {
+    OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path)
+}
+
+/// Syncs a directory, so that created, renamed and removed files are durable.
+pub(super) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
+    let sync = || File::open(dir)?.sync_all();
+    sync().map_err(StoreError::io(dir, "cannot be synced"))
+}
