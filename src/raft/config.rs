@@ -1,9 +1,15 @@
-//! The configuration of openraft, with the reasons for each value.
+//! The configuration of openraft and the size limits of peer messages, with the reasons for each value.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use openraft::{Config, SnapshotPolicy};
+
+/// Maximum size of a message between members, in bytes: the largest log entry, with 8 MiB for everything around it.
+pub const PEER_MESSAGE_MAX_BYTES: usize = portwarden_storage::ENTRY_MAX_BYTES + (8 << 20);
+/// Maximum size of a request without log entries, in bytes. The request of a client, which a node can forward, has at
+/// most 1 MiB.
+pub const CALL_MAX_BYTES: usize = 2 << 20;
 
 /// Interval of the leader's heartbeats.
 const HEARTBEAT_MS: u64 = 150;

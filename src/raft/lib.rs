@@ -1,6 +1,6 @@
 //! Connects the node to openraft, the library that runs the Raft protocol.
 //!
-//! openraft decides which node leads and which log entries are committed. This module implements the traits through
+//! openraft decides which node leads and which log entries are committed. This crate implements the traits through
 //! which openraft stores its log, applies committed entries and reaches the other members:
 //!
 //! ```text
@@ -22,8 +22,8 @@
 //!
 //! Invariants:
 //!
-//! - Types of openraft are used only in this module and in its exports. Files on disk use the records of
-//!   `storage::codec`, and messages between members use protobuf.
+//! - Only this crate and `portwarden_server` depend on openraft. Its types are never serialised: files use the records
+//!   of `portwarden_storage::codec`, and messages between members use protobuf.
 //! - Every call between members names its cluster, sender and receiver. A node refuses calls that are not for it, and
 //!   with TLS those whose sender has another certificate (`identity`).
 //! - A single member cannot end the process of another one (`claims`).
@@ -43,19 +43,13 @@ mod state_machine;
 mod types;
 
 pub use backup::{Backup, RestoreError, restore, restore_into, salvage, write_backup};
-pub use config::raft_config;
+pub use config::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES, raft_config};
 #[doc(hidden)]
 pub use convert::reread_entry;
 pub use identity::{ClusterCell, ClusterMismatch, LocalIdentity};
 pub use peer_client::{Dial, ForwardError, JoinError, PeerClient, PeerNetwork};
 pub use peer_server::{PeerHooks, PeerRoutes, RaftCell, peer_service, peer_transport};
 pub use state_machine::{
-    ApplyObserver, CommandAt, SnapshotBuilder, StateMachine, Table, TableView,
+    ApplyObserver, CommandAt, Raft, SnapshotBuilder, StateMachine, Table, TableView,
 };
 pub use types::*;
-
-/// Maximum size of a message between members, in bytes: the largest log entry, with 8 MiB for everything around it.
-pub const PEER_MESSAGE_MAX_BYTES: usize = portwarden_storage::ENTRY_MAX_BYTES + (8 << 20);
-/// Maximum size of a request without log entries, in bytes. The request of a client, which a node can forward, has at
-/// most 1 MiB.
-pub const CALL_MAX_BYTES: usize = 2 << 20;

@@ -58,12 +58,12 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
 use super::claims::{Claim, Claims, Reaction};
+use super::config::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES};
 use super::convert::{self, Malformed, read_log_id, wire_entry, wire_log_id, wire_vote};
 use super::flow::{Flow, Sent, paced};
 use super::identity::{ClusterCell, Identities, LocalIdentity, RefusalKind};
 use super::state_machine::TableView;
 use super::types::{LeaderId, LogId, Member, Metrics, NodeId, Snapshot, TypeConfig, Vote};
-use super::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES};
 
 /// Time limit for a new TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -55,14 +55,15 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 use tracing::{info, warn};
 
 use super::claims::Claim;
+use super::config::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES};
 use super::convert::{self, Malformed, read_entry, read_log_id, wire_log_id, wire_vote};
 use super::identity::{self, RefusalKind, Strictness};
 use super::peer_client::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, PeerNetwork,
     REFUSAL_KEY, STREAM_WINDOW_BYTES,
 };
-use super::types::{LogId, NodeId, Raft, Snapshot, TypeConfig, Vote};
-use super::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES};
+use super::state_machine::Raft;
+use super::types::{LogId, NodeId, Snapshot, TypeConfig, Vote};
 
 /// How long a member can take to confirm that a new process with its id is really its own.
 const SESSION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -40,6 +40,9 @@ use super::types::{
     Batch, BatchReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
+/// A handle on the Raft group of this node.
+pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
 /// Pause before the next attempt to write a snapshot, if the disk was full.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
 
@@ -201,7 +204,7 @@ impl StateMachine {
     fn apply_one(
         &mut self,
         at: LogId,
-        payload: &EntryPayload<Batch, u64, super::Member>,
+        payload: &EntryPayload<Batch, u64, super::types::Member>,
     ) -> Result<BatchReply, StoreError> {
         if let EntryPayload::Normal(batch) = payload {
             check_feature_level(batch)?;
