@@ -45,7 +45,7 @@ async fn serve_on(listener: TcpListener) -> Arc<Fake> {
     let readiness = Readiness::new().await;
     readiness.set(true).await;
     let incoming = tcp_incoming(listener, Kind::Client, None);
-    tokio::spawn(serve(api, readiness, incoming, pending()));
+    tokio::spawn(serve(api, Default::default(), readiness, incoming, pending()));
     fake
 }
 

@@ -15,9 +15,10 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::api::{Api, Context};
 use super::convert::FindSpec;
-use super::dispatch::{Api, Context, Encoded, Failure, Freshness, Method, Read, Write, propose};
 use super::filter::Filter;
+use super::method::{Encoded, Failure, Freshness, Method, Read, Write, propose};
 use super::pagination::{PageToken, fill, page_size};
 use super::{convert, errors};
 

@@ -13,27 +13,22 @@
 //!
 //! Concurrent calls share one request to the leader. Streams check their token again every [`STREAM_CHECK_EVERY`].
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::extract::State;
-use axum::http::header::AUTHORIZATION;
-use axum::http::{self, HeaderMap};
-use axum::middleware::Next;
 use portwarden_identity::{Principal, Role};
-use portwarden_net::connections::{Caller, ConnectInfo};
-use portwarden_proto::v1;
+use portwarden_net::connections::Caller;
 use portwarden_runtime::guard;
 use portwarden_server::Deadline;
-use portwarden_table::{Allocation, TokenHash};
+use portwarden_table::TokenHash;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::{Extensions, Status};
+use tonic::Status;
+use tonic::codegen::http::HeaderMap;
+use tonic::codegen::http::header::AUTHORIZATION;
 
-use super::convert::{self, FindSpec};
-use super::dispatch::{Api, Context};
-use super::{errors, middleware};
+use super::api::Api;
+use super::errors;
 
 /// How long ago the node may have asked the leader about revoked tokens.
 const CONFIRMED_MAX: Duration = Duration::from_millis(500);
@@ -45,57 +40,11 @@ const STREAM_CHECK_EVERY: Duration = Duration::from_millis(300);
 pub(super) struct Identity {
     pub caller: Caller,
     token: Option<TokenHash>,
-    /// When the request arrived. Its timeout begins then.
-    pub arrived: Instant,
 }
 
 impl Identity {
-    /// Returns the identity that [`authenticate`] has stored in a request. Without one, for example in a simulation, the
-    /// caller is unchecked.
-    pub fn of(request: &Extensions) -> Identity {
-        request.get::<Identity>().cloned().unwrap_or_else(Identity::unchecked)
-    }
-
-    pub fn unchecked() -> Identity {
-        Identity { caller: Caller::Unchecked, token: None, arrived: Instant::now() }
-    }
-}
-
-/// Remembers when the node last had all access tokens of the leader.
-#[derive(Default)]
-pub(super) struct TokenCheck {
-    confirmed_at: Mutex<Option<Instant>>,
-    /// Lets one call at a time ask the leader.
-    turn: tokio::sync::Mutex<()>,
-}
-
-impl TokenCheck {
-    fn is_newer_than(&self, since: Instant) -> bool {
-        guard(&self.confirmed_at).is_some_and(|at| at >= since)
-    }
-}
-
-/// Identifies the caller, and refuses the request if this fails.
-pub(super) async fn authenticate(
-    State(api): State<Api>,
-    mut request: http::Request<Body>,
-    next: Next,
-) -> http::Response<Body> {
-    let Some(connection) = request.extensions().get::<ConnectInfo>().cloned() else {
-        return next.run(request).await;
-    };
-    match api.identify(&connection.caller, request.headers()).await {
-        Ok(identity) => {
-            connection.set_proven(&identity.caller);
-            request.extensions_mut().insert(identity);
-            next.run(request).await
-        }
-        Err(status) => {
-            let address = connection.tcp.remote_addr();
-            api.log_denied(request.uri().path(), &Caller::Anonymous, address, &status);
-            status.into_http()
-        }
-    }
+    /// The identity of all callers of a listener without TLS.
+    pub const UNCHECKED: Identity = Identity { caller: Caller::Unchecked, token: None };
 }
 
 /// Returns the SHA-256 of the access token in a request, if it has one.
@@ -106,22 +55,24 @@ pub(super) fn token_of(headers: &HeaderMap) -> Option<TokenHash> {
 }
 
 impl Api {
-    async fn identify(&self, shown: &Caller, headers: &HeaderMap) -> Result<Identity, Status> {
+    /// Identifies the caller of a request. `shown` is the identity in the certificate of its connection.
+    pub(super) async fn identify(
+        &self,
+        shown: &Caller,
+        headers: &HeaderMap,
+        deadline: Deadline,
+    ) -> Result<Identity, Status> {
         match (shown, token_of(headers)) {
-            (Caller::Unchecked, _) => Ok(Identity::unchecked()),
+            (Caller::Unchecked, _) => Ok(Identity::UNCHECKED),
             (_, Some(token)) => {
-                let arrived = Instant::now();
-                let deadline = arrived + middleware::timeout_of(headers);
                 let caller = Caller::Known(self.find_token(&token, deadline).await?);
-                Ok(Identity { caller, token: Some(token), arrived })
+                Ok(Identity { caller, token: Some(token) })
             }
             (Caller::Anonymous, None) => Err(Status::unauthenticated(
                 "this cluster needs a client certificate or an access token: use --ca with --cert and --key, \
                  or with --token-file",
             )),
-            (Caller::Known(_), None) => {
-                Ok(Identity { caller: shown.clone(), ..Identity::unchecked() })
-            }
+            (Caller::Known(_), None) => Ok(Identity { caller: shown.clone(), token: None }),
         }
     }
 
@@ -161,7 +112,7 @@ impl Api {
     }
 
     /// Returns whether the token still identifies this caller. It can also have been created again with another role.
-    fn is_valid(&self, Identity { caller, token, .. }: &Identity) -> bool {
+    fn is_valid(&self, Identity { caller, token }: &Identity) -> bool {
         let find = |token: &TokenHash| self.inner.node.token_caller(token);
         token.as_ref().is_none_or(|token| find(token).as_ref() == caller.principal())
     }
@@ -169,18 +120,20 @@ impl Api {
     /// Returns once this node has all tokens that the leader had at the time `since`.
     async fn confirm_tokens(&self, since: Instant, deadline: Deadline) -> Result<(), Status> {
         let check = &self.inner.token_check;
-        if check.is_newer_than(since) {
+        let is_confirmed = || guard(&check.confirmed_at).is_some_and(|at| at >= since);
+        if is_confirmed() {
             return Ok(());
         }
         let Ok(_turn) = timeout_at(deadline, check.turn.lock()).await else {
             return Err(errors::not_ready("the leader did not confirm the access token in time"));
         };
         // Another call may have asked the leader in the meantime.
-        if check.is_newer_than(since) {
+        if is_confirmed() {
             return Ok(());
         }
         let began = Instant::now();
-        self.reach_newest_revision(true, deadline).await?;
+        // Few calls get here. The box keeps the dispatcher out of the future of all others.
+        Box::pin(self.reach_newest_revision(true, deadline)).await?;
         *guard(&check.confirmed_at) = Some(began);
         Ok(())
     }
@@ -202,25 +155,4 @@ impl Api {
 
 fn token_refused() -> Status {
     Status::unauthenticated("the access token is wrong, was revoked or has expired")
-}
-
-impl Context {
-    /// Converts an allocation for the caller. Only callers that can change the allocation see its fencing token.
-    pub(super) fn shown(&self, allocation: &Allocation, specs: &impl FindSpec) -> v1::Allocation {
-        let shown = convert::allocation(allocation, specs);
-        match sees_token(&self.caller, allocation) {
-            true => shown,
-            false => v1::Allocation { token: 0, ..shown },
-        }
-    }
-}
-
-/// Returns true if the caller can see the fencing token of an allocation.
-pub(super) fn sees_token(caller: &Caller, allocation: &Allocation) -> bool {
-    caller.principal().is_none_or(|caller| {
-        let Principal { role, scope, .. } = &**caller;
-        role.allows(Role::Scheduler)
-            && scope.has_name(allocation.name().as_str())
-            && scope.has_worker(allocation.worker.as_str())
-    })
 }

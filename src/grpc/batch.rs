@@ -14,7 +14,8 @@ use v1::batch_command::Command as CommandMessage;
 use v1::batch_result::Answer;
 
 use super::allocator::{Allocate, Attach, Confirm, Release, ReportConflict, allocate_command, get};
-use super::dispatch::{Api, Context, Encoded, Failure, Method, Write, denial_of};
+use super::api::{Api, Context};
+use super::method::{Encoded, Failure, Method, Write, denial_of};
 use super::{convert, errors};
 
 pub(super) struct Batch;
@@ -101,7 +102,7 @@ impl Method for Batch {
                 }
             };
             let answer = answer.unwrap_or_else(|status| {
-                api.log_denied(Self::METHOD.info.path, &context.caller, None, &status);
+                api.inner.denials.record(Self::METHOD.info.path, &context.caller, None, &status);
                 error_answer(status)
             });
             v1::BatchResult { answer: Some(answer) }

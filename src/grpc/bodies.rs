@@ -12,21 +12,17 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{Extensions, HeaderMap, Response};
-use axum::middleware::Next;
 use http_body::{Frame, SizeHint};
 use portwarden_net::budget::{CallPermit, ConnectionBudget, RequestBytes, UNCOUNTED_MAX_BYTES};
-use portwarden_net::connections;
-use portwarden_server::{CallError, Deadline};
+use portwarden_net::connections::ConnectInfo;
+use portwarden_server::{CallError, Deadline, RETRY_AFTER};
 use prost::bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::HeaderMap;
 
-use super::authentication::Identity;
-use super::dispatch::Api;
 use super::errors;
 use super::large_responses::acquire_before;
 
@@ -40,22 +36,21 @@ pub(super) struct CallBudget(Option<Arc<ConnectionBudget>>);
 
 impl CallBudget {
     /// Returns the budget for a request whose caller is identified.
-    pub fn of(request: &Extensions) -> CallBudget {
-        let connection = request.get::<connections::ConnectInfo>();
+    pub fn of(connection: Option<&ConnectInfo>) -> CallBudget {
         CallBudget(connection.map(|connection| connection.budget().clone()))
     }
 
     /// Counts a call until the permit is dropped. Urgent calls can use additional capacity.
     pub fn start_call(&self, is_urgent: bool) -> Result<Option<CallPermit<'_>>, Status> {
         let Some(budget) = &self.0 else { return Ok(None) };
-        budget.start_call(is_urgent).map(Some).ok_or_else(Api::overloaded)
+        budget.start_call(is_urgent).map(Some).ok_or_else(overloaded)
     }
 
     /// Counts a stream, such as a watch, until the permits are dropped.
     pub fn start_stream(&self) -> Result<ResponsePermits, Status> {
         let permits = ResponsePermits::default();
         if let Some(budget) = &self.0 {
-            permits.set(budget.start_stream().ok_or_else(Api::overloaded)?);
+            permits.set(budget.start_stream().ok_or_else(overloaded)?);
         }
         Ok(permits)
     }
@@ -74,17 +69,14 @@ impl CallBudget {
         let mut bytes = RequestBytes::new(budget.clone());
         match bytes.add(message.len()) {
             true => Ok(Some(bytes)),
-            false => Err(Api::overloaded()),
+            false => Err(overloaded()),
         }
     }
 
-    /// Prepares a request for [`wait_for_large_response`]. Returns the permits that the response will have.
-    pub fn expect_large_response(&self, request: &mut Extensions) -> ResponsePermits {
-        let permits = ResponsePermits::default();
-        if let Some(budget) = &self.0 {
-            request.insert(LargeResponse { budget: budget.clone(), permits: permits.clone() });
-        }
-        permits
+    /// Prepares a response that can be large. Returns `None` if there are no limits.
+    pub fn large_response(&self) -> Option<LargeResponse> {
+        let budget = self.0.clone()?;
+        Some(LargeResponse { budget, permits: ResponsePermits::default() })
     }
 
     /// Closes the connection if the permits are not returned in time.
@@ -105,6 +97,10 @@ impl CallBudget {
     }
 }
 
+fn overloaded() -> Status {
+    errors::overloaded(RETRY_AFTER)
+}
+
 /// The permits of a response. Clones share them. They are returned once all clones are dropped.
 #[derive(Clone, Default)]
 pub(super) struct ResponsePermits(Arc<Permits>);
@@ -122,28 +118,25 @@ impl ResponsePermits {
     }
 }
 
-/// Marks a request whose response can be large.
-#[derive(Clone)]
-struct LargeResponse {
+/// A response that can be large. It needs permits before the node builds it.
+pub(super) struct LargeResponse {
     budget: Arc<ConnectionBudget>,
-    permits: ResponsePermits,
+    pub permits: ResponsePermits,
 }
 
-/// Waits until the caller can have one more large response. Returns at once if the response cannot be large.
-pub(super) async fn wait_for_large_response(
-    request: &Extensions,
-    deadline: Deadline,
-) -> Result<(), Status> {
-    let Some(LargeResponse { budget, permits }) = request.get() else { return Ok(()) };
-    if permits.0.acquired.get().is_some() {
-        return Ok(());
+impl LargeResponse {
+    /// Waits for the permits, unless the response has them already.
+    pub async fn acquire(&self, deadline: Deadline) -> Result<(), Status> {
+        if self.permits.0.acquired.get().is_some() {
+            return Ok(());
+        }
+        let mut acquired = Vec::new();
+        for level in self.budget.large_responses() {
+            acquired.push(acquire_before(level, deadline).await.map_err(errors::call)?);
+        }
+        self.permits.set(acquired);
+        Ok(())
     }
-    let mut acquired = Vec::new();
-    for level in budget.large_responses() {
-        acquired.push(acquire_before(level, deadline).await.map_err(errors::call)?);
-    }
-    permits.set(acquired);
-    Ok(())
 }
 
 /// The body of a request, with limits for its size and its time.
@@ -172,11 +165,11 @@ impl http_body::Body for RequestBody {
             frame => ready!(frame),
         };
         let received = frame.map(|frame| {
-            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
+            let frame = frame?;
             let length = frame.data_ref().map_or(0, Bytes::len);
             match bytes.as_mut().is_none_or(|bytes| bytes.add(length)) {
                 true => Ok(frame),
-                false => Err(Api::overloaded()),
+                false => Err(overloaded()),
             }
         });
         Poll::Ready(received)
@@ -227,10 +220,16 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ResponseBody<
 }
 
 /// The body of a stream that can end with a status before its service ends it.
-struct EndingBody<B, F> {
+pub(super) struct EndingBody<B, F> {
     body: B,
     ended: Pin<Box<F>>,
     is_over: bool,
+}
+
+impl<B, F> EndingBody<B, F> {
+    pub fn new(body: B, ended: F) -> Self {
+        EndingBody { body, ended: Box::pin(ended), is_over: false }
+    }
 }
 
 impl<B, F> http_body::Body for EndingBody<B, F>
@@ -263,35 +262,6 @@ where
     }
 }
 
-/// Limits the streams of a service that is not one of portwarden's own, and counts its responses.
-/// They end when the access token of their caller does.
-pub(super) async fn limit_service(
-    State(api): State<Api>,
-    request: Request,
-    next: Next,
-) -> Response<Body> {
-    let budget = CallBudget::of(request.extensions());
-    let ended = Box::pin(api.stream_ended(Identity::of(request.extensions())));
-    match budget.start_stream() {
-        Ok(permits) => next.run(request).await.map(|body| {
-            let body = budget.count_response(body, permits);
-            Body::new(EndingBody { body, ended, is_over: false })
-        }),
-        Err(status) => status.into_http(),
-    }
-}
-
-/// Counts the responses of the HTTP listener.
-pub(super) async fn count_http(
-    ConnectInfo(connection): ConnectInfo<connections::ConnectInfo>,
-    request: Request,
-    next: Next,
-) -> Response<Body> {
-    let budget = CallBudget(Some(connection.budget().clone()));
-    let count = |body: Body| Body::new(budget.count_response(body, ResponsePermits::default()));
-    next.run(request).await.map(count)
-}
-
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
@@ -314,7 +284,7 @@ mod tests {
     /// A body that sends these parts, and then nothing without an end.
     fn endless(parts: Vec<Bytes>) -> Body {
         let parts = stream::iter(parts).map(Ok::<_, std::convert::Infallible>);
-        Body::from_stream(parts.chain(stream::pending()))
+        Body::new(axum::body::Body::from_stream(parts.chain(stream::pending())))
     }
 
     async fn next(
@@ -348,17 +318,15 @@ mod tests {
         let (place, budget) = connection();
         let mut unsent = Vec::new();
         let start = async || {
-            let mut request = Extensions::new();
-            let permits = budget.expect_large_response(&mut request);
-            let deadline = Instant::now() + Duration::from_secs(1);
-            wait_for_large_response(&request, deadline).await?;
-            Ok::<_, Status>(permits)
+            let response = budget.large_response().expect("the connection has limits");
+            response.acquire(Instant::now() + Duration::from_secs(1)).await?;
+            Ok::<_, Status>(response.permits)
         };
         for _ in 0..LARGE_PER_CONNECTION_MAX {
             let permits = start().await.expect("there are free permits");
             budget.limit_reading(&permits);
             let data = Bytes::from(vec![0; UNCOUNTED_MAX_BYTES + 1]);
-            let mut body = budget.count_response(Body::from(data), permits);
+            let mut body = budget.count_response(axum::body::Body::from(data), permits);
             let frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
             unsent.push(frame.expect("a frame").expect("no error").into_data().expect("data"));
         }

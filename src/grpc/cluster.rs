@@ -5,7 +5,7 @@
 use std::future::ready;
 
 use futures::StreamExt as _;
-use futures::stream;
+use futures::stream::{self, BoxStream};
 use portwarden_identity::Role;
 use portwarden_net::tls::{MachineCertificates, MachineRequest, unique_name};
 use portwarden_proto::{methods, v1};
@@ -14,13 +14,13 @@ use portwarden_server::{CertifyError, Deadline, MemberReport, StatusReport};
 use portwarden_table::{Invalid, Millis, Sizing, TokenHash};
 use sha2::{Digest as _, Sha256};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response};
 
 use super::address::check_host_port;
+use super::api::{Api, Context};
 use super::authentication::Identity;
-use super::dispatch::{Api, Context, Encoded, Failure, Method, Responses};
+use super::call::Call;
 use super::errors;
-use super::middleware::authorize;
+use super::method::{Encoded, Failure, Method};
 
 fn member(report: MemberReport) -> v1::Member {
     let MemberReport { id, role, state, endpoint, peer_endpoint, applied, lag, version, .. } =
@@ -305,20 +305,14 @@ fn members(report: StatusReport) -> Encoded<v1::ListMembersResponse> {
     Encoded::new(&v1::ListMembersResponse { members, sizing: held.map(sizing), cluster_id })
 }
 
+/// The messages of a backup.
+type Chunks = BoxStream<'static, Result<v1::SnapshotChunk, tonic::Status>>;
+
 impl Api {
     /// Serves the stream `Snapshot`.
-    pub(super) async fn serve_backup(
-        &self,
-        request: Request<v1::SnapshotRequest>,
-    ) -> Result<Response<Responses<v1::SnapshotChunk>>, tonic::Status> {
-        let identity = Identity::of(request.extensions());
-        let shown = identity.clone();
-        let start = |deadline| async move {
-            authorize(&identity.caller, methods::SNAPSHOT.info)?;
-            self.check_token(&identity, deadline).await?;
-            self.start_backup(identity, deadline).await
-        };
-        self.instrumented(methods::SNAPSHOT.info, false, request.metadata(), &shown, start).await
+    pub(super) async fn serve_backup(&self, call: &Call) -> Result<Chunks, tonic::Status> {
+        let start = self.start_backup(call.identity.clone(), call.deadline);
+        self.start_stream(methods::SNAPSHOT.info, call, start).await
     }
 
     /// Starts a backup that contains every change that was acknowledged before the call.
@@ -326,7 +320,7 @@ impl Api {
         &self,
         identity: Identity,
         deadline: Deadline,
-    ) -> Result<Responses<v1::SnapshotChunk>, tonic::Status> {
+    ) -> Result<Chunks, tonic::Status> {
         self.latest_revision(deadline).await?;
         let (head, pieces) = self.inner.node.backup().map_err(errors::call)?;
         let pieces = ReceiverStream::new(pieces).map(|piece| match piece {

@@ -22,11 +22,14 @@ use prost::Message;
 use prost::bytes::Bytes;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::sleep;
-use tonic::{Request, Status};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
 
-use super::dispatch::{Api, Backend, Backup, Context};
-use super::{Readiness, serve};
+use super::api::{Api, Backend, Backup, Context};
+use super::authentication::Identity;
+use super::call::Call;
+use super::json::WebAccess;
+use super::server::{Readiness, serve};
 use super::{convert, services};
 
 pub fn claim(name: &str) -> v1::Claim {
@@ -218,11 +221,18 @@ pub async fn call<Req: Message, Res: Message + Default>(
     method: Method<Req, Res>,
     request: Req,
 ) -> Result<Res, Status> {
-    let mut request = Request::new(request.encode_to_vec().into());
-    request.set_timeout(Duration::from_secs(1));
+    let arrived = Instant::now();
+    let call = Call {
+        identity: Identity::UNCHECKED,
+        address: None,
+        request_id: None,
+        arrived,
+        deadline: arrived + Duration::from_millis(900),
+        large_response: None,
+    };
     let handler = services::handler(method.info.path).expect("a unary method");
-    let response = api.serve_unary(handler, request).await?;
-    Ok(Res::decode(response.into_inner()).expect("a response of the method"))
+    let response = api.serve_unary(handler, &call, request.encode_to_vec().into()).await?;
+    Ok(Res::decode(response).expect("a response of the method"))
 }
 
 /// Serves on a new local address until `shutdown` resolves, and returns the address.
@@ -231,6 +241,8 @@ pub async fn listen(api: Api, shutdown: impl Future<Output = ()> + Send + 'stati
     let address = listener.local_addr().unwrap().to_string();
     let readiness = Readiness::new().await;
     readiness.set(true).await;
-    tokio::spawn(serve(api, readiness, tcp_incoming(listener, Kind::Client, None), shutdown));
+    let origins = vec!["https://console.example.com".into()];
+    let web = WebAccess { origins, hosts: vec!["node1".into()] };
+    tokio::spawn(serve(api, web, readiness, tcp_incoming(listener, Kind::Client, None), shutdown));
     address
 }

@@ -11,18 +11,12 @@
 //! - A waiting call holds no view of the table, because a view keeps all data in memory that
 //!   changes meanwhile. The call takes the newest view when its turn comes.
 
-use std::marker::PhantomData;
 use std::sync::Arc;
 
-use portwarden_proto::methods;
 use portwarden_runtime::blocking;
 use portwarden_server::{CallError, Deadline, RETRY_AFTER};
-use portwarden_table::State;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout_at;
-use tonic::Status;
-
-use super::dispatch::{Api, Context, Encoded, Failure, Freshness, Method, Read};
 
 /// Maximum number of large responses that a node builds concurrently.
 pub const LARGE_AT_ONCE_MAX: usize = 2;
@@ -74,60 +68,6 @@ pub(super) async fn acquire_before(
         Ok(Ok(permit)) => Ok(permit),
         Ok(Err(_)) => Err(CallError::NotReady("the node is stopping".into())),
         Err(_) => Err(CallError::Overloaded { retry_after: RETRY_AFTER }),
-    }
-}
-
-/// Adapts a [`Read`] with a large response to [`Method`].
-pub(super) struct LargeRead<R>(PhantomData<fn() -> R>);
-
-impl<R: Read> Method for LargeRead<R> {
-    type Request = R::Request;
-    type Response = R::Response;
-    type Parsed = (Freshness, Arc<R::Query>);
-    const METHOD: methods::Method<R::Request, R::Response> = R::METHOD;
-    const IS_LARGE: bool = true;
-
-    fn parse(request: &R::Request) -> Result<Self::Parsed, Status> {
-        let (freshness, query) = R::query(request)?;
-        Ok((freshness, Arc::new(query)))
-    }
-
-    fn runs_anywhere((freshness, _): &Self::Parsed) -> bool {
-        *freshness != Freshness::Linearizable
-    }
-
-    async fn run(
-        api: &Api,
-        (freshness, query): &Self::Parsed,
-        context: &Context,
-    ) -> Result<Encoded<R::Response>, Failure> {
-        let (view, turn) = match R::resumes(query) {
-            Some(token) => {
-                let turn =
-                    api.inner.builders.turn(context.deadline).await.map_err(Failure::Call)?;
-                (api.resume_view(token, context).map_err(Failure::Status)?, turn)
-            }
-            None => api.view_and_turn(*freshness, context.deadline).await?,
-        };
-        let (api, query, context) = (api.clone(), query.clone(), context.clone());
-        let built =
-            turn.run(move || R::answer(&api, &view, &query, &context).map(|m| Encoded::new(&m)));
-        built.await.map_err(Failure::Call)?.map_err(Failure::Status)
-    }
-}
-
-impl Api {
-    /// Waits for a permit and then takes a view of the required freshness.
-    pub(super) async fn view_and_turn(
-        &self,
-        freshness: Freshness,
-        deadline: Deadline,
-    ) -> Result<(State, Turn), Failure> {
-        let node = &self.inner.node;
-        let required = freshness.view(&**node, deadline).await?.revision;
-        let turn = self.inner.builders.turn(deadline).await.map_err(Failure::Call)?;
-        let view = node.read_stale(required, deadline).await.map_err(Failure::Call)?;
-        Ok((view, turn))
     }
 }
 

@@ -4,8 +4,9 @@ use portwarden_proto::{KEEP_ALIVE_LEASES_MAX, methods, v1};
 use portwarden_table::{Command, Invalid, LeaseId, Millis, Outcome, Refusal, State};
 use tonic::Status;
 
+use super::api::{Api, Context};
 use super::convert::FindSpec;
-use super::dispatch::{Api, Context, Encoded, Failure, Freshness, Method, Read, Write};
+use super::method::{Encoded, Failure, Freshness, Method, Read, Write};
 use super::pagination::{PageToken, fill, page_size};
 use super::{convert, errors};
 

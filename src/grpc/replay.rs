@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::dispatch::{Context, Read as _, Write as _};
+use super::api::Context;
+use super::method::{Read as _, Write as _};
 use super::{allocator, convert, errors, leases, watch, workers};
 
 macro_rules! calls {

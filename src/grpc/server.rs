@@ -1,10 +1,11 @@
 //! The server for clients: the methods of portwarden with gRPC and JSON, health checks and reflection.
 
 use std::any::Any;
+use std::convert::Infallible;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::middleware::from_fn_with_state;
 use futures::future::try_join;
 use futures::{FutureExt as _, StreamExt as _};
 use portwarden_net::connections::ConnectInfo;
@@ -21,26 +22,14 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 use tonic_reflection::pb::{v1, v1alpha};
 use tonic_reflection::server::Builder;
+use tower::service_fn;
 
-use super::authentication::authenticate;
-use super::bodies::limit_service;
-use super::dispatch::Api;
-use super::json::serve_http;
-use super::services::{self, SERVICES};
+use super::api::Api;
+use super::json::WebAccess;
+use super::limits::QUERY_MAX_BYTES;
+use super::request::Services;
+use super::services::SERVICES;
 
-/// Maximum size of a request, as protobuf or as JSON.
-///
-/// The largest valid request has two thirds of this size. A decoded message can take a hundred
-/// times its encoded size (an empty claim has two bytes), so the server does not read larger
-/// requests.
-pub const REQUEST_MAX_BYTES: usize = 1 << 20;
-/// Maximum size of a request for a health check or for reflection.
-const QUERY_MAX_BYTES: usize = 4 << 10;
-/// Maximum size of a response. It is the default limit of gRPC clients.
-pub const ANSWER_MAX_BYTES: usize = 4 << 20;
-/// Maximum size of the response to a batch. The largest possible one has about 25 MB: 1024 new allocations with 64 GPUs
-/// each, and 240 existing ones with as many ports and labels as possible.
-pub const BATCH_ANSWER_MAX_BYTES: usize = 32 << 20;
 /// Maximum number of concurrent calls on a connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -74,6 +63,7 @@ impl Readiness {
 /// flight.
 pub async fn serve<IO, IE>(
     api: Api,
+    web: WebAccess,
     readiness: Readiness,
     incoming: impl Stream<Item = Result<IO, IE>>,
     shutdown: impl Future<Output = ()>,
@@ -82,21 +72,11 @@ where
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     IE: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    // Many tools, among them those of Python, only use the older version.
-    let reflection = described_services().build_v1().map_err(io::Error::other)?;
-    let older_reflection = described_services().build_v1alpha().map_err(io::Error::other)?;
-    let health = HealthServer::new(HealthService::from_health_reporter(readiness.0))
-        .max_decoding_message_size(QUERY_MAX_BYTES);
-    let mut routes = Routes::new(health)
-        .add_service(reflection.max_decoding_message_size(QUERY_MAX_BYTES))
-        .add_service(older_reflection.max_decoding_message_size(QUERY_MAX_BYTES));
-    let router = routes.axum_router_mut();
-    let standard = std::mem::take(router).layer(from_fn_with_state(api.clone(), limit_service));
-    let all = standard.merge(services::router(&api));
-    // The layer that was added last receives a request first.
-    *router = all
-        .layer(from_fn_with_state(api.clone(), authenticate))
-        .layer(from_fn_with_state(api, serve_http));
+    let services = Arc::new(Services { api, web, standard: standard_services(readiness)? });
+    let service = service_fn(move |request| {
+        let services = services.clone();
+        async move { Ok::<_, Infallible>(services.respond(request).await) }.boxed()
+    });
     let shutdown = shutdown.shared();
     // Connections that agreed on HTTP/2 have a server of their own, see `expects_first_bytes`.
     let (http2, accepted_http2) = mpsc::channel(ACCEPTED_MAX);
@@ -113,10 +93,13 @@ where
             }
         }
     });
-    let http2 = server(false).add_routes(routes.clone());
-    let http2 =
-        http2.serve_with_incoming_shutdown(ReceiverStream::new(accepted_http2), shutdown.clone());
-    let others = server(true).add_routes(routes).serve_with_incoming_shutdown(others, shutdown);
+    let accepted_http2 = ReceiverStream::new(accepted_http2);
+    let http2 = server(false).serve_with_incoming_shutdown(
+        service.clone(),
+        accepted_http2,
+        shutdown.clone(),
+    );
+    let others = server(true).serve_with_incoming_shutdown(service, others, shutdown);
     try_join(http2, others).await.map(drop).map_err(io::Error::other)
 }
 
@@ -140,6 +123,19 @@ fn expects_first_bytes(io: &impl Connected) -> bool {
     let info = io.connect_info();
     let info = (&info as &dyn Any).downcast_ref::<ConnectInfo>();
     info.is_some_and(|info| info.has_agreed_on_http2)
+}
+
+/// Creates the services for health checks and reflection.
+fn standard_services(readiness: Readiness) -> io::Result<Routes> {
+    // Many tools, among them those of Python, only use the older version.
+    let reflection = described_services().build_v1().map_err(io::Error::other)?;
+    let older_reflection = described_services().build_v1alpha().map_err(io::Error::other)?;
+    let health = HealthServer::new(HealthService::from_health_reporter(readiness.0))
+        .max_decoding_message_size(QUERY_MAX_BYTES);
+    let routes = Routes::new(health)
+        .add_service(reflection.max_decoding_message_size(QUERY_MAX_BYTES))
+        .add_service(older_reflection.max_decoding_message_size(QUERY_MAX_BYTES));
+    Ok(routes.prepare())
 }
 
 /// The services of the client listener, for reflection.

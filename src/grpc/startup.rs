@@ -10,12 +10,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::pin::Pin;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
-use axum::extract::ConnectInfo;
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Request};
 use axum::http::{HeaderMap, StatusCode};
-use axum::middleware::from_fn;
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
 use axum::routing::get;
 use axum::serve::{ListenerExt as _, TapIo};
 use futures::{Stream, StreamExt as _};
@@ -40,10 +42,14 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 use tracing::{error, info, warn};
 
+use super::api::{Api, Context};
 use super::authentication::token_of;
-use super::bodies::count_http;
-use super::dispatch::Context;
-use super::{Api, Readiness, TIMEOUT_DEFAULT, WebAccess, describe_metrics, serve, services};
+use super::bodies::{CallBudget, ResponsePermits};
+use super::deadline::TIMEOUT_DEFAULT;
+use super::json::WebAccess;
+use super::server::{Readiness, serve};
+use super::services;
+use super::telemetry::describe_metrics;
 
 /// How long a stopping server waits for its open calls.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -202,11 +208,10 @@ impl Server {
         E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
     {
         let api = Api::new(node.clone());
-        let _ = api.inner.web.set(web); // a new API has none
-        node.serve_calls(api.local_calls());
+        node.serve_calls(Arc::new(api.clone()));
         let (stop, stopping) = watch::channel(false);
         let readiness = Readiness::new().await;
-        let served = serve(api.clone(), readiness.clone(), clients, stopped(stopping.clone()));
+        let served = serve(api.clone(), web, readiness.clone(), clients, stopped(stopping.clone()));
         let served = tokio::spawn(async move {
             if let Err(e) = served.await {
                 error!("the client listener failed: {e}");
@@ -391,6 +396,17 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
         .route("/readyz", get(ready))
         .route("/metrics", get(render))
         .layer(from_fn(count_http))
+}
+
+/// Counts the responses of the HTTP listener.
+async fn count_http(
+    ConnectInfo(connection): ConnectInfo<connections::ConnectInfo>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let budget = CallBudget::of(Some(&connection));
+    let count = |body: Body| Body::new(budget.count_response(body, ResponsePermits::default()));
+    next.run(request).await.map(count)
 }
 
 /// Returns the recorder of metrics for this process. All nodes in the process share it.

@@ -12,7 +12,7 @@ use portwarden_proto::v1::batch_result::Answer;
 use portwarden_proto::v1::name_taken::Difference;
 use portwarden_proto::{KEEP_ALIVE_LEASES_MAX, Reason, methods, v1};
 use portwarden_raft::ApplyObserver as _;
-use portwarden_server::{CallError, ForwardError};
+use portwarden_server::{CallError, ForwardError, LocalCalls as _};
 use portwarden_table::{
     self as table, Command, Invalid, LeaseId, Millis, Origin, Refusal, Revision, apply, limits,
 };
@@ -23,8 +23,9 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
 use super::authentication::Identity;
-use super::dispatch::{CALLS_IN_FLIGHT_MAX, Method as _, URGENT_CALLS_MAX};
 use super::fake::{call, claim, count, fake, request, spec, table};
+use super::limits::{ANSWER_MAX_BYTES, CALLS_IN_FLIGHT_MAX, URGENT_CALLS_MAX};
+use super::method::Method as _;
 use super::pagination::{PAGE_SIZE_MAX, PAGE_SOFT_BYTES, SCAN_MAX, fill, page_size};
 use super::workers::Report;
 use super::{convert, errors};
@@ -459,7 +460,7 @@ async fn explanation_size_is_limited() {
     let request = v1::ExplainRequest { claims, read: None };
     let answer = call(&api, methods::EXPLAIN, request).await.unwrap();
     let bytes = answer.encoded_len();
-    assert!(bytes < super::ANSWER_MAX_BYTES, "{bytes}");
+    assert!(bytes < ANSWER_MAX_BYTES, "{bytes}");
     assert_eq!(answer.claims.len(), limits::CLAIMS_MAX);
     assert_eq!(answer.claims[0].workers.len(), limits::EXPLAINED_WORKERS_MAX);
     assert_eq!(
@@ -575,19 +576,18 @@ async fn node_errors_have_codes_and_reasons() {
 #[tokio::test]
 async fn forwarded_call_is_not_forwarded_again() {
     let (fake, api) = fake();
-    let calls = api.local_calls();
     let deadline = Instant::now() + Duration::from_secs(1);
     let path = methods::GET.info.path;
     let request = Bytes::from(get("a").encode_to_vec());
-    let answer = calls.call(path, request.clone(), "id", None, deadline).await.unwrap();
+    let answer = api.call(path, request.clone(), "id", None, deadline).await.unwrap();
     let response = v1::GetResponse::decode(answer).unwrap();
     assert_eq!(response.allocation.unwrap().name, "a");
 
     fake.failures.lock().unwrap().push_back(CallError::NotLeader { leader: Some(3) });
-    let status = calls.call(path, request, "id", None, deadline).await.unwrap_err();
+    let status = api.call(path, request, "id", None, deadline).await.unwrap_err();
     assert!(errors::is_not_leader(&status));
     let invalid = Bytes::from_static(b"\xff");
-    let status = calls.call(path, invalid, "id", None, deadline).await.unwrap_err();
+    let status = api.call(path, invalid, "id", None, deadline).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
 }
 
@@ -595,11 +595,10 @@ async fn forwarded_call_is_not_forwarded_again() {
 #[tokio::test]
 async fn each_unary_method_has_a_handler() {
     let (_, api) = fake();
-    let calls = api.local_calls();
     let deadline = Instant::now() + Duration::from_secs(10);
     let streams = [methods::WATCH.info, methods::SNAPSHOT.info];
     for method in methods::ALL {
-        let error = calls.call(method.path, Bytes::new(), "id", None, deadline).await.err();
+        let error = api.call(method.path, Bytes::new(), "id", None, deadline).await.err();
         let has_handler = error.is_none_or(|status| status.code() != Code::Unimplemented);
         assert_eq!(has_handler, !streams.contains(method), "{}", method.path);
     }
@@ -872,7 +871,7 @@ async fn backup_ends_with_an_error_if_the_node_stops() {
     fake.hub.installed(&fake.state.lock().unwrap());
     let read = async || {
         let deadline = Instant::now() + Duration::from_secs(1);
-        api.start_backup(Identity::unchecked(), deadline).await.unwrap().collect::<Vec<_>>().await
+        api.start_backup(Identity::UNCHECKED, deadline).await.unwrap().collect::<Vec<_>>().await
     };
     let whole = read().await;
     assert!(!whole.is_empty() && whole.iter().all(Result::is_ok), "{whole:?}");

@@ -7,9 +7,10 @@ use portwarden_proto::{methods, v1};
 use portwarden_table::{AccessToken, Command, Invalid, Millis, Outcome, State, TokenHash};
 use tonic::Status;
 
+use super::api::{Api, Context};
 use super::convert::FindSpec;
-use super::dispatch::{Context, Freshness, Read, Write};
-use super::{Api, errors};
+use super::errors;
+use super::method::{Freshness, Read, Write};
 
 fn message(token: &AccessToken) -> v1::AccessToken {
     let AccessToken { principal: _, hash: _, expires_at, created_at, created_by } = token;

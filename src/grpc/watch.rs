@@ -12,24 +12,24 @@ use std::time::Duration;
 
 use portwarden_net::connections::Caller;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_proto::{methods, peer, v1};
-use portwarden_server::Deadline;
+use portwarden_proto::{methods, v1};
 use portwarden_server::watch::{
     EventBatch, Group, SubscribeError, Subscription, WatchEnd, WatchMessage,
 };
+use portwarden_server::{Deadline, RETRY_AFTER};
 use portwarden_table::{Allocation, ChangeKind, Event, ReleaseReason, Revision, Specs, WorkerName};
 use prost::Message;
 use prost::bytes::Bytes;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-use super::authentication::{Identity, sees_token};
+use super::api::{Api, sees_token};
+use super::authentication::Identity;
+use super::call::Call;
 use super::convert::FindSpec;
-use super::dispatch::{Api, Context, Encoded, Failure, Handler, Method, Responses};
 use super::filter::Filter;
-use super::middleware::authorize;
 use super::{convert, errors};
 
 /// Time between two progress messages.
@@ -49,37 +49,6 @@ const EVENT_OVERHEAD_BYTES: usize = 4;
 const LARGE_EVENTS: usize = 512;
 /// Maximum number of encoded messages that wait to be sent to a client.
 const MESSAGES_AHEAD: usize = 1;
-
-struct NewestRevision;
-
-impl Method for NewestRevision {
-    type Request = peer::RevisionRequest;
-    type Response = peer::RevisionResponse;
-    /// Whether the request is urgent.
-    type Parsed = bool;
-    const METHOD: methods::Method<Self::Request, Self::Response> = methods::NEWEST_REVISION;
-
-    fn parse(request: &peer::RevisionRequest) -> Result<bool, Status> {
-        Ok(request.urgent)
-    }
-
-    async fn run(
-        api: &Api,
-        is_urgent: &bool,
-        Context { deadline, .. }: &Context,
-    ) -> Result<Encoded<peer::RevisionResponse>, Failure> {
-        let node = &api.inner.node;
-        let view = match is_urgent {
-            true => node.read_urgently(*deadline).await,
-            false => node.read(*deadline).await,
-        };
-        let revision = view.map_err(Failure::Call)?.revision.0;
-        Ok(Encoded::new(&peer::RevisionResponse { revision }))
-    }
-}
-
-/// The handler of [`methods::NEWEST_REVISION`].
-pub(super) const NEWEST_REVISION: Handler = Handler::of::<NewestRevision>();
 
 /// Returns true if the filter selects this event.
 fn is_selected(filter: &Filter, event: &Event) -> bool {
@@ -331,33 +300,6 @@ fn slow() -> Status {
 }
 
 impl Api {
-    /// Asks the leader for the newest revision, and waits until the local view has reached it.
-    pub(super) async fn latest_revision(&self, deadline: Deadline) -> Result<Revision, Status> {
-        self.reach_newest_revision(false, deadline).await
-    }
-
-    /// Like [`Api::latest_revision`]. An urgent request can use the capacity that the leader reserves for renewals of
-    /// leases.
-    pub(super) async fn reach_newest_revision(
-        &self,
-        urgent: bool,
-        deadline: Deadline,
-    ) -> Result<Revision, Status> {
-        let request = peer::RevisionRequest { urgent }.encode_to_vec();
-        let (handler, request) = (NEWEST_REVISION, Bytes::from(request));
-        let call = handler.parse(request.clone())?;
-        // The leader answers this to every node.
-        let context = Context::unchecked(deadline);
-        let response = self.dispatch(handler.method, request, &*call, &context).await?;
-        let response = peer::RevisionResponse::decode(response)
-            .map_err(|error| errors::not_ready(&format!("cannot decode the revision: {error}")))?;
-        let revision = Revision(response.revision);
-        match timeout_at(deadline, self.inner.node.hub().reached(revision)).await {
-            Ok(()) => Ok(revision),
-            Err(_) => Err(errors::not_ready("this node has not yet applied the newest changes")),
-        }
-    }
-
     /// Sends progress messages to all watches until this node stops.
     pub(super) async fn prove_freshness(self) {
         let hub = self.inner.node.hub();
@@ -407,7 +349,7 @@ impl Api {
         let subscription = self.inner.node.hub().subscribe(from, filter.worker.clone());
         let subscription = subscription.map_err(|why| match why {
             SubscribeError::TooOld { oldest } => errors::compacted(oldest),
-            SubscribeError::TooMany => Api::overloaded(),
+            SubscribeError::TooMany => errors::overloaded(RETRY_AFTER),
         })?;
         let (out, messages) = mpsc::channel(MESSAGES_AHEAD);
         let sent = Revision(from.0 - 1);
@@ -422,22 +364,14 @@ impl Api {
     /// Serves the stream `Watch`. The request and the responses are encoded.
     pub(super) async fn serve_watch(
         &self,
-        request: Request<Bytes>,
-    ) -> Result<Response<Responses<Bytes>>, Status> {
-        let (metadata, extensions, message) = request.into_parts();
+        call: &Call,
+        message: Bytes,
+    ) -> Result<ReceiverStream<Result<Bytes, Status>>, Status> {
         let message = v1::WatchRequest::decode(message).map_err(|error| {
             Status::invalid_argument(format!("cannot decode the request for a watch: {error}"))
         })?;
-        let identity = Identity::of(&extensions);
-        let shown = identity.clone();
-        let start = |deadline| async move {
-            authorize(&identity.caller, methods::WATCH.info)?;
-            self.check_token(&identity, deadline).await?;
-            self.start_watch(message, identity, deadline).await
-        };
-        let started = self.instrumented(methods::WATCH.info, false, &metadata, &shown, start);
-        let started = started.await?;
-        Ok(started.map(|messages| Box::pin(ReceiverStream::new(messages)) as Responses<_>))
+        let start = self.start_watch(message, call.identity.clone(), call.deadline);
+        self.start_stream(methods::WATCH.info, call, start).await.map(ReceiverStream::new)
     }
 }
 

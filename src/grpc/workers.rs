@@ -8,8 +8,9 @@ use portwarden_table::{
 };
 use tonic::Status;
 
+use super::api::{Api, Context};
 use super::convert::FindSpec;
-use super::dispatch::{Api, Context, Encoded, Failure, Freshness, Method, Read, Write};
+use super::method::{Encoded, Failure, Freshness, Method, Read, Write};
 use super::pagination::{PageToken, fill, page_size};
 use super::{convert, errors};
 

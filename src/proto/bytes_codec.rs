@@ -5,7 +5,13 @@
 
 use prost::bytes::{Buf as _, BufMut as _, Bytes};
 use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+
+/// The initial size of the buffers of a call, which grow on demand. Most messages have a few hundred bytes. tonic's
+/// default is 8 KiB, which the allocator serves on its slow path.
+const BUFFER_BYTES: usize = 512;
+/// A stream sends its messages once this many bytes are ready. This is tonic's default.
+const YIELD_BYTES: usize = 32 << 10;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BytesCodec;
@@ -33,6 +39,10 @@ impl Encoder for BytesCodec {
         buffer.put(message);
         Ok(())
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
+    }
 }
 
 impl Decoder for BytesCodec {
@@ -41,5 +51,9 @@ impl Decoder for BytesCodec {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
         Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
     }
 }

@@ -10,7 +10,6 @@
 
 use std::net::IpAddr;
 
-use axum::body::Body;
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ACCESS_CONTROL_MAX_AGE, HOST, ORIGIN, VARY,
@@ -20,6 +19,7 @@ use axum::http::{HeaderValue, Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
 use portwarden_net::connections::{Caller, ConnectInfo};
 use tonic::Status;
+use tonic::body::Body;
 
 /// The headers that a page may send.
 const ALLOWED_HEADERS: &str = "authorization, content-type, connect-protocol-version, connect-timeout-ms, \
@@ -88,7 +88,7 @@ pub(super) fn preflight() -> Response<Body> {
         (ACCESS_CONTROL_ALLOW_HEADERS, ALLOWED_HEADERS),
         (ACCESS_CONTROL_MAX_AGE, "600"),
     ];
-    (StatusCode::NO_CONTENT, allowed).into_response()
+    (StatusCode::NO_CONTENT, allowed).into_response().map(Body::new)
 }
 
 /// Lets the page with this origin read the response.

@@ -3,17 +3,17 @@
 //! Each detail of a gRPC status has the name of its type, its encoded message in `value`, and the same message as JSON
 //! in `debug`. So clients without protobuf can read everything.
 
-use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse as _;
 use prost::Message as _;
 use serde_json::{Value, json};
+use tonic::body::Body;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Status};
 
-use super::{JSON, messages};
-use crate::code_name;
+use super::messages::{self, JSON};
+use crate::telemetry::code_name;
 
 /// Converts a status into a response.
 pub(super) fn of(status: &Status) -> Response<Body> {
@@ -22,7 +22,9 @@ pub(super) fn of(status: &Status) -> Response<Body> {
 
 /// Like [`of`], with another HTTP status than that of the gRPC code.
 pub(super) fn with(http_status: StatusCode, status: &Status) -> Response<Body> {
-    (http_status, [(CONTENT_TYPE, JSON)], error_json(status).to_string()).into_response()
+    (http_status, [(CONTENT_TYPE, JSON)], error_json(status).to_string())
+        .into_response()
+        .map(Body::new)
 }
 
 /// The HTTP status for a gRPC code, see <https://connectrpc.com/docs/protocol#error-codes>.

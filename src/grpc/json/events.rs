@@ -13,45 +13,32 @@ use axum::http;
 use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use futures::StreamExt as _;
-use futures::stream::{self, BoxStream};
+use futures::stream;
 use portwarden_proto::v1;
 use prost::Message as _;
 use prost::bytes::Bytes;
 use serde_json::{Map, json};
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::body::Body;
-use tonic::metadata::MetadataMap;
-use tonic::{Request, Status};
 
-use super::{convert, error_json, messages};
-use crate::bodies::RequestBody;
-use crate::dispatch::Api;
+use super::error_response::error_json;
+use super::messages::{self, convert};
+use crate::api::Api;
+use crate::call::Call;
+use crate::deadline::TIMEOUT_MAX;
 use crate::errors;
-use crate::middleware::TIMEOUT_MAX;
 
 /// The node sends a comment after this time without an event, so that proxies do not close the connection.
 const COMMENT_AFTER: Duration = Duration::from_secs(5);
 
 /// Serves a watch. The query has the fields of the request.
-pub async fn watch(api: &Api, request: http::Request<RequestBody>) -> http::Response<Body> {
-    match start(api, request).await {
-        Ok(events) => {
-            let events = Sse::new(events).keep_alive(KeepAlive::new().interval(COMMENT_AFTER));
-            events.into_response().map(Body::new)
-        }
-        Err(status) => status.into_http(),
-    }
-}
-
-async fn start(
+pub async fn watch(
     api: &Api,
-    request: http::Request<RequestBody>,
-) -> Result<BoxStream<'static, Result<Event, Infallible>>, Status> {
-    let (parts, _) = request.into_parts();
-    let message = read_request(&parts)?;
-    let headers = MetadataMap::from_headers(parts.headers);
-    let request = Request::from_parts(headers, parts.extensions, message);
-    let responses = api.serve_watch(request).await?.into_inner();
+    call: &Call,
+    request: http::request::Parts,
+) -> Result<http::Response<Body>, Status> {
+    let responses = api.serve_watch(call, read_request(&request)?).await?;
     let api = api.clone();
     let events = responses.then(move |response| {
         let api = api.clone();
@@ -67,9 +54,10 @@ async fn start(
     let events = events.take_while(move |events| ready(!replace(&mut has_ended, events.is_err())));
     let events = events.flat_map(|events: Result<Vec<Event>, Status>| {
         let events = events.unwrap_or_else(|status| vec![end(&status)]);
-        stream::iter(events.into_iter().map(Ok))
+        stream::iter(events.into_iter().map(Ok::<_, Infallible>))
     });
-    Ok(events.boxed())
+    let events = Sse::new(events).keep_alive(KeepAlive::new().interval(COMMENT_AFTER));
+    Ok(events.into_response().map(Body::new))
 }
 
 /// Reads the request from the query and the header `Last-Event-ID`.

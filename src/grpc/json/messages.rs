@@ -7,12 +7,19 @@
 use std::fmt::Display;
 use std::sync::LazyLock;
 
+use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
 use portwarden_proto::DESCRIPTORS;
+use portwarden_server::{CallError, Deadline};
 use prost::Message as _;
 use prost::bytes::Bytes;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde_json::{Deserializer, Value};
 use tonic::Status;
+
+use crate::api::Api;
+
+/// The content type of requests and responses.
+pub(super) const JSON: &str = "application/json";
 use tonic_types::pb;
 
 /// Maximum length of the reason why a request is invalid.
@@ -78,4 +85,18 @@ pub fn decode_response(path: &str, response: &[u8]) -> Option<Vec<u8>> {
 pub fn decode(kind: &str, message: &[u8]) -> Option<Value> {
     let message = DynamicMessage::decode(TYPES.get_message_by_name(kind)?, message).ok()?;
     serde_json::to_value(&message).ok()
+}
+
+/// Runs a conversion of a message with this size. A large one waits for its turn among the large responses, and runs
+/// outside the async runtime like them.
+pub(super) async fn convert<T: Send + 'static>(
+    api: &Api,
+    bytes: usize,
+    deadline: Deadline,
+    conversion: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, CallError> {
+    match bytes <= UNCOUNTED_MAX_BYTES {
+        true => Ok(conversion()),
+        false => api.inner.builders.turn(deadline).await?.run(conversion).await,
+    }
 }

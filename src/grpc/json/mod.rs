@@ -1,7 +1,7 @@
 //! JSON over HTTP: the methods of the API for clients without a gRPC library.
 //!
-//! The client listener serves gRPC and JSON, with HTTP/1.1 and HTTP/2. [`serve_http`] receives every request first. A
-//! gRPC request passes unchanged. Any other request takes these steps:
+//! The client listener serves gRPC and JSON, with HTTP/1.1 and HTTP/2. A request that is not gRPC
+//! takes these steps:
 //!
 //! 1. [`browsers`] refuses requests that come from an unknown web page.
 //! 2. The request takes the path of a gRPC request, so it has the same identity, deadline, limits and metrics.
@@ -22,66 +22,62 @@ mod tests;
 use std::future::poll_fn;
 use std::pin::Pin;
 
-use axum::body::Body;
-use axum::extract::State;
-use axum::http::header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE};
-use axum::http::{self, HeaderMap, HeaderValue, Method, StatusCode, Version};
-use axum::middleware::Next;
 use http_body::Body as _;
 use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
 use portwarden_proto::methods;
-use portwarden_server::{CallError, Deadline};
 use prost::bytes::Bytes;
 use tokio::time::Instant;
-use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status, body};
-use tower::Service;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE};
+use tonic::codegen::http::{self, HeaderMap, HeaderValue, Method, StatusCode, Version};
 
 pub use self::browsers::WebAccess;
 pub use self::error_response::error_json;
 pub(super) use self::events::watch;
-use super::authentication::Identity;
-use super::bodies::{RequestBody, wait_for_large_response};
-use super::dispatch::Api;
-use super::middleware::{TIMEOUT_MAX, timeout_of};
-use super::server::REQUEST_MAX_BYTES;
+use self::messages::{JSON, convert};
+use super::api::Api;
+use super::bodies::RequestBody;
+use super::call::Call;
+use super::deadline::TIMEOUT_MAX;
+use super::limits::REQUEST_MAX_BYTES;
 use super::{errors, services};
 
-const JSON: &str = "application/json";
 const GRPC_TIMEOUT: &str = "grpc-timeout";
 const CONNECT_TIMEOUT: &str = "connect-timeout-ms";
 /// Maximum length of a timeout in the Connect protocol.
 const TIMEOUT_DIGITS: usize = 10;
 
-/// Passes gRPC requests on, and serves all others as requests with JSON.
-pub(super) async fn serve_http(
-    State(api): State<Api>,
-    request: http::Request<Body>,
-    next: Next,
+/// Checks a request that is not gRPC, passes it to `serve`, and converts the status of a failed one.
+pub(super) async fn respond<F: Future<Output = Result<http::Response<Body>, Status>>>(
+    web: &WebAccess,
+    mut request: http::Request<Body>,
+    serve: impl FnOnce(http::Request<Body>) -> F,
 ) -> http::Response<Body> {
-    if is_grpc(&request) {
-        return next.run(request).await;
-    }
-    let origin = match api.inner.web.get_or_init(WebAccess::default).check(&request) {
+    let origin = match web.check(&request) {
         Ok(origin) => origin,
         Err(status) => return error_response::of(&status),
     };
-    let is_preflight = origin.is_some() && request.method() == Method::OPTIONS;
-    let response = match is_preflight {
-        true => browsers::preflight(),
-        false => respond(request, next).await,
+    let response = if origin.is_some() && request.method() == Method::OPTIONS {
+        browsers::preflight()
+    } else if let Some(refusal) = refuse(&request) {
+        refusal
+    } else if let Err(status) = convert_timeout(request.headers_mut()) {
+        error_response::of(&status)
+    } else {
+        serve(request).await.unwrap_or_else(|status| error_response::of(&status))
     };
     browsers::allow(response, origin)
 }
 
 /// Returns true for a gRPC request. gRPC needs HTTP/2, which browsers use only over TLS.
-fn is_grpc(request: &http::Request<Body>) -> bool {
+pub(super) fn is_grpc(request: &http::Request<Body>) -> bool {
     let kind = request.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     request.version() == Version::HTTP_2 && kind.starts_with(b"application/grpc")
 }
 
 /// Returns true if the body of a request is JSON.
-pub(super) fn is_json(headers: &HeaderMap) -> bool {
+fn is_json(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case(JSON))
 }
@@ -93,27 +89,11 @@ pub(super) fn is_large(path: &str, body: &Body) -> bool {
     has_many_parts || !is_small
 }
 
-/// Serves a request with JSON, and converts the status of a failed one.
-async fn respond(mut request: http::Request<Body>, next: Next) -> http::Response<Body> {
-    if let Some(refusal) = refuse(&request) {
-        return refusal;
-    }
-    if let Err(status) = convert_timeout(request.headers_mut()) {
-        return error_response::of(&status);
-    }
-    let response = next.run(request).await;
-    match Status::from_header_map(response.headers()) {
-        Some(status) => error_response::of(&status),
-        None => response,
-    }
-}
-
 /// Returns an error if there is no such method, or if the request does not have its form.
 fn refuse(request: &http::Request<Body>) -> Option<http::Response<Body>> {
     let path = request.uri().path();
     let is_watch = path == methods::WATCH.info.path;
-    let mut paths = methods::ALL.iter().map(|method| method.path);
-    let is_unary = paths.any(|known| known == path) && services::handler(path).is_some();
+    let is_unary = services::handler(path).is_some();
     let refused = |code, why: String| Some(error_response::with(code, &Status::unimplemented(why)));
     if !is_watch && !is_unary {
         let example = methods::GET.info.path;
@@ -161,46 +141,36 @@ fn convert_timeout(headers: &mut HeaderMap) -> Result<(), Status> {
 }
 
 /// Serves a unary method. `serve` runs the request in its encoded form.
-pub(super) async fn unary(
+pub(super) async fn unary<F: Future<Output = Result<Bytes, Status>>>(
     api: &Api,
     path: &'static str,
-    mut serve: impl Service<Request<Bytes>, Response = Response<Bytes>, Error = Status>,
-    request: http::Request<RequestBody>,
-) -> http::Response<body::Body> {
-    let answer = async {
-        let request = read_request(api, path, request).await?;
-        let response = serve.call(request).await?.into_inner();
-        // The request is done, so an error must not suggest that it had no effect.
-        let failed = || errors::outcome_unknown("the response was not converted to JSON in time");
-        let (bytes, deadline) = (response.len(), Instant::now() + TIMEOUT_MAX);
-        let json =
-            convert(api, bytes, deadline, move || messages::decode_response(path, &response));
-        json.await.ok().flatten().ok_or_else(failed)
-    };
-    match answer.await {
-        Ok(json) => {
-            let mut response = http::Response::new(body::Body::new(Body::from(json)));
-            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
-            response
-        }
-        Err(status) => status.into_http(),
-    }
+    call: &Call,
+    body: RequestBody,
+    serve: impl FnOnce(Bytes) -> F,
+) -> Result<http::Response<Body>, Status> {
+    let response = serve(read_request(api, path, call, body).await?).await?;
+    // The request is done, so an error must not suggest that it had no effect.
+    let failed = || errors::outcome_unknown("the response was not converted to JSON in time");
+    let (bytes, deadline) = (response.len(), Instant::now() + TIMEOUT_MAX);
+    let json = convert(api, bytes, deadline, move || messages::decode_response(path, &response));
+    let json = json.await.ok().flatten().ok_or_else(failed)?;
+    let mut response = http::Response::new(Body::new(axum::body::Body::from(json)));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
+    Ok(response)
 }
 
 /// Reads a request, and encodes its message.
 async fn read_request(
     api: &Api,
     path: &'static str,
-    request: http::Request<RequestBody>,
-) -> Result<Request<Bytes>, Status> {
+    call: &Call,
+    mut body: RequestBody,
+) -> Result<Bytes, Status> {
     // The bytes of the body count until it is dropped, which is after the conversion.
-    let (parts, mut body) = request.into_parts();
     let json = read_body(&mut body).await?;
-    let deadline = Identity::of(&parts.extensions).arrived + timeout_of(&parts.headers);
-    wait_for_large_response(&parts.extensions, deadline).await?;
-    let message = convert(api, json.len(), deadline, move || messages::encode_request(path, &json));
-    let message = message.await.map_err(errors::call)??;
-    Ok(Request::from_parts(MetadataMap::from_headers(parts.headers), parts.extensions, message))
+    call.wait_for_large_response().await?;
+    let (bytes, encode) = (json.len(), move || messages::encode_request(path, &json));
+    convert(api, bytes, call.deadline, encode).await.map_err(errors::call)?
 }
 
 /// Reads the body of a request. It can be as large as a gRPC request.
@@ -219,18 +189,4 @@ async fn read_body(body: &mut RequestBody) -> Result<Vec<u8>, Status> {
         }
     }
     Ok(received)
-}
-
-/// Runs a conversion of a message with this size. A large one waits for its turn among the large responses, and runs
-/// outside the async runtime like them.
-async fn convert<T: Send + 'static>(
-    api: &Api,
-    bytes: usize,
-    deadline: Deadline,
-    conversion: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, CallError> {
-    match bytes <= UNCOUNTED_MAX_BYTES {
-        true => Ok(conversion()),
-        false => api.inner.builders.turn(deadline).await?.run(conversion).await,
-    }
 }

@@ -14,8 +14,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::events::last_complete;
-use super::{REQUEST_MAX_BYTES, WebAccess};
 use crate::fake::{Fake, allocate, fake, listen};
+use crate::limits::REQUEST_MAX_BYTES;
 use crate::services;
 
 const JSON: &str = "Content-Type: application/json\r\n";
@@ -23,9 +23,6 @@ const JSON: &str = "Content-Type: application/json\r\n";
 /// The address of a node in memory, and the node.
 async fn node() -> (Arc<Fake>, String) {
     let (fake, api) = fake();
-    let origins = vec!["https://console.example.com".into()];
-    let web = WebAccess { origins, hosts: vec!["node1".into()] };
-    api.inner.web.set(web).expect("a new API");
     (fake, listen(api, pending()).await)
 }
 

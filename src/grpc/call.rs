@@ -1,0 +1,206 @@
+//! Admits a call and runs it.
+//!
+//! A call passes these checks in this order:
+//!
+//! 1. The node is still a member, and has capacity for one more call.
+//! 2. The role of the caller allows the method.
+//! 3. The request is valid, and the caller may send it.
+//! 4. The access token of the caller has not been revoked.
+//!
+//! Each call has a request id, a tracing span and a sample in the latency histogram, also if a check fails.
+
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering;
+
+use portwarden_net::connections::Caller;
+use portwarden_net::request_id;
+use portwarden_proto::methods::MethodInfo;
+use portwarden_server::{Deadline, RETRY_AFTER};
+use prost::bytes::Bytes;
+use tokio::sync::SemaphorePermit;
+use tokio::time::Instant;
+use tonic::codegen::http::HeaderValue;
+use tonic::{Code, Status};
+use tracing::Instrument as _;
+
+use super::api::{Api, Context, Inner};
+use super::authentication::Identity;
+use super::bodies::LargeResponse;
+use super::errors;
+use super::method::Handler;
+use super::telemetry::{Timer, code_name, span};
+
+/// Longest `x-request-id` that a caller may choose.
+const REQUEST_ID_MAX_BYTES: usize = 128;
+
+/// The properties of a call that its connection and its headers determine.
+pub(super) struct Call {
+    pub identity: Identity,
+    /// The address of the client, for the log.
+    pub address: Option<SocketAddr>,
+    /// The header `x-request-id`.
+    pub request_id: Option<HeaderValue>,
+    pub arrived: Instant,
+    pub deadline: Deadline,
+    /// Set if the response can be large.
+    pub large_response: Option<LargeResponse>,
+}
+
+impl Call {
+    /// Waits until the caller can have one more large response. Returns at once if the response cannot be large.
+    pub async fn wait_for_large_response(&self) -> Result<(), Status> {
+        match &self.large_response {
+            Some(response) => response.acquire(self.deadline).await,
+            None => Ok(()),
+        }
+    }
+}
+
+impl Api {
+    /// Serves a unary request of a client. Both messages are encoded.
+    pub(super) async fn serve_unary(
+        &self,
+        handler: &Handler,
+        call: &Call,
+        message: Bytes,
+    ) -> Result<Bytes, Status> {
+        let (method, caller, deadline) = (handler.method, &call.identity.caller, call.deadline);
+        // The content of a request decides whether it is urgent, so the node parses it before it checks its capacity.
+        let parsed = match authorize(caller, method) {
+            Ok(()) => self.parse(handler, message.clone(), deadline).await,
+            Err(denied) => Err(denied),
+        };
+        let urgent = parsed.as_ref().is_ok_and(|parsed| parsed.is_urgent());
+        let run = pin!(async move {
+            check_tokens_allowed(caller, method)?;
+            let parsed = parsed?;
+            if let Some(caller) = caller.principal()
+                && let Some(why) = parsed.denial(caller)
+            {
+                return Err(Status::permission_denied(format!("{}: {why}", caller.name)));
+            }
+            if !parsed.runs_anywhere() {
+                self.check_token(&call.identity, deadline).await?;
+            }
+            call.wait_for_large_response().await?;
+            let context = Context { caller: caller.clone(), deadline };
+            self.dispatch(method, message, &*parsed, &context).await
+        });
+        let result = self.admit(method, urgent, call, run).await;
+        if let Err(status) = &result {
+            self.inner.denials.record(method.path, caller, call.address, status);
+        }
+        result
+    }
+
+    /// Runs `start`, which opens the stream of a method, after the checks of a call.
+    pub(super) async fn start_stream<T>(
+        &self,
+        method: MethodInfo,
+        call: &Call,
+        start: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let run = pin!(async {
+            authorize(&call.identity.caller, method)?;
+            self.check_token(&call.identity, call.deadline).await?;
+            start.await
+        });
+        self.admit(method, false, call, run).await
+    }
+
+    /// Runs a call within the limit on concurrent calls, with its request id, its span and its metrics. An `urgent` call
+    /// may use the additional capacity.
+    ///
+    /// `run` is pinned because it is large: each wrapper would otherwise contain a copy of it.
+    async fn admit<T>(
+        &self,
+        method: MethodInfo,
+        urgent: bool,
+        call: &Call,
+        run: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    ) -> Result<T, Status> {
+        let mut timer = Timer { method: method.path, code: Code::Cancelled, started: call.arrived };
+        self.inner.node.check_member().map_err(errors::call)?;
+        let Some(_permit) = self.acquire_permit(urgent) else {
+            timer.code = Code::ResourceExhausted;
+            return Err(errors::overloaded(RETRY_AFTER));
+        };
+        let request_id = self.request_id(call.request_id.as_ref());
+        let span = span(method.path, &request_id, &call.identity.caller, false);
+        let result = request_id::under(request_id, run).instrument(span.clone()).await;
+        timer.code = result.as_ref().err().map_or(Code::Ok, Status::code);
+        if let Err(status) = &result {
+            let why = status.message();
+            span.in_scope(|| tracing::debug!(code = code_name(timer.code), why, "refused"));
+        }
+        result
+    }
+
+    /// Acquires a permit for one more call. Urgent calls have separate permits for when the others
+    /// are used up.
+    fn acquire_permit(&self, urgent: bool) -> Option<SemaphorePermit<'_>> {
+        let Inner { in_flight, urgent_in_flight, node, .. } = &*self.inner;
+        let permit = in_flight.try_acquire().ok();
+        if permit.is_some() || !urgent {
+            return permit;
+        }
+        let permit = urgent_in_flight.try_acquire().ok();
+        if permit.is_none() {
+            node.mark_urgent_refused();
+        }
+        permit
+    }
+
+    /// Returns the caller's `x-request-id`, or a new id that is unique in this process.
+    fn request_id(&self, given: Option<&HeaderValue>) -> String {
+        let given = given.and_then(|value| value.to_str().ok());
+        match given.filter(|id| !id.is_empty() && id.len() <= REQUEST_ID_MAX_BYTES) {
+            Some(id) => id.to_string(),
+            None => {
+                let number = self.inner.next_request.fetch_add(1, Ordering::Relaxed);
+                format!("{}-{number}", self.inner.node.id())
+            }
+        }
+    }
+}
+
+/// Checks that the role of a caller allows a method.
+fn authorize(caller: &Caller, method: MethodInfo) -> Result<(), Status> {
+    match caller.principal() {
+        Some(caller) if !caller.role.allows(method.role) => {
+            let (name, role, needed) = (&caller.name, caller.role.name(), method.role.name());
+            let path = method.path;
+            let why = format!(
+                "{name} has the role {role}, which does not allow this call: {path} needs {needed}"
+            );
+            Err(Status::permission_denied(why))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses changes of access tokens on a node without TLS. Anybody could create a token there, and it would be valid once
+/// the cluster uses TLS.
+fn check_tokens_allowed(caller: &Caller, method: MethodInfo) -> Result<(), Status> {
+    let changes_tokens = method.path.starts_with("/portwarden.v1.Tokens/") && method.writes();
+    match changes_tokens && *caller == Caller::Unchecked {
+        true => Err(Status::failed_precondition(
+            "access tokens need TLS: start the nodes with --ca, --cert and --key",
+        )),
+        false => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn too_long_request_id_is_replaced() {
+        let (_, api) = crate::fake::fake();
+        let is_accepted = |id: String| api.request_id(Some(&id.parse().unwrap())) == id;
+        assert!(is_accepted("a".repeat(REQUEST_ID_MAX_BYTES)));
+        assert!(!is_accepted("a".repeat(REQUEST_ID_MAX_BYTES + 1)));
+    }
+}

@@ -1,0 +1,21 @@
+//! The limits of a node on the size of messages and on the number of concurrent calls.
+//!
+//! The limits of a single caller are in `net::budget`.
+
+/// Maximum size of a request, as protobuf or as JSON.
+///
+/// The largest valid request has two thirds of this size. A decoded message can take a hundred
+/// times its encoded size (an empty claim has two bytes), so the server does not read larger
+/// requests.
+pub const REQUEST_MAX_BYTES: usize = 1 << 20;
+/// Maximum size of a request for a health check or for reflection.
+pub const QUERY_MAX_BYTES: usize = 4 << 10;
+/// Maximum size of a response. It is the default limit of gRPC clients.
+pub const ANSWER_MAX_BYTES: usize = 4 << 20;
+/// Maximum size of the response to a batch. The largest possible one has about 25 MB: 1024 new allocations with 64 GPUs
+/// each, and 240 existing ones with as many ports and labels as possible.
+pub const BATCH_ANSWER_MAX_BYTES: usize = 32 << 20;
+/// Maximum number of concurrent calls on a node. Further calls are refused with `OVERLOADED`.
+pub const CALLS_IN_FLIGHT_MAX: usize = 16_384;
+/// Additional capacity for calls with [`Priority::Urgent`](portwarden_proto::methods::Priority).
+pub const URGENT_CALLS_MAX: usize = 4_096;

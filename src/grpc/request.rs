@@ -1,0 +1,183 @@
+//! The path of a request, from the listener to its method.
+//!
+//! This is one plain function per step, and not a stack of tower layers. Each layer would box a future and clone the
+//! layers below it for every request.
+//!
+//! 1. [`Services::respond`] selects the protocol. A request with JSON passes the checks of [`json`] first.
+//! 2. [`Services::serve`] identifies the caller, before it reads the body, and selects the method.
+//! 3. [`Services::unary`] or [`Services::stream`] counts the call and its bytes against the budget of the caller.
+//! 4. [`Api::serve_unary`] checks the limits of the node and the role of the caller, and dispatches the call.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures::TryFutureExt as _;
+use http_body::Body as _;
+use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
+use portwarden_net::connections::{Caller, ConnectInfo};
+use portwarden_proto::{BytesCodec, methods, v1};
+use prost::bytes::Bytes;
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codec::Codec;
+use tonic::codegen::http::{Request, Response};
+use tonic::server::Grpc;
+use tonic::service::Routes;
+use tonic_prost::ProstCodec;
+use tower::{ServiceExt as _, service_fn};
+
+use super::api::Api;
+use super::bodies::{CallBudget, EndingBody};
+use super::call::Call;
+use super::deadline::timeout_of;
+use super::json::{self, WebAccess};
+use super::limits::{ANSWER_MAX_BYTES, BATCH_ANSWER_MAX_BYTES, REQUEST_MAX_BYTES};
+use super::method::Handler;
+use super::services;
+
+/// All services of the client listener.
+pub(super) struct Services {
+    pub api: Api,
+    pub web: WebAccess,
+    /// The standard services of gRPC: health checks and reflection.
+    pub standard: Routes,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Protocol {
+    Grpc,
+    Json,
+}
+
+impl Services {
+    /// Serves one HTTP request.
+    ///
+    /// Unary gRPC calls are by far the most frequent ones. The futures of all others are boxed, so that the future of
+    /// this function stays small.
+    pub async fn respond(&self, request: Request<Body>) -> Response<Body> {
+        if json::is_grpc(&request) {
+            return self.serve(Protocol::Grpc, request).await.unwrap_or_else(Status::into_http);
+        }
+        let serve = |request| self.serve(Protocol::Json, request);
+        Box::pin(json::respond(&self.web, request, serve)).await
+    }
+
+    async fn serve(
+        &self,
+        protocol: Protocol,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        // The simulation has no TCP connections, and so neither identities nor budgets.
+        let connection = request.extensions().get::<ConnectInfo>();
+        let shown = connection.map_or(&Caller::Unchecked, |connection| &connection.caller);
+        let address = connection.and_then(|connection| connection.tcp.remote_addr());
+        let (path, headers) = (request.uri().path(), request.headers());
+        let arrived = Instant::now();
+        let deadline = arrived + timeout_of(headers);
+
+        let identity = self.api.identify(shown, headers, deadline).await.inspect_err(|status| {
+            self.api.inner.denials.record(path, &Caller::Anonymous, address, status);
+        })?;
+        if let Some(connection) = connection {
+            connection.set_proven(&identity.caller);
+        }
+        let budget = CallBudget::of(connection);
+        let request_id = headers.get("x-request-id").cloned();
+        let call = Call { identity, address, request_id, arrived, deadline, large_response: None };
+
+        match services::handler(path) {
+            Some(handler) => self.unary(protocol, handler, call, &budget, request).await,
+            None => Box::pin(self.stream(protocol, &call, &budget, request)).await,
+        }
+    }
+
+    async fn unary(
+        &self,
+        protocol: Protocol,
+        handler: &Handler,
+        mut call: Call,
+        budget: &CallBudget,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let path = handler.method.path;
+        let is_batch = path == methods::BATCH.info.path;
+        // The node finds out later whether a batch is urgent, and has its own limit for calls that are not.
+        let _permit = budget.start_call(handler.method.is_urgent() || is_batch)?;
+        if handler.is_large || protocol == Protocol::Json && json::is_large(path, request.body()) {
+            call.large_response = budget.large_response();
+        }
+
+        let response_bytes = AtomicUsize::new(0);
+        let serve = async |message: Bytes| {
+            let _counted = budget.count_request(&message)?;
+            let response = self.api.serve_unary(handler, &call, message).await?;
+            response_bytes.store(response.len(), Ordering::Relaxed);
+            Ok(response)
+        };
+        let request = request.map(|body| budget.limit(body));
+        let response = match protocol {
+            Protocol::Grpc => {
+                let max_bytes = if is_batch { BATCH_ANSWER_MAX_BYTES } else { ANSWER_MAX_BYTES };
+                let serve = service_fn(|request: tonic::Request<Bytes>| {
+                    serve(request.into_inner()).map_ok(tonic::Response::new)
+                });
+                grpc(BytesCodec, max_bytes).unary(serve, request).await
+            }
+            Protocol::Json => {
+                let (body, serve) = (request.into_body(), |message| serve(message));
+                Box::pin(json::unary(&self.api, path, &call, body, serve)).await?
+            }
+        };
+
+        // JSON is larger than the encoded message, and its body has a known size.
+        let json_bytes = response.body().size_hint().exact().unwrap_or(0);
+        if json_bytes.max(response_bytes.into_inner() as u64) <= UNCOUNTED_MAX_BYTES as u64 {
+            return Ok(response);
+        }
+        let permits = call.large_response.map(|large| large.permits);
+        let permits = permits.inspect(|permits| budget.limit_reading(permits)).unwrap_or_default();
+        Ok(response.map(|body| Body::new(budget.count_response(body, permits))))
+    }
+
+    /// Serves `Watch`, `Snapshot` and the standard services. Each call counts as one of the streams of its caller.
+    async fn stream(
+        &self,
+        protocol: Protocol,
+        call: &Call,
+        budget: &CallBudget,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let (api, permits) = (&self.api, budget.start_stream()?);
+        let limited = |request: Request<Body>| request.map(|body| budget.limit(body));
+        let response = match request.uri().path() {
+            path if path == methods::WATCH.info.path && protocol == Protocol::Json => {
+                json::watch(api, call, request.into_parts().0).await?
+            }
+            path if path == methods::WATCH.info.path => {
+                let serve = service_fn(|request: tonic::Request<Bytes>| {
+                    api.serve_watch(call, request.into_inner()).map_ok(tonic::Response::new)
+                });
+                grpc(BytesCodec, ANSWER_MAX_BYTES).server_streaming(serve, limited(request)).await
+            }
+            path if path == methods::SNAPSHOT.info.path => {
+                let codec = ProstCodec::<v1::SnapshotChunk, v1::SnapshotRequest>::default();
+                let serve =
+                    service_fn(async |_| api.serve_backup(call).await.map(tonic::Response::new));
+                grpc(codec, ANSWER_MAX_BYTES).server_streaming(serve, limited(request)).await
+            }
+            path if path.starts_with("/grpc.") => {
+                let Ok(response) = self.standard.clone().oneshot(request).await;
+                let ended = api.clone().stream_ended(call.identity.clone());
+                response.map(|body| Body::new(EndingBody::new(body, ended)))
+            }
+            path => return Err(Status::unimplemented(format!("there is no method {path}"))),
+        };
+        Ok(response.map(|body| Body::new(budget.count_response(body, permits))))
+    }
+}
+
+fn grpc<C: Codec>(codec: C, answer_max_bytes: usize) -> Grpc<C> {
+    Grpc::new(codec)
+        .max_decoding_message_size(REQUEST_MAX_BYTES)
+        .max_encoding_message_size(answer_max_bytes)
+}
