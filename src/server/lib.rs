@@ -199,10 +199,25 @@ impl Node {
         command: Command,
         deadline: Deadline,
     ) -> Result<Written, CallError> {
+        if let Some(refused) = self.refuse_above_level(&command) {
+            return Ok(refused);
+        }
         self.admit(std::slice::from_ref(&command)).into_iter().collect::<Result<(), _>>()?;
         let written = self.inner.proposer.propose(command, deadline).await?;
         self.set_recovered();
         Ok(written)
+    }
+
+    /// Returns the refusal of a command whose feature level the cluster has not reached. Such a command must not
+    /// enter the log, because members with an older version could not decode it.
+    fn refuse_above_level(&self, command: &Command) -> Option<Written> {
+        // Most commands do not need the lock of the table.
+        command.check_level(portwarden_table::FEATURE_LEVEL_MIN).err()?;
+        self.inner.view.with_table(|raft::Table { state, .. }| {
+            let outcome = Err(command.check_level(state.feature_level).err()?);
+            let applied = portwarden_table::Applied { revision: state.revision, outcome };
+            Some(Written { applied, specs: Arc::default() })
+        })
     }
 
     /// Returns the feature level of the cluster, as far as this node has received it.
@@ -226,18 +241,23 @@ impl Node {
         caller: Option<&Arc<Principal>>,
         deadline: Deadline,
     ) -> Vec<Result<Written, CallError>> {
-        let verdicts = self.admit(&commands);
-        let admitted = commands.into_iter().zip(&verdicts).filter(|(_, verdict)| verdict.is_ok());
-        let admitted = admitted.map(|(command, _)| command).collect();
+        let mut admitted = Vec::with_capacity(commands.len());
+        // The answer for each command that is refused without a proposal.
+        let mut refused = Vec::with_capacity(commands.len());
+        for (verdict, command) in self.admit(&commands).into_iter().zip(commands) {
+            let answer = verdict.map(|()| self.refuse_above_level(&command)).transpose();
+            if answer.is_none() {
+                admitted.push(command);
+            }
+            refused.push(answer);
+        }
         let proposed = self.inner.proposer.propose_all(admitted, caller, deadline).await;
-        let mut proposed = proposed.into_iter();
-        let mut next = || proposed.next().expect("as many answers as commands");
-        let answers: Vec<_> =
-            verdicts.into_iter().map(|verdict| verdict.and_then(|()| next())).collect();
-        if answers.iter().any(Result::is_ok) {
+        if proposed.iter().any(Result::is_ok) {
             self.set_recovered();
         }
-        answers
+        let mut proposed = proposed.into_iter();
+        let mut next = || proposed.next().expect("as many answers as commands");
+        refused.into_iter().map(|answer| answer.unwrap_or_else(&mut next)).collect()
     }
 
     /// Marks the node as recovered. Callers have just applied an entry of this leader, or everything up to a

@@ -15,8 +15,8 @@
 //! Invariants:
 //!
 //! - Admission never blocks. If a lane is full, the call fails with [`CallError::Overloaded`].
-//! - The urgent lane holds confirmations, releases and similar commands (`is_urgent`). It has its own capacity and
-//!   goes first, so a flood of allocations cannot block the release of ports.
+//! - The urgent lane holds confirmations, releases and similar commands ([`Command::properties`]). It has its own
+//!   capacity and goes first, so a flood of allocations cannot block the release of ports.
 //! - The last eighth of an entry is reserved for the normal lane while that lane has waiting commands. So a flood
 //!   of releases cannot starve allocations.
 //! - A [`Group`] of commands that were submitted together stays together: it is queued, proposed and answered as a
@@ -262,23 +262,8 @@ fn grouped(commands: Vec<Command>) -> Vec<(Vec<usize>, Vec<Command>)> {
     groups
 }
 
-/// Returns whether a command uses the urgent lane. Urgent commands confirm, free or quarantine resources; they
-/// never allocate.
 fn is_urgent(command: &Command) -> bool {
-    matches!(
-        command,
-        Command::Confirm { .. }
-            | Command::Attach { .. }
-            | Command::Release { .. }
-            | Command::ReportConflict { .. }
-            | Command::Reclaim { .. }
-            | Command::Quarantine { .. }
-            | Command::LiftQuarantine { .. }
-            | Command::VerifyWorker { .. }
-            | Command::RevokeLease { .. }
-            | Command::ExpireLease { .. }
-            | Command::RevokeAccessToken { .. }
-    )
+    command.properties().lane == portwarden_table::Lane::Urgent
 }
 
 /// Limits the entries in flight, and decides when the next one may start.
@@ -579,29 +564,8 @@ fn fail(groups: Vec<(usize, Answer)>, error: CallError) {
     }
 }
 
-/// A rough upper estimate of a command's size in the log. It only has to keep entries bounded.
 fn weight_bytes(command: &Command) -> usize {
-    const BASE: usize = 512;
-    const ITEM: usize = 160;
-    let items = match command {
-        Command::RegisterWorker { spec, .. } => {
-            spec.ranges.len() + 2 * spec.gpus.len() + spec.labels.len() + spec.reserved.len() / 16
-        }
-        Command::UpdateWorker { patch, .. } => {
-            patch.ranges.as_ref().map_or(0, Vec::len)
-                + 2 * patch.gpus.as_ref().map_or(0, Vec::len)
-                + patch.labels.as_ref().map_or(0, |labels| labels.len())
-                + patch.reserved.as_ref().map_or(0, |reserved| reserved.len() / 16)
-        }
-        Command::Allocate { claims, .. } => {
-            claims.iter().map(|c| 8 + c.ports.len() + c.labels.len()).sum()
-        }
-        Command::Quarantine { ports, .. } | Command::LiftQuarantine { ports, .. } => {
-            ports.len() / 16
-        }
-        _ => 0,
-    };
-    BASE + items * ITEM
+    command.properties().weight_bytes
 }
 
 #[cfg(test)]

@@ -158,7 +158,7 @@ pub fn describe() {
     for outcome in ["swapped", "reclaimed"] {
         counter!("portwarden_conflicts_total", "outcome" => outcome).absolute(0);
     }
-    for kind in Command::KINDS {
+    for &kind in Command::KINDS {
         counter!("portwarden_proposals_total", "command" => kind).absolute(0);
         counter!("portwarden_commands_applied_total", "command" => kind, "outcome" => "ok")
             .absolute(0);

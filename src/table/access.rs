@@ -16,44 +16,36 @@ use imbl::OrdMap;
 use portwarden_identity::{Principal, Role};
 
 use super::claim::{Claim, Placement};
-use super::command::{Command, Refusal};
-use super::name::{InstanceName, LeaseId, Millis};
+use super::command::Refusal;
+use super::name::{InstanceName, LeaseId, Millis, WorkerName};
 use super::state::State;
 
-/// Refuses a command that would change an object of somebody else.
+/// The objects that a command changes, as far as the scope of its caller restricts them.
+#[derive(Debug, Clone, Copy)]
+pub enum Target<'a> {
+    /// The names, leases and workers of these claims.
+    Claims(&'a [Arc<Claim>]),
+    /// An instance, and the lease to which it moves.
+    Instance(&'a InstanceName, Option<LeaseId>),
+    Worker(&'a WorkerName),
+    Lease(LeaseId),
+    /// No object that a scope restricts. The role of the caller is sufficient.
+    Cluster,
+}
+
+/// Refuses a target that is outside the scope of the caller.
 pub(super) fn check_access(
     state: &State,
     caller: &Principal,
-    command: &Command,
+    target: Target<'_>,
 ) -> Result<(), Refusal> {
     let access = Access { state, caller };
-    match command {
-        Command::Allocate { claims, .. } => claims.iter().try_for_each(|claim| access.claim(claim)),
-        Command::Confirm { name, lease, .. } | Command::Attach { name, lease, .. } => {
-            access.instance(name)?;
-            access.lease(*lease)
-        }
-        Command::Release { name, .. } | Command::ReportConflict { name, .. } => {
-            access.instance(name)
-        }
-        Command::RevokeLease { id } => access.lease(Some(*id)),
-        Command::RegisterWorker { name: worker, .. }
-        | Command::UpdateWorker { name: worker, .. }
-        | Command::SetWorkerPhase { name: worker, .. }
-        | Command::VerifyWorker { name: worker, .. }
-        | Command::RemoveWorker { name: worker, .. }
-        | Command::Quarantine { worker, .. }
-        | Command::LiftQuarantine { worker, .. }
-        | Command::QuarantineGpus { worker, .. }
-        | Command::LiftGpuQuarantine { worker, .. } => access.worker(worker.as_str()),
-        Command::GrantLease { .. }
-        | Command::Reclaim { .. }
-        | Command::ExpireLease { .. }
-        | Command::Checkpoint(_)
-        | Command::SetFeatureLevel { .. }
-        | Command::CreateAccessToken { .. }
-        | Command::RevokeAccessToken { .. }
-        | Command::SetSizing { .. } => Ok(()),
+    match target {
+        Target::Claims(claims) => claims.iter().try_for_each(|claim| access.claim(claim)),
+        Target::Instance(name, lease) => access.instance(name).and_then(|()| access.lease(lease)),
+        Target::Worker(worker) => access.worker(worker.as_str()),
+        Target::Lease(id) => access.lease(Some(id)),
+        Target::Cluster => Ok(()),
     }
 }
 

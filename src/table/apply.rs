@@ -23,8 +23,8 @@ use super::allocation::{
 };
 use super::claim::{Claim, Placement, PortRequest, Ports};
 use super::command::{
-    Actor, Applied, Authority, Command, Event, Events, Lack, Origin, Outcome, ReclaimReason,
-    Refusal, SuspectGpu,
+    Actor, Applied, Authority, Command, Event, Events, Lack, Origin, Outcome, Properties,
+    ReclaimReason, Refusal, SuspectGpu,
 };
 use super::limits::*;
 use super::name::{InstanceName, Invalid, LeaseId, Millis, Port, Revision, Token, WorkerName};
@@ -48,14 +48,15 @@ pub fn apply(state: &mut State, origin: &Origin, command: &Command) -> (Applied,
     let revision = Revision(state.revision.0 + 1);
     let caller = origin.caller.as_deref();
     let mut change = Change { revision, at: origin.at, caller, state, events: Events::new() };
-    let under = command.under();
+    let Properties { under, target, .. } = command.properties();
     let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
     let outcome = match under {
         Some(proposed) if proposed != origin.leader => {
             Err(Refusal::Deposed { proposed, leader: origin.leader })
         }
         _ => command.validate().map_err(Refusal::from).and_then(|()| {
-            caller.map_or(Ok(()), |caller| check_access(change.state, caller, command))?;
+            caller.map_or(Ok(()), |caller| check_access(change.state, caller, target))?;
+            command.check_level(change.state.feature_level)?;
             change.run(command)
         }),
     };
@@ -139,9 +140,6 @@ impl Change<'_> {
     }
 
     fn set_sizing(&mut self, asked: Sizing, initial: bool) -> Result<Outcome, Refusal> {
-        if self.state.feature_level < 3 {
-            return Err(Refusal::NeedsFeatureLevel { needed: 3, held: self.state.feature_level });
-        }
         if let Some(held) = self.state.sizing.filter(|held| initial || *held == asked) {
             return Ok(Outcome::Sizing(held));
         }

@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use portwarden_identity::Principal;
 use smallvec::SmallVec;
+use strum::{IntoStaticStr, VariantNames};
 
-use super::access::{AccessToken, TokenHash};
+use super::access::{AccessToken, Target, TokenHash};
 use super::address::Site;
 use super::allocation::{Allocation, Lease, Liveness, ReleaseReason, Tombstone, after_colon};
 use super::claim::Claim;
@@ -32,7 +33,8 @@ use super::worker::{Identity, RangeSpec, Worker, WorkerPatch, WorkerPhase, Worke
 /// - `version` must be the allocation's current version. 0 turns this check off.
 /// - `under` and [`Actor::Leader`] name the leader that proposed the command. The command is refused if another
 ///   leader wrote the log entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum Command {
     /// Adds a worker, or replaces the spec of an existing one. An existing worker keeps its allocations and
     /// quarantines, and also its identity if the new spec has none.
@@ -194,6 +196,15 @@ pub enum Actor {
     Leader(Leader),
 }
 
+impl Actor {
+    pub(crate) fn leader(self) -> Option<Leader> {
+        match self {
+            Actor::Operator => None,
+            Actor::Leader(leader) => Some(leader),
+        }
+    }
+}
+
 /// A GPU to quarantine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SuspectGpu {
@@ -254,7 +265,116 @@ pub enum Authority {
     HolderSawClosed(Token),
 }
 
+/// The facts about a command that the table and the layers above it need before it is applied.
+#[derive(Debug, Clone, Copy)]
+pub struct Properties<'a> {
+    /// The lowest feature level that has the command. Nodes that do not support this level cannot decode it.
+    pub feature_level: u32,
+    pub lane: Lane,
+    pub growth: Growth,
+    /// A rough upper bound of the command's size in the log. It only has to keep log entries bounded.
+    pub weight_bytes: usize,
+    /// The leader that proposed the command, if the command is valid only in that leader's term.
+    pub under: Option<Leader>,
+    /// The objects that must be in the scope of the caller.
+    pub target: Target<'a>,
+}
+
+/// The queue in which a command waits on the leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lane {
+    /// The command confirms, frees or quarantines resources, so a flood of allocations must not delay it.
+    Urgent,
+    Normal,
+}
+
+/// The effect of a command on the size of the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Growth {
+    /// The command adds workers, ports or allocations. The leader refuses it while disks are nearly full.
+    Grows,
+    /// The command adds at most a small record. Clients and operators may need it to keep or free resources.
+    Steady,
+}
+
+/// The weight of a command without lists, and of each item in a list.
+const BASE_WEIGHT_BYTES: usize = 512;
+const ITEM_WEIGHT_BYTES: usize = 160;
+/// This many port numbers or GPU indexes weigh as much as one item.
+const NUMBERS_PER_ITEM: usize = 16;
+
 impl Command {
+    /// All values of [`Command::kind`].
+    pub const KINDS: &[&str] = Command::VARIANTS;
+
+    /// The name of the variant in snake case, for metrics and traces.
+    pub fn kind(&self) -> &'static str {
+        self.into()
+    }
+
+    /// Returns the properties of the command. Each arm must state all of them, so none has a default to forget.
+    #[inline]
+    pub fn properties(&self) -> Properties<'_> {
+        use Growth::{Grows, Steady};
+        use Lane::{Normal, Urgent};
+        use Target::{Claims, Cluster, Instance, Lease, Worker};
+        let (feature_level, lane, growth, items, under, target) = match self {
+            Command::RegisterWorker { name, spec } => {
+                let items = spec.ranges.len()
+                    + 2 * spec.gpus.len()
+                    + spec.labels.len()
+                    + spec.reserved.len() / NUMBERS_PER_ITEM;
+                (2, Normal, Grows, items, None, Worker(name))
+            }
+            Command::UpdateWorker { name, patch } => {
+                let items = patch.ranges.as_ref().map_or(0, Vec::len)
+                    + 2 * patch.gpus.as_ref().map_or(0, Vec::len)
+                    + patch.labels.as_ref().map_or(0, |labels| labels.len())
+                    + patch.reserved.as_ref().map_or(0, |ports| ports.len() / NUMBERS_PER_ITEM);
+                // An agent reports a reboot with such a patch, which leads to reclaims.
+                let growth = if patch.sets_only_identity() { Steady } else { Grows };
+                (2, Normal, growth, items, None, Worker(name))
+            }
+            Command::SetWorkerPhase { name, by, .. } => {
+                (2, Normal, Steady, 0, by.leader(), Worker(name))
+            }
+            Command::VerifyWorker { name, by } => (2, Urgent, Steady, 0, by.leader(), Worker(name)),
+            Command::RemoveWorker { name, .. } => (2, Normal, Steady, 0, None, Worker(name)),
+            Command::Allocate { claims, .. } => {
+                let items = claims.iter().map(|c| 8 + c.ports.len() + c.labels.len()).sum();
+                (2, Normal, Grows, items, None, Claims(claims))
+            }
+            Command::Confirm { name, lease, .. } | Command::Attach { name, lease, .. } => {
+                (2, Urgent, Steady, 0, None, Instance(name, *lease))
+            }
+            Command::Release { name, .. } | Command::ReportConflict { name, .. } => {
+                (2, Urgent, Steady, 0, None, Instance(name, None))
+            }
+            Command::Reclaim { under, .. } | Command::ExpireLease { under, .. } => {
+                (2, Urgent, Steady, 0, Some(*under), Cluster)
+            }
+            Command::Quarantine { worker, ports, by, .. }
+            | Command::LiftQuarantine { worker, ports, by, .. } => {
+                (2, Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, by.leader(), Worker(worker))
+            }
+            Command::QuarantineGpus { worker, gpus, by } => {
+                (2, Urgent, Steady, 3 * gpus.len(), by.leader(), Worker(worker))
+            }
+            Command::LiftGpuQuarantine { worker, gpus, by, .. } => {
+                (2, Urgent, Steady, gpus.len() / NUMBERS_PER_ITEM, by.leader(), Worker(worker))
+            }
+            Command::GrantLease { .. } => (2, Normal, Steady, 0, None, Cluster),
+            Command::RevokeLease { id } => (2, Urgent, Steady, 0, None, Lease(*id)),
+            Command::Checkpoint(_) => (2, Normal, Steady, 0, None, Cluster),
+            Command::SetFeatureLevel { .. } => (2, Normal, Steady, 0, None, Cluster),
+            Command::CreateAccessToken { .. } => (2, Normal, Steady, 0, None, Cluster),
+            Command::RevokeAccessToken { .. } => (2, Urgent, Steady, 0, None, Cluster),
+            Command::SetSizing { .. } => (3, Normal, Steady, 0, None, Cluster),
+        };
+        let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
+        Properties { feature_level, lane, growth, weight_bytes, under, target }
+    }
+
     /// A [`Command::Allocate`] without a known revision.
     pub fn allocate(
         claims: impl IntoIterator<Item = impl Into<Arc<Claim>>>,
@@ -336,62 +456,13 @@ impl Command {
         }
     }
 
-    /// The leader that proposed the command, if the command is valid only under that leader.
-    pub(super) fn under(&self) -> Option<Leader> {
-        match self {
-            Command::Reclaim { under, .. } | Command::ExpireLease { under, .. } => Some(*under),
-            Command::SetWorkerPhase { by: Actor::Leader(under), .. }
-            | Command::VerifyWorker { by: Actor::Leader(under), .. }
-            | Command::Quarantine { by: Actor::Leader(under), .. }
-            | Command::LiftQuarantine { by: Actor::Leader(under), .. }
-            | Command::QuarantineGpus { by: Actor::Leader(under), .. }
-            | Command::LiftGpuQuarantine { by: Actor::Leader(under), .. } => Some(*under),
-            _ => None,
+    /// Refuses the command if it needs a higher feature level than `held`.
+    pub fn check_level(&self, held: u32) -> Result<(), Refusal> {
+        match self.properties().feature_level {
+            needed if needed > held => Err(Refusal::NeedsFeatureLevel { needed, held }),
+            _ => Ok(()),
         }
     }
-}
-
-/// Defines [`Command::kind`] and [`Command::KINDS`] from one list.
-macro_rules! command_kinds {
-    ($($variant:ident => $kind:literal,)*) => {
-        impl Command {
-            /// All values of [`Command::kind`].
-            pub const KINDS: [&str; 23] = [$($kind),*];
-
-            /// The name of the command in metrics and traces.
-            pub fn kind(&self) -> &'static str {
-                match self {
-                    $(Command::$variant { .. } => $kind,)*
-                }
-            }
-        }
-    };
-}
-
-command_kinds! {
-    RegisterWorker => "register_worker",
-    UpdateWorker => "update_worker",
-    SetWorkerPhase => "set_worker_phase",
-    VerifyWorker => "verify_worker",
-    RemoveWorker => "remove_worker",
-    Allocate => "allocate",
-    Confirm => "confirm",
-    Attach => "attach",
-    Reclaim => "reclaim",
-    GrantLease => "grant_lease",
-    RevokeLease => "revoke_lease",
-    ExpireLease => "expire_lease",
-    Release => "release",
-    ReportConflict => "report_conflict",
-    Quarantine => "quarantine",
-    LiftQuarantine => "lift_quarantine",
-    QuarantineGpus => "quarantine_gpus",
-    LiftGpuQuarantine => "lift_gpu_quarantine",
-    Checkpoint => "checkpoint",
-    SetFeatureLevel => "set_feature_level",
-    CreateAccessToken => "create_access_token",
-    RevokeAccessToken => "revoke_access_token",
-    SetSizing => "set_sizing",
 }
 
 fn check_gpu_indexes(indexes: impl ExactSizeIterator<Item = u32>) -> Result<(), Invalid> {

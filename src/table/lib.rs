@@ -76,7 +76,7 @@ mod state;
 mod tests;
 mod worker;
 
-pub use access::{AccessToken, AccessTokens, JOIN_TOKENS, TokenHash};
+pub use access::{AccessToken, AccessTokens, JOIN_TOKENS, Target, TokenHash};
 pub use address::Site;
 pub use allocation::*;
 pub use apply::apply;

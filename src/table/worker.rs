@@ -211,6 +211,11 @@ impl WorkerPatch {
         self.onto(&blank).validate()
     }
 
+    /// Whether the patch changes no field other than the identity.
+    pub(super) fn sets_only_identity(&self) -> bool {
+        *self == WorkerPatch { identity: self.identity.clone(), ..WorkerPatch::default() }
+    }
+
     /// Returns `spec` with the changes.
     pub fn onto(&self, spec: &WorkerSpec) -> WorkerSpec {
         let p = self.clone();

@@ -27,7 +27,7 @@ use portwarden_raft::NodeId;
 use portwarden_runtime::blocking;
 use portwarden_runtime::guard;
 use portwarden_storage::Reserve;
-use portwarden_table::{Command, State, WorkerPatch};
+use portwarden_table::{Command, Growth, Properties, State, Target};
 use tokio::time::Instant;
 
 use crate::status::PROBE_TIMEOUT;
@@ -160,19 +160,12 @@ fn refusal(
     Some(format!("{}; a node needs {low_bytes}", low.join(", ")))
 }
 
-/// Returns whether a command makes the table grow. An `Allocate` whose names are all held returns existing
-/// allocations. An update that only reports a new boot of a worker leads to reclaims, so it is allowed.
+/// Returns whether a command makes the table grow. Claims whose names are all held are a retry, which adds nothing.
 fn grows(command: &Command, state: &State) -> bool {
-    match command {
-        Command::Allocate { claims, .. } => {
-            claims.iter().any(|claim| state.allocation(&claim.name).is_none())
-        }
-        Command::RegisterWorker { .. } => true,
-        Command::UpdateWorker { patch, .. } => {
-            *patch != WorkerPatch { identity: patch.identity.clone(), ..WorkerPatch::default() }
-        }
-        _ => false,
-    }
+    let Properties { growth, target, .. } = command.properties();
+    let is_retry = matches!(target, Target::Claims(claims)
+        if claims.iter().all(|claim| state.allocation(&claim.name).is_some()));
+    growth == Growth::Grows && !is_retry
 }
 
 impl Node {
@@ -248,7 +241,7 @@ pub(crate) async fn probe_others(node: Node) {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_table::Identity;
+    use portwarden_table::{Identity, WorkerPatch};
 
     use super::*;
 

@@ -270,11 +270,6 @@ impl Node {
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         let refused = |refusal: Refusal| NotChanged::Refused(refusal.into());
-        // Members of an older build could not read the command.
-        let level = self.feature_level();
-        if level < 3 {
-            return Err(refused(Refusal::NeedsFeatureLevel { needed: 3, held: level }));
-        }
         let held = self.table().state.sizing();
         let Some(voters) = voters.or(held.map(|held| held.voters)) else {
             let why = "set, because the cluster does not keep its size yet";
@@ -299,11 +294,10 @@ impl Node {
         // `portwarden up` may have stopped before it could propose the size.
         let is_alone = self.membership_view().is_only_voter();
         let has_begun = is_agreed || is_alone || matches!(entry, ClusterStart::Create(_));
-        // Members of an older build could not read the command.
-        if !has_begun || self.feature_level() < 3 {
+        let command = Command::SetSizing { sizing, initial: true };
+        if !has_begun || command.check_level(self.feature_level()).is_err() {
             return;
         }
-        let command = Command::SetSizing { sizing, initial: true };
         match self.propose(command, Instant::now() + TIDY_MAX).await {
             Ok(_) => info!(%sizing, "the cluster keeps its size"),
             Err(error) => warn!(%error, "cannot set the size of the cluster yet"),

@@ -118,10 +118,7 @@ impl Batch {
 
 /// The version of a log entry with this command.
 fn version_of(command: &Command) -> u8 {
-    match command {
-        Command::SetSizing { .. } => 3,
-        _ => VERSION,
-    }
+    VERSION.max(command.properties().feature_level as u8)
 }
 
 impl PartialEq for Batch {

@@ -7,6 +7,7 @@ use super::*;
 
 mod access;
 mod allocate;
+mod commands;
 mod explained;
 mod gpus;
 mod guards;
