@@ -2,19 +2,18 @@
 //!
 //! [`apply`] validates a command and passes it to the method of `Change` that implements it. Each method looks
 //! up the objects involved, checks everything that could refuse the command, and only then changes the state
-//! and records an event. So a refused command changes nothing. Only `allocate` may have to undo changes: if a
-//! later claim of a gang is refused, it restores the earlier state.
+//! and records an event. So a refused command changes nothing.
 //!
 //! Clients repeat requests after a lost response. A repeated command therefore returns the earlier result
 //! instead of failing: an allocation keeps its claim and its last change, and the methods compare the command
 //! with them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
 use portwarden_identity::Principal;
 use portwarden_planted::{self as planted, Bug};
+use smallvec::SmallVec;
 
 use super::access::{AccessToken, TokenHash, check_access};
 use super::allocation::{
@@ -28,7 +27,7 @@ use super::command::{
 };
 use super::limits::*;
 use super::name::{InstanceName, Invalid, LeaseId, Millis, Port, Revision, Token, WorkerName};
-use super::place::{Grant, place, single_count, take, take_ports};
+use super::place::{Fit, Grant, place, take_ports};
 use super::ports::{Pool, PortUnavailable, Quarantine, Source};
 use super::sizing::Sizing;
 use super::state::{FEATURE_LEVEL, State, uuids};
@@ -43,7 +42,6 @@ use super::worker::{GpuSpec, Identity, Worker, WorkerPatch, WorkerPhase, WorkerS
 /// agent reports that it received. They are refused if another leader wrote the log entry: the new leader has
 /// started its own timers.
 pub fn apply(state: &mut State, origin: &Origin, command: &Command) -> (Applied, Events) {
-    // The index is updated between two commands. During the grants of a gang, a refusal would undo the update.
     state.refresh_free_index_if_due();
     let revision = Revision(state.revision.0 + 1);
     let caller = origin.caller.as_deref();
@@ -351,53 +349,56 @@ impl Change<'_> {
         if let Some(repeated) = self.find_repeated(claims)? {
             return Ok(Outcome::Allocated { allocations: repeated, repeated: true });
         }
-        self.check_uids(claims, known)?;
-        check_room("allocations", self.state.allocation_count(), claims.len(), ALLOCATIONS_MAX)?;
-        // A refused gang restores the state from this clone. While the clone exists, every change has to copy
-        // the shared parts first. So it is made only if a claim after the first one may be refused.
-        let all_will_be_granted = claims.len() == 1 || self.all_fit_by_count(claims);
-        let before = (!all_will_be_granted).then(|| {
-            // The clone then has the updated index, so the update is kept if the gang is refused.
-            if claims.iter().any(|claim| matches!(claim.placement, Placement::Select { .. })) {
-                self.state.refresh_free_index();
-            }
-            self.state.clone()
-        });
-        let mut allocations = Vec::with_capacity(claims.len());
-        for claim in claims {
-            match self.grant(claim, within) {
-                Ok(granted) => allocations.push(granted),
-                Err(_) if planted::is(Bug::GangInPart) && !allocations.is_empty() => break,
-                Err(refusal) => {
-                    match before {
-                        Some(before) => *self.state = before,
-                        None => assert!(allocations.is_empty(), "a claim was refused: {refusal}"),
-                    }
-                    self.events.clear();
-                    return Err(refusal);
-                }
-            }
+        // The index is derived, so its update is no change of the table.
+        if claims.iter().any(|claim| has_selector(claim)) {
+            self.state.refresh_free_index();
         }
+        let plan = self.plan(claims, known)?;
+        let allocations = self.commit(plan, claims, within);
         Ok(Outcome::Allocated { allocations, repeated: false })
     }
 
-    /// Whether it is certain, without trying, that every claim will be granted. This is the case if each claim
-    /// names a ready worker, requests only a number of ports, and all of them together request no more ports
-    /// than are free.
-    fn all_fit_by_count(&self, claims: &[Arc<Claim>]) -> bool {
-        let mut wanted = BTreeMap::<_, u32>::new();
-        claims.iter().all(|claim| {
-            let Placement::Worker(name) = &claim.placement else { return false };
-            let Some(worker) = self.state.worker(name) else { return false };
-            let Some((pool, count)) = single_count(worker, claim) else { return false };
-            let wanted = wanted.entry((name, &pool.name)).or_default();
-            *wanted = wanted.saturating_add(count);
-            claim.lease.is_none()
-                && claim.gpus.is_none()
-                && claim.memory_bytes == 0
-                && worker.phase == WorkerPhase::Ready
-                && *wanted <= pool.free_count()
-        })
+    /// Decides whether and where all claims are granted. Every reason to refuse new claims belongs here.
+    fn plan(&self, claims: &[Arc<Claim>], known: Revision) -> Result<Plan, Refusal> {
+        self.check_uids(claims, known)?;
+        check_room("allocations", self.state.allocation_count(), claims.len(), ALLOCATIONS_MAX)?;
+        let mut plan = Plan::default();
+        for (i, claim) in claims.iter().enumerate() {
+            let earlier = &claims[..i];
+            if claim.lease.is_some() {
+                let planned = earlier.iter().filter(|other| other.lease == claim.lease).count();
+                self.check_lease(claim.lease, planned)?;
+            }
+            let fit = place(plan.view_for(claim, earlier, self.state), claim);
+            if fit.is_err() && i > 0 && planted::is(Bug::GangInPart) {
+                break;
+            }
+            plan.fits.push(fit?);
+        }
+        Ok(plan)
+    }
+
+    /// Carries out a plan, and returns the new allocations in the order of the claims. This cannot fail.
+    fn commit(
+        &mut self,
+        plan: Plan,
+        claims: &[Arc<Claim>],
+        within: Millis,
+    ) -> Vec<Arc<Allocation>> {
+        let Plan { draft, grants, fits } = plan;
+        if let Some(draft) = draft {
+            *self.state = *draft;
+        }
+        let mut allocations = Vec::with_capacity(claims.len());
+        let (drafted, rest) = claims.split_at(grants.len());
+        for (claim, grant) in drafted.iter().zip(grants) {
+            allocations.push(self.create_allocation(claim, grant, within));
+        }
+        for (claim, fit) in rest.iter().zip(fits) {
+            let grant = fit.take(self.state, claim);
+            allocations.push(self.create_allocation(claim, grant, within));
+        }
+        allocations
     }
 
     /// Finds the allocations that an earlier copy of the same request created; `None` if no claim is allocated
@@ -447,12 +448,13 @@ impl Change<'_> {
         }
     }
 
-    /// Places one claim and creates its allocation.
-    fn grant(&mut self, claim: &Arc<Claim>, within: Millis) -> Result<Arc<Allocation>, Refusal> {
-        self.check_lease(claim.lease)?;
-        let worker = place(self.state, claim)?;
-        let taken = self.state.change_worker(&worker, |worker| take(worker, claim));
-        let Some(Ok(Grant { ports, gpus })) = taken else { unreachable!("the claim fits") };
+    fn create_allocation(
+        &mut self,
+        claim: &Arc<Claim>,
+        grant: Grant,
+        within: Millis,
+    ) -> Arc<Allocation> {
+        let Grant { worker, ports, gpus } = grant;
         let allocation = self.state.put_allocation(Allocation {
             claim: claim.clone(),
             worker,
@@ -475,7 +477,7 @@ impl Change<'_> {
         });
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));
-        Ok(allocation)
+        allocation
     }
 
     /// Marks an allocation as `Bound`, and stores the liveness handle and the lease if there are any. This also
@@ -497,7 +499,7 @@ impl Change<'_> {
         }
         let from = check_version(&held, version)?;
         if lease != held.lease {
-            self.check_lease(lease)?;
+            self.check_lease(lease, 0)?;
         }
         let confirmed = self.put_changed_allocation(Allocation {
             phase: Phase::Bound,
@@ -528,7 +530,7 @@ impl Change<'_> {
             return Ok(Outcome::Attached(held));
         }
         let from = check_version(&held, version)?;
-        self.check_lease(lease)?;
+        self.check_lease(lease, 0)?;
         Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
             lease,
             last_change: Some(LastChange { from, kind: ChangeKind::Attached }),
@@ -902,11 +904,11 @@ impl Change<'_> {
         Ok(Outcome::LeaseEnded(Some(lease)))
     }
 
-    /// Checks that the lease exists and can take one more allocation.
-    fn check_lease(&self, id: Option<LeaseId>) -> Result<(), Refusal> {
+    /// Checks that the lease exists and can take one more allocation, besides `planned` ones of the same gang.
+    fn check_lease(&self, id: Option<LeaseId>, planned: usize) -> Result<(), Refusal> {
         let Some(id) = id else { return Ok(()) };
         let lease = self.state.lease(id).ok_or(Refusal::NoLease(id))?;
-        if lease.allocations.len() >= LEASE_ALLOCATIONS_MAX {
+        if lease.allocations.len() + planned >= LEASE_ALLOCATIONS_MAX {
             return Err(Refusal::LeaseFull { lease: id, limit: LEASE_ALLOCATIONS_MAX });
         }
         Ok(())
@@ -995,6 +997,50 @@ impl Change<'_> {
         self.events.push(Event::Changed(allocation.clone()));
         allocation
     }
+}
+
+/// The placement of all claims of a request.
+///
+/// A claim must see the ports and GPUs that earlier claims of its gang take. If it may use one of their workers,
+/// they first take their resources in a copy of the table. A single claim needs no copy, and neither does a gang
+/// that names different workers.
+#[derive(Default)]
+struct Plan {
+    /// A copy of the table in which the first claims have taken their resources, but have no allocations yet.
+    draft: Option<Box<State>>,
+    /// The resources of these first claims.
+    grants: Vec<Grant>,
+    /// The fits of the remaining claims, each on another worker.
+    fits: SmallVec<[Fit; 1]>,
+}
+
+impl Plan {
+    /// Returns the table in which `claim` is placed. The plan contains the claims in `earlier`.
+    fn view_for<'a>(
+        &'a mut self,
+        claim: &Claim,
+        earlier: &[Arc<Claim>],
+        state: &'a State,
+    ) -> &'a State {
+        let may_share = |fit: &Fit| match &claim.placement {
+            Placement::Worker(name) => *name == fit.worker,
+            Placement::Select { .. } => true,
+        };
+        if self.fits.iter().any(may_share) {
+            let draft = self.draft.get_or_insert_with(|| Box::new(state.clone()));
+            for (fit, claim) in self.fits.drain(..).zip(&earlier[self.grants.len()..]) {
+                self.grants.push(fit.take(draft, claim));
+            }
+            if has_selector(claim) {
+                draft.refresh_free_index();
+            }
+        }
+        self.draft.as_deref().unwrap_or(state)
+    }
+}
+
+fn has_selector(claim: &Claim) -> bool {
+    matches!(claim.placement, Placement::Select { .. })
 }
 
 /// Replaces the reported port, and returns all ports that the allocation has then. If there is no replacement,

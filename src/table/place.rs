@@ -18,7 +18,7 @@ use imbl::OrdSet;
 use itertools::Itertools as _;
 
 use super::allocation::{HeldGpu, HeldPort};
-use super::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Placement, Policy, PortRequest, Ports};
+use super::claim::{Claim, GpuChoice, GpuShare, Placement, Policy, PortRequest, Ports};
 use super::command::{HOLDERS_SHOWN, Lack, LackKind, Refusal, Shortage};
 use super::limits::{EXPLAINED_WORKERS_MAX, PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX};
 use super::name::{InstanceName, WorkerName};
@@ -29,12 +29,54 @@ use super::worker::{Gpu, Worker, WorkerPhase};
 
 /// The ports and GPUs that were granted to a claim on one worker.
 pub(super) struct Grant {
+    pub worker: WorkerName,
     pub ports: Vec<HeldPort>,
     pub gpus: Vec<HeldGpu>,
 }
 
-/// Chooses a worker on which the claim fits. It does not change the worker; [`take`] does that.
-pub(super) fn place(state: &mut State, claim: &Claim) -> Result<WorkerName, Refusal> {
+/// The proof that a claim fits on a worker. It is valid until that worker changes.
+pub(super) struct Fit {
+    pub worker: WorkerName,
+    how: How,
+}
+
+enum How {
+    /// The claim has at most one port request, for any ports, so the counts show that it fits. This common case
+    /// copies nothing.
+    Counted {
+        /// The position of the pool in `Worker::pools`, and the number of ports.
+        ports: Option<(usize, u32)>,
+        /// The result of `choose_gpus`.
+        gpus: Vec<(usize, GpuShare)>,
+    },
+    /// The claim has taken its ports and GPUs on this copy of the worker.
+    Tried(Box<Worker>, Grant),
+}
+
+impl Fit {
+    /// Takes the ports, GPUs and host memory of the claim from the worker.
+    pub fn take(self, state: &mut State, claim: &Claim) -> Grant {
+        let take = |worker: &mut Worker| match self.how {
+            How::Tried(copy, grant) => {
+                *worker = *copy;
+                grant
+            }
+            How::Counted { ports, gpus } => {
+                let ports = ports.map_or_else(Vec::new, |(at, count)| {
+                    let mut held = Vec::with_capacity(count as usize);
+                    take_any_ports(&mut worker.pools[at], &claim.name, 0, count, &mut held);
+                    held
+                });
+                finish_grant(worker, claim, ports, gpus)
+            }
+        };
+        state.change_worker(&self.worker, take).expect("the fit was found in this table")
+    }
+}
+
+/// Chooses a worker on which the claim fits. For a claim with a selector, the index of free capacity must be up to
+/// date.
+pub(super) fn place(state: &State, claim: &Claim) -> Result<Fit, Refusal> {
     let nothing_fits = |shortage| Refusal::NothingFits { name: claim.name.clone(), shortage };
     match &claim.placement {
         Placement::Worker(name) => {
@@ -43,12 +85,9 @@ pub(super) fn place(state: &mut State, claim: &Claim) -> Result<WorkerName, Refu
                 return Err(Refusal::WorkerNotReady { worker: name.clone(), phase: worker.phase });
             }
             fits(worker, claim)
-                .map(|()| name.clone())
                 .map_err(|lack| nothing_fits(Shortage::OnWorker { worker: name.clone(), lack }))
         }
         Placement::Select { selector, policy } => {
-            state.refresh_free_index();
-            let state = &*state;
             let (resource, least) = main_need(claim);
             let found = smallest_sets(state, selector, resource)
                 .candidates(least, *policy)
@@ -59,8 +98,8 @@ pub(super) fn place(state: &mut State, claim: &Claim) -> Result<WorkerName, Refu
                 if tally.ports_left == 0 {
                     break;
                 }
-                if tally.fits(worker) {
-                    return Ok(worker.name.clone());
+                if let Some(fit) = tally.fits(worker) {
+                    return Ok(fit);
                 }
             }
             Err(nothing_fits(tally.shortage(state)))
@@ -236,9 +275,9 @@ impl<'a> ShortageTally<'a> {
         ShortageTally { claim, selector, seen: BTreeSet::new(), lacks: BTreeMap::new(), ports_left }
     }
 
-    /// Whether the claim fits on this worker. If not, the missing resource is counted.
-    fn fits(&mut self, worker: &'a Worker) -> bool {
-        let lack = match self.selector.matches(&worker.spec.labels) {
+    /// Checks whether the claim fits on this worker. If not, the missing resource is counted.
+    fn fits(&mut self, worker: &'a Worker) -> Option<Fit> {
+        let fit = match self.selector.matches(&worker.spec.labels) {
             false => Err(LackKind::Labels),
             true => {
                 let examined = ports_to_examine(worker, self.claim);
@@ -246,12 +285,12 @@ impl<'a> ShortageTally<'a> {
                 fits(worker, self.claim).map_err(|lack| lack.kind())
             }
         };
-        if let Err(kind) = lack
+        if let Err(kind) = fit
             && self.seen.insert(&worker.name)
         {
             *self.lacks.entry(kind).or_default() += 1;
         }
-        lack.is_ok()
+        fit.ok()
     }
 
     /// Describes why no worker fits. The search has skipped workers with too little of the main resource, so
@@ -276,24 +315,34 @@ impl<'a> ShortageTally<'a> {
     }
 }
 
-/// Checks whether the claim fits on the worker, and returns what is missing if not. A simple claim is decided
-/// by counting free ports. Otherwise the claim is tried on a copy of the worker.
-fn fits(worker: &Worker, claim: &Claim) -> Result<(), Lack> {
+/// Checks whether the claim fits on the worker, and returns the missing resource if not.
+fn fits(worker: &Worker, claim: &Claim) -> Result<Fit, Lack> {
     check_memory(worker, claim)?;
-    match (single_count(worker, claim), &claim.gpus) {
-        (Some((pool, count)), None) if pool.free_count() >= count => Ok(()),
-        (Some((pool, count)), Some(gpus)) if pool.free_count() >= count => {
-            choose_gpus(worker, gpus, gpu_policy(claim, gpus)).map(drop)
-        }
-        _ => take(&mut worker.clone(), claim).map(drop).map_err(|lack| match &claim.gpus {
-            // Closing ports become free by themselves. If GPUs are missing too, that is the more useful
-            // message.
-            Some(gpus) if lack.is_temporary() => {
-                choose_gpus(worker, gpus, gpu_policy(claim, gpus)).err().unwrap_or(lack)
-            }
-            _ => lack,
-        }),
-    }
+    let how = if claim.ports.is_empty() {
+        How::Counted { ports: None, gpus: choose_gpus(worker, claim)? }
+    } else if let ports @ Some(_) = counted_ports(worker, claim) {
+        How::Counted { ports, gpus: choose_gpus(worker, claim)? }
+    } else {
+        let mut copy = Box::new(worker.clone());
+        let ports = take_all_ports(&mut copy, claim).map_err(|lack| match lack.is_temporary() {
+            // If GPUs are missing too, that is a more useful message than the transient one.
+            true => choose_gpus(worker, claim).err().unwrap_or(lack),
+            false => lack,
+        })?;
+        let grant = finish_grant(&mut copy, claim, ports, choose_gpus(worker, claim)?);
+        How::Tried(copy, grant)
+    };
+    Ok(Fit { worker: worker.name.clone(), how })
+}
+
+/// If the claim has a single request for any ports, and its pool has enough free ones, returns the position of
+/// that pool and the number of ports.
+fn counted_ports(worker: &Worker, claim: &Claim) -> Option<(usize, u32)> {
+    let [PortRequest { range, ports: Ports::Count(count), .. }] = claim.ports.as_slice() else {
+        return None;
+    };
+    let at = worker.pools.iter().position(|pool| range.as_ref().is_none_or(|r| *r == pool.name))?;
+    (worker.pools[at].free_count() >= *count).then_some((at, *count))
 }
 
 /// Checks that the worker has enough free host memory for the claim.
@@ -308,29 +357,14 @@ fn check_memory(worker: &Worker, claim: &Claim) -> Result<(), Lack> {
     }
 }
 
-/// If the claim has a single port request and asks only for a number of ports, returns the pool that serves it
-/// and that number.
-pub(super) fn single_count<'a>(worker: &'a Worker, claim: &Claim) -> Option<(&'a Pool, u32)> {
-    let [PortRequest { range, ports: Ports::Count(count), .. }] = claim.ports.as_slice() else {
-        return None;
-    };
-    let pool = match range {
-        Some(range) => worker.pool(range),
-        None => worker.pools.first(),
-    };
-    pool.map(|pool| (pool, *count))
-}
-
-/// Takes the ports and GPUs for a claim from a worker.
+/// Takes the ports of all requests of a claim from a worker.
 ///
 /// Each request sees what earlier ones took (field failures nomad-9506, nomad-16410). Requests with the least
 /// choice come first: specific ports, then ports in a row, then any ports. So no request takes a port that
 /// another one needs.
 ///
-/// If something is missing, the worker is left half changed. So the caller passes a copy unless it has checked
-/// that the claim fits.
-pub(super) fn take(worker: &mut Worker, claim: &Claim) -> Result<Grant, Lack> {
-    check_memory(worker, claim)?;
+/// If a port is missing, the worker is left half changed, so the caller passes a copy.
+fn take_all_ports(worker: &mut Worker, claim: &Claim) -> Result<Vec<HeldPort>, Lack> {
     let mut ports = Vec::with_capacity(claim.ports.len());
     let order = |request: &PortRequest| match request.ports {
         Ports::Specific(..) => 0,
@@ -343,16 +377,33 @@ pub(super) fn take(worker: &mut Worker, claim: &Claim) -> Result<Grant, Lack> {
         take_ports(worker, &claim.name, i as u16, request, &mut ports)?;
     }
     ports.sort_by_key(|port| port.request);
-    let gpus = match &claim.gpus {
-        Some(request) => {
-            let chosen = choose_gpus(worker, request, gpu_policy(claim, request))?;
-            take_gpus(worker, &claim.name, chosen)
-        }
-        None => Vec::new(),
-    };
+    Ok(ports)
+}
+
+/// Takes the chosen GPUs and the host memory for a claim that has its ports, and lists it on the worker.
+fn finish_grant(
+    worker: &mut Worker,
+    claim: &Claim,
+    ports: Vec<HeldPort>,
+    gpus: Vec<(usize, GpuShare)>,
+) -> Grant {
+    let gpus = take_gpus(worker, &claim.name, gpus);
     worker.held_memory_bytes += claim.memory_bytes;
     worker.allocations.insert(claim.name.clone(), ());
-    Ok(Grant { ports, gpus })
+    Grant { worker: worker.name.clone(), ports, gpus }
+}
+
+/// Takes the next `count` ports of a pool that has enough free ones, and appends them to `out`.
+fn take_any_ports(
+    pool: &mut Pool,
+    holder: &InstanceName,
+    request: u16,
+    count: u32,
+    out: &mut Vec<HeldPort>,
+) {
+    let range = pool.name.clone();
+    let numbers = std::iter::from_fn(|| pool.take_next(holder)).take(count as usize);
+    out.extend(numbers.map(|number| HeldPort { request, range: range.clone(), number }));
 }
 
 /// Takes the ports of one request and appends them to `out`. Ports in a row are in ascending order.
@@ -383,12 +434,7 @@ pub(super) fn take_ports(
             if pool.free_count() < count {
                 return Err(ports_lack(pool, count));
             }
-            for _ in 0..count {
-                let Some(number) = pool.take_next(holder) else {
-                    return Err(ports_lack(pool, 1));
-                };
-                hold(number);
-            }
+            take_any_ports(pool, holder, index, count, out);
         }
         Ports::Contiguous(count) => {
             if pool.free_count() < count && pool.closing_count() == 0 {
@@ -460,17 +506,10 @@ fn take_gpus(
     held
 }
 
-/// The policy of the GPU request, or else that of the claim.
-fn gpu_policy(claim: &Claim, request: &GpuRequest) -> Policy {
-    request.policy.unwrap_or_else(|| claim.placement.policy())
-}
-
-/// Chooses the GPUs for a request, and returns their positions in `worker.gpus`, each with its share.
-fn choose_gpus(
-    worker: &Worker,
-    request: &GpuRequest,
-    policy: Policy,
-) -> Result<Vec<(usize, GpuShare)>, Lack> {
+/// Chooses the GPUs for a claim, and returns their positions in `worker.gpus`, each with its share.
+fn choose_gpus(worker: &Worker, claim: &Claim) -> Result<Vec<(usize, GpuShare)>, Lack> {
+    let Some(request) = &claim.gpus else { return Ok(Vec::new()) };
+    let policy = request.policy.unwrap_or_else(|| claim.placement.policy());
     match &request.which {
         GpuChoice::Indexes(shares) => shares
             .iter()
