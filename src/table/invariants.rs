@@ -14,16 +14,12 @@ use super::allocation::{
 };
 use super::claim::{GpuChoice, GpuShare, Ports};
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
-use super::name::{InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
+use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
 use super::state::{
     FEATURE_LEVEL, FEATURE_LEVEL_MIN, Indexes, Resource, State, namespace_key, scopes, sites, uuids,
 };
 use super::worker::{Worker, WorkerPhase};
-
-/// The highest value of a counter in a valid table. It is half of what the type can hold, so a counter that
-/// continues from a loaded table cannot overflow.
-pub(super) const COUNTER_MAX: u64 = u64::MAX / 2;
 
 /// Checks all invariants. The error describes the first violation.
 pub fn check_invariants(state: &State) -> Result<(), String> {

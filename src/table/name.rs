@@ -203,6 +203,10 @@ macro_rules! number_type {
     };
 }
 
+/// The highest value of a counter in a valid table. It is half of what the type can hold, so a counter that
+/// continues from a loaded table cannot overflow.
+pub(super) const COUNTER_MAX: u64 = u64::MAX / 2;
+
 number_type!(
     /// A version of the table. Each command that changes the table raises it by one, and it never decreases.
     Revision

@@ -19,11 +19,12 @@ use itertools::Itertools as _;
 
 use super::allocation::{HeldGpu, HeldPort};
 use super::claim::{Claim, GpuChoice, GpuShare, Placement, Policy, PortRequest, Ports};
-use super::command::{HOLDERS_SHOWN, Lack, LackKind, Refusal, Shortage};
 use super::limits::{EXPLAINED_WORKERS_MAX, PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX};
 use super::name::{InstanceName, WorkerName};
 use super::ports::{Pool, PortUnavailable};
+use super::refusal::Refusal;
 use super::selector::{Selector, Term};
+use super::shortage::{HOLDERS_SHOWN, Lack, LackKind, Shortage};
 use super::state::{Resource, Scope, State};
 use super::worker::{Gpu, Worker, WorkerPhase};
 

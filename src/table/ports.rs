@@ -19,9 +19,8 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, Vector};
 
-use super::invariants::COUNTER_MAX;
 use super::limits::BAND_WINDOWS_MAX;
-use super::name::{InstanceName, Port, RangeName, Revision};
+use super::name::{COUNTER_MAX, InstanceName, Port, RangeName, Revision};
 use super::slots::{Slot, Slots};
 
 /// The reason why a port or GPU is not granted.

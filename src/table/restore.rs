@@ -17,8 +17,7 @@
 use portwarden_planted::{self as planted, Bug};
 
 use super::allocation::Allocation;
-use super::invariants::COUNTER_MAX;
-use super::name::{Millis, Revision, Token};
+use super::name::{COUNTER_MAX, Millis, Revision, Token};
 use super::state::State;
 use super::worker::{Worker, WorkerPhase};
 

@@ -5,8 +5,6 @@
 //! - `Indexes` answers questions that would need a walk over all workers or allocations, for example which
 //!   workers have 4 GiB of free GPU memory. Every method that changes a map also updates the indexes.
 //! - A lease and a worker list the names of their allocations.
-//!
-//! [`StateBuilder`] rebuilds a state from the records of a snapshot.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,11 +14,9 @@ use imbl::{OrdMap, OrdSet};
 use super::access::AccessTokens;
 use super::address::{Site, comparable};
 use super::allocation::{Allocation, Lease, Phase, Tombstone};
-use super::claim::GpuShare;
-use super::fence::{Fence, Fingerprint};
+use super::fence::Fence;
 use super::limits::TOMBSTONES_MAX;
-use super::name::{InstanceName, LabelKey, LabelValue, LeaseId, Millis, Revision, WorkerName};
-use super::ports::{PastPortState, Pool, Quarantine};
+use super::name::{InstanceName, LabelKey, LabelValue, LeaseId, Revision, WorkerName};
 use super::sizing::Sizing;
 use super::worker::{Identity, RangeSpec, Specs, Worker, WorkerPhase, WorkerSpec};
 
@@ -490,180 +486,6 @@ impl State {
     }
 }
 
-/// Rebuilds a [`State`] from the records of a snapshot.
-///
-/// Workers and leases must be added first, then allocations, which take their ports and GPUs from the workers.
-/// Each step and [`StateBuilder::finish`] check the records, so that a damaged snapshot is rejected and never
-/// served.
-#[derive(Debug, Default)]
-pub struct StateBuilder {
-    state: State,
-}
-
-impl StateBuilder {
-    pub fn new(feature_level: u32, revision: Revision) -> Self {
-        StateBuilder { state: State { feature_level, revision, ..State::default() } }
-    }
-
-    /// Adds a worker. `pools` already contain the cursors, queues and quarantines, but no holders.
-    /// [`StateBuilder::finish`] checks that they match the spec.
-    pub fn worker(
-        &mut self,
-        name: WorkerName,
-        spec: WorkerSpec,
-        (phase, phase_before): (WorkerPhase, WorkerPhase),
-        pools: Vec<Pool>,
-        [created, version, booted]: [Revision; 3],
-    ) -> Result<(), String> {
-        if self.state.worker(&name).is_some() {
-            return Err(format!("worker {name} is recorded twice"));
-        }
-        let new = Worker::with_pools(name, spec, pools.into(), created);
-        let worker = Worker { phase, phase_before, version, booted, ..new };
-        self.state.workers.insert(worker.name.clone(), Arc::new(worker));
-        Ok(())
-    }
-
-    /// Restores the last state of ports that are now reserved or outside all ranges of a worker that was added
-    /// before.
-    pub fn past(
-        &mut self,
-        worker: &WorkerName,
-        past: impl IntoIterator<Item = (u16, PastPortState)>,
-    ) {
-        if let Some(worker) = self.state.workers.get_mut(worker) {
-            Arc::make_mut(worker).past = past.into_iter().collect();
-        }
-    }
-
-    /// Adds the quarantine of a GPU. Its worker must have been added before.
-    pub fn gpu_quarantine(
-        &mut self,
-        worker: &WorkerName,
-        index: u32,
-        quarantine: Quarantine,
-    ) -> Result<(), String> {
-        let Some(found) = self.state.workers.get_mut(worker) else {
-            return Err(format!("GPU {index} of worker {worker}, which does not exist"));
-        };
-        match Arc::make_mut(found).quarantined_gpus.insert(index, Arc::new(quarantine)) {
-            None => Ok(()),
-            Some(_) => Err(format!("worker {worker}: GPU {index} is quarantined twice")),
-        }
-    }
-
-    /// Adds an allocation, which takes its ports and GPUs on its worker.
-    pub fn allocation(&mut self, allocation: Allocation) -> Result<(), String> {
-        let name = allocation.name().clone();
-        let fail = |what: &str| Err(format!("allocation {name}: {what}"));
-        if self.state.allocation(&name).is_some() {
-            return fail("is recorded twice");
-        }
-        if allocation.lease.is_some_and(|lease| self.state.lease(lease).is_none()) {
-            return fail("its lease does not exist");
-        }
-        let Some(worker) = self.state.workers.get_mut(&allocation.worker) else {
-            return fail("its worker does not exist");
-        };
-        if let Err(what) = hold_ports_and_gpus(Arc::make_mut(worker), &allocation) {
-            return fail(&what);
-        }
-        self.state.put_allocation(allocation);
-        Ok(())
-    }
-
-    /// Adds a lease without allocations. They are attached when they are added themselves.
-    pub fn lease(
-        &mut self,
-        id: LeaseId,
-        ttl: Millis,
-        owner: Option<Arc<str>>,
-    ) -> Result<(), String> {
-        let lease = Lease { id, ttl, owner, allocations: OrdMap::new() };
-        match self.state.leases.insert(id, Arc::new(lease)) {
-            None => Ok(()),
-            Some(_) => Err(format!("lease {id} is recorded twice")),
-        }
-    }
-
-    /// Adds a tombstone. The oldest must come first.
-    pub fn tombstone(&mut self, name: InstanceName, tombstone: Tombstone) -> Result<(), String> {
-        let newest = self.state.indexes.tombstones_by_age.get_max().map(|(revision, _)| *revision);
-        if newest.is_some_and(|newest| tombstone.revision < newest)
-            || self.state.tombstones.contains_key(&name)
-        {
-            return Err(format!("the tombstone of {name} is out of order"));
-        }
-        if self.state.tombstones.len() == TOMBSTONES_MAX {
-            return Err("too many tombstones are recorded".into());
-        }
-        self.state.add_tombstone(name, tombstone);
-        Ok(())
-    }
-
-    /// Restores the fence. `ended` must start with the oldest pair.
-    pub fn fence(
-        &mut self,
-        evicted: Revision,
-        ended: impl IntoIterator<Item = (Revision, Fingerprint)>,
-    ) -> Result<(), String> {
-        self.state.fence = Fence::restore(evicted, ended)?;
-        Ok(())
-    }
-
-    pub fn access_tokens(&mut self, tokens: AccessTokens) {
-        self.state.access_tokens = tokens;
-    }
-
-    pub fn sizing(&mut self, sizing: Sizing) {
-        self.state.sizing = Some(sizing);
-    }
-
-    pub fn member(&mut self, id: u64, incarnation: &str) {
-        self.state.remember_member(id, incarnation);
-    }
-
-    /// Builds the indexes, and returns the state if all invariants hold.
-    pub fn finish(mut self) -> Result<State, String> {
-        let State { workers, indexes, .. } = &mut self.state;
-        workers.values().for_each(|worker| indexes.replace(None, Some(worker)));
-        super::check_invariants(&self.state)?;
-        Ok(self.state)
-    }
-}
-
-/// Marks the ports and GPUs of a restored allocation as held.
-fn hold_ports_and_gpus(worker: &mut Worker, allocation: &Allocation) -> Result<(), String> {
-    let name = allocation.name();
-    for port in &allocation.ports {
-        let pool = worker.pools.iter_mut().find(|p| p.name == port.range);
-        if !pool.is_some_and(|p| p.take(port.number, name)) {
-            return Err(format!("port {} cannot be held", port.number));
-        }
-    }
-    for held in &allocation.gpus {
-        let share = match held.exclusive {
-            true => GpuShare::Exclusive,
-            false => GpuShare::MemoryBytes(held.memory_bytes),
-        };
-        match worker.gpus.iter_mut().find(|g| g.index == held.index) {
-            Some(gpu) if gpu.fits(share) && !gpu.holders.contains_key(name) => {
-                gpu.take(name, share);
-            }
-            _ => return Err(format!("GPU {} cannot be held", held.index)),
-        }
-    }
-    if allocation.claim.memory_bytes > worker.free_memory_bytes() {
-        return Err(format!(
-            "{} bytes of host memory cannot be held",
-            allocation.claim.memory_bytes
-        ));
-    }
-    worker.held_memory_bytes += allocation.claim.memory_bytes;
-    worker.allocations.insert(name.clone(), ());
-    Ok(())
-}
-
 fn after_bounds<K: Clone>(after: Option<&K>) -> (std::ops::Bound<K>, std::ops::Bound<K>) {
     use std::ops::Bound::{Excluded, Unbounded};
     (after.map_or(Unbounded, |name| Excluded(name.clone())), Unbounded)
@@ -672,7 +494,7 @@ fn after_bounds<K: Clone>(after: Option<&K>) -> (std::ops::Bound<K>, std::ops::B
 impl Indexes {
     /// Replaces the entries of the worker `old` with those of `new`. Indexes whose values are the same are not
     /// touched.
-    fn replace(&mut self, old: Option<&Worker>, new: Option<&Worker>) {
+    pub(super) fn replace(&mut self, old: Option<&Worker>, new: Option<&Worker>) {
         let unready =
             |w: Option<&Worker>| u64::from(w.is_some_and(|w| w.phase != WorkerPhase::Ready));
         self.not_ready = self.not_ready + unready(new) - unready(old);

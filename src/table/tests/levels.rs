@@ -1,7 +1,7 @@
 //! Tests of the feature level. It never goes down, and never exceeds the highest level that the build supports.
 
-use super::super::apply::check_level_raise;
 use super::*;
+use crate::rules::cluster::check_level_raise;
 
 /// The highest level that the build in these tests supports.
 const KNOWN: u32 = 3;

@@ -1,8 +1,8 @@
 //! Tests of all limits: a value at its limit is accepted, and a higher one is refused.
 
-use super::super::apply::check_room;
 use super::limits::*;
 use super::*;
+use crate::rules::change::check_room;
 
 /// Checks that `build(limit)` is a valid command, and that `build(limit + 1)` is refused with the name of
 /// the field.

@@ -1,0 +1,144 @@
+//! The results of commands that were not refused, and the events for watchers.
+
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use super::access::AccessToken;
+use super::allocation::{Allocation, Lease, ReleaseReason};
+use super::name::{Revision, WorkerName};
+use super::refusal::Refusal;
+use super::sizing::Sizing;
+use super::worker::Worker;
+
+/// The result of a command, and the revision of the table after it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Applied {
+    pub revision: Revision,
+    pub outcome: Result<Outcome, Refusal>,
+}
+
+impl Applied {
+    /// The workers of the allocations in the outcome.
+    pub fn workers(&self) -> impl Iterator<Item = &WorkerName> {
+        self.outcome.iter().flat_map(Outcome::allocations).map(|held| &held.worker)
+    }
+}
+
+/// The result of a command that was not refused.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    /// The worker after the command. All commands that change a worker return it.
+    Worker(Arc<Worker>),
+    /// `removed` is false if the worker did not exist.
+    WorkerRemoved {
+        removed: bool,
+    },
+    /// The allocations in the order of the claims. `repeated` is true if an earlier copy of the same request
+    /// had already created them.
+    Allocated {
+        allocations: Vec<Arc<Allocation>>,
+        repeated: bool,
+    },
+    Confirmed(Arc<Allocation>),
+    Attached(Arc<Allocation>),
+    /// The holder failed to confirm the allocation or to keep its lease alive, and it became `Lingering`.
+    Lingers(Arc<Allocation>),
+    /// The allocation that was freed; `None` if it did not exist any more.
+    Released(Option<Arc<Allocation>>),
+    /// The allocation after the reported port was replaced.
+    Swapped(Arc<Allocation>),
+    /// The reported port could not be replaced, so the whole allocation was freed.
+    Reclaimed {
+        allocation: Arc<Allocation>,
+        reason: String,
+    },
+    Lease(Arc<Lease>),
+    /// The lease before it ended; `None` if it did not exist any more.
+    LeaseEnded(Option<Arc<Lease>>),
+    /// The log has the checkpoint.
+    CheckpointLogged,
+    /// The feature level after the command.
+    FeatureLevel(u32),
+    AccessToken(Arc<AccessToken>),
+    /// `revoked` is false if there was no such access token.
+    AccessTokenRevoked {
+        revoked: bool,
+    },
+    /// The setting after the command.
+    Sizing(Sizing),
+}
+
+impl Outcome {
+    /// All allocations that the outcome contains.
+    pub fn allocations(&self) -> &[Arc<Allocation>] {
+        match self {
+            Outcome::Allocated { allocations, .. } => allocations,
+            Outcome::Confirmed(allocation)
+            | Outcome::Attached(allocation)
+            | Outcome::Lingers(allocation)
+            | Outcome::Released(Some(allocation))
+            | Outcome::Swapped(allocation)
+            | Outcome::Reclaimed { allocation, .. } => std::slice::from_ref(allocation),
+            Outcome::Worker(_)
+            | Outcome::WorkerRemoved { .. }
+            | Outcome::Released(None)
+            | Outcome::Lease(_)
+            | Outcome::LeaseEnded(_)
+            | Outcome::CheckpointLogged
+            | Outcome::FeatureLevel(_)
+            | Outcome::AccessToken(_)
+            | Outcome::AccessTokenRevoked { .. }
+            | Outcome::Sizing(_) => &[],
+        }
+    }
+}
+
+/// The changes that one command made, in order. Most commands make one, which needs no heap allocation.
+pub type Events = SmallVec<[Event; 1]>;
+
+/// A change of the table, as watchers receive it. All events of one command have the same revision.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    /// A worker was registered, or its spec, phase or quarantines changed.
+    Worker(Arc<Worker>),
+    WorkerRemoved(WorkerName),
+    Allocated(Arc<Allocation>),
+    /// An allocation changed. Its `last_change` describes how.
+    Changed(Arc<Allocation>),
+    Released {
+        allocation: Arc<Allocation>,
+        why: ReleaseReason,
+    },
+    LeaseGranted(Arc<Lease>),
+    /// `expired` is true if the lease was not kept alive, and false if its holder revoked it.
+    LeaseEnded {
+        lease: Arc<Lease>,
+        expired: bool,
+    },
+    FeatureLevel(u32),
+    /// An access token was created or revoked.
+    AccessToken {
+        name: Arc<str>,
+        revoked: bool,
+    },
+    Sizing(Sizing),
+}
+
+impl Event {
+    /// The allocation that changed, if the event is about one.
+    pub fn allocation(&self) -> Option<&Allocation> {
+        match self {
+            Event::Allocated(allocation)
+            | Event::Changed(allocation)
+            | Event::Released { allocation, .. } => Some(allocation),
+            Event::Worker(_)
+            | Event::WorkerRemoved(_)
+            | Event::LeaseGranted(_)
+            | Event::LeaseEnded { .. }
+            | Event::FeatureLevel(_)
+            | Event::AccessToken { .. }
+            | Event::Sizing(_) => None,
+        }
+    }
+}

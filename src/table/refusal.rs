@@ -1,0 +1,93 @@
+//! The reasons why the table refuses a command, and their messages.
+
+use std::sync::Arc;
+
+use super::address::Site;
+use super::allocation::{Allocation, Tombstone};
+use super::name::{InstanceName, Invalid, Leader, LeaseId, Port, Revision, Token, Uid, WorkerName};
+use super::ports::PortUnavailable;
+use super::shortage::{Shortage, describe_taken, number_of};
+use super::worker::{Identity, RangeSpec, WorkerPhase};
+
+/// The reason why a command was refused. A refused command changes nothing.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error(transparent)]
+    Invalid(#[from] Invalid),
+    #[error("there is no worker {0}")]
+    NoWorker(WorkerName),
+    #[error("there is no allocation {name}{}", describe_tombstone(.departed))]
+    NoAllocation { name: InstanceName, departed: Option<Tombstone> },
+    #[error("there is no lease {0}: it was never granted, or it has ended")]
+    NoLease(LeaseId),
+    #[error("lease {lease} already has {limit} allocations, which is the limit: use another lease")]
+    LeaseFull { lease: LeaseId, limit: usize },
+    #[error("{name} is LINGERING ({reason}): it must be confirmed first")]
+    Lingers { name: InstanceName, reason: String },
+    #[error("{name} is not reclaimed: {what}")]
+    NotProven { name: InstanceName, what: String },
+    #[error("the command was proposed by {proposed}, and the leader is {leader} now")]
+    Deposed { proposed: Leader, leader: Leader },
+    #[error("{name} is already allocated on worker {} with uid {}; the request has another {difference}",
+        .holder.worker, .holder.claim.uid)]
+    NameTaken { name: InstanceName, holder: Arc<Allocation>, difference: &'static str },
+    #[error("{name}: uid {uid} has been used, or was chosen too long ago to tell; use a new uid")]
+    UidExpired {
+        name: InstanceName,
+        uid: Uid,
+        /// The current revision. The client sends it along with its next uid.
+        revision: Revision,
+    },
+    #[error("{name} has token {held}, and not {given}")]
+    WrongToken { name: InstanceName, given: Token, held: Token },
+    #[error("{name} has changed: its version is {held}, and not {given}")]
+    WrongVersion { name: InstanceName, given: Revision, held: Revision },
+    #[error("{name} does not hold port {port}")]
+    PortNotHeld { name: InstanceName, port: Port },
+    #[error("worker {worker} is {} and takes no new allocations", .phase.name())]
+    WorkerNotReady { worker: WorkerName, phase: WorkerPhase },
+    #[error("worker {worker} still holds {}, for example {example}", number_of(*.count, "allocation"))]
+    WorkerInUse { worker: WorkerName, count: u64, example: InstanceName },
+    #[error("worker {worker} cannot be changed: {what}")]
+    WouldLose { worker: WorkerName, what: String },
+    #[error(
+        "worker {worker} is {held}, and its agent still reports; another boot or namespace can take the \
+         worker over once that agent has been silent for --worker-lost-after"
+    )]
+    AgentReports { worker: WorkerName, held: Identity },
+    #[error("{what} {value} belongs to worker {owner}")]
+    IdentityTaken { what: &'static str, value: String, owner: WorkerName },
+    #[error("range {}={}-{} overlaps with ports {}-{} of worker {}, which has the same address {address}; choose other ports, or remove that worker if it is the same host",
+        .range.name, .range.first, .range.last, .rival.first, .rival.last, .rival.worker)]
+    AddressTaken { address: String, range: RangeSpec, rival: Site },
+    #[error("port {port} of worker {worker} is {}", describe_taken(.taken))]
+    PortNotFree { worker: WorkerName, port: Port, taken: PortUnavailable },
+    #[error("cannot place {name}{}: {shortage}", if .shortage.is_temporary() { " yet" } else { "" })]
+    NothingFits { name: InstanceName, shortage: Shortage },
+    #[error("the cluster has feature level {held}, which cannot be lowered to {asked}")]
+    FeatureLevelPassed { asked: u32, held: u32 },
+    #[error("there is no feature level {asked}: this version supports up to {known}")]
+    FeatureLevelUnknown { asked: u32, known: u32 },
+    #[error("the cluster already has {limit} {what}, which is the limit")]
+    TableFull { what: &'static str, limit: usize },
+    /// The caller may not change this object.
+    #[error("{caller} {what}")]
+    Denied { caller: Arc<str>, what: String },
+    #[error("there is another access token with the name or the secret of {name}")]
+    AccessTokenTaken { name: Arc<str> },
+    #[error(
+        "the first access token of this cluster exists already: an admin can create further ones"
+    )]
+    Bootstrapped,
+    #[error(
+        "the request needs feature level {needed}, and the cluster has {held}: `portwarden status` shows how to raise it"
+    )]
+    NeedsFeatureLevel { needed: u32, held: u32 },
+}
+
+fn describe_tombstone(departed: &Option<Tombstone>) -> String {
+    departed.as_ref().map_or_else(String::new, |Tombstone { revision, worker, why, by, .. }| {
+        let by = by.as_ref().map_or_else(String::new, |by| format!(", by {by}"));
+        format!("; it was {why} (worker {worker}, revision {revision}{by})")
+    })
+}

@@ -1,0 +1,165 @@
+//! Rules for callers: the objects that they can change, and the creation and revocation of their access tokens.
+//!
+//! Each command in the log comes with its caller, which the receiving node has identified (see [`Origin::caller`]).
+//! The node has also checked the role of the caller. The other rules depend on the table, so they are checked here, when
+//! the command is applied:
+//!
+//! - A caller with a prefix of names can change only instances whose names begin with it.
+//! - A caller with a worker can change only this worker, and allocations on it.
+//! - A lease belongs to the caller that created it. Operators can use all leases.
+//!
+//! [`Origin::caller`]: crate::Origin
+
+use std::sync::Arc;
+
+use portwarden_identity::{Principal, Role};
+
+use super::change::{Change, check_room};
+use crate::access::{AccessToken, TokenHash};
+use crate::allocation::Lease;
+use crate::claim::{Claim, Placement};
+use crate::limits::ACCESS_TOKENS_MAX;
+use crate::name::{InstanceName, LeaseId, Millis, WorkerName};
+use crate::outcome::{Event, Outcome};
+use crate::refusal::Refusal;
+use crate::state::State;
+
+/// The objects that a command changes, as far as the scope of its caller restricts them.
+#[derive(Debug, Clone, Copy)]
+pub enum Target<'a> {
+    /// The names, leases and workers of these claims.
+    Claims(&'a [Arc<Claim>]),
+    /// An instance, and the lease to which it moves.
+    Instance(&'a InstanceName, Option<LeaseId>),
+    Worker(&'a WorkerName),
+    Lease(LeaseId),
+    /// No object that a scope restricts. The role of the caller is sufficient.
+    Cluster,
+}
+
+/// Refuses a target that is outside the scope of the caller.
+pub(crate) fn check_access(
+    state: &State,
+    caller: &Principal,
+    target: Target<'_>,
+) -> Result<(), Refusal> {
+    let access = Access { state, caller };
+    match target {
+        Target::Claims(claims) => claims.iter().try_for_each(|claim| access.claim(claim)),
+        Target::Instance(name, lease) => access.instance(name).and_then(|()| access.lease(lease)),
+        Target::Worker(worker) => access.worker(worker.as_str()),
+        Target::Lease(id) => access.lease(Some(id)),
+        Target::Cluster => Ok(()),
+    }
+}
+
+struct Access<'a> {
+    state: &'a State,
+    caller: &'a Principal,
+}
+
+impl Access<'_> {
+    fn denied(&self, what: String) -> Refusal {
+        Refusal::Denied { caller: self.caller.name.clone(), what }
+    }
+
+    fn claim(&self, claim: &Claim) -> Result<(), Refusal> {
+        self.instance(&claim.name)?;
+        self.lease(claim.lease)?;
+        match &claim.placement {
+            Placement::Worker(worker) => self.worker(worker.as_str()),
+            Placement::Select { .. } if self.caller.scope.worker.is_empty() => Ok(()),
+            Placement::Select { .. } => {
+                let worker = &self.caller.scope.worker;
+                Err(self
+                    .denied(format!("can use only worker {worker}, and no selection of workers")))
+            }
+        }
+    }
+
+    /// Checks the name of an instance, and the worker of its allocation if it has one.
+    fn instance(&self, name: &InstanceName) -> Result<(), Refusal> {
+        let scope = &self.caller.scope;
+        if !scope.has_name(name.as_str()) {
+            let what =
+                format!("can use only names that begin with {:?}, and not {name}", scope.names);
+            return Err(self.denied(what));
+        }
+        match self.state.allocation(name) {
+            Some(held) if !scope.has_worker(held.worker.as_str()) => Err(self.denied(format!(
+                "can use only worker {}, and {name} is on another one",
+                scope.worker
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    fn worker(&self, worker: &str) -> Result<(), Refusal> {
+        let scope = &self.caller.scope;
+        match scope.has_worker(worker) {
+            true => Ok(()),
+            false => {
+                Err(self.denied(format!("can use only worker {}, and not {worker}", scope.worker)))
+            }
+        }
+    }
+
+    fn lease(&self, id: Option<LeaseId>) -> Result<(), Refusal> {
+        match id.and_then(|id| self.state.lease(id)) {
+            Some(lease) if !lease.belongs_to(self.caller) => Err(self
+                .denied(format!("cannot use lease {}, which somebody else has created", lease.id))),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Lease {
+    /// Returns true if the caller can use this lease. A lease without an owner was granted without authentication, and
+    /// everybody can use it.
+    pub fn belongs_to(&self, caller: &Principal) -> bool {
+        self.owner.as_ref().is_none_or(|owner| *owner == caller.name)
+            || caller.role.allows(Role::Operator)
+    }
+}
+
+impl Change<'_> {
+    /// Creates an access token. A repeat of the same request returns the existing one.
+    pub(crate) fn create_access_token(
+        &mut self,
+        principal: &Arc<Principal>,
+        hash: TokenHash,
+        expires_at: Option<Millis>,
+        bootstrap: bool,
+    ) -> Result<Outcome, Refusal> {
+        let tokens = &self.state.access_tokens;
+        if let Some(held) = tokens.with_name(&principal.name).or(tokens.with_hash(&hash)) {
+            let is_repeated =
+                held.principal == *principal && (held.hash, held.expires_at) == (hash, expires_at);
+            return match is_repeated {
+                true => Ok(Outcome::AccessToken(held.clone())),
+                false if bootstrap && tokens.bootstrapped => Err(Refusal::Bootstrapped),
+                false => Err(Refusal::AccessTokenTaken { name: principal.name.clone() }),
+            };
+        }
+        if bootstrap && tokens.bootstrapped {
+            return Err(Refusal::Bootstrapped);
+        }
+        check_room("access tokens", tokens.len(), 1, ACCESS_TOKENS_MAX)?;
+        let (created_at, created_by) = (self.at, self.by());
+        let principal = principal.clone();
+        let name = principal.name.clone();
+        let token = AccessToken { principal, hash, expires_at, created_at, created_by };
+        let token = self.state.access_tokens.insert(token);
+        self.state.access_tokens.bootstrapped |= bootstrap;
+        self.events.push(Event::AccessToken { name, revoked: false });
+        Ok(Outcome::AccessToken(token))
+    }
+
+    pub(crate) fn revoke_access_token(&mut self, name: &Arc<str>) -> Result<Outcome, Refusal> {
+        let revoked = self.state.access_tokens.remove(name);
+        if revoked {
+            self.events.push(Event::AccessToken { name: name.clone(), revoked });
+        }
+        Ok(Outcome::AccessTokenRevoked { revoked })
+    }
+}

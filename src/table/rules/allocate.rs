@@ -1,0 +1,232 @@
+//! Rules for granting claims.
+//!
+//! A request is granted in two steps. `plan` reads the table and either refuses the request or places all of its
+//! claims. `commit` then changes the table, and cannot fail. So a gang is atomic without a rollback.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use portwarden_planted::{self as planted, Bug};
+use smallvec::SmallVec;
+
+use super::change::{Change, check_room};
+use crate::allocation::{Allocation, Phase};
+use crate::claim::{Claim, Placement};
+use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
+use crate::name::{Invalid, Millis, Revision, Token, check_count};
+use crate::outcome::{Event, Outcome};
+use crate::place::{Fit, Grant, place};
+use crate::refusal::Refusal;
+use crate::state::State;
+
+impl Change<'_> {
+    /// Grants all claims or none, in the order of the request. Each claim sees the ports and GPUs that earlier
+    /// ones took.
+    pub(crate) fn allocate(
+        &mut self,
+        claims: &[Arc<Claim>],
+        within: Millis,
+        known: Revision,
+    ) -> Result<Outcome, Refusal> {
+        if let Some(repeated) = self.find_repeated(claims)? {
+            return Ok(Outcome::Allocated { allocations: repeated, repeated: true });
+        }
+        // The index is derived, so its update is no change of the table.
+        if claims.iter().any(|claim| has_selector(claim)) {
+            self.state.refresh_free_index();
+        }
+        let plan = self.plan(claims, known)?;
+        let allocations = self.commit(plan, claims, within);
+        Ok(Outcome::Allocated { allocations, repeated: false })
+    }
+
+    /// Decides whether and where all claims are granted. Every reason to refuse new claims belongs here.
+    fn plan(&self, claims: &[Arc<Claim>], known: Revision) -> Result<Plan, Refusal> {
+        self.check_uids(claims, known)?;
+        check_room("allocations", self.state.allocation_count(), claims.len(), ALLOCATIONS_MAX)?;
+        let mut plan = Plan::default();
+        for (i, claim) in claims.iter().enumerate() {
+            let earlier = &claims[..i];
+            if claim.lease.is_some() {
+                let planned = earlier.iter().filter(|other| other.lease == claim.lease).count();
+                self.check_lease(claim.lease, planned)?;
+            }
+            let fit = place(plan.view_for(claim, earlier, self.state), claim);
+            if fit.is_err() && i > 0 && planted::is(Bug::GangInPart) {
+                break;
+            }
+            plan.fits.push(fit?);
+        }
+        Ok(plan)
+    }
+
+    /// Carries out a plan, and returns the new allocations in the order of the claims. This cannot fail.
+    fn commit(
+        &mut self,
+        plan: Plan,
+        claims: &[Arc<Claim>],
+        within: Millis,
+    ) -> Vec<Arc<Allocation>> {
+        let Plan { draft, grants, fits } = plan;
+        if let Some(draft) = draft {
+            *self.state = *draft;
+        }
+        let mut allocations = Vec::with_capacity(claims.len());
+        let (drafted, rest) = claims.split_at(grants.len());
+        for (claim, grant) in drafted.iter().zip(grants) {
+            allocations.push(self.create_allocation(claim, grant, within));
+        }
+        for (claim, fit) in rest.iter().zip(fits) {
+            let grant = fit.take(self.state, claim);
+            allocations.push(self.create_allocation(claim, grant, within));
+        }
+        allocations
+    }
+
+    /// Finds the allocations that an earlier copy of the same request created; `None` if no claim is allocated
+    /// yet.
+    ///
+    /// The request is refused if one of its names is allocated for another request. The whole gang must match:
+    /// all of its claims are allocated, and by the same grant.
+    fn find_repeated(
+        &self,
+        claims: &[Arc<Claim>],
+    ) -> Result<Option<Vec<Arc<Allocation>>>, Refusal> {
+        let mut found: Vec<Arc<Allocation>> = Vec::new();
+        for claim in claims {
+            let Some(held) = self.state.allocation(&claim.name) else { continue };
+            let is_other_grant = found.first().is_some_and(|first| first.token != held.token);
+            let difference = match claim.first_difference(&held.claim) {
+                None if is_other_grant => Some("gang"),
+                difference => difference,
+            };
+            if let Some(difference) = difference {
+                return Err(name_taken(held, difference));
+            }
+            found.push(held.clone());
+        }
+        match found.first() {
+            None => Ok(None),
+            Some(_) if planted::is(Bug::RetryGrantsAnew) => Ok(None),
+            Some(first) if found.len() < claims.len() => Err(name_taken(first, "gang")),
+            Some(_) => Ok(Some(found)),
+        }
+    }
+
+    /// Refuses a claim that may be a late copy of a request whose allocation has already ended (see [`Fence`]).
+    /// If one claim of a gang is refused, the whole gang is.
+    ///
+    /// [`Fence`]: crate::fence::Fence
+    fn check_uids(&self, claims: &[Arc<Claim>], known: Revision) -> Result<(), Refusal> {
+        let fence = &self.state.fence;
+        let too_old = known != Revision(0) && known < fence.evicted();
+        match claims.iter().find(|claim| too_old || fence.has_ended(&claim.name, &claim.uid)) {
+            None => Ok(()),
+            Some(claim) => Err(Refusal::UidExpired {
+                name: claim.name.clone(),
+                uid: claim.uid.clone(),
+                revision: self.state.revision,
+            }),
+        }
+    }
+
+    fn create_allocation(
+        &mut self,
+        claim: &Arc<Claim>,
+        grant: Grant,
+        within: Millis,
+    ) -> Arc<Allocation> {
+        let Grant { worker, ports, gpus } = grant;
+        let allocation = self.state.put_allocation(Allocation {
+            claim: claim.clone(),
+            worker,
+            ports: ports.into(),
+            gpus: gpus.into(),
+            token: Token(self.revision.0),
+            version: self.revision,
+            phase: if claim.bound { Phase::Bound } else { Phase::Reserved },
+            confirmed: claim.bound,
+            reason: None,
+            lease: claim.lease,
+            liveness: None,
+            confirm_within: claim.confirm_within.unwrap_or(within),
+            granted_at: self.at,
+            changed_at: self.at,
+            granted_by: self.by(),
+            changed_by: self.by(),
+            swaps: 0,
+            last_change: None,
+        });
+        self.state.remove_tombstone(&claim.name);
+        self.events.push(Event::Allocated(allocation.clone()));
+        allocation
+    }
+}
+
+/// The placement of all claims of a request.
+///
+/// A claim must see the ports and GPUs that earlier claims of its gang take. If it may use one of their workers,
+/// they first take their resources in a copy of the table. A single claim needs no copy, and neither does a gang
+/// that names different workers.
+#[derive(Default)]
+struct Plan {
+    /// A copy of the table in which the first claims have taken their resources, but have no allocations yet.
+    draft: Option<Box<State>>,
+    /// The resources of these first claims.
+    grants: Vec<Grant>,
+    /// The fits of the remaining claims, each on another worker.
+    fits: SmallVec<[Fit; 1]>,
+}
+
+impl Plan {
+    /// Returns the table in which `claim` is placed. The plan contains the claims in `earlier`.
+    fn view_for<'a>(
+        &'a mut self,
+        claim: &Claim,
+        earlier: &[Arc<Claim>],
+        state: &'a State,
+    ) -> &'a State {
+        let may_share = |fit: &Fit| match &claim.placement {
+            Placement::Worker(name) => *name == fit.worker,
+            Placement::Select { .. } => true,
+        };
+        if self.fits.iter().any(may_share) {
+            let draft = self.draft.get_or_insert_with(|| Box::new(state.clone()));
+            for (fit, claim) in self.fits.drain(..).zip(&earlier[self.grants.len()..]) {
+                self.grants.push(fit.take(draft, claim));
+            }
+            if has_selector(claim) {
+                draft.refresh_free_index();
+            }
+        }
+        self.draft.as_deref().unwrap_or(state)
+    }
+}
+
+fn has_selector(claim: &Claim) -> bool {
+    matches!(claim.placement, Placement::Select { .. })
+}
+
+fn name_taken(holder: &Arc<Allocation>, difference: &'static str) -> Refusal {
+    Refusal::NameTaken { name: holder.name().clone(), holder: holder.clone(), difference }
+}
+
+/// Checks the limits of a request and of each of its claims.
+pub(crate) fn check_claims(claims: &[Arc<Claim>], confirm_within: Millis) -> Result<(), Invalid> {
+    Millis::span("confirm_within", confirm_within.0)?;
+    if claims.is_empty() || claims.len() > CLAIMS_MAX {
+        let limit = format!("1 to {CLAIMS_MAX} claims");
+        return Err(Invalid::new("claims", claims.len(), limit));
+    }
+    let mut names = BTreeSet::new();
+    let mut ports: u32 = 0;
+    for (i, claim) in claims.iter().enumerate() {
+        claim.validate().map_err(|e| e.within(format!("claims[{i}]")))?;
+        if !names.insert(&claim.name) {
+            let limit = "unique in the request";
+            return Err(Invalid::new(format!("claims[{i}].name"), &claim.name, limit));
+        }
+        ports += claim.ports.iter().map(|request| request.ports.count()).sum::<u32>();
+    }
+    check_count("claims.ports", ports as usize, PORTS_PER_ALLOCATE_MAX)
+}

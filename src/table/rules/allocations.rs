@@ -1,0 +1,251 @@
+//! Rules for the changes that a holder makes to its allocation: it confirms it, attaches it to a lease, or reports a
+//! port conflict.
+
+use std::sync::Arc;
+
+use super::change::Change;
+use super::release::free_port;
+use crate::allocation::{
+    Allocation, Cause, ChangeKind, HeldPort, LastChange, Liveness, Phase, ReleaseReason,
+};
+use crate::claim::{PortRequest, Ports};
+use crate::limits::{CONFLICTS_PER_ALLOCATION_MAX, CONFLICTS_PER_RANGE_DIVISOR, SWAPS_MAX};
+use crate::name::{InstanceName, LeaseId, Port, Revision, Token};
+use crate::outcome::{Event, Outcome};
+use crate::place::take_ports;
+use crate::ports::{Pool, Quarantine, Source};
+use crate::refusal::Refusal;
+use crate::shortage::Lack;
+use crate::worker::{Worker, WorkerPhase};
+
+impl Change<'_> {
+    /// Marks an allocation as `Bound`, and stores the liveness handle and the lease if there are any. This also
+    /// revives a `Lingering` allocation.
+    pub(crate) fn confirm(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        version: Revision,
+        liveness: Option<&Liveness>,
+        lease: Option<LeaseId>,
+    ) -> Result<Outcome, Refusal> {
+        let held = self.allocation_with_token(name, token)?;
+        let changes_nothing = held.phase == Phase::Bound
+            && (liveness.is_none() || liveness == held.liveness.as_deref())
+            && (lease.is_none() || lease == held.lease);
+        if changes_nothing && is_done(&held, version, &ChangeKind::Confirmed) {
+            return Ok(Outcome::Confirmed(held));
+        }
+        let from = check_version(&held, version)?;
+        if lease != held.lease {
+            self.check_lease(lease, 0)?;
+        }
+        let confirmed = self.put_changed_allocation(Allocation {
+            phase: Phase::Bound,
+            confirmed: true,
+            reason: None,
+            lease: lease.or(held.lease),
+            liveness: liveness.cloned().map(Arc::new).or_else(|| held.liveness.clone()),
+            last_change: Some(LastChange { from, kind: ChangeKind::Confirmed }),
+            ..Allocation::clone(&held)
+        });
+        Ok(Outcome::Confirmed(confirmed))
+    }
+
+    /// Moves an allocation to another lease, or to none. A `Lingering` allocation must be confirmed first.
+    pub(crate) fn attach(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        version: Revision,
+        lease: Option<LeaseId>,
+    ) -> Result<Outcome, Refusal> {
+        let held = self.allocation_with_token(name, token)?;
+        if held.phase == Phase::Lingering {
+            let reason = held.reason.as_deref().unwrap_or_default().into();
+            return Err(Refusal::Lingers { name: name.clone(), reason });
+        }
+        if held.lease == lease && is_done(&held, version, &ChangeKind::Attached) {
+            return Ok(Outcome::Attached(held));
+        }
+        let from = check_version(&held, version)?;
+        self.check_lease(lease, 0)?;
+        Ok(Outcome::Attached(self.put_changed_allocation(Allocation {
+            lease,
+            last_change: Some(LastChange { from, kind: ChangeKind::Attached }),
+            ..Allocation::clone(&held)
+        })))
+    }
+
+    /// Quarantines a port that is in use by a process outside the table, and gives the allocation another port
+    /// of the same range. The allocation becomes `Reserved` again, because the instance has to start on the new
+    /// port. If no port is left, the allocation is freed.
+    pub(crate) fn report_conflict(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        version: Revision,
+        port: Port,
+    ) -> Result<Outcome, Refusal> {
+        let held = self.allocation_with_token(name, token)?;
+        let number = port.get();
+        let swapped = ChangeKind::Swapped { port: number };
+        let last_from = held.last_change.as_ref().map_or(Revision(0), |last| last.from);
+        if repeats(&held, if version.0 == 0 { last_from } else { version }, &swapped)
+            && !held.ports.iter().any(|p| p.number == number)
+        {
+            return Ok(Outcome::Swapped(held));
+        }
+        let from = check_version(&held, version)?;
+        let Some(reported) = held.ports.iter().find(|p| p.number == number) else {
+            return Err(Refusal::PortNotHeld { name: name.clone(), port });
+        };
+
+        let mut worker = self.worker_of(&held)?;
+        // The table may be wrong about the free ports of such a worker, so it grants none there.
+        if matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified) {
+            let (worker, phase) = (worker.name, worker.phase);
+            return Err(Refusal::WorkerNotReady { worker, phase });
+        }
+        let reason = format!("conflict reported by {name}");
+        if let Some(pool) = worker.pool_of_mut(number) {
+            let source = Source::Conflict;
+            pool.quarantine(number, Quarantine { reason, source, since: self.revision });
+        }
+        worker.version = self.revision;
+        let closing = worker.has_agent().then_some(self.revision);
+        let moved = replace_port(&mut worker, &held, reported, closing);
+        if let Some(pool) = worker.pool_of_mut(number)
+            && exceeds_budget(&held, pool)
+        {
+            match closing {
+                Some(since) => pool.mark_closing(number, since),
+                None => drop(pool.lift(number)),
+            }
+        }
+        self.state.put_worker(worker);
+        let outcome = match moved {
+            Ok(ports) => Outcome::Swapped(self.put_changed_allocation(Allocation {
+                ports: ports.into(),
+                phase: Phase::Reserved,
+                confirmed: false,
+                reason: None,
+                liveness: None,
+                swaps: held.swaps + 1,
+                last_change: Some(LastChange { from, kind: swapped }),
+                ..Allocation::clone(&held)
+            })),
+            Err(reason) => {
+                let cause = Cause::Conflict;
+                let why = ReleaseReason::Reclaimed { cause, reason: reason.clone() };
+                self.free(&held, why, false);
+                Outcome::Reclaimed { allocation: held.clone(), reason }
+            }
+        };
+        self.events.push(Event::Worker(self.worker(&held.worker)?));
+        Ok(outcome)
+    }
+}
+
+/// Replaces the reported port, and returns all ports that the allocation has then. If there is no replacement,
+/// the error describes why.
+///
+/// - A port of a counted request is replaced alone.
+/// - A band, which is a request for ports in a row, moves as a whole.
+/// - A port that was requested by its number has no replacement.
+///
+/// With `closing`, the ports that the allocation loses are closing from that revision on.
+fn replace_port(
+    worker: &mut Worker,
+    held: &Allocation,
+    reported: &HeldPort,
+    closing: Option<Revision>,
+) -> Result<Vec<HeldPort>, String> {
+    let HeldPort { request, range, number } = reported;
+    let asked = &held.claim.ports[usize::from(*request)];
+    let (moved, wanted): (Vec<&HeldPort>, Ports) = match asked.ports {
+        _ if held.swaps >= SWAPS_MAX => {
+            return Err(format!("port {number} is in use, after {SWAPS_MAX} swaps"));
+        }
+        Ports::Specific(..) => {
+            return Err(format!("port {number} is in use, and was asked for by number"));
+        }
+        Ports::Count(_) => (vec![reported], Ports::Count(1)),
+        band @ Ports::Contiguous(_) => {
+            (held.ports.iter().filter(|p| p.request == *request).collect(), band)
+        }
+    };
+    // The band's own ports are freed first, so that the new band may overlap with the old one.
+    for port in &moved {
+        free_port(worker, held.name(), port.number, None);
+    }
+    // A request without a range means the worker's first one, which may have changed since the grant.
+    let wanted = PortRequest { range: Some(range.clone()), ports: wanted, ..asked.clone() };
+    let mut given = Vec::with_capacity(moved.len());
+    let taken = take_ports(worker, held.name(), *request, &wanted, &mut given);
+    for port in &moved {
+        if let Some(since) = closing
+            && let Some(pool) = worker.pool_of_mut(port.number)
+            && pool.is_free(port.number)
+        {
+            pool.mark_closing(port.number, since);
+        }
+    }
+    taken.map_err(|lack| format!("port {number} is in use, and {}", no_replacement(&lack)))?;
+    let replacement = |port: &HeldPort| {
+        let at = moved.iter().position(|m| m.number == port.number);
+        at.map_or_else(|| port.clone(), |at| given[at].clone())
+    };
+    Ok(held.ports.iter().map(replacement).collect())
+}
+
+/// Describes why there is no replacement for a port. The text becomes part of the table, so all replicas must
+/// produce the same one. For this reason it does not use the text of [`Lack`], which may change with every
+/// version.
+fn no_replacement(lack: &Lack) -> String {
+    match lack {
+        Lack::Ports { range, wanted: 1, .. } => {
+            format!("range {range} has no other free port")
+        }
+        Lack::Ports { range, wanted, .. } | Lack::Band { range, wanted, .. } => {
+            format!("range {range} has no other {wanted} free ports in a row")
+        }
+        Lack::NoRange(range) => format!("it has no range {range}"),
+        // A replacement is requested by count and with a range, so no other kind occurs.
+        _ => "there is no other".into(),
+    }
+}
+
+/// Whether holders have reported too many conflicts, including the current one. If so, the reported port is
+/// replaced but not quarantined. Otherwise one faulty client could take all ports of a worker out of use.
+fn exceeds_budget(held: &Allocation, pool: &Pool) -> bool {
+    let reported = pool.quarantines().filter(|(_, q)| q.source == Source::Conflict).count() as u32;
+    let most = (pool.managed_count() / CONFLICTS_PER_RANGE_DIVISOR).max(1);
+    held.swaps >= CONFLICTS_PER_ALLOCATION_MAX || reported > most
+}
+
+/// Checks the version that a holder sent, and returns the version that its change applies to. The table stores
+/// it to recognise a repeat of the same change.
+///
+/// 0 turns the check off. If the allocation became `Lingering`, the holder may still send the version from
+/// before.
+fn check_version(held: &Allocation, given: Revision) -> Result<Revision, Refusal> {
+    if given == Revision(0) {
+        return Ok(held.version);
+    }
+    if given == held.version || given == held.holder_version() {
+        return Ok(given);
+    }
+    Err(Refusal::WrongVersion { name: held.name().clone(), given, held: held.version })
+}
+
+/// Whether a request that would change nothing succeeds: it has the current version or none, or it repeats the
+/// last change.
+fn is_done(held: &Allocation, given: Revision, kind: &ChangeKind) -> bool {
+    given == Revision(0) || given == held.version || repeats(held, given, kind)
+}
+
+/// Whether the last change of the allocation was of this kind and applied to this version.
+fn repeats(held: &Allocation, from: Revision, kind: &ChangeKind) -> bool {
+    held.last_change.as_ref().is_some_and(|last| last.from == from && last.kind == *kind)
+}

@@ -1,0 +1,121 @@
+//! The context in which a command is applied, and the lookups and updates that several subjects share.
+
+use std::sync::Arc;
+
+use portwarden_identity::Principal;
+
+use crate::allocation::Allocation;
+use crate::name::{InstanceName, Leader, Millis, Revision, Token, WorkerName};
+use crate::outcome::{Event, Events, Outcome};
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::worker::Worker;
+
+/// The origin of a command.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Origin {
+    /// The leader that wrote the log entry.
+    pub leader: Leader,
+    /// The leader's wall clock when it wrote the entry, for display only. No decision depends on it.
+    pub at: Millis,
+    /// The caller that sent the command. `None` if the leader proposed it on its own, or if the node did not identify
+    /// its callers.
+    pub caller: Option<Arc<Principal>>,
+}
+
+/// The origin of a command that both an operator and the leader can propose.
+///
+/// A leader bases its commands on timers and agent reports that only it has. So the table refuses them if
+/// another leader wrote the log entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Actor {
+    Operator,
+    Leader(Leader),
+}
+
+impl Actor {
+    pub(crate) fn leader(self) -> Option<Leader> {
+        match self {
+            Actor::Operator => None,
+            Actor::Leader(leader) => Some(leader),
+        }
+    }
+}
+
+/// The command that is being applied. Every change of the table adds an event.
+pub(crate) struct Change<'a> {
+    pub state: &'a mut State,
+    /// The revision that the table gets if the command changes it.
+    pub revision: Revision,
+    /// The leader's wall clock when it wrote the log entry.
+    pub at: Millis,
+    pub caller: Option<&'a Principal>,
+    pub events: Events,
+}
+
+impl Change<'_> {
+    /// The name of the caller, for the records of what it changes.
+    pub(super) fn by(&self) -> Option<Arc<str>> {
+        self.caller.map(|caller| caller.name.clone())
+    }
+
+    pub(super) fn worker(&self, name: &WorkerName) -> Result<Arc<Worker>, Refusal> {
+        self.state.worker(name).cloned().ok_or_else(|| Refusal::NoWorker(name.clone()))
+    }
+
+    pub(super) fn worker_of(&self, held: &Allocation) -> Result<Worker, Refusal> {
+        self.worker(&held.worker).map(|worker| Worker::clone(&worker))
+    }
+
+    /// The allocation with this name, if the token is the one of its grant.
+    pub(super) fn allocation_with_token(
+        &self,
+        name: &InstanceName,
+        token: Token,
+    ) -> Result<Arc<Allocation>, Refusal> {
+        let Some(held) = self.state.allocation(name) else {
+            let departed = self.state.tombstone(name).cloned();
+            return Err(Refusal::NoAllocation { name: name.clone(), departed });
+        };
+        check_token(held, token)?;
+        Ok(held.clone())
+    }
+
+    pub(super) fn put_worker(&mut self, worker: Worker) -> Outcome {
+        let worker = self.state.put_worker(worker);
+        self.events.push(Event::Worker(worker.clone()));
+        Outcome::Worker(worker)
+    }
+
+    /// Stores a changed allocation with a new version.
+    pub(super) fn put_changed_allocation(&mut self, allocation: Allocation) -> Arc<Allocation> {
+        let allocation = self.state.put_allocation(Allocation {
+            version: self.revision,
+            changed_at: self.at,
+            changed_by: self.by(),
+            ..allocation
+        });
+        self.events.push(Event::Changed(allocation.clone()));
+        allocation
+    }
+}
+
+/// Refuses `more` new objects if the table would then have more than `limit` of them.
+pub(crate) fn check_room(
+    what: &'static str,
+    have: usize,
+    more: usize,
+    limit: usize,
+) -> Result<(), Refusal> {
+    if have + more > limit {
+        return Err(Refusal::TableFull { what, limit });
+    }
+    Ok(())
+}
+
+pub(super) fn check_token(held: &Allocation, given: Token) -> Result<(), Refusal> {
+    if held.token == given {
+        return Ok(());
+    }
+    Err(Refusal::WrongToken { name: held.name().clone(), given, held: held.token })
+}

@@ -1,0 +1,49 @@
+//! Rules for leases: their grant, their end, and the number of allocations on one.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use super::change::{Change, check_room};
+use crate::allocation::{Cause, Lease};
+use crate::limits::{LEASE_ALLOCATIONS_MAX, LEASES_MAX};
+use crate::name::{LeaseId, Millis};
+use crate::outcome::{Event, Outcome};
+use crate::refusal::Refusal;
+
+impl Change<'_> {
+    pub(crate) fn grant_lease(&mut self, ttl: Millis) -> Result<Outcome, Refusal> {
+        check_room("leases", self.state.lease_count(), 1, LEASES_MAX)?;
+        let id = LeaseId(self.revision.0);
+        let lease = Arc::new(Lease { id, ttl, owner: self.by(), allocations: OrdMap::new() });
+        self.state.leases.insert(id, lease.clone());
+        self.events.push(Event::LeaseGranted(lease.clone()));
+        Ok(Outcome::Lease(lease))
+    }
+
+    /// Ends a lease. Each of its allocations is orphaned or freed, in the order of their names.
+    pub(crate) fn end_lease(&mut self, id: LeaseId, expired: bool) -> Result<Outcome, Refusal> {
+        let Some(lease) = self.state.lease(id).cloned() else {
+            return Ok(Outcome::LeaseEnded(None));
+        };
+        let how = if expired { "expired" } else { "was revoked" };
+        for name in lease.allocations.keys() {
+            if let Some(held) = self.state.allocation(name).cloned() {
+                self.linger_or_free(&held, Cause::LeaseEnded, format!("lease {id} {how}"))?;
+            }
+        }
+        self.state.leases.remove(&id);
+        self.events.push(Event::LeaseEnded { lease: lease.clone(), expired });
+        Ok(Outcome::LeaseEnded(Some(lease)))
+    }
+
+    /// Checks that the lease exists and can take one more allocation, besides `planned` ones of the same gang.
+    pub(super) fn check_lease(&self, id: Option<LeaseId>, planned: usize) -> Result<(), Refusal> {
+        let Some(id) = id else { return Ok(()) };
+        let lease = self.state.lease(id).ok_or(Refusal::NoLease(id))?;
+        if lease.allocations.len() + planned >= LEASE_ALLOCATIONS_MAX {
+            return Err(Refusal::LeaseFull { lease: id, limit: LEASE_ALLOCATIONS_MAX });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,204 @@
+//! Rules for taking ports and GPUs out of use, and for putting them back.
+
+use std::sync::Arc;
+
+use super::change::{Actor, Change};
+use crate::limits::{
+    GPU_INDEX_MAX, GPU_TEXT_MAX_BYTES, GPUS_PER_WORKER_MAX, QUARANTINE_PORTS_MAX, REASON_MAX_BYTES,
+};
+use crate::name::{Invalid, Port, Revision, WorkerName, check_text};
+use crate::outcome::Outcome;
+use crate::ports::{PortUnavailable, Quarantine, Source};
+use crate::refusal::Refusal;
+use crate::worker::Worker;
+
+/// A GPU to quarantine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SuspectGpu {
+    pub index: u32,
+    /// The UUID of the GPU that had the problem. If another GPU has taken its index since, that one is not
+    /// quarantined. `None` means whichever GPU has this index.
+    pub uuid: Option<String>,
+    pub reason: String,
+}
+
+impl Change<'_> {
+    /// Quarantines ports. An operator's request fails if a port is held or reserved. The leader's request skips
+    /// such ports: they may have been granted after the agent looked.
+    pub(crate) fn quarantine(
+        &mut self,
+        name: &WorkerName,
+        ports: &[Port],
+        reason: &str,
+        by: Actor,
+    ) -> Result<Outcome, Refusal> {
+        let (source, since) = (source_of(by), self.revision);
+        self.change_each(name, ports, |worker, port| {
+            let number = port.get();
+            let pool = worker.pool_of_mut(number);
+            let pool = pool.ok_or_else(|| not_free(name, *port, PortUnavailable::Unmanaged))?;
+            if is_kept(pool.quarantine_of(number), source) {
+                return Ok(false);
+            }
+            match pool.taken(number) {
+                None | Some(PortUnavailable::Quarantined(_) | PortUnavailable::Closing) => {
+                    pool.quarantine(number, Quarantine { reason: reason.into(), source, since });
+                    Ok(true)
+                }
+                // The port was granted after the agent looked.
+                Some(_) if source == Source::Observed => Ok(false),
+                Some(taken) => Err(not_free(name, *port, taken)),
+            }
+        })
+    }
+
+    /// Puts quarantined and closing ports back into use. Ports that the actor may not lift are skipped (see
+    /// `may_lift`).
+    pub(crate) fn lift(
+        &mut self,
+        name: &WorkerName,
+        ports: &[Port],
+        by: Actor,
+        seen: Revision,
+    ) -> Result<Outcome, Refusal> {
+        let known = self.state.revision;
+        self.change_each(name, ports, |worker, port| {
+            let number = port.get();
+            let pool = worker.pool_of_mut(number);
+            let pool = pool.ok_or_else(|| not_free(name, *port, PortUnavailable::Unmanaged))?;
+            let may = match pool.quarantine_of(number) {
+                Some(quarantine) => may_lift(quarantine, by, seen, known),
+                None => {
+                    let closing = pool.closing_since(number);
+                    by == Actor::Operator
+                        || closing.is_some_and(|since| (since..=known).contains(&seen))
+                }
+            };
+            Ok(may && pool.lift(number))
+        })
+    }
+
+    /// Quarantines GPUs. Their current holders keep them.
+    pub(crate) fn quarantine_gpus(
+        &mut self,
+        name: &WorkerName,
+        gpus: &[SuspectGpu],
+        by: Actor,
+    ) -> Result<Outcome, Refusal> {
+        let (source, since) = (source_of(by), self.revision);
+        self.change_each(name, gpus, |worker, SuspectGpu { index, uuid, reason }| {
+            let found = worker.spec.gpus.iter().find(|gpu| gpu.index == *index);
+            match (found, uuid) {
+                // The GPU was replaced or removed after the agent had looked at it.
+                (found, Some(uuid)) if found.is_none_or(|found| found.uuid != *uuid) => {
+                    return Ok(false);
+                }
+                (None, _) => return Err(no_gpu(name, *index)),
+                (Some(_), _) => {}
+            }
+            if is_kept(worker.gpu_quarantine(*index), source) {
+                return Ok(false);
+            }
+            let quarantine = Quarantine { reason: reason.clone(), source, since };
+            worker.quarantined_gpus.insert(*index, Arc::new(quarantine));
+            Ok(true)
+        })
+    }
+
+    /// Puts quarantined GPUs back into use. GPUs that the actor may not lift are skipped (see `may_lift`).
+    pub(crate) fn lift_gpus(
+        &mut self,
+        name: &WorkerName,
+        gpus: &[u32],
+        by: Actor,
+        seen: Revision,
+    ) -> Result<Outcome, Refusal> {
+        let known = self.state.revision;
+        self.change_each(name, gpus, |worker, index| match worker.gpu_quarantine(*index) {
+            Some(quarantine) if may_lift(quarantine, by, seen, known) => {
+                worker.quarantined_gpus.remove(index);
+                Ok(true)
+            }
+            None if by == Actor::Operator && worker.gpus.iter().all(|g| g.index != *index) => {
+                Err(no_gpu(name, *index))
+            }
+            _ => Ok(false),
+        })
+    }
+
+    /// Calls `change` with a copy of the worker for each of these ports or GPUs. `change` returns whether it has
+    /// changed the copy. The copy replaces the worker if there was a change and no refusal.
+    fn change_each<T>(
+        &mut self,
+        name: &WorkerName,
+        items: &[T],
+        change: impl Fn(&mut Worker, &T) -> Result<bool, Refusal>,
+    ) -> Result<Outcome, Refusal> {
+        let worker = self.worker(name)?;
+        let mut next = Worker { version: self.revision, ..Worker::clone(&worker) };
+        let mut changed = false;
+        for item in items {
+            changed |= change(&mut next, item)?;
+        }
+        Ok(if changed { self.put_worker(next) } else { Outcome::Worker(worker) })
+    }
+}
+
+fn source_of(by: Actor) -> Source {
+    match by {
+        Actor::Operator => Source::Operator,
+        Actor::Leader(_) => Source::Observed,
+    }
+}
+
+/// Whether an existing quarantine stays when the same port or GPU is quarantined again. Only an operator
+/// replaces the quarantine of another source.
+fn is_kept(existing: Option<&Quarantine>, source: Source) -> bool {
+    existing.is_some_and(|q| q.source == source || source != Source::Operator)
+}
+
+/// Whether the actor may lift a quarantine. An operator may lift any. The leader may lift one that no operator
+/// set and that the agent knew when it looked: `seen` is the table revision that the agent had, and `known` is
+/// the current one.
+fn may_lift(quarantine: &Quarantine, by: Actor, seen: Revision, known: Revision) -> bool {
+    let was_seen = (quarantine.since..=known).contains(&seen);
+    by == Actor::Operator || (quarantine.source != Source::Operator && was_seen)
+}
+
+fn no_gpu(worker: &WorkerName, index: u32) -> Refusal {
+    Invalid::new("gpus", index, format!("the index of a GPU of worker {worker}")).into()
+}
+
+fn not_free(worker: &WorkerName, port: Port, taken: PortUnavailable) -> Refusal {
+    Refusal::PortNotFree { worker: worker.clone(), port, taken }
+}
+
+pub(crate) fn check_port_count(ports: &[Port]) -> Result<(), Invalid> {
+    match ports.len() {
+        1..=QUARANTINE_PORTS_MAX => Ok(()),
+        n => Err(Invalid::new("ports", n, format!("1 to {QUARANTINE_PORTS_MAX} ports"))),
+    }
+}
+
+pub(crate) fn check_suspect_gpus(gpus: &[SuspectGpu]) -> Result<(), Invalid> {
+    check_gpu_indexes(gpus.iter().map(|gpu| gpu.index))?;
+    gpus.iter().enumerate().try_for_each(|(i, SuspectGpu { uuid, reason, .. })| {
+        let uuid = uuid.as_deref().unwrap_or_default();
+        check_text(&format!("gpus[{i}].uuid"), uuid, GPU_TEXT_MAX_BYTES)?;
+        check_text("reason", reason, REASON_MAX_BYTES)
+    })
+}
+
+pub(crate) fn check_gpu_indexes(
+    indexes: impl ExactSizeIterator<Item = u32>,
+) -> Result<(), Invalid> {
+    if !(1..=GPUS_PER_WORKER_MAX).contains(&indexes.len()) {
+        let limit = format!("1 to {GPUS_PER_WORKER_MAX} GPUs");
+        return Err(Invalid::new("gpus", indexes.len(), limit));
+    }
+    let mut indexes = indexes;
+    match indexes.find(|index| *index > GPU_INDEX_MAX) {
+        Some(index) => Err(Invalid::new("gpus.index", index, format!("0 to {GPU_INDEX_MAX}"))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,209 @@
+//! Rules for the end of an allocation: its holder or an operator releases it, or the leader reclaims it.
+
+use std::sync::Arc;
+
+use portwarden_planted::{self as planted, Bug};
+
+use super::change::{Change, check_token};
+use crate::allocation::{
+    Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Tombstone,
+};
+use crate::name::{InstanceName, Revision, Token};
+use crate::outcome::{Event, Outcome};
+use crate::refusal::Refusal;
+use crate::worker::{Identity, Worker, WorkerPhase};
+
+/// The right by which an allocation is released.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Authority {
+    /// The holder reports that the instance has ended.
+    Holder(Token),
+    /// An operator overrides the holder. The table keeps the reason in a tombstone.
+    Operator { reason: String },
+    /// The holder reports that the instance has ended and that its ports are closed. The ports are free at
+    /// once, without a check by the agent.
+    HolderSawClosed(Token),
+}
+
+/// The reason why the leader takes an allocation back.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReclaimReason {
+    /// The holder did not confirm the allocation in time. The instance may still run, so on a worker with an
+    /// agent the allocation becomes `Lingering` instead of being freed.
+    Unconfirmed,
+    /// The worker's agent has seen that the instance has ended. `identity` is the worker's identity at that
+    /// time, and `seen` is the table revision that the agent had when it looked.
+    Gone { identity: Identity, seen: Revision, reason: String },
+}
+
+impl Change<'_> {
+    /// Releases an allocation for its holder or an operator. This succeeds even if the allocation does not
+    /// exist any more.
+    pub(crate) fn release(
+        &mut self,
+        name: &InstanceName,
+        authority: &Authority,
+    ) -> Result<Outcome, Refusal> {
+        let Some(held) = self.state.allocation(name).cloned() else {
+            return Ok(Outcome::Released(None));
+        };
+        let why = match authority {
+            Authority::Holder(token) | Authority::HolderSawClosed(token) => {
+                let token = if planted::is(Bug::ReleaseIgnoresToken) { &held.token } else { token };
+                check_token(&held, *token)?;
+                ReleaseReason::ByHolder
+            }
+            Authority::Operator { reason } => ReleaseReason::Forced { reason: reason.clone() },
+        };
+        self.free(&held, why, matches!(authority, Authority::HolderSawClosed(_)));
+        Ok(Outcome::Released(Some(held)))
+    }
+
+    /// Takes an allocation back at the request of the leader.
+    ///
+    /// The leader decided on this some time ago, so the allocation must still have the same version. If the
+    /// decision rests on an agent's report, the agent must have known that version when it looked (field
+    /// failures kubernetes-54885, kubernetes-64349).
+    pub(crate) fn reclaim(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        version: Revision,
+        ground: &ReclaimReason,
+    ) -> Result<Outcome, Refusal> {
+        let held = self.allocation_with_token(name, token)?;
+        if held.version != version {
+            let name = name.clone();
+            return Err(Refusal::WrongVersion { name, given: version, held: held.version });
+        }
+        let worker = self.worker_of(&held)?;
+        if let Some(what) = self.reclaim_objection(&held, &worker, ground) {
+            return Err(Refusal::NotProven { name: name.clone(), what: what.into() });
+        }
+        match ground {
+            ReclaimReason::Unconfirmed => {
+                let reason = format!("not confirmed within {}", held.confirm_within);
+                self.linger_or_free(&held, Cause::Unconfirmed, reason)
+            }
+            ReclaimReason::Gone { reason, .. } => {
+                let why = ReleaseReason::Reclaimed { cause: Cause::Gone, reason: reason.clone() };
+                self.free(&held, why, false);
+                Ok(Outcome::Released(Some(held)))
+            }
+        }
+    }
+
+    /// Describes why the reason is not sufficient to reclaim the allocation; `None` if it is.
+    ///
+    /// A `Reserved` allocation is never reclaimed as gone, not even after a reboot: its instance may not have
+    /// started yet. It ends when its time to confirm is over.
+    fn reclaim_objection(
+        &self,
+        held: &Allocation,
+        worker: &Worker,
+        ground: &ReclaimReason,
+    ) -> Option<&'static str> {
+        let reserved = held.phase == Phase::Reserved;
+        let is_of_worker = |identity: &Identity| {
+            worker.spec.identity.as_ref().is_some_and(|own| own.is_same_namespace(identity))
+        };
+        match ground {
+            ReclaimReason::Unconfirmed => (!reserved).then_some("it is no longer RESERVED"),
+            ReclaimReason::Gone { .. } if reserved => Some("its holder may still be starting"),
+            ReclaimReason::Gone { identity, .. } if !is_of_worker(identity) => {
+                Some("the agent looked on another worker or during another boot")
+            }
+            ReclaimReason::Gone { .. } if worker.phase == WorkerPhase::Lost => {
+                Some("the worker's agent no longer reports")
+            }
+            ReclaimReason::Gone { seen, .. } if *seen < held.version => {
+                Some("it changed after the agent looked")
+            }
+            ReclaimReason::Gone { seen, .. } if *seen > self.state.revision => {
+                Some("the agent sent a revision that does not exist yet")
+            }
+            ReclaimReason::Gone { .. } => None,
+        }
+    }
+
+    /// Handles the loss of a holder, which did not confirm in time or let its lease end. The instance may still
+    /// be running.
+    ///
+    /// On a worker with an agent, the allocation becomes `Lingering` and keeps its ports and GPUs until the
+    /// agent has evidence that the instance has ended. Without an agent there will be no evidence, so the
+    /// allocation is freed at once.
+    pub(super) fn linger_or_free(
+        &mut self,
+        held: &Arc<Allocation>,
+        cause: Cause,
+        reason: String,
+    ) -> Result<Outcome, Refusal> {
+        let watched = self.worker(&held.worker)?.has_agent();
+        let watched = watched && !planted::is(Bug::LeaseLossFrees);
+        if !watched {
+            self.free(held, ReleaseReason::Reclaimed { cause, reason }, false);
+            return Ok(Outcome::Released(Some(held.clone())));
+        }
+        let from = held.holder_version();
+        Ok(Outcome::Lingers(self.put_changed_allocation(Allocation {
+            phase: Phase::Lingering,
+            reason: Some(reason.into()),
+            lease: None,
+            last_change: Some(LastChange { from, kind: ChangeKind::Lingered { cause } }),
+            ..Allocation::clone(held)
+        })))
+    }
+
+    /// Removes an allocation and gives back all ports and GPUs that it holds. Every path that ends an
+    /// allocation leads here (field failure kubernetes-120536).
+    ///
+    /// On a worker with an agent, the ports become closing, and are free once the agent has seen them closed.
+    /// With `seen_closed`, the holder has already checked this, and the ports are free at once.
+    pub(super) fn free(&mut self, held: &Arc<Allocation>, why: ReleaseReason, seen_closed: bool) {
+        let name = held.name();
+        let closing = (!seen_closed).then_some(self.revision);
+        self.state.change_worker(&held.worker, |worker| {
+            let closing = closing.filter(|_| worker.has_agent());
+            for port in &held.ports {
+                free_port(worker, name, port.number, closing);
+            }
+            for gpu in &mut worker.gpus {
+                gpu.free(name);
+            }
+            worker.held_memory_bytes -= held.claim.memory_bytes;
+            worker.allocations.remove(name);
+        });
+        self.state.drop_allocation(held.name());
+        self.state.fence.record(name, &held.claim.uid, self.revision);
+        if why != ReleaseReason::ByHolder {
+            let tombstone = Tombstone {
+                revision: self.revision,
+                at: self.at,
+                worker: held.worker.clone(),
+                token: held.token,
+                why: why.clone(),
+                by: self.by(),
+            };
+            self.state.add_tombstone(held.name().clone(), tombstone);
+        }
+        self.events.push(Event::Released { allocation: held.clone(), why });
+    }
+}
+
+/// Frees a port if the allocation still holds it. It may have lost the port to a quarantine. With `closing`,
+/// the port is closing from that revision on, and free once the agent has seen it closed.
+pub(super) fn free_port(
+    worker: &mut Worker,
+    holder: &InstanceName,
+    number: u16,
+    closing: Option<Revision>,
+) {
+    if let Some(pool) = worker.pool_of_mut(number)
+        && pool.holder(number) == Some(holder)
+    {
+        match closing {
+            Some(since) => pool.mark_closing(number, since),
+            None => pool.free(number),
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Rules for workers: their registration, changes of their specs and phases, and their removal.
+
+use std::sync::Arc;
+
+use super::change::{Actor, Change, check_room};
+use crate::allocation::{Allocation, Cause, Phase, ReleaseReason};
+use crate::limits::WORKERS_MAX;
+use crate::name::{Invalid, WorkerName};
+use crate::outcome::{Event, Outcome};
+use crate::refusal::Refusal;
+use crate::state::uuids;
+use crate::worker::{GpuSpec, Worker, WorkerPatch, WorkerPhase, WorkerSpec};
+
+impl Change<'_> {
+    pub(crate) fn register(
+        &mut self,
+        name: &WorkerName,
+        spec: &WorkerSpec,
+    ) -> Result<Outcome, Refusal> {
+        if let Some(worker) = self.state.worker(name) {
+            // A registration without an identity, for example by an operator, keeps the one that the agent
+            // sent.
+            let identity = spec.identity.clone().or_else(|| worker.spec.identity.clone());
+            return self.replace_spec(name, WorkerSpec { identity, ..spec.clone() });
+        }
+        self.check_owners(name, spec)?;
+        check_room("workers", self.state.worker_count(), 1, WORKERS_MAX)?;
+        Ok(self.put_worker(Worker::new(name.clone(), spec.clone(), self.revision)))
+    }
+
+    pub(crate) fn update(
+        &mut self,
+        name: &WorkerName,
+        patch: &WorkerPatch,
+    ) -> Result<Outcome, Refusal> {
+        let spec = patch.onto(&self.worker(name)?.spec);
+        spec.validate()?;
+        self.replace_spec(name, spec)
+    }
+
+    /// Replaces the spec of a worker. The change is refused if it would remove a port or GPU that is held, or
+    /// take one that belongs to another worker.
+    ///
+    /// If the identity changes to another network namespace, a new agent takes the worker over. This is refused
+    /// while the old agent still reports.
+    fn replace_spec(&mut self, name: &WorkerName, spec: WorkerSpec) -> Result<Outcome, Refusal> {
+        let worker = self.worker(name)?;
+        if *worker.spec == spec {
+            return Ok(Outcome::Worker(worker));
+        }
+        self.check_owners(name, &spec)?;
+        if let Some(what) = worker.describe_loss(&spec) {
+            return Err(Refusal::WouldLose { worker: name.clone(), what });
+        }
+        let next = worker.with_spec(spec, self.revision);
+        let (old, new) = match (&worker.spec.identity, &next.spec.identity) {
+            (Some(old), Some(new)) if !old.is_same_namespace(new) => (old, new),
+            _ => return Ok(self.put_worker(next)),
+        };
+        // The leader's timers set `Lost` when the old agent stops reporting, so no clock is needed here. An
+        // `Unverified` worker comes from a backup, which may contain an earlier boot of the same machine.
+        if !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified) {
+            return Err(Refusal::AgentReports { worker: name.clone(), held: old.clone() });
+        }
+        let is_same_boot = new.boot_id == old.boot_id;
+        let outcome = self.put_worker(next);
+        if is_same_boot {
+            self.end_namespace(&worker)?;
+        }
+        Ok(outcome)
+    }
+
+    /// Orphans the started allocations of a worker whose agent came back in another network namespace of the
+    /// same boot. This happens when the container of the worker restarts. The allocations become `Lingering`
+    /// until the agent has seen that their instances have ended. Allocations that are still `Reserved` stay as
+    /// they are.
+    fn end_namespace(&mut self, worker: &Worker) -> Result<(), Refusal> {
+        for name in worker.allocations.keys() {
+            let started = |held: &&Arc<Allocation>| held.phase != Phase::Reserved;
+            if let Some(held) = self.state.allocation(name).filter(started).cloned() {
+                let reason = "the network namespace of its worker has ended".into();
+                self.linger_or_free(&held, Cause::NamespaceEnded, reason)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no other worker has the GPUs or the network namespace of this spec, nor the same ports at
+    /// the same address.
+    fn check_owners(&self, name: &WorkerName, spec: &WorkerSpec) -> Result<(), Refusal> {
+        let indexes = &self.state.indexes;
+        let taken = |what, value: &str, owner: Option<&WorkerName>| match owner {
+            Some(owner) if owner != name => {
+                Err(Refusal::IdentityTaken { what, value: value.to_string(), owner: owner.clone() })
+            }
+            _ => Ok(()),
+        };
+        for uuid in uuids(spec) {
+            taken("GPU", uuid, indexes.gpu_owner.get(uuid))?;
+        }
+        self.check_machine(name, spec)?;
+        match self.state.first_overlap(name, spec) {
+            Some((range, rival)) => Err(Refusal::AddressTaken {
+                address: spec.address.clone(),
+                range: range.clone(),
+                rival: rival.clone(),
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that no other worker has the network namespace of this spec, or one of its GPUs without a UUID. A
+    /// GPU without a UUID is identified by the boot and its index.
+    fn check_machine(&self, name: &WorkerName, spec: &WorkerSpec) -> Result<(), Refusal> {
+        let Some(identity) = &spec.identity else { return Ok(()) };
+        let others = self.state.workers_of_boot(&identity.boot_id);
+        for other in others.filter(|other| other.name != *name) {
+            if let Some((what, value)) = shared_by(spec, &other.spec) {
+                return Err(Refusal::IdentityTaken { what, value, owner: other.name.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets the phase of a worker, or the phase that it returns to.
+    ///
+    /// An operator's phase takes effect at once, except on a `Lost` or `Unverified` worker, where it is stored
+    /// in `phase_before`. The leader switches between `Lost` and `phase_before`, and does not change an
+    /// `Unverified` worker.
+    pub(crate) fn set_phase(
+        &mut self,
+        name: &WorkerName,
+        asked: WorkerPhase,
+        by: Actor,
+    ) -> Result<Outcome, Refusal> {
+        let worker = self.worker(name)?;
+        if asked == WorkerPhase::Lost && !worker.has_agent() {
+            // No agent would report again and end this phase.
+            return Err(Invalid::new(
+                "phase",
+                asked.name(),
+                "a phase other than LOST, because the worker has no agent",
+            )
+            .into());
+        }
+        let away = matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified);
+        let phases = match by {
+            Actor::Operator if away => (worker.phase, asked),
+            Actor::Operator => (asked, asked),
+            Actor::Leader(_) if worker.phase == WorkerPhase::Unverified => {
+                (worker.phase, worker.phase_before)
+            }
+            Actor::Leader(_) if asked == WorkerPhase::Lost => (asked, worker.phase_before),
+            Actor::Leader(_) => (worker.phase_before, worker.phase_before),
+        };
+        Ok(self.put_phases(&worker, phases))
+    }
+
+    /// Returns an `Unverified` worker to the phase that it had before the restore. In other phases, this
+    /// changes nothing.
+    pub(crate) fn verify(&mut self, name: &WorkerName) -> Result<Outcome, Refusal> {
+        let worker = self.worker(name)?;
+        let phases = match worker.phase {
+            WorkerPhase::Unverified => (worker.phase_before, worker.phase_before),
+            phase => (phase, worker.phase_before),
+        };
+        Ok(self.put_phases(&worker, phases))
+    }
+
+    fn put_phases(
+        &mut self,
+        worker: &Arc<Worker>,
+        (phase, phase_before): (WorkerPhase, WorkerPhase),
+    ) -> Outcome {
+        if (worker.phase, worker.phase_before) == (phase, phase_before) {
+            return Outcome::Worker(worker.clone());
+        }
+        let version = self.revision;
+        self.put_worker(Worker { phase, phase_before, version, ..Worker::clone(worker) })
+    }
+
+    /// Removes a worker. With `force`, this first frees all its allocations; without it, they are a reason to
+    /// refuse.
+    pub(crate) fn remove_worker(
+        &mut self,
+        name: &WorkerName,
+        force: Option<&str>,
+    ) -> Result<Outcome, Refusal> {
+        let Some(worker) = self.state.worker(name).cloned() else {
+            return Ok(Outcome::WorkerRemoved { removed: false });
+        };
+        if let Some(reason) = force {
+            for holder in worker.allocations.keys() {
+                if let Some(held) = self.state.allocation(holder).cloned() {
+                    let why = ReleaseReason::Forced { reason: reason.into() };
+                    self.free(&held, why, false);
+                }
+            }
+        } else if let Some((example, ())) = worker.allocations.get_min() {
+            return Err(Refusal::WorkerInUse {
+                worker: name.clone(),
+                count: worker.allocations.len() as u64,
+                example: example.clone(),
+            });
+        }
+        self.state.drop_worker(name);
+        self.events.push(Event::WorkerRemoved(name.clone()));
+        Ok(Outcome::WorkerRemoved { removed: true })
+    }
+}
+
+/// Checks that the actor may set this phase. An operator cannot set `Lost`, and the leader cannot set
+/// `Cordoned` or `Draining`. No command sets `Unverified`; only a restore from a backup does.
+pub(crate) fn check_phase_change(by: Actor, phase: WorkerPhase) -> Result<(), Invalid> {
+    use WorkerPhase::{Cordoned, Draining, Lost, Ready};
+    match (by, phase) {
+        (Actor::Operator, Ready | Cordoned | Draining) | (Actor::Leader(_), Ready | Lost) => Ok(()),
+        (Actor::Operator, _) => {
+            Err(Invalid::new("phase", phase.name(), "READY, CORDONED or DRAINING"))
+        }
+        (Actor::Leader(_), _) => Err(Invalid::new("phase", phase.name(), "READY or LOST")),
+    }
+}
+
+/// Finds a network namespace or a GPU that is part of both specs, and returns its kind and its name.
+fn shared_by(a: &WorkerSpec, b: &WorkerSpec) -> Option<(&'static str, String)> {
+    let (Some(own), Some(other)) = (&a.identity, &b.identity) else { return None };
+    if own.is_same_namespace(other) {
+        return Some(("network namespace", format!("{}:{}", own.machine_id, own.namespace)));
+    }
+    if own.boot_id != other.boot_id {
+        return None;
+    }
+    let is_shared = |gpu: &&GpuSpec| {
+        let same = b.gpus.iter().find(|other| other.index == gpu.index);
+        same.is_some_and(|same| gpu.uuid.is_empty() || same.uuid.is_empty())
+    };
+    let gpu = a.gpus.iter().find(is_shared)?;
+    Some(("GPU", format!("{} of boot {} (give UUIDs if they differ)", gpu.index, own.boot_id)))
+}

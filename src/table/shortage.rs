@@ -1,0 +1,322 @@
+//! The reasons why a claim does not fit, and their messages.
+
+use super::allocation::after_colon;
+use super::name::{InstanceName, Port, RangeName, WorkerName};
+use super::ports::PortUnavailable;
+
+/// The reason why a claim could not be placed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Shortage {
+    #[error("worker {worker} {lack}")]
+    OnWorker { worker: WorkerName, lack: Lack },
+    /// No worker that the selector matches can serve the claim. The search is bounded: it tried `looked_at` of
+    /// the `candidates`.
+    #[error("{}", describe_selection(*.looked_at, *.candidates, *.not_ready, .reasons))]
+    OnSelection {
+        looked_at: u64,
+        candidates: u64,
+        /// Workers of the whole cluster that are not `Ready`. They are not candidates.
+        not_ready: u64,
+        /// For each missing resource, the number of workers that lack it. The most frequent comes first, and
+        /// equally frequent ones are in the order of [`LackKind`].
+        reasons: Vec<(LackKind, u64)>,
+    },
+}
+
+/// The reason why a claim does not fit on one worker. The text continues a sentence that begins with "worker
+/// w1".
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Lack {
+    #[error("has no port range")]
+    NoRanges,
+    #[error("has no port range {0}")]
+    NoRange(RangeName),
+    #[error("cannot grant port {port}, which is {}", describe_taken(.taken))]
+    Port { port: Port, taken: PortUnavailable },
+    #[error(
+        "has {} in range {range}; {wanted} requested ({held} held{}; {quarantined} quarantined; {reserved} reserved{})",
+        number_of(u64::from(*.free), "free port"), by(.holders), describe_closing(*.closing)
+    )]
+    Ports {
+        range: RangeName,
+        wanted: u32,
+        free: u32,
+        held: u32,
+        quarantined: u32,
+        reserved: u32,
+        /// Released ports that the worker's agent has not seen closed yet.
+        closing: u32,
+        /// Some of the allocations that hold the ports.
+        holders: Vec<InstanceName>,
+    },
+    #[error(
+        "has {} in range {range}, at most {longest} in a row; {wanted} in a row requested{}",
+        number_of(u64::from(*.free), "free port"),
+        if .longest_once_closed > .longest {
+            format!(" ({longest_once_closed} in a row once its released ports are seen closed)")
+        } else {
+            String::new()
+        }
+    )]
+    Band {
+        range: RangeName,
+        wanted: u32,
+        longest: u32,
+        /// The longest run once all closing ports are free.
+        longest_once_closed: u32,
+        free: u32,
+    },
+    #[error("has no GPU {0}")]
+    NoGpu(u32),
+    #[error("has {} of {} free on GPU {index}; {} requested{}",
+        size(*.free_bytes), size(*.memory_bytes), size(*.wanted_bytes), in_use_by(.holders))]
+    GpuMemory {
+        index: u32,
+        wanted_bytes: u64,
+        free_bytes: u64,
+        memory_bytes: u64,
+        holders: Vec<InstanceName>,
+    },
+    #[error("cannot grant GPU {index}, which is quarantined{}", after_colon(.reason))]
+    GpuQuarantined { index: u32, reason: String },
+    #[error("cannot share GPU {index}, which reports no memory size: request it whole (exclusive)")]
+    GpuSizeUnknown { index: u32 },
+    #[error("cannot grant GPU {index} exclusively{}", in_use_by(.holders))]
+    GpuBusy { index: u32, holders: Vec<InstanceName> },
+    #[error("{}{}", describe_gpus(*.wanted, *.fitting, *.total, *.most_free_bytes, .holders), describe_quarantined(*.quarantined))]
+    Gpus {
+        wanted: u32,
+        fitting: u32,
+        total: u32,
+        quarantined: u32,
+        most_free_bytes: u64,
+        /// Some of the allocations that hold the GPUs.
+        holders: Vec<InstanceName>,
+    },
+    #[error("{}; {} requested", describe_memory(*.free_bytes, *.memory_bytes), size(*.wanted_bytes))]
+    Memory { wanted_bytes: u64, free_bytes: u64, memory_bytes: u64 },
+}
+
+/// The kind of a [`Lack`], without its details, so that workers can be counted by it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LackKind {
+    Labels,
+    NoRange,
+    PortTaken,
+    Ports,
+    Band,
+    NoGpu,
+    GpuMemory,
+    GpuBusy,
+    Gpus,
+    /// Enough ports were released, but the worker's agent has not seen them closed yet.
+    Closing,
+    GpuQuarantined,
+    GpuSizeUnknown,
+    Memory,
+}
+
+impl LackKind {
+    /// A stable name for programs.
+    pub fn name(self) -> &'static str {
+        self.name_and_text().0
+    }
+
+    pub fn text(self) -> &'static str {
+        self.name_and_text().1
+    }
+
+    fn name_and_text(self) -> (&'static str, &'static str) {
+        match self {
+            LackKind::Labels => ("labels", "the labels do not match"),
+            LackKind::NoRange => ("range", "there is no such port range"),
+            LackKind::PortTaken => ("port", "the port is not free"),
+            LackKind::Ports => ("ports", "too few free ports"),
+            LackKind::Band => ("band", "too few free ports in a row"),
+            LackKind::NoGpu => ("gpu", "there is no such GPU"),
+            LackKind::GpuMemory => ("gpu_memory", "too little free GPU memory"),
+            LackKind::GpuBusy => ("idle_gpu", "the GPU is in use"),
+            LackKind::Gpus => ("gpus", "too few suitable GPUs"),
+            LackKind::Closing => ("closing", "released ports not seen closed yet"),
+            LackKind::GpuQuarantined => ("gpu_quarantined", "the GPU is quarantined"),
+            LackKind::GpuSizeUnknown => {
+                ("gpu_size_unknown", "the GPU reports no memory size and can only be held whole")
+            }
+            LackKind::Memory => ("memory", "too little free host memory"),
+        }
+    }
+}
+
+impl Lack {
+    /// Some of the allocations that hold the missing ports or GPUs.
+    pub fn holders(&self) -> &[InstanceName] {
+        match self {
+            Lack::Port { taken: PortUnavailable::Held(holder), .. } => std::slice::from_ref(holder),
+            Lack::Ports { holders, .. }
+            | Lack::GpuMemory { holders, .. }
+            | Lack::GpuBusy { holders, .. }
+            | Lack::Gpus { holders, .. } => holders,
+            Lack::NoRanges
+            | Lack::NoRange(_)
+            | Lack::Port { .. }
+            | Lack::Band { .. }
+            | Lack::NoGpu(_)
+            | Lack::GpuQuarantined { .. }
+            | Lack::GpuSizeUnknown { .. }
+            | Lack::Memory { .. } => &[],
+        }
+    }
+
+    /// Whether the shortage is temporary: it ends as soon as the worker's agent has seen the released ports
+    /// closed.
+    pub fn is_temporary(&self) -> bool {
+        match self {
+            Lack::Port { taken, .. } => *taken == PortUnavailable::Closing,
+            Lack::Ports { wanted, free, closing, .. } => free + closing >= *wanted,
+            Lack::Band { wanted, longest_once_closed, .. } => longest_once_closed >= wanted,
+            _ => false,
+        }
+    }
+
+    pub fn kind(&self) -> LackKind {
+        match self {
+            _ if self.is_temporary() => LackKind::Closing,
+            Lack::NoRanges | Lack::NoRange(_) => LackKind::NoRange,
+            Lack::Port { .. } => LackKind::PortTaken,
+            Lack::Ports { .. } => LackKind::Ports,
+            Lack::Band { .. } => LackKind::Band,
+            Lack::NoGpu(_) => LackKind::NoGpu,
+            Lack::GpuMemory { .. } => LackKind::GpuMemory,
+            Lack::GpuBusy { .. } => LackKind::GpuBusy,
+            Lack::Gpus { .. } => LackKind::Gpus,
+            Lack::GpuQuarantined { .. } => LackKind::GpuQuarantined,
+            Lack::GpuSizeUnknown { .. } => LackKind::GpuSizeUnknown,
+            Lack::Memory { .. } => LackKind::Memory,
+        }
+    }
+}
+
+impl Shortage {
+    /// Whether the shortage is temporary, as in [`Lack::is_temporary`], on at least one worker.
+    pub fn is_temporary(&self) -> bool {
+        match self {
+            Shortage::OnWorker { lack, .. } => lack.is_temporary(),
+            Shortage::OnSelection { reasons, .. } => {
+                reasons.iter().any(|(kind, _)| *kind == LackKind::Closing)
+            }
+        }
+    }
+}
+
+fn describe_closing(closing: u32) -> String {
+    match closing {
+        0 => String::new(),
+        _ => format!("; {closing} released and not seen closed yet"),
+    }
+}
+
+fn describe_memory(free_bytes: u64, memory_bytes: u64) -> String {
+    match memory_bytes {
+        0 => "has no host memory to reserve (see --memory of the worker)".into(),
+        _ => format!("has {} of {} host memory free", size(free_bytes), size(memory_bytes)),
+    }
+}
+
+fn describe_quarantined(gpus: u32) -> String {
+    if gpus == 0 { String::new() } else { format!("; {gpus} quarantined") }
+}
+
+fn describe_gpus(
+    wanted: u32,
+    fitting: u32,
+    total: u32,
+    most_free_bytes: u64,
+    holders: &[InstanceName],
+) -> String {
+    let gpus = number_of(total.into(), "GPU");
+    match total {
+        0 => "has no GPUs".into(),
+        _ if total < wanted => format!("has {gpus}; {wanted} requested"),
+        _ => format!(
+            "has {gpus}, of which {fitting} can serve this request; {wanted} requested; at most {} are \
+             free on one GPU{}",
+            size(most_free_bytes),
+            in_use_by(holders)
+        ),
+    }
+}
+
+/// `1 free port`, `2 free ports`.
+pub(super) fn number_of(count: u64, what: &str) -> String {
+    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
+/// A number of bytes in the largest unit in which it is a whole number.
+fn size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    let whole = |(shift, _): &(u32, &str)| bytes > 0 && bytes.trailing_zeros() >= *shift;
+    match units.into_iter().find(whole) {
+        Some((shift, unit)) => format!("{} {unit}", bytes >> shift),
+        None => format!("{bytes} bytes"),
+    }
+}
+
+pub(super) fn describe_taken(taken: &PortUnavailable) -> String {
+    match taken {
+        PortUnavailable::Held(holder) => format!("held by {holder}"),
+        PortUnavailable::Quarantined(reason) if reason.is_empty() => "quarantined".into(),
+        PortUnavailable::Quarantined(reason) => format!("quarantined ({reason})"),
+        PortUnavailable::Reserved => "reserved".into(),
+        PortUnavailable::Closing => {
+            "released, but not seen closed by the worker's agent yet".into()
+        }
+        PortUnavailable::Unmanaged => "in none of the worker's ranges".into(),
+        PortUnavailable::OutOf(range) => format!("not in range {range}"),
+    }
+}
+
+fn describe_selection(
+    looked_at: u64,
+    candidates: u64,
+    not_ready: u64,
+    reasons: &[(LackKind, u64)],
+) -> String {
+    let mut text = match looked_at {
+        0 => "no ready worker matches the selector".into(),
+        1 => "1 worker was tried".into(),
+        _ if looked_at < candidates => {
+            format!("{looked_at} of {candidates} candidate workers were tried")
+        }
+        _ => format!("{looked_at} workers were tried"),
+    };
+    let reasons = reasons.iter().map(|(kind, count)| format!("{} on {count}", kind.text()));
+    let reasons = reasons.collect::<Vec<_>>().join(", ");
+    if !reasons.is_empty() {
+        text = format!("{text}: {reasons}");
+    }
+    match not_ready {
+        0 => text,
+        1 => format!("{text}; 1 worker of the cluster is not ready"),
+        _ => format!("{text}; {not_ready} workers of the cluster are not ready"),
+    }
+}
+
+/// How many holders a refusal names. The `holders` lists have at most one name more, which shows that there are
+/// more holders.
+pub(super) const HOLDERS_SHOWN: usize = 5;
+
+fn list(names: &[InstanceName]) -> String {
+    let shown: Vec<_> = names.iter().take(HOLDERS_SHOWN).map(InstanceName::as_str).collect();
+    let more = if names.len() > HOLDERS_SHOWN { " and more" } else { "" };
+    shown.join(", ") + more
+}
+
+/// Formats ` by a, b` for use after "held"; empty if there are no names.
+fn by(names: &[InstanceName]) -> String {
+    if names.is_empty() { String::new() } else { format!(" by {}", list(names)) }
+}
+
+/// Formats ` (in use by a, b)` for the end of a message; empty if there are no names.
+fn in_use_by(names: &[InstanceName]) -> String {
+    if names.is_empty() { String::new() } else { format!(" (in use by {})", list(names)) }
+}
