@@ -20,7 +20,7 @@ use crate::runner::{self, Args};
 const NOT_SIMULATED: &[Bug] = &[Bug::DependsOnProcess];
 
 /// The test targets that run for a bug that no simulation detects, as arguments of `cargo test`.
-const OTHER_TESTS: [&str; 3] = ["--test=table", "--lib", "--test=planted"];
+const OTHER_TESTS: [&str; 3] = ["--package=portwarden-table", "--lib", "--test=planted"];
 
 /// Check that the tests detect every planted bug
 #[derive(Debug, clap::Parser)]

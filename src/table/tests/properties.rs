@@ -15,7 +15,6 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};
 
-use super::make::*;
 use super::model::{Held, Host, Model, Slot};
 use super::*;
 
@@ -711,7 +710,7 @@ fn table_agrees_with_model_and_restored_copies() {
         let steps: String = ops.iter().map(|op| format!("  {op:?}\n")).collect();
         panic!(
             "{why}\n{copy_steps:?} of:\n{steps}\nrun it again with:\n  \
-             PORTWARDEN_SEED={seed} PORTWARDEN_CASES={cases} cargo test --test table agrees_with_model"
+             PORTWARDEN_SEED={seed} PORTWARDEN_CASES={cases} cargo test -p portwarden-table agrees_with_model"
         );
     }
     result.map_err(|e| e.to_string()).unwrap();

@@ -1,15 +1,14 @@
 //! The behavior of a feature level never changes. The test applies a fixed list of commands, and compares
-//! the results and the digests of the table with the recording of each level in `tests/golden/`.
+//! the results and the digests of the table with the recording of each level in `golden/`.
 //!
 //! Nodes of different versions apply the same log. If a digest changes here, the tables of such nodes would
 //! differ. So a change of `apply` needs a new feature level, with a new recording. Never overwrite the
 //! recording of a released level. To write the one of an unreleased level, run `PORTWARDEN_WRITE_GOLDEN=1
-//! cargo test --test table golden`.
+//! cargo test -p portwarden-table golden`.
 
 use std::fmt::Write;
 use std::path::PathBuf;
 
-use super::make::*;
 use super::*;
 
 /// The file with the recording of a level.

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::make::LEADER;
 use super::*;
 
 /// The whole table.
