@@ -237,7 +237,7 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
             add("reserved", reserved.to_string());
             add("closing", closing.to_string());
         }
-        Lack::Band { range, wanted, longest, longest_once_closed: _, free } => {
+        Lack::Contiguous { range, wanted, longest, longest_once_closed: _, free } => {
             add("range", range.to_string());
             add("wanted", wanted.to_string());
             add("free", free.to_string());

@@ -29,8 +29,9 @@ pub const JOIN_TOKENS: &str = "join:";
 impl AccessToken {
     /// Returns the caller that the token identifies.
     ///
-    /// Version 0.1.0 does not have the role `join`, and must be able to read the same log. So the table stores a join token as
-    /// that of a reader, and its name tells the two apart. Its caller can change nothing, and so is never in the log.
+    /// Version 0.1.0 does not have the role `join`, and must be able to read the same log. So the table stores a join
+    /// token as that of a reader, and its name tells the two apart. Its caller can change nothing, and so is never in
+    /// the log.
     pub fn caller(&self) -> Arc<Principal> {
         let is_join_token =
             self.principal.role == Role::Reader && self.principal.name.starts_with(JOIN_TOKENS);

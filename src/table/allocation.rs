@@ -78,7 +78,7 @@ pub struct Allocation {
     pub changed_by: Option<Arc<str>>,
     /// The number of ports that were replaced after a conflict.
     pub swaps: u32,
-    /// The last change, so that a repeated request for it returns the same result.
+    /// The last change, so that a retried request for it returns the same result.
     pub last_change: Option<LastChange>,
 }
 
@@ -281,8 +281,8 @@ impl Cause {
     }
 }
 
-/// The last change of an allocation. If a client repeats the request for it, the table recognises the repeat
-/// and returns the same result.
+/// The last change of an allocation. If a client retries the request for it, the table recognises the retry and returns
+/// the same result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastChange {
     /// The version that the change applied to, as its client sent it. After the allocation became `Lingering`,

@@ -18,9 +18,8 @@ use super::worker::{Worker, WorkerPhase, WorkerSpec};
 
 /// Rebuilds a [`State`] from the records of a snapshot.
 ///
-/// Workers and leases must be added first, then allocations, which take their ports and GPUs from the workers.
-/// Each step and [`StateBuilder::finish`] check the records, so that a damaged snapshot is rejected and never
-/// served.
+/// Workers and leases must be added first, then allocations, which take their ports and GPUs from the workers. Each
+/// step and [`StateBuilder::finish`] check the records, so that a corrupt snapshot is rejected and never served.
 #[derive(Debug, Default)]
 pub struct StateBuilder {
     state: State,

@@ -1,7 +1,7 @@
 //! Claims: the requests for ports and GPUs, as clients send them.
 //!
-//! The table stores each [`Claim`] in the allocation that was granted for it. So it can recognise a repeated
-//! request, and find a replacement for a port later.
+//! The table stores each [`Claim`] in the allocation that was granted for it. So it can recognise a retried request,
+//! and find a replacement for a port later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use super::name::{
 };
 use super::selector::Selector;
 
-/// The request of one instance. If a request is repeated, it must be equal to the first one.
+/// The request of one instance. A retry must be equal to the first request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
     pub name: InstanceName,
@@ -75,7 +75,7 @@ pub enum Ports {
     /// This port and the next ones; the number is their count. If no range is named, they may be in any range of the
     /// worker.
     Specific(Port, u32),
-    /// This many ports in a row, also called a band.
+    /// This many contiguous ports.
     Contiguous(u32),
 }
 

@@ -132,8 +132,8 @@ pub enum Command {
     },
     /// Puts quarantined and closing ports back into use.
     ///
-    /// The leader proposes this when an agent has seen the ports closed. It cannot lift an operator's
-    /// quarantine, nor one that is newer than `seen`, the table revision that the agent had when it looked.
+    /// The leader proposes this when an agent has seen the ports closed. It cannot lift an operator's quarantine, nor
+    /// one that is newer than `seen`, the table revision that the agent had when it took its sample.
     LiftQuarantine {
         worker: WorkerName,
         ports: Vec<Port>,
@@ -311,9 +311,8 @@ impl Command {
         Command::Allocate { claims, confirm_within, known: Revision(0) }
     }
 
-    /// Checks all limits that the field types do not enforce themselves. The server validates a command before
-    /// it proposes it. [`apply()`](super::apply()) validates it again, so that a bad log entry cannot damage the
-    /// table.
+    /// Checks all limits that the field types do not enforce themselves. The server validates a command before it
+    /// proposes it. [`apply()`](super::apply()) validates it again, so that a bad log entry cannot corrupt the table.
     pub fn validate(&self) -> Result<(), Invalid> {
         match self {
             Command::RegisterWorker { spec, .. } => spec.validate(),

@@ -1,8 +1,8 @@
 //! The fence, which prevents a late copy of a request from creating a second allocation.
 //!
-//! A client that gets no response repeats its request with the same uid. The repeat may be granted and released
-//! while the network still delays the first copy. When that copy arrives, its client no longer waits for it, so
-//! a grant would hold ports without a user. The fence recognises such a copy in two ways:
+//! A client that gets no response retries its request with the same uid. The retry may be granted and released while
+//! the network still delays the first copy. When that copy arrives, its client no longer waits for it, so a grant would
+//! hold ports without a user. The fence recognises such a copy in two ways:
 //!
 //! - It stores the newest [`ENDED_UIDS_MAX`] pairs of name and uid whose allocations have ended. The table does
 //!   not grant these pairs again.

@@ -1,8 +1,8 @@
 //! Checks the invariants of the table, which the documentation of [`super`] lists.
 //!
 //! The checks do not rely on counts or indexes, but derive everything again from the stored objects. They take
-//! O(table). Tests run them after every command, and a node runs them when it loads a snapshot, so that a
-//! damaged one is rejected.
+//! O(table). Tests run them after every command, and a node runs them when it loads a snapshot, so that a corrupt one
+//! is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -12,10 +12,9 @@
 //! 3. The holder releases the allocation, and its ports and GPUs become free. On a worker with an agent, the
 //!    ports are *closing* until the agent has seen that no process uses them any more.
 //!
-//! A holder may also fail to confirm an allocation in time, or let its lease expire. On a worker without an
-//! agent, the table then frees the ports and GPUs at once. On a worker with an agent, the allocation becomes
-//! `Lingering` and keeps them, because the instance may still be running. The agent's reports then show whether
-//! it has ended.
+//! A holder may also fail to confirm an allocation in time, or let its lease expire. On a worker without an agent, the
+//! table then frees the ports and GPUs immediately. On a worker with an agent, the allocation becomes `Lingering` and
+//! keeps them, because the instance may still be running. The agent's reports then show whether it has ended.
 //!
 //! # Invariants
 //!

@@ -84,7 +84,7 @@ pub const ENDED_UIDS_MAX: usize = 65_536;
 pub const EXPLAINED_WORKERS_MAX: usize = 100;
 /// Most port replacements of one allocation. After that, a port conflict ends the allocation.
 pub const SWAPS_MAX: u32 = 32;
-/// Most voters that the cluster keeps by itself.
+/// Most voters that the cluster maintains automatically.
 pub const VOTERS_MAX: u32 = 7;
 
 /// Most ports that are quarantined because one allocation reported them. Further ones are replaced, but stay in
@@ -95,8 +95,8 @@ pub const CONFLICTS_PER_RANGE_DIVISOR: u32 = 4;
 
 /// Most workers that the placement of one claim with a selector examines.
 pub const PLACEMENT_CANDIDATES_MAX: usize = 1024;
-/// Most ports that the placement of one claim with a selector examines to find ports in a row. A range counts as a whole
-/// for each request.
+/// Most ports that the placement of one claim with a selector examines to find contiguous ports. A range counts as a
+/// whole for each request.
 pub const PLACEMENT_PORTS_MAX: u64 = 2 << 20;
-/// Most places that the search for ports in a row compares.
-pub const BAND_WINDOWS_MAX: usize = 64;
+/// Most windows that the search for contiguous ports compares.
+pub const CONTIGUOUS_WINDOWS_MAX: usize = 64;

@@ -154,7 +154,7 @@ pub trait Ask: Sized {
     fn specific(self, number: u16) -> Self {
         self.ask(None, Ports::Specific(port(number), 1))
     }
-    fn band(self, n: u32) -> Self {
+    fn contiguous(self, n: u32) -> Self {
         self.ask(None, Ports::Contiguous(n))
     }
     fn gpus(self, which: GpuChoice) -> Self;
@@ -249,8 +249,8 @@ pub fn reclaim_unconfirmed(held: &Allocation) -> Command {
     reclaim(held, ReclaimReason::Unconfirmed)
 }
 
-/// The evidence of an agent that an instance has ended. `seen` is the table revision that the agent had when
-/// it looked.
+/// The evidence of an agent that an instance has ended. `seen` is the table revision that the agent had when it took
+/// its sample.
 pub fn gone(identity: Identity, seen: Revision) -> ReclaimReason {
     ReclaimReason::Gone { identity, seen, reason: "its ports are closed".into() }
 }
@@ -306,8 +306,8 @@ pub fn observe(name: &str, numbers: &[u16]) -> Command {
     Command::Quarantine { worker: worker(name), ports: ports(numbers), reason, by }
 }
 
-/// Lifts the quarantine of ports that an agent has seen closed. `seen` is the table revision that it had
-/// when it looked.
+/// Lifts the quarantine of ports that an agent has seen closed. `seen` is the table revision that it had when it took
+/// its sample.
 pub fn clear(name: &str, numbers: &[u16], seen: Revision) -> Command {
     let by = Actor::Leader(LEADER);
     Command::LiftQuarantine { worker: worker(name), ports: ports(numbers), by, seen }
@@ -336,8 +336,8 @@ pub fn lift_gpus(name: &str, indexes: &[u32]) -> Command {
     Command::LiftGpuQuarantine { worker: worker(name), gpus: indexes.into(), by, seen }
 }
 
-/// Lifts the quarantine of GPUs on which an agent sees no problem any more. `seen` is the table revision
-/// that it had when it looked.
+/// Lifts the quarantine of GPUs on which an agent sees no problem any more. `seen` is the table revision that it had
+/// when it took its sample.
 pub fn clear_gpus(name: &str, indexes: &[u32], seen: Revision) -> Command {
     let by = Actor::Leader(LEADER);
     Command::LiftGpuQuarantine { worker: worker(name), gpus: indexes.into(), by, seen }
@@ -348,8 +348,8 @@ pub fn size(voters: u32, initial: bool) -> Command {
     Command::SetSizing { sizing: Sizing { voters, replace_after: Millis(60_000) }, initial }
 }
 
-/// The records of a snapshot, as the public methods of a [`State`] return them. Tests change a record to
-/// check that a damaged snapshot is rejected.
+/// The records of a snapshot, as the public methods of a [`State`] return them. Tests change a record to check that a
+/// corrupt snapshot is rejected.
 pub struct Parts {
     pub feature_level: u32,
     pub revision: Revision,

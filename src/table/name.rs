@@ -160,8 +160,8 @@ name_type!(
     PortName, "port name", SHORT_NAME_MAX_BYTES, "-_", false
 );
 name_type!(
-    /// An id that the client chooses for each attempt to start an instance. A repeated request has the same
-    /// uid, and a competing request for the same name has another one.
+    /// An id that the client chooses for each attempt to start an instance. A retried request has the same uid, and a
+    /// competing request for the same name has another one.
     Uid, "uid", UID_MAX_BYTES, "-._:/", false
 );
 name_type!(
@@ -271,7 +271,7 @@ impl Port {
         self.0
     }
 
-    /// This port and the next ones, `count` in all, or fewer if the port numbers end before.
+    /// This port and the next ones, `count` in total, or fewer if the port numbers end before.
     pub fn run_of(self, count: u32) -> impl Iterator<Item = Port> {
         (self.0..=u16::MAX).map(Port).take(count as usize)
     }

@@ -44,7 +44,7 @@ pub enum Outcome {
     Attached(Arc<Allocation>),
     /// The holder failed to confirm the allocation or to keep its lease alive, and it became `Lingering`.
     Lingers(Arc<Allocation>),
-    /// The allocation that was freed; `None` if it did not exist any more.
+    /// The allocation that was freed; `None` if it no longer existed.
     Released(Option<Arc<Allocation>>),
     /// The allocation after the reported port was replaced.
     Swapped(Arc<Allocation>),
@@ -54,7 +54,7 @@ pub enum Outcome {
         reason: String,
     },
     Lease(Arc<Lease>),
-    /// The lease before it ended; `None` if it did not exist any more.
+    /// The lease before it ended; `None` if it no longer existed.
     LeaseEnded(Option<Arc<Lease>>),
     /// The log has the checkpoint.
     CheckpointLogged,

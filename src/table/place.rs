@@ -8,7 +8,7 @@
 //!    `Binpack`, the search starts at the fullest worker that has enough, and with `Spread` at the emptiest
 //!    one. Workers with the same free amount are ordered by name.
 //! 3. The first worker that matches the selector and can serve the whole claim is chosen. The search ends after
-//!    [`PLACEMENT_CANDIDATES_MAX`] workers, or after [`PLACEMENT_PORTS_MAX`] ports if it looks for ports in a row.
+//!    [`PLACEMENT_CANDIDATES_MAX`] workers, or after [`PLACEMENT_PORTS_MAX`] ports if it looks for contiguous ports.
 //!
 //! All replicas must choose the same worker, so the code uses integers only.
 
@@ -260,10 +260,10 @@ struct ShortageTally<'a> {
     ports_left: u64,
 }
 
-/// The number of ports that the search for ports in a row may examine on a worker.
+/// The number of ports that the search for contiguous ports may examine on a worker.
 fn ports_to_examine(worker: &Worker, claim: &Claim) -> u64 {
-    let in_a_row = claim.ports.iter().filter(|ask| matches!(ask.ports, Ports::Contiguous(_)));
-    let pools = in_a_row.filter_map(|ask| match &ask.range {
+    let contiguous = claim.ports.iter().filter(|ask| matches!(ask.ports, Ports::Contiguous(_)));
+    let pools = contiguous.filter_map(|ask| match &ask.range {
         Some(range) => worker.pool(range),
         None => worker.pools.first(),
     });
@@ -360,9 +360,9 @@ fn check_memory(worker: &Worker, claim: &Claim) -> Result<(), Lack> {
 
 /// Takes the ports of all requests of a claim from a worker.
 ///
-/// Each request sees what earlier ones took (field failures nomad-9506, nomad-16410). Requests with the least
-/// choice come first: specific ports, then ports in a row, then any ports. So no request takes a port that
-/// another one needs.
+/// Each request sees what earlier ones took (field failures nomad-9506, nomad-16410). Requests with the least choice
+/// come first: specific ports, then contiguous ports, then any ports. So no request takes a port that another one
+/// needs.
 ///
 /// If a port is missing, the worker is left half changed, so the caller passes a copy.
 fn take_all_ports(worker: &mut Worker, claim: &Claim) -> Result<Vec<HeldPort>, Lack> {
@@ -407,7 +407,7 @@ fn take_any_ports(
     out.extend(numbers.map(|number| HeldPort { request, range: range.clone(), number }));
 }
 
-/// Takes the ports of one request and appends them to `out`. Ports in a row are in ascending order.
+/// Takes the ports of one request and appends them to `out`. Contiguous ports are in ascending order.
 pub(super) fn take_ports(
     worker: &mut Worker,
     holder: &InstanceName,
@@ -441,8 +441,8 @@ pub(super) fn take_ports(
             if pool.free_count() < count && pool.closing_count() == 0 {
                 return Err(ports_lack(pool, count));
             }
-            let Some(first) = pool.take_band(count, holder) else {
-                return Err(Lack::Band {
+            let Some(first) = pool.take_contiguous(count, holder) else {
+                return Err(Lack::Contiguous {
                     range,
                     wanted: count,
                     longest: pool.longest_run(),

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, Vector};
 
-use super::limits::BAND_WINDOWS_MAX;
+use super::limits::CONTIGUOUS_WINDOWS_MAX;
 use super::name::{COUNTER_MAX, InstanceName, Port, RangeName, Revision};
 use super::slots::{Slot, Slots};
 
@@ -357,14 +357,14 @@ impl Pool {
         true
     }
 
-    /// Grants `count` ports in a row (a band) and returns the first of them. `None` if there are not enough
-    /// free ports in a row.
+    /// Grants `count` contiguous ports and returns the first of them. `None` if there are not enough contiguous free
+    /// ports.
     ///
-    /// The search compares a limited number of places and prefers ports that were never used. Otherwise it
-    /// takes the place whose most recently freed port has been free for the longest time, and the lowest one if
-    /// there are several.
-    pub fn take_band(&mut self, count: u32, holder: &InstanceName) -> Option<u16> {
-        let first = self.find_band(count)?;
+    /// The search compares a limited number of windows and prefers ports that were never used. Otherwise it takes the
+    /// window whose most recently freed port has been free for the longest time, and the lowest one if there are
+    /// several.
+    pub fn take_contiguous(&mut self, count: u32, holder: &InstanceName) -> Option<u16> {
+        let first = self.find_contiguous(count)?;
         for number in first..=first + (count - 1) as u16 {
             self.take(number, holder);
         }
@@ -486,15 +486,15 @@ impl Pool {
         None
     }
 
-    /// The first port of the best place for `count` ports in a row (see [`Pool::take_band`]).
-    fn find_band(&self, count: u32) -> Option<u16> {
+    /// The first port of the best window for `count` contiguous ports (see [`Pool::take_contiguous`]).
+    fn find_contiguous(&self, count: u32) -> Option<u16> {
         let windows = self
             .free_runs()
             .filter(|(_, length)| *length >= count)
             .flat_map(|(first, length)| {
                 (0..length / count).map(move |i| first + (i * count) as u16)
             })
-            .take(BAND_WINDOWS_MAX);
+            .take(CONTIGUOUS_WINDOWS_MAX);
         let mut best: Option<(u64, u16)> = None;
         for first in windows {
             let youngest = (first..=first + (count - 1) as u16)
@@ -691,14 +691,14 @@ mod tests {
     }
 
     #[test]
-    fn band_takes_the_run_that_has_been_free_longest() {
+    fn contiguous_request_takes_the_run_that_has_been_free_longest() {
         let mut p = pool(100, 107, &[]);
-        assert_eq!(p.take_band(4, &holder_name()), Some(100));
-        assert_eq!(p.take_band(4, &holder_name()), Some(104));
-        assert_eq!(p.take_band(1, &holder_name()), None);
+        assert_eq!(p.take_contiguous(4, &holder_name()), Some(100));
+        assert_eq!(p.take_contiguous(4, &holder_name()), Some(104));
+        assert_eq!(p.take_contiguous(1, &holder_name()), None);
         (104..=107).for_each(|n| p.free(n));
         (100..=103).for_each(|n| p.free(n));
-        assert_eq!(p.take_band(4, &holder_name()), Some(104), "freed before 100 to 103");
+        assert_eq!(p.take_contiguous(4, &holder_name()), Some(104), "freed before 100 to 103");
         assert_eq!(p.longest_run(), 4);
         p.check().unwrap();
     }
@@ -708,7 +708,7 @@ mod tests {
         let mut p = pool(1, 200, &[]);
         p.take(130, &holder_name());
         assert_eq!(p.free_runs().collect::<Vec<_>>(), [(1, 129), (131, 70)]);
-        assert_eq!(p.take_band(129, &holder_name()), Some(1));
+        assert_eq!(p.take_contiguous(129, &holder_name()), Some(1));
         assert_eq!(p.longest_run(), 70);
         assert_eq!(pool(1, 65535, &[]).longest_run(), 65535);
     }

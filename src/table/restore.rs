@@ -3,10 +3,9 @@
 //! The backup is older than the last state of the old cluster, and the missing changes are unknown. So the new
 //! table must not trust it completely:
 //!
-//! - **Revisions.** The new revision is far above any that the old cluster, or an earlier restore of the same
-//!   backup, can have reached. Every allocation gets it as its token and version. So no old token, version or
-//!   watch is valid in the new cluster. A holder gets its new token when it repeats its request with the same
-//!   uid.
+//! - **Revisions.** The new revision is far above any that the old cluster, or an earlier restore of the same backup,
+//!   can have reached. Every allocation gets it as its token and version. So no old token, version or watch is valid in
+//!   the new cluster. A holder gets its new token when it retries its request with the same uid.
 //! - **Workers.** Every worker becomes `Unverified`. It keeps its allocations and grants no new ones until its
 //!   agent has reported or an operator has verified it.
 //! - **Uids.** Uids that were chosen before the restore are refused, because it is unknown which of them have

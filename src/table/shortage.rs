@@ -50,15 +50,15 @@ pub enum Lack {
         holders: Vec<InstanceName>,
     },
     #[error(
-        "has {} in range {range}, at most {longest} in a row; {wanted} in a row requested{}",
+        "has {} in range {range}, at most {longest} contiguous; {wanted} contiguous requested{}",
         number_of(u64::from(*.free), "free port"),
         if .longest_once_closed > .longest {
-            format!(" ({longest_once_closed} in a row once its released ports are seen closed)")
+            format!(" ({longest_once_closed} contiguous once its released ports are seen closed)")
         } else {
             String::new()
         }
     )]
-    Band {
+    Contiguous {
         range: RangeName,
         wanted: u32,
         longest: u32,
@@ -104,7 +104,7 @@ pub enum LackKind {
     NoRange,
     PortTaken,
     Ports,
-    Band,
+    Contiguous,
     NoGpu,
     GpuMemory,
     GpuBusy,
@@ -132,7 +132,7 @@ impl LackKind {
             LackKind::NoRange => ("range", "there is no such port range"),
             LackKind::PortTaken => ("port", "the port is not free"),
             LackKind::Ports => ("ports", "too few free ports"),
-            LackKind::Band => ("band", "too few free ports in a row"),
+            LackKind::Contiguous => ("band", "too few contiguous free ports"),
             LackKind::NoGpu => ("gpu", "there is no such GPU"),
             LackKind::GpuMemory => ("gpu_memory", "too little free GPU memory"),
             LackKind::GpuBusy => ("idle_gpu", "the GPU is in use"),
@@ -159,7 +159,7 @@ impl Lack {
             Lack::NoRanges
             | Lack::NoRange(_)
             | Lack::Port { .. }
-            | Lack::Band { .. }
+            | Lack::Contiguous { .. }
             | Lack::NoGpu(_)
             | Lack::GpuQuarantined { .. }
             | Lack::GpuSizeUnknown { .. }
@@ -167,13 +167,12 @@ impl Lack {
         }
     }
 
-    /// Whether the shortage is temporary: it ends as soon as the worker's agent has seen the released ports
-    /// closed.
+    /// Whether the shortage is transient: it ends as soon as the worker's agent has seen the released ports closed.
     pub fn is_temporary(&self) -> bool {
         match self {
             Lack::Port { taken, .. } => *taken == PortUnavailable::Closing,
             Lack::Ports { wanted, free, closing, .. } => free + closing >= *wanted,
-            Lack::Band { wanted, longest_once_closed, .. } => longest_once_closed >= wanted,
+            Lack::Contiguous { wanted, longest_once_closed, .. } => longest_once_closed >= wanted,
             _ => false,
         }
     }
@@ -184,7 +183,7 @@ impl Lack {
             Lack::NoRanges | Lack::NoRange(_) => LackKind::NoRange,
             Lack::Port { .. } => LackKind::PortTaken,
             Lack::Ports { .. } => LackKind::Ports,
-            Lack::Band { .. } => LackKind::Band,
+            Lack::Contiguous { .. } => LackKind::Contiguous,
             Lack::NoGpu(_) => LackKind::NoGpu,
             Lack::GpuMemory { .. } => LackKind::GpuMemory,
             Lack::GpuBusy { .. } => LackKind::GpuBusy,
@@ -197,7 +196,7 @@ impl Lack {
 }
 
 impl Shortage {
-    /// Whether the shortage is temporary, as in [`Lack::is_temporary`], on at least one worker.
+    /// Whether the shortage is transient, as in [`Lack::is_temporary`], on at least one worker.
     pub fn is_temporary(&self) -> bool {
         match self {
             Shortage::OnWorker { lack, .. } => lack.is_temporary(),

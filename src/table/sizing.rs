@@ -1,4 +1,4 @@
-//! The number of voters that the cluster keeps by itself.
+//! The number of voters that the cluster maintains automatically.
 //!
 //! The table only stores the setting, so that every leader has the same one. The leader changes the membership.
 
@@ -17,7 +17,7 @@ pub struct Sizing {
 }
 
 impl Sizing {
-    /// The value of `replace_after` if nobody has chosen another one.
+    /// The default of `replace_after`.
     pub const REPLACE_AFTER: Millis = Millis(600_000);
 
     pub fn validate(&self) -> Result<(), Invalid> {

@@ -48,7 +48,7 @@ pub struct State {
     /// Another node can never use the same id. The incarnation is empty until the node has reported it.
     pub(super) members: OrdMap<u64, String>,
     pub(super) access_tokens: AccessTokens,
-    /// `None` below feature level 3, and until somebody sets it.
+    /// `None` below feature level 3, and until it is set.
     pub(super) sizing: Option<Sizing>,
     pub(super) indexes: Indexes,
 }
@@ -104,7 +104,7 @@ const MOVED_AT_ONCE_PER_STALE: usize = 4;
 /// The free amount of each [`Resource`] on a worker, in the order of [`Resource::ALL`].
 pub(super) type Free = [Option<u64>; 3];
 
-/// The workers that one index covers: all, or those with a certain label.
+/// The workers that one index covers: all, or those with a specific label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
     All,
@@ -398,8 +398,8 @@ impl State {
 
     /// Brings the index of free capacity up to date if many workers had to be updated immediately.
     ///
-    /// Workers whose capacity has changed for good, for example while a cluster fills up, stay in `stale` until
-    /// the index is refreshed. Once `stale` is full, workers that change often can only be updated immediately.
+    /// Workers whose capacity has changed permanently, for example while a cluster fills up, stay in `stale` until the
+    /// index is refreshed. Once `stale` is full, workers that change often can only be updated immediately.
     pub(super) fn refresh_free_index_if_due(&mut self) {
         let Indexes { stale, immediate_moves, .. } = &self.indexes;
         if *immediate_moves > MOVED_AT_ONCE_PER_STALE * stale.len() {

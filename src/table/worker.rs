@@ -180,7 +180,7 @@ impl WorkerSpec {
         }
     }
 
-    /// The memory of a GPU that can be granted in all.
+    /// The memory of a GPU that can be granted in total.
     pub(super) fn capacity_bytes(&self, gpu: &GpuSpec) -> u64 {
         gpu.memory_bytes.saturating_mul(self.gpu_overcommit_percent.max(100).into()) / 100
     }
@@ -242,7 +242,7 @@ pub struct Gpu {
     pub(super) held_bytes: u64,
     /// Usable memory; 0 if the GPU reports no size.
     pub memory_bytes: u64,
-    /// The memory that can be granted in all. It exceeds `memory_bytes` if the worker allows over-commitment.
+    /// The memory that can be granted in total. It exceeds `memory_bytes` if the worker allows over-commitment.
     pub capacity_bytes: u64,
     pub(super) holders: OrdMap<InstanceName, GpuShare>,
 }
@@ -515,8 +515,8 @@ impl Worker {
         None
     }
 
-    /// Whether an agent has registered for this worker, also if it does not report at present. If so, an
-    /// allocation without a living holder is only freed on evidence from the agent.
+    /// Whether an agent has registered for this worker, even if it is not currently reporting. If so, an allocation
+    /// without a live holder is only freed on evidence from the agent.
     pub fn has_agent(&self) -> bool {
         self.spec.identity.is_some()
     }

@@ -1,7 +1,7 @@
 //! Rules for callers: the objects that they can change, and the creation and revocation of their access tokens.
 //!
-//! Each command in the log comes with its caller, which the receiving node has identified (see [`Origin::caller`]).
-//! The node has also checked the role of the caller. The other rules depend on the table, so they are checked here, when
+//! Each command in the log comes with its caller, which the receiving node has identified (see [`Origin::caller`]). The
+//! node has also checked the role of the caller. The other rules depend on the table, so they are checked here, when
 //! the command is applied:
 //!
 //! - A caller with a prefix of names can change only instances whose names begin with it.
@@ -106,8 +106,10 @@ impl Access<'_> {
 
     fn lease(&self, id: Option<LeaseId>) -> Result<(), Refusal> {
         match id.and_then(|id| self.state.lease(id)) {
-            Some(lease) if !lease.belongs_to(self.caller) => Err(self
-                .denied(format!("cannot use lease {}, which somebody else has created", lease.id))),
+            Some(lease) if !lease.belongs_to(self.caller) => {
+                Err(self
+                    .denied(format!("cannot use lease {}, which another caller owns", lease.id)))
+            }
             _ => Ok(()),
         }
     }
@@ -115,7 +117,7 @@ impl Access<'_> {
 
 impl Lease {
     /// Returns true if the caller can use this lease. A lease without an owner was granted without authentication, and
-    /// everybody can use it.
+    /// every caller can use it.
     pub fn belongs_to(&self, caller: &Principal) -> bool {
         self.owner.as_ref().is_none_or(|owner| *owner == caller.name)
             || caller.role.allows(Role::Operator)
@@ -123,7 +125,7 @@ impl Lease {
 }
 
 impl Change<'_> {
-    /// Creates an access token. A repeat of the same request returns the existing one.
+    /// Creates an access token. A retry returns the existing one.
     pub(crate) fn create_access_token(
         &mut self,
         principal: &Arc<Principal>,

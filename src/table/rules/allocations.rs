@@ -151,7 +151,7 @@ impl Change<'_> {
 /// the error describes why.
 ///
 /// - A port of a counted request is replaced alone.
-/// - A band, which is a request for ports in a row, moves as a whole.
+/// - Contiguous ports move as one block.
 /// - A port that was requested by its number has no replacement.
 ///
 /// With `closing`, the ports that the allocation loses are closing from that revision on.
@@ -171,11 +171,11 @@ fn replace_port(
             return Err(format!("port {number} is in use, and was asked for by number"));
         }
         Ports::Count(_) => (vec![reported], Ports::Count(1)),
-        band @ Ports::Contiguous(_) => {
-            (held.ports.iter().filter(|p| p.request == *request).collect(), band)
+        block @ Ports::Contiguous(_) => {
+            (held.ports.iter().filter(|p| p.request == *request).collect(), block)
         }
     };
-    // The band's own ports are freed first, so that the new band may overlap with the old one.
+    // The old block is freed first, so that the new block may overlap with the old one.
     for port in &moved {
         free_port(worker, held.name(), port.number, None);
     }
@@ -207,7 +207,7 @@ fn no_replacement(lack: &Lack) -> String {
         Lack::Ports { range, wanted: 1, .. } => {
             format!("range {range} has no other free port")
         }
-        Lack::Ports { range, wanted, .. } | Lack::Band { range, wanted, .. } => {
+        Lack::Ports { range, wanted, .. } | Lack::Contiguous { range, wanted, .. } => {
             format!("range {range} has no other {wanted} free ports in a row")
         }
         Lack::NoRange(range) => format!("it has no range {range}"),
@@ -224,8 +224,8 @@ fn exceeds_budget(held: &Allocation, pool: &Pool) -> bool {
     held.swaps >= CONFLICTS_PER_ALLOCATION_MAX || reported > most
 }
 
-/// Checks the version that a holder sent, and returns the version that its change applies to. The table stores
-/// it to recognise a repeat of the same change.
+/// Checks the version that a holder sent, and returns the version that its change applies to. The table stores it to
+/// recognise a retry of the same change.
 ///
 /// 0 turns the check off. If the allocation became `Lingering`, the holder may still send the version from
 /// before.

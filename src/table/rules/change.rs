@@ -18,8 +18,8 @@ pub struct Origin {
     pub leader: Leader,
     /// The leader's wall clock when it wrote the entry, for display only. No decision depends on it.
     pub at: Millis,
-    /// The caller that sent the command. `None` if the leader proposed it on its own, or if the node did not identify
-    /// its callers.
+    /// The caller that sent the command. `None` if the leader originated it, or if the node did not identify its
+    /// callers.
     pub caller: Option<Arc<Principal>>,
 }
 

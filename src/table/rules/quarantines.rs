@@ -23,8 +23,8 @@ pub struct SuspectGpu {
 }
 
 impl Change<'_> {
-    /// Quarantines ports. An operator's request fails if a port is held or reserved. The leader's request skips
-    /// such ports: they may have been granted after the agent looked.
+    /// Quarantines ports. An operator's request fails if a port is held or reserved. The leader's request skips such
+    /// ports: they may have been granted after the agent's sample.
     pub(crate) fn quarantine(
         &mut self,
         name: &WorkerName,
@@ -45,7 +45,7 @@ impl Change<'_> {
                     pool.quarantine(number, Quarantine { reason: reason.into(), source, since });
                     Ok(true)
                 }
-                // The port was granted after the agent looked.
+                // The port was granted after the agent's sample.
                 Some(_) if source == Source::Observed => Ok(false),
                 Some(taken) => Err(not_free(name, *port, taken)),
             }
@@ -89,7 +89,7 @@ impl Change<'_> {
         self.change_each(name, gpus, |worker, SuspectGpu { index, uuid, reason }| {
             let found = worker.spec.gpus.iter().find(|gpu| gpu.index == *index);
             match (found, uuid) {
-                // The GPU was replaced or removed after the agent had looked at it.
+                // The GPU was replaced or removed after the agent's sample.
                 (found, Some(uuid)) if found.is_none_or(|found| found.uuid != *uuid) => {
                     return Ok(false);
                 }
@@ -157,9 +157,9 @@ fn is_kept(existing: Option<&Quarantine>, source: Source) -> bool {
     existing.is_some_and(|q| q.source == source || source != Source::Operator)
 }
 
-/// Whether the actor may lift a quarantine. An operator may lift any. The leader may lift one that no operator
-/// set and that the agent knew when it looked: `seen` is the table revision that the agent had, and `known` is
-/// the current one.
+/// Whether the actor may lift a quarantine. An operator may lift any. The leader may lift one that no operator set and
+/// that the agent knew when it took its sample: `seen` is the table revision that the agent had, and `known` is the
+/// current one.
 fn may_lift(quarantine: &Quarantine, by: Actor, seen: Revision, known: Revision) -> bool {
     let was_seen = (quarantine.since..=known).contains(&seen);
     by == Actor::Operator || (quarantine.source != Source::Operator && was_seen)

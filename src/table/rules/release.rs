@@ -13,15 +13,15 @@ use crate::outcome::{Event, Outcome};
 use crate::refusal::Refusal;
 use crate::worker::{Identity, Worker, WorkerPhase};
 
-/// The right by which an allocation is released.
+/// The authority for a release.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Authority {
     /// The holder reports that the instance has ended.
     Holder(Token),
     /// An operator overrides the holder. The table keeps the reason in a tombstone.
     Operator { reason: String },
-    /// The holder reports that the instance has ended and that its ports are closed. The ports are free at
-    /// once, without a check by the agent.
+    /// The holder reports that the instance has ended and that its ports are closed. The ports are free immediately,
+    /// without a check by the agent.
     HolderSawClosed(Token),
 }
 
@@ -31,14 +31,13 @@ pub enum ReclaimReason {
     /// The holder did not confirm the allocation in time. The instance may still run, so on a worker with an
     /// agent the allocation becomes `Lingering` instead of being freed.
     Unconfirmed,
-    /// The worker's agent has seen that the instance has ended. `identity` is the worker's identity at that
-    /// time, and `seen` is the table revision that the agent had when it looked.
+    /// The worker's agent has seen that the instance has ended. `identity` is the worker's identity at that time, and
+    /// `seen` is the table revision that the agent had when it took its sample.
     Gone { identity: Identity, seen: Revision, reason: String },
 }
 
 impl Change<'_> {
-    /// Releases an allocation for its holder or an operator. This succeeds even if the allocation does not
-    /// exist any more.
+    /// Releases an allocation for its holder or an operator. This succeeds even if the allocation no longer exists.
     pub(crate) fn release(
         &mut self,
         name: &InstanceName,
@@ -61,9 +60,9 @@ impl Change<'_> {
 
     /// Takes an allocation back at the request of the leader.
     ///
-    /// The leader decided on this some time ago, so the allocation must still have the same version. If the
-    /// decision rests on an agent's report, the agent must have known that version when it looked (field
-    /// failures kubernetes-54885, kubernetes-64349).
+    /// The leader decided on this some time ago, so the allocation must still have the same version. If the decision
+    /// rests on an agent's report, the agent must have known that version when it took its sample (field failures
+    /// kubernetes-54885, kubernetes-64349).
     pub(crate) fn reclaim(
         &mut self,
         name: &InstanceName,
@@ -129,9 +128,9 @@ impl Change<'_> {
     /// Handles the loss of a holder, which did not confirm in time or let its lease end. The instance may still
     /// be running.
     ///
-    /// On a worker with an agent, the allocation becomes `Lingering` and keeps its ports and GPUs until the
-    /// agent has evidence that the instance has ended. Without an agent there will be no evidence, so the
-    /// allocation is freed at once.
+    /// On a worker with an agent, the allocation becomes `Lingering` and keeps its ports and GPUs until the agent has
+    /// evidence that the instance has ended. Without an agent there will be no evidence, so the allocation is freed
+    /// immediately.
     pub(super) fn linger_or_free(
         &mut self,
         held: &Arc<Allocation>,
@@ -157,8 +156,8 @@ impl Change<'_> {
     /// Removes an allocation and gives back all ports and GPUs that it holds. Every path that ends an
     /// allocation leads here (field failure kubernetes-120536).
     ///
-    /// On a worker with an agent, the ports become closing, and are free once the agent has seen them closed.
-    /// With `seen_closed`, the holder has already checked this, and the ports are free at once.
+    /// On a worker with an agent, the ports become closing, and are free once the agent has seen them closed. With
+    /// `seen_closed`, the holder has already checked this, and the ports are free immediately.
     pub(super) fn free(&mut self, held: &Arc<Allocation>, why: ReleaseReason, seen_closed: bool) {
         let name = held.name();
         let closing = (!seen_closed).then_some(self.revision);

@@ -124,9 +124,9 @@ impl Change<'_> {
 
     /// Sets the phase of a worker, or the phase that it returns to.
     ///
-    /// An operator's phase takes effect at once, except on a `Lost` or `Unverified` worker, where it is stored
-    /// in `phase_before`. The leader switches between `Lost` and `phase_before`, and does not change an
-    /// `Unverified` worker.
+    /// An operator's phase takes effect immediately, except on a `Lost` or `Unverified` worker, where it is stored in
+    /// `phase_before`. The leader switches between `Lost` and `phase_before`, and does not change an `Unverified`
+    /// worker.
     pub(crate) fn set_phase(
         &mut self,
         name: &WorkerName,

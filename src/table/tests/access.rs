@@ -94,7 +94,7 @@ fn lease_belongs_to_its_creator() {
     let operator = caller("o", Role::Operator, "", "");
     t.ok_as(&operator, revoke(id));
 
-    // Everybody can use a lease that was granted without authentication.
+    // Every caller can use a lease that was granted without authentication.
     let free = t.lease();
     t.ok_as(&b, revoke(free));
 }
@@ -170,5 +170,5 @@ fn first_access_token_is_created_once() {
     assert_eq!(t.refused(create(&admin("admin"), 1, true)), Refusal::Bootstrapped);
 
     let restored = t.state.restored(Millis(0));
-    assert_eq!(*restored.access_tokens(), AccessTokens::default(), "the new cluster begins anew");
+    assert_eq!(*restored.access_tokens(), AccessTokens::default(), "the new cluster has none");
 }

@@ -1,5 +1,5 @@
-//! Tests of allocation on a named worker: the choice of ports and GPUs, gangs, repeated requests, and the
-//! texts of refusals.
+//! Tests of allocation on a named worker: the choice of ports and GPUs, gangs, retried requests, and the texts of
+//! refusals.
 
 use super::*;
 
@@ -117,8 +117,8 @@ fn repeated_gang_must_match_completely() {
     assert_eq!(conflict(t.refused(allocate(&other_uids))), ("b".into(), "uid"));
 }
 
-/// Field failure gpustack-4312: an engine chose a second port itself, and another instance held it. Here one
-/// claim contains all ports of an instance: any ports, ports in a row, and specific ones.
+/// Field failure gpustack-4312: an engine chose a second port itself, and another instance held it. Here one claim
+/// contains all ports of an instance: any ports, contiguous ports, and specific ones.
 #[test]
 fn claim_can_combine_all_kinds_of_port_requests() {
     let mut t = Table::default();
@@ -158,7 +158,7 @@ fn claim_can_combine_all_kinds_of_port_requests() {
 #[test]
 fn specific_ports_are_taken_first_and_counted_ones_last() {
     let mut t = Table::with_ports(40005);
-    let a = t.grant(claim("a", "w").count(1).band(4).specific(40000));
+    let a = t.grant(claim("a", "w").count(1).contiguous(4).specific(40000));
     assert_eq!(numbers(&a), [40005, 40001, 40002, 40003, 40004, 40000]);
 }
 
@@ -197,8 +197,8 @@ fn refusal_describes_the_shortage_and_the_holders() {
             "worker w has 4 free ports in range service; 5 requested (2 held by a; 1 quarantined; 1 reserved)",
         ),
         (
-            at("w").band(2),
-            "worker w has 4 free ports in range service, at most 1 in a row; 2 in a row requested",
+            at("w").contiguous(2),
+            "worker w has 4 free ports in range service, at most 1 contiguous; 2 contiguous requested",
         ),
         (at("w").specific(40001), "worker w cannot grant port 40001, which is held by a"),
         (at("w").specific(40003), "worker w cannot grant port 40003, which is reserved"),
@@ -302,7 +302,7 @@ fn binpack_takes_the_fullest_gpu_and_spread_the_emptiest() {
 }
 
 #[test]
-fn adjacent_ports_can_begin_at_a_certain_port() {
+fn contiguous_ports_can_start_at_a_specific_port() {
     let mut t = Table::with_ports(40009);
     let from = |name, first, count| claim(name, "w").ask(None, Ports::Specific(port(first), count));
     let a = t.grant(from("a", 40003, 4));

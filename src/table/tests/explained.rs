@@ -49,11 +49,11 @@ fn explained_workers_are_in_the_order_of_the_policy() {
 fn workers_with_too_few_free_ports_are_explained_last() {
     let mut t = fleet(&[3, 1, 5]);
     t.ok(quarantine("w0", &[40001]));
-    let asked = claim("a", "any").band(2).select("", Policy::Binpack);
+    let asked = claim("a", "any").contiguous(2).select("", Policy::Binpack);
     let shown = verdicts(&t, &asked);
     assert_eq!(names(shown.clone()), ["w0", "w2", "w1"]);
     assert!(
-        shown[0].1.contains("has 2 free ports in range service, at most 1 in a row; 2"),
+        shown[0].1.contains("has 2 free ports in range service, at most 1 contiguous; 2"),
         "{shown:?}"
     );
     assert_eq!(shown[1].1, "");
@@ -76,7 +76,7 @@ fn only_ready_workers_that_match_the_selector_are_explained() {
 fn claim_is_placed_where_the_explanation_first_shows_a_fit() {
     let mut t = fleet(&[4, 2, 6, 3]);
     for (i, policy) in [Policy::Binpack, Policy::Spread].into_iter().cycle().take(6).enumerate() {
-        let asked = claim(&format!("i{i}"), "any").band(2).select("", policy);
+        let asked = claim(&format!("i{i}"), "any").contiguous(2).select("", policy);
         let shown = verdicts(&t, &asked);
         let first = shown.iter().find(|(_, lack)| lack.is_empty()).unwrap().0.clone();
         assert_eq!(t.grant(asked).worker.to_string(), first, "{policy:?}");

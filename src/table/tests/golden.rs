@@ -46,23 +46,23 @@ fn script() -> Vec<(&'static str, Vec<Command>)> {
         (
             "placement",
             vec![
-                allocate(&[any("a").count(2).specific(40000).band(3)]),
+                allocate(&[any("a").count(2).specific(40000).contiguous(3)]),
                 allocate(&[binpack(any("b").count(1), "zone in (a,b)")]),
                 allocate(&[spread(any("c").count(1), "zone!=a")]),
                 allocate(&[spread(any("d").count(1), "zone")]),
                 allocate(&[binpack(any("e").gpu_gib(1, 10), "")]),
                 allocate(&[spread(any("f").gpu_gib(1, 10).count(1), "gpu=4090")]),
                 allocate(&[binpack(any("g").gpus_alone(1), "")]),
-                allocate(&[any("a").count(2).specific(40000).band(3)]),
-                allocate(&[any("a").count(2).specific(40000).band(3).uid("u2")]),
+                allocate(&[any("a").count(2).specific(40000).contiguous(3)]),
+                allocate(&[any("a").count(2).specific(40000).contiguous(3).uid("u2")]),
             ],
         ),
         (
             "gangs",
             vec![
-                allocate(&[claim("g1", "w2").count(3), claim("g2", "w2").band(4)]),
+                allocate(&[claim("g1", "w2").count(3), claim("g2", "w2").contiguous(4)]),
                 allocate(&[claim("g3", "w3").count(2), claim("g4", "w3").count(9)]),
-                allocate(&[claim("g1", "w2").count(3), claim("g2", "w2").band(4)]),
+                allocate(&[claim("g1", "w2").count(3), claim("g2", "w2").contiguous(4)]),
             ],
         ),
         (
@@ -90,7 +90,7 @@ fn script() -> Vec<(&'static str, Vec<Command>)> {
                 quarantine("w1", &[40010, 40002]),
                 lift("w1", &[40010, 40005, 40012]),
                 allocate(&[claim("h", "w1").count(5)]),
-                allocate(&[claim("i", "w1").band(2).ask(Some("ray"), Ports::Contiguous(4))]),
+                allocate(&[claim("i", "w1").contiguous(2).ask(Some("ray"), Ports::Contiguous(4))]),
                 release("h", Token(21)),
                 allocate(&[claim("j", "w1").count(3)]),
             ],
@@ -114,7 +114,7 @@ fn script() -> Vec<(&'static str, Vec<Command>)> {
                 force("b", "drained"),
                 remove("w3"),
                 update("w1", WorkerPatch { gpus: Some(vec![]), ..WorkerPatch::default() }),
-                allocate(&[with(spread(any("m").band(3), ""), |c| c.bound = true)]),
+                allocate(&[with(spread(any("m").contiguous(3), ""), |c| c.bound = true)]),
             ],
         ),
         (

@@ -223,7 +223,7 @@ fn repeated_request_returns_the_orphaned_allocation() {
     }
 }
 
-/// The table compares a repeated request with the original claim, not with the current state of the allocation.
+/// The table compares a retried request with the original claim, not with the current state of the allocation.
 #[test]
 fn repeated_request_is_recognised_after_a_change_of_lease() {
     let mut t = Table::with_ports(40003);

@@ -124,7 +124,7 @@ fn every_kind_of_end_frees_all_ports_and_gpus() {
         let watched = |s: &mut WorkerSpec| s.identity = boot.map(booted);
         t.ok(register("w", with(spec(&[("service", 40000, 40002)], &[24]), watched)));
         let lease = t.lease();
-        let a = t.grant(claim("a", "w").count(1).band(2).gpu_gib(1, 10).on(lease));
+        let a = t.grant(claim("a", "w").count(1).contiguous(2).gpu_gib(1, 10).on(lease));
         end(&mut t, &a);
         assert_eq!(t.state.allocation_count(), 0, "{what}");
         let pool = &t.worker("w").pools[0];
@@ -181,21 +181,21 @@ fn repeated_conflict_report_returns_the_same_replacement() {
 }
 
 #[test]
-fn conflict_in_a_band_replaces_the_whole_band() {
+fn conflict_in_contiguous_ports_replaces_all_of_them() {
     let mut t = Table::with_ports(40007);
-    let a = t.grant(claim("a", "w").count(1).band(3));
+    let a = t.grant(claim("a", "w").count(1).contiguous(3));
     assert_eq!(numbers(&a), [40003, 40000, 40001, 40002]);
     let moved = swapped(t.ok(report("a", a.token, 0, 40001)));
     assert_eq!(numbers(&moved), [40003, 40004, 40005, 40006]);
     assert_eq!(swapped(t.noop(report("a", a.token, 0, 40001))), moved);
-    // The reported port is quarantined. The other ports of the old band are free again.
+    // The reported port is quarantined. The other ports of the old block are free again.
     assert_eq!(numbers(&t.grant(claim("b", "w").count(3))), [40007, 40000, 40002]);
 }
 
 #[test]
 fn new_band_can_overlap_with_the_old_one() {
     let mut t = Table::with_ports(40003);
-    let a = t.grant(claim("a", "w").band(3));
+    let a = t.grant(claim("a", "w").contiguous(3));
     let moved = swapped(t.ok(report("a", a.token, 0, 40000)));
     assert_eq!(numbers(&moved), [40001, 40002, 40003]);
 }
@@ -226,7 +226,7 @@ fn conflict_without_a_replacement_ends_the_allocation() {
     assert!(reason.contains("range service has no other free port"), "{reason}");
     t.ok(lift("w", &[40000, 40001]));
 
-    let c = t.grant(claim("c", "w").band(3));
+    let c = t.grant(claim("c", "w").contiguous(3));
     let reason = reclaimed(t.ok(report("c", c.token, 0, 40001)));
     assert!(reason.contains("range service has no other 3 free ports in a row"), "{reason}");
     assert_eq!(t.worker("w").free_ports(), 2);

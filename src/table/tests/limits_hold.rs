@@ -117,7 +117,7 @@ fn claim_limits_are_enforced() {
     }
     holds("claims[0].ports", PORTS_PER_CLAIM_MAX as usize, |n| {
         one_claim(|c| {
-            let half = c.clone().count(n as u32 - 128).band(127);
+            let half = c.clone().count(n as u32 - 128).contiguous(127);
             *c = half;
         })
     });

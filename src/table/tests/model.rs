@@ -297,9 +297,8 @@ impl Model {
         self.held.iter().filter(|(_, held)| which(held)).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Applies a change whose caller names the version that it knows; 0 accepts any version. A repeated
-    /// request gets the same result without a further change. The version from before the allocation was
-    /// orphaned is valid too.
+    /// Applies a change whose caller names the version that it knows; 0 accepts any version. A retried request gets the
+    /// same result without a further change. The version from before the allocation was orphaned is valid too.
     fn change(
         &mut self,
         held: Held,
@@ -760,7 +759,7 @@ impl Model {
     }
 }
 
-/// The memory of a GPU that can be granted in all.
+/// The memory of a GPU that can be granted in total.
 fn capacity(worker: &WorkerSpec, gpu: &GpuSpec) -> u64 {
     match worker.gpu_overcommit_percent {
         0 => gpu.memory_bytes,

@@ -94,7 +94,7 @@ fn refusal_counts_workers_by_missing_resource() {
     let mut t = fleet(&[1, 4, 4, 2]);
     t.ok(phase("w3", WorkerPhase::Cordoned));
     t.ok(quarantine("w1", &[40001, 40002]));
-    let asked = claim("a", "any").band(3).count(1).gpu_gib(1, 1).select("", Policy::Spread);
+    let asked = claim("a", "any").contiguous(3).count(1).gpu_gib(1, 1).select("", Policy::Spread);
     let refusal = t.refused(allocate(&[asked]));
     assert!(
         refusal.to_string().ends_with(
@@ -142,7 +142,7 @@ fn search_examines_a_limited_number_of_workers() {
     }
     check_invariants(&state).unwrap();
     for (asked, kind) in [
-        (claim("a", "any").band(2).specific(1), LackKind::Ports),
+        (claim("a", "any").contiguous(2).specific(1), LackKind::Ports),
         (claim("a", "any").specific(1).gpu_gib(2, 1), LackKind::Gpus),
         (claim("a", "any").specific(9), LackKind::PortTaken),
         (claim("a", "any").count(1).select("zone=a", Policy::Spread), LackKind::Labels),

@@ -41,8 +41,8 @@ fn quarantined_port_is_never_granted() {
     let shown = t.refused(allocate(&[claim("a", "w").specific(40001)])).to_string();
     assert!(shown.ends_with("port 40001, which is quarantined (sshd)"), "{shown}");
     assert!(matches!(
-        lack(t.refused(allocate(&[claim("a", "w").band(2)]))),
-        Lack::Band { longest: 1, .. }
+        lack(t.refused(allocate(&[claim("a", "w").contiguous(2)]))),
+        Lack::Contiguous { longest: 1, .. }
     ));
     assert_eq!(numbers(&t.grant(claim("a", "w").count(2))), [40000, 40002]);
     let shown = t.refused(allocate(&[claim("b", "w").count(1)])).to_string();
@@ -190,7 +190,8 @@ fn released_port_is_free_once_the_agent_has_seen_it_closed() {
     let a = t.grant(claim("a", "w").count(2));
     t.ok(release("a", a.token));
     let released = t.state.revision;
-    for next in [claim("b", "w").count(1), claim("b", "w").specific(40000), claim("b", "w").band(2)]
+    for next in
+        [claim("b", "w").count(1), claim("b", "w").specific(40000), claim("b", "w").contiguous(2)]
     {
         let Refusal::NothingFits { shortage, .. } = t.refused(allocate(&[next])) else { panic!() };
         assert!(shortage.is_temporary(), "{shortage}");
@@ -249,33 +250,33 @@ fn shortage_is_temporary_only_if_closing_ports_are_enough() {
         (claim("d", "w").count(2), false),
         (any("d").count(2), false),
         (claim("d", "w").specific(40002), false),
-        (claim("d", "w").band(2), false),
+        (claim("d", "w").contiguous(2), false),
         (claim("d", "w").count(1).gpus_alone(1), false),
     ] {
         let shortage = shortage(&mut t, claim);
         assert_eq!(shortage.is_temporary(), passes, "{shortage}");
     }
     t.ok(release("b", b.token));
-    assert!(shortage(&mut t, claim("d", "w").band(2)).is_temporary());
+    assert!(shortage(&mut t, claim("d", "w").contiguous(2)).is_temporary());
 }
 
-/// A conflict replaces the whole band. The instance may still use the old ports, so they are closing.
+/// A conflict replaces all contiguous ports. The instance may still use the old ports, so they are closing.
 #[test]
 fn ports_of_a_replaced_band_are_closing() {
     let mut t = Table::with_agent(40003);
-    let a = t.grant(claim("a", "w").band(3));
+    let a = t.grant(claim("a", "w").contiguous(3));
     assert_eq!(numbers(&swapped(t.ok(report("a", a.token, 0, 40000)))), [40001, 40002, 40003]);
     assert_eq!(t.worker("w").pools[0].closing_count(), 0);
     let mut t = Table::with_agent(40005);
-    let a = t.grant(claim("a", "w").band(3));
+    let a = t.grant(claim("a", "w").contiguous(3));
     assert_eq!(numbers(&swapped(t.ok(report("a", a.token, 0, 40001)))), [40002, 40003, 40004]);
     let pool = &t.worker("w").pools[0];
     let closing: Vec<_> = pool.closing().map(|(number, _)| number).collect();
     assert_eq!((closing, pool.free_count()), (vec![40000], 1));
 }
 
-/// A port can be granted after the agent has looked at it. It is not quarantined then, because its holder
-/// notices a conflict itself.
+/// A port can be granted after the agent's sample. It is not quarantined then, because its holder notices a conflict
+/// itself.
 #[test]
 fn observation_skips_held_and_reserved_ports() {
     let mut t = Table::default();

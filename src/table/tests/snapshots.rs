@@ -1,5 +1,4 @@
-//! Tests of snapshots and digests: the records of a snapshot lead to the same table, and damaged records are
-//! rejected.
+//! Tests of snapshots and digests: the records of a snapshot lead to the same table, and corrupt records are rejected.
 
 use std::sync::Arc;
 
@@ -55,7 +54,7 @@ fn rebuilt_table_is_equal_and_behaves_in_the_same_way() {
     }
 }
 
-/// Rebuilds the table of [`busy`] after `spoil` has damaged its records.
+/// Rebuilds the table of [`busy`] after `spoil` has corrupted its records.
 fn damaged(spoil: impl Fn(&mut Parts)) -> Result<State, String> {
     with(Parts::of(&busy().state), spoil).restore()
 }
@@ -90,7 +89,7 @@ fn damaged_allocation_is_rejected() {
         }),
         ("one port too few", |a| a.ports = a.ports[..a.ports.len() - 1].into()),
         ("ports out of order", |a| a.ports.swap(0, 2)),
-        ("band with a gap", |a| a.ports[3].number = 41003),
+        ("contiguous ports with a gap", |a| a.ports[3].number = 41003),
         ("the same GPU twice", |a| {
             a.gpus = [&a.gpus, [a.gpus[0].clone()].as_slice()].concat().into();
         }),
