@@ -11,6 +11,9 @@ use std::path::PathBuf;
 
 use super::*;
 
+/// The feature level of the last release. The recordings up to this level are never overwritten.
+const RELEASED_LEVEL: u32 = 2;
+
 /// The file with the recording of a level.
 fn recorded(level: u32) -> PathBuf {
     let file = format!("level-{level}.txt");
@@ -295,8 +298,7 @@ fn play(level: u32) -> String {
 fn golden_levels_are_unchanged() {
     for level in FEATURE_LEVEL_MIN..=FEATURE_LEVEL {
         let (played, path) = (play(level), recorded(level));
-        // Never overwrite level 2, because it was released.
-        if level > 2 && std::env::var_os("PORTWARDEN_WRITE_GOLDEN").is_some() {
+        if level > RELEASED_LEVEL && std::env::var_os("PORTWARDEN_WRITE_GOLDEN").is_some() {
             std::fs::write(&path, &played).unwrap();
         }
         let recorded = std::fs::read_to_string(&path).unwrap();
