@@ -10,10 +10,14 @@ use portwarden_proto::peer;
 use portwarden_storage::{SnapshotStore, codec};
 use prost::Message as _;
 
+fn target_named(name: &str) -> fn(&[u8]) {
+    targets::TARGETS.iter().find(|(known, _)| *known == name).expect("a target").1
+}
+
 /// Runs a target on all its stored inputs, and returns their number. A panic names the file.
 fn run(name: &str) -> usize {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
-    let (_, target) = targets::TARGETS.iter().find(|(known, _)| *known == name).expect("a target");
+    let target = target_named(name);
     let mut files: Vec<_> = std::fs::read_dir(&corpus)
         .unwrap_or_else(|e| panic!("{}: {e}", corpus.display()))
         .map(|entry| entry.expect("an entry").path())
@@ -75,15 +79,17 @@ fn targets_accept_damaged_inputs() {
     }
 }
 
-/// Writes the initial inputs of the fuzzers: real requests, and the fixtures of the formats on disk. Run it
-/// by hand after a change of a format: `cargo test --test corpora write_initial_corpora -- --ignored`.
+/// The initial inputs of the fuzzers are real requests, and the fixtures of the formats on disk. After a change of a
+/// format, `UPDATE_FIXTURES=1` writes them into `fuzz/corpus`.
 #[test]
-#[ignore = "writes into fuzz/corpus"]
-fn write_initial_corpora() {
+fn targets_accept_initial_inputs() {
     let keep = |target: &str, name: &str, bytes: &[u8]| {
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
-        std::fs::create_dir_all(&dir).expect("a directory");
-        std::fs::write(dir.join(name), bytes).expect("a file");
+        target_named(target)(bytes);
+        if std::env::var_os("UPDATE_FIXTURES").is_some() {
+            let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
+            std::fs::create_dir_all(&dir).expect("a directory");
+            std::fs::write(dir.join(name), bytes).expect("a file");
+        }
     };
     let fixtures = std::fs::read_to_string("tests/storage/fixtures/v2.txt").expect("fixtures");
     let mut records = b"R\x02".to_vec();

@@ -13,9 +13,6 @@ mod durable;
 mod log;
 #[path = "storage/members.rs"]
 mod members;
-#[allow(dead_code)] // the tests in `cluster` use the rest
-#[path = "cluster/requires.rs"]
-mod requires;
 #[path = "storage/samples.rs"]
 mod samples;
 #[path = "storage/snapshots.rs"]

@@ -7,7 +7,6 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::namespaces::Namespace;
-use crate::requires;
 use crate::run::{get, run_server, wait_until_bound, worker_here};
 use crate::spawned::{
     Spawned, foreign_listener, free_ports, is_listened_on, is_running, send, server,
@@ -67,8 +66,8 @@ pub fn wait_until_quarantined(cluster: &Cluster, ports: &[u16]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn agent_registers_new_worker_and_adopts_existing_one() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     let mut without = agent(&cluster, &[]);
     assert_eq!(without.ended(), 3);
@@ -117,8 +116,8 @@ fn was_open(cluster: &Cluster, port: u16) {
 /// The leader reclaims a bound allocation only if the agent has seen its port open, the port is closed now,
 /// and no process of it runs.
 #[test]
+#[ignore = "slow"]
 fn allocation_is_reclaimed_once_its_port_is_closed() {
-    let Some(()) = requires::time() else { return };
     let (cluster, first, _agent) = cluster_with_agent(5);
     // The agent has never seen this port open. The program may use it in a place that the agent cannot see,
     // so the allocation stays.
@@ -153,8 +152,8 @@ fn allocation_is_reclaimed_once_its_port_is_closed() {
 /// dynamic choice ignored other programs on the host. In portwarden the ports that an agent sees in use are
 /// quarantined.
 #[test]
+#[ignore = "slow"]
 fn nomad_1728() {
-    let Some(()) = requires::time() else { return };
     let (cluster, first, _agent) = cluster_with_agent(64);
     let taken = [first, first + 7, first + 20, first + 63];
     let listeners = taken.map(foreign_listener);
@@ -195,8 +194,8 @@ fn connected(port: u16, to: SocketAddr) -> rustix::fd::OwnedFd {
 /// platform used it as its local port. A probe that connects to the port does not find such a socket. The
 /// agent of portwarden reads all local ports in use, and `run` probes a port by binding it.
 #[test]
+#[ignore = "slow"]
 fn gpustack_4557_and_nomad_4285() {
-    let Some(()) = requires::time() else { return };
     let (cluster, first, _agent) = cluster_with_agent(4);
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let to = listener.local_addr().expect("it is bound");
@@ -227,9 +226,8 @@ fn gpustack_4557_and_nomad_4285() {
 /// Field failure gpustack-5181: the managed range overlapped with the ephemeral range of the kernel,
 /// without a warning. The agent of portwarden warns, and prints the `sysctl` command that resolves it.
 #[test]
+#[ignore = "needs root, ip and sysctl"]
 fn gpustack_5181() {
-    let Some(()) = requires::namespaces() else { return };
-    let Some(()) = requires::tool("sysctl") else { return };
     let cluster = Cluster::start(1);
     let read = |name: &str| {
         std::fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).expect("the setting")
@@ -269,8 +267,8 @@ fn gpustack_5181() {
 /// The supervisor (`portwarden run`) is killed, but a process of its program survives. The allocation stays
 /// until that process has ended, and its port is granted again once it is closed.
 #[test]
+#[ignore = "slow"]
 fn orphaned_process_keeps_its_port_until_it_ends() {
-    let Some(()) = requires::time() else { return };
     let (cluster, first, _agent) = cluster_with_agent(1);
     let pid = cluster.dir().join("survivor");
     // The kernel kills the shell when its supervisor dies, but not the children of the shell.
@@ -311,8 +309,8 @@ fn orphaned_process_keeps_its_port_until_it_ends() {
 /// A supervisor is paused for longer than its lease. Its program goes on, and the allocation lingers. After
 /// it resumes, it confirms the allocation again, with the same token and a new lease.
 #[test]
+#[ignore = "slow"]
 fn resumed_supervisor_recovers_lingering_allocation() {
-    let Some(()) = requires::time() else { return };
     let (cluster, first, _agent) = cluster_with_agent(1);
     let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "5s"]);
     let before = wait_until_bound(&cluster, "a");
@@ -336,9 +334,8 @@ fn resumed_supervisor_recovers_lingering_allocation() {
 /// A worker is disconnected for longer than every timeout. Its ports are not granted to others, and after
 /// it reconnects its allocation is the same.
 #[test]
+#[ignore = "needs root and ip"]
 fn ports_of_disconnected_worker_are_not_granted_twice() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::namespaces() else { return };
     let cluster = Cluster::start_with(3, &SERVE);
     let apart = Namespace::new(&cluster);
     let first = free_ports(2);
@@ -379,9 +376,8 @@ fn ports_of_disconnected_worker_are_not_granted_twice() {
 
 /// Two agents in different network namespaces are started for one worker. Only the first one reports.
 #[test]
+#[ignore = "needs root and ip"]
 fn second_agent_waits_until_the_first_is_silent() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::namespaces() else { return };
     let (cluster, _, mut first) = cluster_with_agent(2);
     let apart = Namespace::new(&cluster);
     let held = allocate(&cluster, "a", &["--ports", "1"]);
@@ -404,8 +400,8 @@ fn second_agent_waits_until_the_first_is_silent() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn agent_survives_outage_and_exits_when_its_worker_is_removed() {
-    let Some(()) = requires::time() else { return };
     let (mut cluster, _, mut agent) = cluster_with_agent(2);
     cluster.kill_all();
     agent.wait_for_stderr("the cluster did not accept the report");
@@ -437,9 +433,8 @@ fn agent_with_other_boot_id(cluster: &Cluster) -> Spawned {
 /// After a reboot no earlier process is alive, even if another process has its pid now. So once the agent
 /// has registered the new boot id, allocations from before the reboot are reclaimed at once.
 #[test]
+#[ignore = "needs root"]
 fn reboot_reclaims_confirmed_allocations() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::root("mounts") else { return };
     let (cluster, first, mut agent_before) = cluster_with_agent(2);
     let me = std::process::id().to_string();
     let alive = allocate(&cluster, "a", &["--ports", "1"]);
@@ -454,9 +449,8 @@ fn reboot_reclaims_confirmed_allocations() {
 /// Field failure gpustack-4578: machines made from one image had the same id, and overwrote each other's
 /// worker record. In portwarden the agent of a clone must wait as long as the original reports.
 #[test]
+#[ignore = "needs root"]
 fn gpustack_4578() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::root("mounts") else { return };
     let (cluster, first, mut original) = cluster_with_agent(2);
     let mut production = run_server(&cluster, "production", &["--ports", "1"]);
     let before = wait_until_bound(&cluster, "production");
@@ -489,8 +483,8 @@ fn shared_listener(port: u16) -> rustix::fd::OwnedFd {
 /// Field failure llama.cpp-20963: with SO_REUSEPORT a second server shared a port, and answered the clients
 /// of the first. The agent of portwarden reports such a listener, although the holder listens as well.
 #[test]
+#[ignore = "slow"]
 fn llama_cpp_20963() {
-    let Some(()) = requires::time() else { return };
     let (cluster, _, agent) = cluster_with_agent(2);
     let held = allocate(&cluster, "a", &["--ports", "1"]);
     // The holder inherits this socket as its standard input.
@@ -508,8 +502,8 @@ fn llama_cpp_20963() {
 
 /// The agent logs each difference between the table and the host, and the leader counts them in a metric.
 #[test]
+#[ignore = "slow"]
 fn agent_logs_and_leader_counts_drift() {
-    let Some(()) = requires::time() else { return };
     let (cluster, first, agent) = cluster_with_agent(3);
     let bound_but_closed = allocate(&cluster, "a", &["--ports", "1"]);
     let held_by_another = allocate(&cluster, "b", &["--ports", "1"]);

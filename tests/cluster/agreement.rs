@@ -1,12 +1,11 @@
 //! The nodes compare digests of their tables. These tests cover equal tables. `tests/planted.rs` covers a
 //! replica that differs.
 
-use crate::requires;
 use crate::support::{Cluster, wait_for};
 
 #[test]
+#[ignore = "slow"]
 fn replicas_compare_their_tables_only_after_changes() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start_with(3, &["--checkpoint-every", "5"]);
     cluster.worker("w", 40_063);
     let agreed = |cluster: &Cluster, at, than: f64| {

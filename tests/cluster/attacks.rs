@@ -11,7 +11,6 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use crate::load::under_load;
-use crate::requires;
 use crate::support::{BINARY, Cluster, assert_unique, number_from_env, ports, wait_for};
 
 /// A random generator with a seed that the test prints, and the number of rounds.
@@ -24,8 +23,8 @@ fn seeded(rounds: u64) -> (StdRng, u64) {
 /// A follower is down while the others write several snapshots, and purge the log entries that it needs. It
 /// gets a snapshot, and then has the same table. A second crash right afterwards does not change that.
 #[test]
+#[ignore = "slow"]
 fn follower_that_needs_purged_entries_gets_a_snapshot() {
-    let Some(()) = requires::time() else { return };
     const EVERY: u64 = 20;
     let mut cluster = Cluster::start_with(3, &["--snapshot-every", &EVERY.to_string()]);
     cluster.worker("w", 40063);
@@ -60,8 +59,8 @@ fn follower_that_needs_purged_entries_gets_a_snapshot() {
 
 /// Kills random nodes at random moments under load, sometimes all of them at once.
 #[test]
+#[ignore = "slow"]
 fn random_crashes_under_load_lose_nothing() {
-    let Some(()) = requires::time() else { return };
     let (mut random, rounds) = seeded(5);
     // With this small interval, nodes write snapshots and purge their logs all the time.
     let mut cluster = Cluster::start_with(3, &["--snapshot-every", "20"]);
@@ -86,8 +85,8 @@ fn random_crashes_under_load_lose_nothing() {
 
 /// Kills all nodes within their first second, again and again. Afterwards the cluster starts normally.
 #[test]
+#[ignore = "slow"]
 fn crashes_during_bootstrap_do_no_harm() {
-    let Some(()) = requires::time() else { return };
     let (mut random, rounds) = seeded(4);
     let mut cluster = Cluster::prepare(3);
     for _ in 0..rounds {
@@ -115,8 +114,8 @@ fn crashes_during_bootstrap_do_no_harm() {
 
 /// A restarted node becomes ready while the others still get many writes.
 #[test]
+#[ignore = "slow"]
 fn restarted_follower_becomes_ready_under_load() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;

@@ -5,7 +5,6 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::load::under_load;
-use crate::requires;
 use crate::support::{Cluster, ports, wait_for};
 
 /// A path as a CLI argument.
@@ -47,8 +46,8 @@ pub fn same_holdings(a: &[Value], b: &[Value]) {
 /// table, but a worker grants nothing until an operator has verified it. Tokens of the old cluster are
 /// refused.
 #[test]
+#[ignore = "slow"]
 fn restored_cluster_allocates_only_on_verified_workers() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("v", 40063);
     let file = cluster.dir().join("saved.snap");
@@ -106,8 +105,8 @@ fn restored_cluster_allocates_only_on_verified_workers() {
 
 /// A new cluster of three nodes starts with one restored data directory and two empty ones.
 #[test]
+#[ignore = "slow"]
 fn restored_cluster_starts_with_two_empty_nodes() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(1);
     cluster.worker("w", 40063);
     cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1", "--bound"]).ok();
@@ -128,8 +127,8 @@ fn restored_cluster_starts_with_two_empty_nodes() {
 /// A file that is truncated, damaged, of a newer format, or no backup at all is refused, and so is a target
 /// directory that is not empty. No incomplete directory remains.
 #[test]
+#[ignore = "slow"]
 fn damaged_backup_is_refused_and_leaves_no_files() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(1);
     cluster.worker("w", 40063);
     for i in 0..5 {
@@ -186,8 +185,8 @@ fn damaged_backup_is_refused_and_leaves_no_files() {
 
 /// Scheduled backups can be read, and the oldest ones are deleted.
 #[test]
+#[ignore = "slow"]
 fn backups_are_written_on_schedule() {
-    let Some(()) = requires::time() else { return };
     let dir = tempfile::tempdir().expect("a directory");
     let path = text(dir.path());
     let flags = ["--backup-dir", &path, "--backup-every", "1s", "--backup-keep", "2"];
@@ -217,8 +216,8 @@ fn backups_are_written_on_schedule() {
 /// A cluster lost two of three nodes for good. `recover` creates a new cluster from the data of the third
 /// one. It refuses to do so while the other nodes may be alive.
 #[test]
+#[ignore = "slow"]
 fn cluster_is_recovered_from_one_surviving_node() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     for i in 0..5 {

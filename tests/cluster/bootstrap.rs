@@ -6,7 +6,6 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::requires;
 use crate::support::{BINARY, Cluster, Node, http_get, wait_for};
 use crate::tls::{Certificates, call, certify};
 
@@ -63,8 +62,8 @@ fn assert_one_cluster(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn different_initial_cluster_lists_are_refused() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::prepare(3);
     let (all, two) = (list_of(&cluster, &[0, 1, 2]), list_of(&cluster, &[0, 2]));
     spawn_with_list(&mut cluster, 0, &all);
@@ -90,8 +89,8 @@ fn different_initial_cluster_lists_are_refused() {
 /// Two lists overlap, and have different lowest ids. So two nodes try to bootstrap a cluster, and both must
 /// fail.
 #[test]
+#[ignore = "slow"]
 fn overlapping_lists_start_no_cluster() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::prepare(4);
     let (first, second) = (list_of(&cluster, &[0, 2, 3]), list_of(&cluster, &[1, 2, 3]));
     spawn_with_list(&mut cluster, 0, &first);
@@ -106,8 +105,8 @@ fn overlapping_lists_start_no_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_can_start_in_any_order() {
-    let Some(()) = requires::time() else { return };
     for order in [[2, 1, 0], [1, 0, 2], [0, 2, 1]] {
         let mut cluster = Cluster::prepare(3);
         cluster.spawn(order[0]);
@@ -131,8 +130,8 @@ fn nodes_can_start_in_any_order() {
 
 /// Two of three nodes lost their data. They must exit, and must not bootstrap another cluster.
 #[test]
+#[ignore = "slow"]
 fn two_emptied_nodes_start_no_new_cluster() {
-    let Some(()) = requires::time() else { return };
     for kept in [0, 2] {
         let mut cluster = Cluster::start(3);
         assert_one_cluster(&cluster);
@@ -159,8 +158,8 @@ fn two_emptied_nodes_start_no_new_cluster() {
 /// A node that lost its data exits with an error that names its id and the solution. It has forgotten its
 /// votes and log entries, so it must not vote.
 #[test]
+#[ignore = "slow"]
 fn emptied_node_is_refused_and_does_not_vote() {
-    let Some(()) = requires::time() else { return };
     for emptied in [0, 1] {
         let mut cluster = Cluster::start(3);
         assert_one_cluster(&cluster);
@@ -237,8 +236,8 @@ fn assert_no_cluster(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_with_the_same_command_begin_one_cluster_in_any_order() {
-    let Some(()) = requires::time() else { return };
     for order in [[0, 1, 2], [2, 0, 1], [1, 2, 0]] {
         let mut cluster = prepare_expected(4);
         let list = first_peers(&cluster, 3);
@@ -271,8 +270,8 @@ fn nodes_with_the_same_command_begin_one_cluster_in_any_order() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn more_addresses_than_expected_nodes_begin_no_cluster() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = prepare_expected(4);
     let list = first_peers(&cluster, 4);
     (0..4).for_each(|at| spawn_expecting(&mut cluster, at, &list, None));
@@ -284,8 +283,8 @@ fn more_addresses_than_expected_nodes_begin_no_cluster() {
 
 /// Each node is once the only one that has not accepted the proposal when all are killed.
 #[test]
+#[ignore = "slow"]
 fn killed_nodes_finish_their_proposal() {
-    let Some(()) = requires::time() else { return };
     for late in 0..3 {
         let mut cluster = prepare_expected(3);
         let list = first_peers(&cluster, 3);
@@ -310,8 +309,8 @@ fn killed_nodes_finish_their_proposal() {
 
 /// A node loses its disk after all have accepted the proposal. No cluster begins, and the logs say what to do.
 #[test]
+#[ignore = "slow"]
 fn disk_lost_between_the_steps_begins_no_cluster() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = prepare_expected(3);
     let list = first_peers(&cluster, 3);
     (0..3).for_each(|at| spawn_expecting(&mut cluster, at, &list, Some("formation-begin")));
@@ -333,8 +332,8 @@ fn disk_lost_between_the_steps_begins_no_cluster() {
 
 /// Two empty nodes do not begin a cluster while the third one has data.
 #[test]
+#[ignore = "slow"]
 fn two_emptied_nodes_wait_for_the_third() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = prepare_expected(3);
     spawn_three(&mut cluster);
     assert_one_cluster(&cluster);
@@ -352,8 +351,8 @@ fn two_emptied_nodes_wait_for_the_third() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_with_certificates_begin_a_cluster() {
-    let Some(()) = requires::time() else { return };
     let certificates = Certificates::new();
     let mut cluster = prepare_expected(3);
     (0..3).for_each(|at| certify(&mut cluster, at, &certificates));

@@ -3,7 +3,7 @@
 //! their ports and tokens.
 //!
 //! By default it takes 25 s. For an hour: `PORTWARDEN_CHURN_SECONDS=3600 cargo test --test cluster
-//! churn::`. The test prints its seed. `PORTWARDEN_CHURN_SEED` repeats the same random choices, but not the
+//! churn:: -- --ignored`. The test prints its seed. `PORTWARDEN_CHURN_SEED` repeats the same random choices, but not the
 //! exact timing.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,6 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 
-use crate::requires;
 use crate::run::{run_server, wait_until_bound, worker_here};
 use crate::spawned::{Spawned, is_listened_on};
 use crate::support::{Cluster, assert_unique, number_from_env, port, wait_for};
@@ -51,8 +50,8 @@ impl Disturbed {
 }
 
 #[test]
+#[ignore = "slow"]
 fn undisturbed_programs_keep_their_ports() {
-    let Some(()) = requires::time() else { return };
     let seconds = number_from_env("PORTWARDEN_CHURN_SECONDS").unwrap_or(SHORT_SECONDS);
     let seed = number_from_env("PORTWARDEN_CHURN_SEED").unwrap_or(u64::from(std::process::id()));
     println!("PORTWARDEN_CHURN_SEED={seed}");

@@ -6,7 +6,6 @@ use std::process::{Command, Output, Stdio};
 use clap::CommandFactory as _;
 use serde_json::{Value, json};
 
-use crate::requires;
 use crate::support::{BINARY, Cluster, assert_unique, wait_for};
 
 /// Asserts that a JSON value has the given shape. A shape is
@@ -123,8 +122,8 @@ fn json_of(out: &Output) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn json_output_has_the_documented_shapes() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     let ok = |args: &[&str]| cluster.cli(&[args, &["-o", "json"]].concat()).ok();
     let register = ["worker", "register", "w", "--address", "127.0.0.1"];
@@ -454,8 +453,8 @@ fn help_has_examples_and_completion_covers_all_subcommands() {
 
 /// If the reader of a pipe exits early, the command succeeds, and does not panic.
 #[test]
+#[ignore = "slow"]
 fn closed_pipe_is_no_error() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(1);
     cluster.worker("w", 40_063);
     cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1"]).ok();
@@ -527,8 +526,8 @@ fn demo_allocates_ten_ports_without_conflict() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn exit_codes_identify_the_kind_of_error() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_001);
     for (line, code) in [
@@ -580,8 +579,8 @@ fn exit_codes_identify_the_kind_of_error() {
 /// `demo --lifecycle` causes five failures, and waits until the cluster has handled them. Afterwards
 /// nothing is allocated.
 #[test]
+#[ignore = "slow"]
 fn lifecycle_demo_leaves_no_allocations() {
-    let Some(()) = requires::time() else { return };
     let output = Command::new(BINARY)
         .args(["demo", "--lifecycle", "-o", "json"])
         .output()

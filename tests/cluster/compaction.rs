@@ -4,7 +4,6 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::requires;
 use crate::support::{BINARY, Cluster, assert_unique, wait_for};
 
 /// The index of the last purged log entry.
@@ -18,8 +17,8 @@ fn applied(cluster: &Cluster, at: usize) -> f64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn follower_catches_up_by_snapshot_under_load() {
-    let Some(()) = requires::time() else { return };
     const EVERY: f64 = 300.0;
     let mut cluster = Cluster::start_with(3, &["--snapshot-every", "300"]);
     cluster.worker("w", 40_063);
@@ -68,8 +67,8 @@ fn follower_catches_up_by_snapshot_under_load() {
 /// A few large entries must trigger a snapshot too. If only the number of entries counted, the log could
 /// grow without bound.
 #[test]
+#[ignore = "slow"]
 fn log_is_limited_in_bytes() {
-    let Some(()) = requires::time() else { return };
     const SPAN: u64 = 1 << 20;
     const LARGE_GANG_BYTES: u64 = 64 * 32 * 126;
     let cluster = Cluster::start_with(1, &["--snapshot-every-bytes", "1MiB", "--low-space", "0"]);

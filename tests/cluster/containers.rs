@@ -13,18 +13,16 @@ use crate::agent::{
     wait_until_quarantined,
 };
 use crate::namespaces::Namespace;
-use crate::requires;
 use crate::run::{get, wait_until_bound};
-use crate::spawned::{Spawned, free_ports, server};
+use crate::spawned::{Spawned, as_child, free_ports, is_child, server};
 use crate::support::{Cluster, port, wait_for};
 
 /// Field failure nomad-12216: the container that held a network namespace was restarted, and the workloads
 /// in it could not come back. In portwarden the agent of the new namespace takes the worker over, and
 /// allocations of the old namespace are reclaimed.
 #[test]
+#[ignore = "needs root and ip"]
 fn nomad_12216() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::namespaces() else { return };
     let cluster = Cluster::start_with(3, &SERVE);
     let first = free_ports(1);
     let range = format!("service={first}-{first}");
@@ -60,9 +58,11 @@ fn nomad_12216() {
 /// another program. The agent of portwarden reads the firewall rules and reports such a port as in use. So
 /// it is not granted, and the allocation that holds it is not reclaimed.
 #[test]
+#[ignore = "needs root and ip"]
 fn moby_13024() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::namespaces() else { return };
+    if is_child() {
+        return publish_ports();
+    }
     let cluster = Cluster::start_with(3, &SERVE);
     let apart = Namespace::new(&cluster);
     let first = free_ports(3);
@@ -73,11 +73,10 @@ fn moby_13024() {
     agent.wait_for_stderr("listed the worker's allocations");
     let published = allocate(&cluster, "published", &["--ports", "1"]);
     assert_eq!(port(&published), first);
-    let binary = std::env::current_exe().expect("the path of this test");
-    let test = "containers::publishes_the_ports_in_PORTS";
+    let child = as_child("containers::moby_13024");
     let made = apart
-        .command(&binary)
-        .args(["--exact", test, "--ignored"])
+        .command(Path::new(&child[0]))
+        .args(&child[1..])
         .env("PORTS", format!("{first},{}", first + 1))
         .output()
         .expect("it runs");
@@ -105,8 +104,8 @@ fn moby_13024() {
 /// The port proxy of Docker listens on the host for a container, but is neither its child nor in its
 /// cgroup. The agent must match it to the container by its arguments.
 #[test]
+#[ignore = "needs root and ip"]
 fn port_proxy_belongs_to_its_container() {
-    let Some(()) = requires::namespaces() else { return };
     let (cluster, _, agent) = cluster_with_agent(2);
     let container = Namespace::new(&cluster);
     let other = Namespace::new(&cluster);
@@ -161,13 +160,9 @@ fn expression(name: &[u8], parts: &[Vec<u8>]) -> Vec<u8> {
     attribute(1, &[attribute(1, name), attribute(2, &parts.concat())].concat())
 }
 
-/// Not a test. Another test runs it as a program in a network namespace. It adds the firewall rule `tcp
-/// dport PORT redirect` for each port in `PORTS`. It sends netlink messages itself, because many hosts have
-/// no `nft`.
-#[test]
-#[ignore = "run in a network namespace by another test"]
-#[allow(non_snake_case)]
-fn publishes_the_ports_in_PORTS() {
+/// Adds the firewall rule `tcp dport PORT redirect` for each port in the environment variable `PORTS`. It sends netlink
+/// messages, because many hosts have no `nft`.
+fn publish_ports() {
     let message = |kind: u16, flags: u16, family: u8, subsystem: u8, content: &[u8]| {
         let length = content.len() as u32 + 20;
         let head = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes()].concat();

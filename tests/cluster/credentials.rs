@@ -18,7 +18,6 @@ use tonic_prost::ProstCodec;
 use tower::ServiceExt as _;
 
 use crate::hostile_clients::{unfinished_message, unfinished_request};
-use crate::requires;
 use crate::support::Cluster;
 use crate::tls::{Certificates, call, call_at, cluster};
 use crate::wire::block_on;
@@ -50,8 +49,8 @@ async fn call_method(channel: &Channel, token: Option<&str>, method: MethodInfo)
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_method_accepts_only_its_roles() {
-    let Some(()) = requires::time() else { return };
     let certificates = Certificates::new();
     let cluster = cluster(&certificates);
     let clients = Role::ALL.into_iter().filter(|role| role.is_for_clients());
@@ -123,8 +122,8 @@ fn create_expired(certificates: &Certificates, name: &str, role: Role) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_listener_accepts_expired_and_foreign_credentials() {
-    let Some(()) = requires::time() else { return };
     let certificates = Certificates::new();
     let cluster = cluster(&certificates);
     create_expired(&certificates, "expired", Role::Admin);

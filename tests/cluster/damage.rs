@@ -16,7 +16,6 @@ use portwarden_storage::FATAL_EXIT;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::requires;
 use crate::support::{Cluster, connect_client, number_from_env, wait_for};
 
 /// The default number of rounds.
@@ -210,13 +209,13 @@ fn is_named(log: &str, file: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_node_recovers_or_exits() {
-    let Some(()) = requires::time() else { return };
     let rounds = number_from_env("PORTWARDEN_ROUNDS").unwrap_or(ROUNDS);
     let seed =
         number_from_env("PORTWARDEN_SEED").unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
     eprintln!(
-        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test cluster damaged_node -- --nocapture"
+        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test cluster damaged_node -- --ignored --nocapture"
     );
     let mut test = TestCluster::start(seed);
     let (mut recovered, mut refused) = (0, 0);
@@ -266,8 +265,8 @@ fn damaged_node_recovers_or_exits() {
 /// If the leader did not exit, it would send the same damaged snapshot again and again, and the member
 /// would always reject it.
 #[test]
+#[ignore = "slow"]
 fn leader_exits_if_a_member_needs_its_damaged_snapshot() {
-    let Some(()) = requires::time() else { return };
     let mut test = TestCluster::start(1);
     let leader = test.cluster.leader();
     // No other snapshot may be written before a member needs the damaged one.
@@ -302,8 +301,8 @@ fn leader_exits_if_a_member_needs_its_damaged_snapshot() {
 /// A file with a newer format version: the node names the file and the version, and exits before it serves
 /// any request.
 #[test]
+#[ignore = "slow"]
 fn newer_format_version_is_refused_in_every_file() {
-    let Some(()) = requires::time() else { return };
     let mut test = TestCluster::start(1);
     let at = 2;
     assert_eq!(test.cluster.terminate(at), Some(0));

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use crate::agent::SERVE;
-use crate::requires;
 use crate::spawned::Spawned;
 use crate::support::{BINARY, CliOutput, Cluster, wait_for};
 
@@ -47,8 +46,8 @@ fn commands_succeed_although_the_first_endpoint_is_frozen() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restarted_agent_finds_the_cluster_although_its_only_endpoint_is_dead() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start_with(3, &SERVE);
     cluster.worker("w", 40_063);
     let known = (cluster.leader() + 1) % 3;
@@ -78,9 +77,8 @@ fn restarted_agent_finds_the_cluster_although_its_only_endpoint_is_dead() {
 
 /// The first address of the name belongs to a node that never answers.
 #[test]
+#[ignore = "needs root and unshare"]
 fn one_name_for_all_nodes_is_enough() {
-    let Some(()) = requires::root("mounts") else { return };
-    let Some(()) = requires::tool("unshare") else { return };
     let cluster = Cluster::start(3);
     let hosts = cluster.dir().join("hosts");
     let lines = cluster.nodes.iter().map(|node| format!("{} portwarden.test\n", node.address));

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::requires;
 use crate::support::{BINARY, Cluster, wait_for};
 
 /// The number of acknowledged writes.
@@ -36,9 +35,8 @@ impl Trace {
 /// `sync_file_range`, which makes nothing durable. portwarden replaces that function with one that calls
 /// `fdatasync` (docs/decisions/0002-sled-durability.md). This test fails if the replacement stops working.
 #[test]
+#[ignore = "needs strace"]
 fn acknowledged_writes_are_synced_on_a_majority() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::tool("strace") else { return };
     let mut cluster = Cluster::prepare(3);
     let traces: Vec<_> =
         (0..3).map(|at| Trace(cluster.dir().join(format!("strace-{at}")))).collect();

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::requires;
 use crate::support::{Cluster, assert_unique, port, ports};
 
 /// Allocates each name with its own CLI process, all at the same time. They start at different nodes.
@@ -38,8 +37,8 @@ fn token(allocation: &Value) -> String {
 /// Two of ten replicas got port 40052 of the same worker, because concurrent placements did not share a
 /// table. In portwarden every allocation goes through one log.
 #[test]
+#[ignore = "slow"]
 fn gpustack_1466() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     let names: Vec<_> = (0..10).map(|i| format!("qwen2.5-{i}")).collect();
@@ -53,8 +52,8 @@ fn gpustack_1466() {
 /// Requests reached the old port of a deleted instance, because the port was reused at once. In portwarden
 /// an allocation gets unused ports first, and then the port that has been free for longest.
 #[test]
+#[ignore = "slow"]
 fn gpustack_4063() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40003);
     let take = |name: &str| {
@@ -75,8 +74,8 @@ fn gpustack_4063() {
 /// "Reserved port collision" within one plan: the ports of one request were chosen one by one, without
 /// regard to each other. In portwarden the claims of a gang, and the ports of a claim, exclude each other.
 #[test]
+#[ignore = "slow"]
 fn nomad_9506_and_16410() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40007);
     let claim = cluster
@@ -118,8 +117,8 @@ fn nomad_9506_and_16410() {
 /// of portwarden merges duplicates. It refuses overlapping ranges when the worker is registered, and never
 /// later.
 #[test]
+#[ignore = "slow"]
 fn nomad_13505() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     let register = |range: &[&str]| {
         let mut args = vec!["worker", "register", "w", "--address", "127.0.0.1"];
@@ -135,8 +134,8 @@ fn nomad_13505() {
 /// Three API servers gave one NodePort to two Services, because each allocated from a local copy. In
 /// portwarden only the leader grants ports, through the log.
 #[test]
+#[ignore = "slow"]
 fn kubernetes_43233_and_85894() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     // Three clients request the same port at the same time, each from another node. Only one request
@@ -168,8 +167,8 @@ fn kubernetes_43233_and_85894() {
 /// Deleting one of two Services with the same port freed the port of the other, because the release named
 /// only the port. In portwarden a release names the allocation and its token.
 #[test]
+#[ignore = "slow"]
 fn kubernetes_64466() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40000);
     let take = |name: &str| {

@@ -4,7 +4,6 @@
 use serde_json::{Value, json};
 
 use self::stand_in::StandIn;
-use crate::requires;
 use crate::run::worker_here;
 use crate::spawned::Spawned;
 use crate::support::{Cluster, wait_for};
@@ -45,8 +44,8 @@ fn allocate(cluster: &Cluster, name: &str) -> Value {
 /// and a GPU that had fallen off the bus was granted again and again. In portwarden the agent reports both,
 /// and the leader quarantines them.
 #[test]
+#[ignore = "slow"]
 fn gpustack_6044_and_volcano_1818() {
-    let Some(()) = requires::time() else { return };
     let library = StandIn::new("gpu GPU-a 24576 0\ngpu GPU-b 24576 0\ngpu GPU-c 24576 0\n");
     let (cluster, _agent) = cluster_with_gpus(&library);
     wait_until(&cluster, &json!([[0, "GPU-a", false], [1, "GPU-b", false], [2, "GPU-c", false]]));
@@ -74,8 +73,8 @@ fn gpustack_6044_and_volcano_1818() {
 /// found. And if one of several GPUs failed to start, the machine counted as having none. The agent of
 /// portwarden reads the driver for every report, and each GPU on its own.
 #[test]
+#[ignore = "slow"]
 fn k8s_device_plugin_414_and_pai_4344() {
-    let Some(()) = requires::time() else { return };
     let library = StandIn::without_driver();
     let (cluster, agent) = cluster_with_gpus(&library);
     agent.wait_for_stderr("listed the worker's allocations");
@@ -87,8 +86,8 @@ fn k8s_device_plugin_414_and_pai_4344() {
 /// A GPU is replaced while an allocation holds it. The worker keeps the old GPU, quarantined, until that
 /// allocation is released. Then it offers the new one.
 #[test]
+#[ignore = "slow"]
 fn replacement_gpu_is_offered_once_the_old_one_is_released() {
-    let Some(()) = requires::time() else { return };
     let library = StandIn::new("gpu GPU-a 8192 0\n");
     let (cluster, _agent) = cluster_with_gpus(&library);
     wait_until(&cluster, &json!([[0, "GPU-a", false]]));

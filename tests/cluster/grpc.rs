@@ -14,14 +14,13 @@ use tonic::{Code, Request};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_reflection::pb::{v1 as reflection, v1alpha};
 
-use crate::requires;
 use crate::support::{Cluster, WAIT_MAX, wait_for};
 use crate::wire::{NodeClient, block_on, claim, details, ports, reason, refused, spec, violation};
 
 /// Calls every method on every node. Each change must increase the revision.
 #[test]
+#[ignore = "slow"]
 fn every_node_serves_every_method() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     block_on(async {
         let last = Cell::new(0);
@@ -189,8 +188,8 @@ fn every_node_serves_every_method() {
 /// An error that the leader returns must reach the client unchanged through a follower: code, message and
 /// details.
 #[test]
+#[ignore = "slow"]
 fn errors_are_the_same_through_every_node() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_003);
     block_on(async {
@@ -343,8 +342,8 @@ async fn keep_alive(client: &mut NodeClient, id: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn allocations_end_when_their_lease_expires() {
-    let Some(()) = requires::time() else { return };
     const TTL_MS: u64 = 10_000;
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
@@ -410,8 +409,8 @@ fn release(name: &str, token: u64) -> Command {
 }
 
 #[test]
+#[ignore = "slow"]
 fn batch_returns_the_results_of_its_commands_in_order() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     block_on(async {
@@ -548,8 +547,8 @@ fn every_node_serves_health_and_reflection() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_pages_of_a_listing_have_one_revision() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     cluster.worker("v", 40_063);
@@ -624,8 +623,8 @@ fn all_pages_of_a_listing_have_one_revision() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stale_read_waits_for_its_minimum_revision() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_999);
     block_on(async {
@@ -724,8 +723,8 @@ fn requests_with_a_tiny_deadline_get_true_errors() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_copies_of_a_request_get_one_allocation() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     block_on(async {

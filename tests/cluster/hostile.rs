@@ -13,7 +13,6 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Status};
 
-use crate::requires;
 use crate::support::{BINARY, Cluster};
 use crate::wire::{NodeClient, block_on, claim, ports, reason, refused, violation};
 
@@ -97,8 +96,8 @@ fn assert_unharmed(cluster: &Cluster, pids: &[u32]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn oversized_messages_are_refused() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_999);
     let pids = cluster.pids();
@@ -138,8 +137,8 @@ fn oversized_messages_are_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn errors_name_the_invalid_field_and_its_limit() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_999);
     let pids = cluster.pids();
@@ -235,8 +234,8 @@ fn errors_name_the_invalid_field_and_its_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_one_of_2000_concurrent_calls_gets_a_response() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 42_999);
     let before = cluster.pids();
@@ -282,8 +281,8 @@ fn every_one_of_2000_concurrent_calls_gets_a_response() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_connections_do_not_block_other_clients() {
-    let Some(()) = requires::time() else { return };
     portwarden_net::connections::raise_file_limit();
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_999);
@@ -307,8 +306,8 @@ fn idle_connections_do_not_block_other_clients() {
 /// Idle connections must not use up the file descriptors that the log and the connections to peers need.
 /// Here a process may have 256 of them.
 #[test]
+#[ignore = "slow"]
 fn node_with_too_many_connections_stays_in_the_cluster() {
-    let Some(()) = requires::time() else { return };
     portwarden_net::connections::raise_file_limit();
     let mut cluster = Cluster::prepare(3);
     for at in 0..3 {
@@ -355,8 +354,8 @@ fn node_with_a_closed_log_pipe_goes_on() {
 /// Status requests must not block a new node while it writes. They once did: two tasks waited for the same
 /// lock, and the node stopped responding.
 #[test]
+#[ignore = "slow"]
 fn status_requests_do_not_block_a_new_node() {
-    let Some(()) = requires::time() else { return };
     /// The number of status requests to each node.
     const PROBES: usize = 800;
     /// The test ends after this time on a slow machine, but not before [`PROBES_MIN`] requests. Each request must

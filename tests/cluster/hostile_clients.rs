@@ -32,7 +32,6 @@ use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::ServiceExt as _;
 
-use crate::requires;
 use crate::support::{BINARY, Cluster, http_get, number_from_env, wait_for};
 use crate::tls::{self, Certificates};
 
@@ -136,8 +135,8 @@ pub fn unfinished_request(path: &str, message: &Bytes) -> http::Request<Body> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unread_watches_use_little_memory() {
-    let Some(()) = requires::time() else { return };
     let attack = Attack::start();
     let channel = attack.connect();
     let watches = attack.clients.block_on(watch(&channel, 500));
@@ -147,8 +146,8 @@ fn unread_watches_use_little_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unread_listings_use_little_memory() {
-    let Some(()) = requires::time() else { return };
     let attack = Attack::start();
     attack.fill("a", 8);
     let channel = attack.connect();
@@ -158,8 +157,8 @@ fn unread_listings_use_little_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unread_calls_on_several_connections_use_little_memory() {
-    let Some(()) = requires::time() else { return };
     let attack = Attack::start();
     attack.fill("a", 8);
     let channels = [(); 8].map(|()| attack.connect());
@@ -174,8 +173,8 @@ fn unread_calls_on_several_connections_use_little_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn endless_requests_use_little_memory() {
-    let Some(()) = requires::time() else { return };
     const REQUESTS: usize = 500;
     /// The requests that fit into the limit of 24 MiB for one connection.
     const ACCEPTED_MAX: usize = 24;
@@ -207,8 +206,8 @@ pub fn spawn_small(cluster: &mut Cluster, at: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_connections_do_not_lock_out_others() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::prepare(1);
     spawn_small(&mut cluster, 0);
     cluster.leader();
@@ -224,8 +223,8 @@ fn idle_connections_do_not_lock_out_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_without_a_credential_do_not_lock_out_others() {
-    let Some(()) = requires::time() else { return };
     raise_file_limit();
     let certificates = Certificates::new();
     let mut cluster = Cluster::prepare(1);
@@ -317,8 +316,8 @@ async fn send(mut stream: impl AsyncRead + AsyncWrite + Unpin, input: Vec<u8>) {
 
 /// Sends random and truncated input to each listener, before and after the TLS handshake.
 #[test]
+#[ignore = "slow"]
 fn random_input_does_no_harm() {
-    let Some(()) = requires::time() else { return };
     const INPUTS: usize = 100;
     let seed = number_from_env("PORTWARDEN_SEED").unwrap_or_else(rand::random);
     eprintln!("PORTWARDEN_SEED={seed}");

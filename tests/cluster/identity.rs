@@ -10,7 +10,6 @@ use portwarden_proto::peer::{self, Header};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::requires;
 use crate::support::{BINARY, Cluster, assert_unique, wait_for};
 use crate::wire::block_on;
 
@@ -55,23 +54,23 @@ fn check_wiped_node_is_refused(wiped: usize, other: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wiped_node_is_refused() {
-    let Some(()) = requires::time() else { return };
     check_wiped_node_is_refused(1, 2);
 }
 
 /// The node with the lowest id bootstraps new clusters. If it is wiped, it must not bootstrap another one.
 #[test]
+#[ignore = "slow"]
 fn wiped_node_with_the_lowest_id_starts_no_new_cluster() {
-    let Some(()) = requires::time() else { return };
     check_wiped_node_is_refused(0, 1);
 }
 
 /// The data directory has its identity file, but no log. The node exits without contacting its peers. A
 /// remaining snapshot does not help, because it lacks later votes and log entries.
 #[test]
+#[ignore = "slow"]
 fn node_without_its_log_does_not_start() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start_with(3, &["--snapshot-every", "10"]);
     cluster.worker("w", 40063);
     let snapshots = cluster.data_dir(2).join("snapshots");
@@ -104,8 +103,8 @@ pub fn copy(from: &Path, to: &Path) {
 /// the address of the member is refused and exits. The other one goes on, and still counts for the
 /// majority.
 #[test]
+#[ignore = "slow"]
 fn copy_of_a_data_directory_is_refused() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     let leader = cluster.leader();
@@ -152,8 +151,8 @@ fn copy_of_a_data_directory_is_refused() {
 /// A data directory is replaced with an older copy, as after a restore of a disk image. The node lacks
 /// entries that it has acknowledged. It must exit before it votes, and the others go on.
 #[test]
+#[ignore = "slow"]
 fn outdated_data_directory_is_refused() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     let follower = (cluster.leader() + 1) % 3;
@@ -200,8 +199,8 @@ fn outdated_data_directory_is_refused() {
 
 /// A node of another cluster runs at the address of a member. Both sides refuse the requests of each other.
 #[test]
+#[ignore = "slow"]
 fn node_of_another_cluster_is_refused() {
-    let Some(()) = requires::time() else { return };
     let mut ours = Cluster::start(3);
     let mut theirs = Cluster::start(1);
     theirs.worker("theirs", 40063);
@@ -303,8 +302,8 @@ fn incarnation(cluster: &Cluster, at: usize) -> String {
 /// Each request with a wrong or incomplete header fails with FAILED_PRECONDITION and the kind of the error,
 /// and changes nothing.
 #[test]
+#[ignore = "slow"]
 fn every_peer_request_checks_its_header() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     let (from, to) = (cluster.nodes[0].id, cluster.nodes[1].id);

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use portwarden_client::read_token;
 use serde_json::{Value, json};
 
-use crate::requires;
 use crate::support::{Cluster, Node};
 use crate::tls::{self, Certificates};
 
@@ -72,9 +71,8 @@ impl Curl {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn curl_takes_an_allocation_through_its_life() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::tool("curl") else { return };
     let cluster = Cluster::start(3);
     for node in &cluster.nodes {
         for version in ["--http1.1", "--http2-prior-knowledge"] {
@@ -93,9 +91,8 @@ fn curl_takes_an_allocation_through_its_life() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn curl_uses_an_access_token_over_tls() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::tool("curl") else { return };
     let certificates = Certificates::new();
     let cluster = tls::cluster(&certificates);
     let file = cluster.dir().join("curl.token");
@@ -117,8 +114,8 @@ fn curl_uses_an_access_token_over_tls() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn commands_in_the_documentation_work() {
-    let Some(()) = requires::tool("curl") else { return };
     let cluster = Cluster::start(1);
     let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/http.md"));
     let page = page.expect("the page");

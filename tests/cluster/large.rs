@@ -6,7 +6,6 @@ use portwarden_proto::{Reason, v1};
 use tokio::task::JoinSet;
 use tonic::{Code, Request};
 
-use crate::requires;
 use crate::support::Cluster;
 use crate::wire::{NodeClient, block_on, claim, reason};
 
@@ -22,8 +21,8 @@ const GANG: usize = 50;
 /// A client requests 1000 pages of 10 000 allocations at once. The node builds them outside of the threads
 /// that run Raft. So meanwhile it still allocates ports.
 #[test]
+#[ignore = "slow"]
 fn large_listings_do_not_block_allocations() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 59_999);
     let leader = cluster.leader();

@@ -2,7 +2,6 @@
 
 use serde_json::Value;
 
-use crate::requires;
 use crate::spawned::Spawned;
 use crate::support::{Cluster, wait_for};
 
@@ -25,8 +24,8 @@ fn ended(cluster: &Cluster, lease: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn allocations_end_when_their_lease_expires() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_003);
     let lease = granted(&cluster, "6s");
@@ -45,8 +44,8 @@ fn allocations_end_when_their_lease_expires() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lease_survives_crash_of_the_leader() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     let lease = granted(&cluster, "9s");
     let mut keeper = Spawned::cli(&cluster, &["lease", "keep-alive", &lease, "-o", "json"]);
@@ -62,8 +61,8 @@ fn lease_survives_crash_of_the_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn revoked_lease_ends_its_allocations_and_its_keepalives() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_003);
     let (first, second) = (granted(&cluster, "60s"), granted(&cluster, "60s"));
@@ -85,8 +84,8 @@ fn revoked_lease_ends_its_allocations_and_its_keepalives() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unconfirmed_allocation_is_reclaimed_by_the_next_leader() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_001);
     let allocate = |cluster: &Cluster, name: &str, more: &[&str]| {
@@ -126,8 +125,8 @@ fn dry_run_and_explain_change_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn drain_waits_for_the_remaining_allocations() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_003);
     let token = |name: &str| {

@@ -2,12 +2,10 @@
 
 use std::process::Command;
 
-use crate::requires;
 use crate::support::{BINARY, Cluster, http_get, wait_for};
 
 #[test]
 fn allocation_is_granted_confirmed_swapped_and_released() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("gpu1", 40002);
     let a = cluster
@@ -87,8 +85,8 @@ fn allocation_is_granted_confirmed_swapped_and_released() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn worker_changes_never_remove_held_ports() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     cluster.cli(&["worker", "cordon", "w"]).ok();
@@ -107,8 +105,8 @@ fn worker_changes_never_remove_held_ports() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn selector_places_by_policy_and_explains_refusals() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     for (name, zone) in [("w1", "a"), ("w2", "a"), ("w3", "b")] {
         let label = format!("zone={zone}");
@@ -166,8 +164,8 @@ fn status_and_metrics_show_the_state_of_the_cluster() {
 
 /// The data directory has the membership, so a restart needs no `--initial-cluster`.
 #[test]
+#[ignore = "slow"]
 fn restart_needs_no_initial_cluster_flag() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     let without_list = |cluster: &Cluster, at| {

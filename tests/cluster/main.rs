@@ -1,6 +1,6 @@
 //! Tests of the `portwarden` binary with real processes, sockets and disks. `support` starts the clusters.
 //!
-//! Some tests need root, network namespaces, FUSE or `strace`. Without these they do not run (see `requires`).
+//! A test that is slow, or needs root or a tool, is `#[ignore]`d with that reason. CI runs it with `--include-ignored`.
 
 mod agent;
 mod agreement;
@@ -37,7 +37,6 @@ mod pause;
 mod peer_attacks;
 mod power_loss;
 mod refusals;
-mod requires;
 mod run;
 mod sizing;
 mod space;

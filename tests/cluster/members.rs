@@ -13,7 +13,6 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::load::{failed_calls, under_load};
-use crate::requires;
 use crate::support::{BINARY, CliOutput, Cluster, assert_unique, wait_for};
 use crate::wire::block_on;
 
@@ -44,8 +43,8 @@ fn start_joining(cluster: &mut Cluster, id: u64) -> usize {
 /// While clients write, a fourth node joins and is promoted. The leadership is transferred to it, and the
 /// old leader is removed. No write may fail.
 #[test]
+#[ignore = "slow"]
 fn replacing_the_leader_fails_no_write() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     let old = cluster.leader();
     let old_id = cluster.nodes[old].id;
@@ -74,8 +73,8 @@ fn replacing_the_leader_fails_no_write() {
 /// A learner does not start elections, so it must ask the members whether it still belongs to the cluster.
 /// The leader that removed it is not the leader any more, and does not contact it.
 #[test]
+#[ignore = "slow"]
 fn learner_removed_while_down_exits_at_its_next_start() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     let at = start_joining(&mut cluster, 4);
     cluster.kill(at);
@@ -89,8 +88,8 @@ fn learner_removed_while_down_exits_at_its_next_start() {
 
 /// A leader that is removed first transfers its leadership.
 #[test]
+#[ignore = "slow"]
 fn removing_the_leader_fails_no_write() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let id = cluster.nodes[leader].id;
@@ -110,8 +109,8 @@ fn removing_the_leader_fails_no_write() {
 /// The cluster grows from three nodes to five, and shrinks to three others. Clients write all the time, and
 /// the leader is killed during each change.
 #[test]
+#[ignore = "slow"]
 fn membership_changes_survive_leader_crashes() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     under_load(&mut cluster, 3, |cluster, load| {
         for id in [4, 5] {
@@ -170,8 +169,8 @@ fn in_background(cluster: &Cluster, args: &[&str]) -> std::thread::JoinHandle<()
 
 /// A dead node is replaced with a node under a new id.
 #[test]
+#[ignore = "slow"]
 fn dead_node_is_replaced() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1"]).ok();
@@ -191,8 +190,8 @@ fn dead_node_is_replaced() {
 /// `member add` and `serve --join` can run in either order, and can be repeated. `status` shows a member
 /// that has not joined yet, and this member cannot vote.
 #[test]
+#[ignore = "slow"]
 fn member_add_and_join_work_in_either_order() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     let at = cluster.add_joining(4);
     let (peer, client) = (cluster.nodes[at].peer(), cluster.nodes[at].client());
@@ -225,8 +224,8 @@ fn member_add_and_join_work_in_either_order() {
 
 /// Every invalid change is refused with the reason and a solution, and the membership stays the same.
 #[test]
+#[ignore = "slow"]
 fn invalid_membership_changes_are_refused() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     let at = start_joining(&mut cluster, 4);
     let leader = cluster.nodes[cluster.leader()].id.to_string();
@@ -271,8 +270,8 @@ fn invalid_membership_changes_are_refused() {
 /// An operator adds an address at which somebody else listens. This server answers each call with the claim that the
 /// caller was removed from the cluster. A node ends only if more than half of the other voters claim this.
 #[test]
+#[ignore = "slow"]
 fn added_member_cannot_end_the_others() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     block_on(async {
         let (sender, mut called) = mpsc::unbounded_channel();
@@ -311,8 +310,8 @@ fn last_voter_cannot_be_removed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn number_of_members_is_limited() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(1);
     let add = |id: u64| {
         let (id, peer, client) = (id.to_string(), format!("127.0.0.1:{id}"), format!("h:{id}"));
@@ -325,8 +324,8 @@ fn number_of_members_is_limited() {
 
 /// The feature level can only be raised, and only to a level that every member supports.
 #[test]
+#[ignore = "slow"]
 fn feature_level_rises_only_to_a_level_that_all_support() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     let revision = || cluster.cli(&["status", "-o", "json"]).ok()["revision"].clone();
     let (shown, before) = (cluster.cli(&["status"]).stdout(), revision());
@@ -343,8 +342,8 @@ fn feature_level_rises_only_to_a_level_that_all_support() {
 /// The log that a new learner needs is purged, so it gets a snapshot. It must catch up before it becomes a
 /// voter.
 #[test]
+#[ignore = "slow"]
 fn learner_catches_up_by_snapshot_before_promotion() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start_with(3, &["--snapshot-every", "20"]);
     cluster.worker("w", 41999);
     for i in 0..60 {
@@ -360,8 +359,8 @@ fn learner_catches_up_by_snapshot_before_promotion() {
 
 /// A node that is down is a problem in `status`, until it runs again.
 #[test]
+#[ignore = "slow"]
 fn status_names_unreachable_member() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.cli(&["status", "--check"]).ok();
     let follower = (cluster.leader() + 1) % 3;
@@ -387,8 +386,8 @@ pub fn spawn_at_port(cluster: &mut Cluster, at: usize, old: &str, new: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn client_address_can_change_at_a_restart() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     let moved = (cluster.leader() + 1) % 3;
     let (id, old) = (cluster.nodes[moved].id, cluster.nodes[moved].client());
@@ -408,8 +407,8 @@ fn client_address_can_change_at_a_restart() {
 /// A machine often replaces a dead one at the same address. The error must name the command that removes
 /// the dead member.
 #[test]
+#[ignore = "slow"]
 fn joining_at_the_address_of_a_dead_member_is_refused() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.kill(2);
     let at = cluster.add_joining(4);

@@ -7,7 +7,6 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::requires;
 use crate::support::{BINARY, Cluster, WAIT_MAX, http_get, wait_for};
 
 const RULES: &str = include_str!("../../deploy/prometheus/portwarden.rules.yml");
@@ -47,8 +46,8 @@ fn selectors(text: &str) -> BTreeSet<(String, String)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_node_exports_all_monitored_metrics() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     let watched: BTreeSet<_> =
         [RULES, DASHBOARD, OPERATIONS].into_iter().flat_map(families).collect();
@@ -107,8 +106,8 @@ fn node_reports_its_start_to_systemd_and_logs_json() {
 
 /// The number of series must not depend on the number of workers or allocations.
 #[test]
+#[ignore = "slow"]
 fn number_of_series_is_independent_of_the_table() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(1);
     let series = || {
         let shown = http_get(&cluster.nodes[0].http(), "/metrics").expect("metrics");
@@ -134,8 +133,8 @@ fn number_of_series_is_independent_of_the_table() {
 /// A follower remembers its last leader, which may be dead. The test kills the leader first, so the
 /// remaining node must notice by itself that there is no leader.
 #[test]
+#[ignore = "slow"]
 fn last_node_reports_that_there_is_no_leader() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     let (leader, alone) = (cluster.leader(), (cluster.leader() + 1) % 3);
     let shows = |cluster: &Cluster, leaders, status| {

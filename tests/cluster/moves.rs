@@ -5,7 +5,6 @@ use std::process::{Command, Stdio};
 
 use crate::identity;
 use crate::members::spawn_at_port;
-use crate::requires;
 use crate::spawned::Spawned;
 use crate::support::{BINARY, Cluster, assert_unique, wait_for};
 
@@ -66,8 +65,8 @@ fn add_learner(cluster: &mut Cluster) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn member_continues_at_another_address_and_votes_there() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     let leader = cluster.leader();
@@ -91,8 +90,8 @@ fn member_continues_at_another_address_and_votes_there() {
 
 /// A single other voter is not enough. A copy at the old address could form a majority with the third one.
 #[test]
+#[ignore = "slow"]
 fn moved_member_waits_for_a_majority_of_the_others() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     cluster.kill(1);
@@ -112,8 +111,8 @@ fn moved_member_waits_for_a_majority_of_the_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copy_is_refused_while_the_original_runs() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     let original = (cluster.leader() + 1) % 3;
@@ -129,8 +128,8 @@ fn copy_is_refused_while_the_original_runs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn outdated_copy_is_refused_at_another_address() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     let leader = cluster.leader();
@@ -159,8 +158,8 @@ fn outdated_copy_is_refused_at_another_address() {
 
 /// A machine is frozen, and its disk continues on another machine. When the first one wakes up, it must not vote.
 #[test]
+#[ignore = "slow"]
 fn process_that_wakes_up_after_the_move_ends() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     let original = (cluster.leader() + 1) % 3;
@@ -179,8 +178,8 @@ fn process_that_wakes_up_after_the_move_ends() {
 
 /// A learner has no other voter to ask about the move of the only one.
 #[test]
+#[ignore = "slow"]
 fn learner_follows_the_only_voter_to_another_address() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(1);
     cluster.worker("w", 40_063);
     let learner = add_learner(&mut cluster);
@@ -195,8 +194,8 @@ fn learner_follows_the_only_voter_to_another_address() {
 
 /// The member that was down has the old address in its log. The leader at the new one must be able to send it the rest.
 #[test]
+#[ignore = "slow"]
 fn member_that_missed_a_move_accepts_the_moved_leader() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     let absent = add_learner(&mut cluster);

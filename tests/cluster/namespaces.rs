@@ -4,7 +4,7 @@
 //! A pair of virtual interfaces connects each namespace to the host. The nodes listen on loopback
 //! addresses, which a namespace cannot reach. So a relay on the host forwards connections to them.
 //!
-//! A test that creates one must first call [`requires::namespaces`](crate::requires::namespaces).
+//! Creating a namespace needs root and `ip`.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};

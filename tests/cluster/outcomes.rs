@@ -25,7 +25,6 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tonic::{Code, Request, Status};
 
-use crate::requires;
 use crate::support::{Cluster, number_from_env, wait_for};
 use crate::wire::{NodeClient, block_on, claim, reason, spec};
 
@@ -214,8 +213,8 @@ fn each_failure_reports_the_right_outcome() {
 
 /// Sends a hundred requests to random nodes. Half of them fail at a random failpoint.
 #[test]
+#[ignore = "slow"]
 fn random_failures_report_the_right_outcome() {
-    let Some(()) = requires::time() else { return };
     const POINTS: [&str; 8] = [
         "propose-before-append",
         "propose-after-append",
@@ -353,8 +352,8 @@ fn fifth_concurrent_backup_is_refused() {
 /// A node without a cluster has no leader. It reports "not done" within the deadline, and the change is not
 /// made later either.
 #[test]
+#[ignore = "slow"]
 fn request_without_a_leader_is_not_done() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::prepare(3);
     cluster.spawn(0);
     block_on(async {
@@ -384,8 +383,8 @@ fn request_without_a_leader_is_not_done() {
 /// The leader has no followers until the deadline. Entries in its log are reported as unknown. Requests
 /// that still wait in its queue are not done, and must not be done later.
 #[test]
+#[ignore = "slow"]
 fn leader_without_a_majority_responds_at_the_deadline() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40999);
     let leader = cluster.leader();
@@ -431,8 +430,8 @@ fn leader_without_a_majority_responds_at_the_deadline() {
 /// A leader without followers appends an entry, and is paused. The others elect a new leader, and the entry
 /// is discarded when the old leader resumes. The outcome is reported as unknown.
 #[test]
+#[ignore = "slow"]
 fn discarded_log_entry_is_unknown() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40999);
     let leader = cluster.leader();

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::requires;
 use crate::support::{BINARY, Cluster, assert_unique, number_from_env, wait_for};
 
 /// The duration of a pause: longer than the longest election timeout.
@@ -19,8 +18,8 @@ const FLAGS: [&str; 4] = ["--timeout", "30s", "-o", "json"];
 /// waits for the paused node. After it resumes, its reads must show the latest table, and the waiting
 /// request must report its true outcome.
 #[test]
+#[ignore = "slow"]
 fn resumed_node_serves_no_stale_reads() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40999);
     let mut held = cluster
@@ -100,8 +99,8 @@ impl Drop for Burners {
 /// Other processes keep every core busy for `PORTWARDEN_STARVE_SECONDS` (default 10). Requests may fail
 /// with an unknown outcome meanwhile, but no response may be wrong, and the cluster recovers afterwards.
 #[test]
+#[ignore = "slow"]
 fn nodes_without_cpu_time_send_no_wrong_responses() {
-    let Some(()) = requires::time() else { return };
     let seconds = number_from_env("PORTWARDEN_STARVE_SECONDS").unwrap_or(10);
     let starved = Duration::from_secs(seconds);
     let cluster = Cluster::start(3);

@@ -24,7 +24,6 @@ use crate::hostile_clients::{
     RESIDENT_MAX_MIB, spawn_small, unfinished_message, unfinished_request,
 };
 use crate::identity::Peer;
-use crate::requires;
 use crate::support::{Cluster, Node, wait_for};
 use crate::tls::{Certificates, call, certify, cluster_with};
 use crate::wire::block_on;
@@ -125,8 +124,8 @@ async fn claim_that_it_must_end(peer: &mut Peer, header: &Header) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn certificate_that_belongs_to_no_member_only_permits_joining() {
-    let Some(()) = requires::time() else { return };
     let mut scene = Scene::start();
     scene.certificates.create("node outsider 127.0.0.1");
     let outsider = ("outsider", 99);
@@ -172,8 +171,8 @@ fn certificate_that_belongs_to_no_member_only_permits_joining() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn member_can_only_act_as_itself() {
-    let Some(()) = requires::time() else { return };
     let mut scene = Scene::start();
     let before = scene.state();
     block_on(async {
@@ -229,8 +228,8 @@ fn member_can_only_act_as_itself() {
 
 /// Every node with a certificate of the cluster can join as a learner. It can do no more until an operator promotes it.
 #[test]
+#[ignore = "slow"]
 fn learner_cannot_vote_lead_or_change_anything() {
-    let Some(()) = requires::time() else { return };
     let mut scene = Scene::start();
     let learner = scene.add_learner();
     let before = scene.state();
@@ -263,8 +262,8 @@ fn learner_cannot_vote_lead_or_change_anything() {
 
 /// The nodes of `portwarden up` have the key of the CA in their data directories.
 #[test]
+#[ignore = "slow"]
 fn only_voters_get_the_key_of_the_ca() {
-    let Some(()) = requires::time() else { return };
     let mut scene = Scene::start();
     let learner = scene.add_learner();
     scene.certificates.create("node outsider 127.0.0.1");
@@ -300,8 +299,8 @@ fn only_voters_get_the_key_of_the_ca() {
 
 /// A node checks the sender of a message after it has received the message. Until then, the message takes memory.
 #[test]
+#[ignore = "slow"]
 fn unfinished_messages_use_little_memory() {
-    let Some(()) = requires::time() else { return };
     const MESSAGES: usize = 120;
     let mut scene = Scene::start();
     scene.certificates.create("node outsider 127.0.0.1");
@@ -327,8 +326,8 @@ fn unfinished_messages_use_little_memory() {
 
 /// A restarted leader needs new connections to the other nodes, and they need new ones to it.
 #[test]
+#[ignore = "slow"]
 fn idle_connections_do_not_separate_the_members() {
-    let Some(()) = requires::time() else { return };
     /// More connections than a node of this test accepts from other nodes.
     const IDLE: usize = 80;
     let mut scene = Scene::start_with(spawn_small);

@@ -21,7 +21,6 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use crate::lossy_fs::{Cut, Disk};
-use crate::requires;
 use crate::support::{Cluster, connect_client, number_from_env, wait_for};
 
 /// The default number of power losses.
@@ -182,13 +181,11 @@ impl Drop for LossyCluster {
 }
 
 impl LossyCluster {
-    /// Starts the cluster. Returns `None` without FUSE; the test must then return.
-    fn start() -> Option<LossyCluster> {
+    fn start() -> LossyCluster {
         LossyCluster::start_with(SNAPSHOT_EVERY)
     }
 
-    fn start_with(snapshot_every: &str) -> Option<LossyCluster> {
-        requires::fuse()?;
+    fn start_with(snapshot_every: &str) -> LossyCluster {
         let mut cluster = Cluster::prepare(3);
         let mut disks = Vec::new();
         for at in 0..3 {
@@ -210,7 +207,7 @@ impl LossyCluster {
             };
             runtime.block_on(client.worker_register(worker, spec)).expect("a worker");
         }
-        Some(LossyCluster { cluster, disks, client, runtime })
+        LossyCluster { cluster, disks, client, runtime }
     }
 
     /// Runs `what` while the given number of clients write. It stops the clients even if `what` panics.
@@ -300,16 +297,16 @@ impl LossyCluster {
 /// No acknowledged change is lost in a power loss of one, two or all nodes (field failures sled-1351 and
 /// sled-1452).
 #[test]
+#[ignore = "needs root and FUSE"]
 fn power_cuts_lose_nothing() {
-    let Some(()) = requires::time() else { return };
     let rounds = number_from_env("PORTWARDEN_ROUNDS").unwrap_or(ROUNDS);
     let seed =
         number_from_env("PORTWARDEN_SEED").unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
     let replay = format!(
-        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test cluster power_cuts -- --nocapture"
+        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test cluster power_cuts -- --ignored --nocapture"
     );
     eprintln!("{replay}");
-    let Some(mut test) = LossyCluster::start() else { return };
+    let mut test = LossyCluster::start();
     let mut rng = StdRng::seed_from_u64(seed);
     let records = Records::default();
     let began = Instant::now();
@@ -361,9 +358,9 @@ fn power_cuts_lose_nothing() {
 /// The leader would keep ever more entries in memory, because the others commit without its disk. So it
 /// transfers its leadership after a while.
 #[test]
+#[ignore = "needs root and FUSE"]
 fn leader_with_hanging_disk_transfers_leadership() {
-    let Some(()) = requires::time() else { return };
-    let Some(mut test) = LossyCluster::start() else { return };
+    let mut test = LossyCluster::start();
     let records = Records::default();
     let leader = test.cluster.leader();
     test.while_writing((1, 1), &records, |test| {
@@ -402,9 +399,9 @@ fn leader_with_hanging_disk_transfers_leadership() {
 /// The follower responds to each request, but its disk is slower than the writes. Without a snapshot the
 /// leader would have to keep its log for this follower, and the log would grow without bound.
 #[test]
+#[ignore = "needs root and FUSE"]
 fn slow_follower_gets_snapshot_and_log_is_purged() {
-    let Some(()) = requires::time() else { return };
-    let Some(mut test) = LossyCluster::start_with("15") else { return };
+    let mut test = LossyCluster::start_with("15");
     let records = Records::default();
     let leader = test.cluster.leader();
     let slow = (leader + 1) % 3;
@@ -436,9 +433,9 @@ fn slow_follower_gets_snapshot_and_log_is_purged() {
 /// Checks the tests above: if the disks ignore syncs, acknowledged changes are lost, and the check finds
 /// that.
 #[test]
+#[ignore = "needs root and FUSE"]
 fn check_detects_disks_that_ignore_syncs() {
-    let Some(()) = requires::time() else { return };
-    let Some(mut test) = LossyCluster::start() else { return };
+    let mut test = LossyCluster::start();
     let records = Records::default();
     let write = |test: &LossyCluster, count: u64| {
         test.runtime.block_on(async {
@@ -468,8 +465,8 @@ fn check_detects_disks_that_ignore_syncs() {
 
 /// Tests the lossy file system itself.
 #[test]
+#[ignore = "needs root and FUSE"]
 fn file_system_keeps_only_synced_data() {
-    let Some(()) = requires::fuse() else { return };
     let dir = tempfile::tempdir().expect("a directory");
     let root = dir.path().join("disk");
     let disk = Disk::mount(&root).expect("a disk");

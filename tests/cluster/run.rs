@@ -8,7 +8,6 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::requires;
 use crate::spawned::{
     Spawned, foreign_listener, free_ports, is_free, is_listened_on, is_running, server,
 };
@@ -88,8 +87,8 @@ fn run_skips_ports_in_use() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn run_lists_all_ports_that_it_tried() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     let first = worker_here(&cluster, 3);
     let ports = [first, first + 1, first + 2];
@@ -119,7 +118,6 @@ fn run_lists_all_ports_that_it_tried() {
 /// codes 126 and 127 of a shell. In each case it releases everything.
 #[test]
 fn run_exits_with_the_code_of_its_program() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     worker_here(&cluster, 4);
     for (program, code) in [
@@ -251,8 +249,8 @@ fn daemon_is_stopped_before_its_port_is_released() {
 
 /// A program that is suspended with Ctrl-Z (SIGTSTP) keeps its lease, and can still be terminated.
 #[test]
+#[ignore = "slow"]
 fn suspended_program_keeps_its_lease() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     worker_here(&cluster, 4);
     let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "3s"]);
@@ -279,8 +277,8 @@ fn suspended_program_keeps_its_lease() {
 
 /// systemd stops a service like this: it sends SIGTERM to each process, to `run` and to its program.
 #[test]
+#[ignore = "slow"]
 fn term_to_run_and_its_program_releases_everything() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     worker_here(&cluster, 4);
     for _ in 0..4 {
@@ -297,8 +295,8 @@ fn term_to_run_and_its_program_releases_everything() {
 
 /// Many programs exit at once, without cleaning up, when they get a second SIGTERM.
 #[test]
+#[ignore = "slow"]
 fn program_gets_one_sigterm() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     worker_here(&cluster, 4);
     let term_received = cluster.dir().join("term_received");
@@ -332,8 +330,8 @@ fn listener_of_another_process_does_not_count_as_the_program() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn signals_are_forwarded_and_leftover_processes_stopped() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     let first = worker_here(&cluster, 4);
     let traps = "trap 'exit 42' USR1; while :; do sleep 0.02; done";
@@ -357,7 +355,6 @@ fn signals_are_forwarded_and_leftover_processes_stopped() {
 /// If `run` is killed, the kernel kills its program, and the allocation ends with the lease.
 #[test]
 fn program_ends_with_its_supervisor() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     worker_here(&cluster, 4);
     let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "5s"]);
@@ -373,8 +370,8 @@ fn program_ends_with_its_supervisor() {
 /// On a worker without an agent the ports are granted to others as soon as the lease expires. So `run`
 /// stops its program before that, even if no node responds.
 #[test]
+#[ignore = "slow"]
 fn program_without_agent_is_stopped_before_its_lease_expires() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     worker_here(&cluster, 4);
     let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "12s"]);
@@ -390,8 +387,8 @@ fn program_without_agent_is_stopped_before_its_lease_expires() {
 
 /// The supervisor is paused until its lease has expired. When it resumes, it stops the program at once.
 #[test]
+#[ignore = "slow"]
 fn resumed_supervisor_without_lease_stops_its_program() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     worker_here(&cluster, 1);
     let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "5s"]);
@@ -404,8 +401,8 @@ fn resumed_supervisor_without_lease_stops_its_program() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn forced_release_stops_the_program() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     worker_here(&cluster, 1);
     let flags = ["--ports", "1", "--lease-ttl", "10s", "--on-lease-lost", "keep"];

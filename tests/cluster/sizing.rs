@@ -6,7 +6,6 @@ use serde_json::Value;
 
 use crate::bootstrap::{first_peers, prepare_expected, spawn_expecting, spawn_three};
 use crate::load::{failed_calls, under_load};
-use crate::requires;
 use crate::support::{CliOutput, Cluster, wait_for};
 use crate::tls::{Certificates, call, certify};
 
@@ -39,8 +38,8 @@ fn lose_disk(cluster: &mut Cluster, at: usize) {
 
 /// A single node grows to three voters and a spare. Then a machine is lost for good, with its disk.
 #[test]
+#[ignore = "slow"]
 fn spare_replaces_a_lost_voter() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(1);
     cluster.cli(&["member", "size", "--replace-after", "2s"]).refused(2, "voters");
     assert_eq!(cluster.cli(&["member", "size", "-o", "json"]).ok(), Value::Null);
@@ -85,8 +84,8 @@ fn spare_replaces_a_lost_voter() {
 
 /// Three nodes with the same command lose one disk after the other.
 #[test]
+#[ignore = "slow"]
 fn cluster_survives_the_loss_of_each_disk_in_turn() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = prepare_expected(3);
     cluster.add_flag("--replace-after", "2s");
     spawn_three(&mut cluster);
@@ -109,8 +108,8 @@ fn cluster_survives_the_loss_of_each_disk_in_turn() {
 
 /// The new self of a node has the certificate of the old one.
 #[test]
+#[ignore = "slow"]
 fn node_with_a_new_disk_keeps_its_certificate() {
-    let Some(()) = requires::time() else { return };
     let certificates = Certificates::new();
     let mut cluster = prepare_expected(3);
     cluster.add_flag("--replace-after", "3s");

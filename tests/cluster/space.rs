@@ -6,7 +6,6 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::requires;
 use crate::support::{Cluster, assert_unique, wait_for};
 
 /// The `--low-space` limit of the nodes.
@@ -103,9 +102,8 @@ fn problems(cluster: &Cluster) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn cluster_goes_on_when_one_disk_is_full() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::root("mounts") else { return };
     let (mut cluster, disks) = start();
     allocate(&cluster, "before").ok();
     // The disk of the leader runs full.
@@ -158,9 +156,8 @@ fn cluster_goes_on_when_one_disk_is_full() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn full_disks_refuse_allocations_but_not_releases() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::root("mounts") else { return };
     let (mut cluster, disks) = start();
     let token = |name| allocate(&cluster, name).ok()["token"].to_string();
     let (a, b) = (token("a"), token("b"));

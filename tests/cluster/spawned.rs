@@ -134,7 +134,7 @@ pub fn is_running(pid: u32) -> bool {
     states.any(|state| state != 'Z')
 }
 
-/// Finds `count` free ports in a row, and returns the first. No other test of this process gets the same
+/// Finds `count` contiguous free ports, and returns the first. No other test of this process gets the same
 /// ports. They lie below the ephemeral range of the kernel, so no outgoing connection takes them.
 pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
@@ -163,24 +163,40 @@ pub fn is_listened_on(port: u16) -> bool {
     TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok()
 }
 
-/// The command of a program that listens on all ports in the environment variable `PORTS`. The program is
-/// an ignored test of this binary.
+/// The command of a program that listens on all ports in the environment variable `PORTS`.
 pub fn server() -> Vec<String> {
-    own_program("spawned::listens_on_the_ports_in_PORTS")
+    as_child("spawned::server_listens_on_all_its_ports")
 }
 
-/// The command that runs an ignored test of this binary as a program. `test` is its full path.
-pub fn own_program(test: &str) -> Vec<String> {
-    let binary = std::env::current_exe().expect("the path of this test");
-    let test = ["--exact", test, "--ignored", "--nocapture"];
-    std::iter::once(binary.display().to_string()).chain(test.map(String::from)).collect()
+/// The argument that marks a child process. The test harness takes it for a filter that matches no test.
+const CHILD: &str = "as-child";
+
+/// The command that re-executes a test of this binary as a child process. `test` is its full path. The test begins
+/// with a check of [`is_child`], and then acts as the program instead.
+pub fn as_child(test: &str) -> Vec<String> {
+    let binary = std::env::current_exe().expect("the path of this test").display().to_string();
+    [&binary, "--exact", test, CHILD, "--include-ignored", "--nocapture"].map(String::from).into()
 }
 
-/// Not a test. It is the program that `portwarden run` starts in other tests (see [`server`]).
+/// Whether this process was started with [`as_child`].
+pub fn is_child() -> bool {
+    std::env::args().any(|argument| argument == CHILD)
+}
+
 #[test]
-#[ignore = "the program under `run`"]
-#[allow(non_snake_case)]
-fn listens_on_the_ports_in_PORTS() {
+fn server_listens_on_all_its_ports() {
+    if is_child() {
+        listen_on_all_ports();
+    }
+    let (program, first) = (server(), free_ports(2));
+    let mut command = Command::new(&program[0]);
+    command.args(&program[1..]).env("PORTS", format!("{first},{}", first + 1));
+    let cluster = Cluster::prepare(1);
+    let _server = Spawned::start(&cluster, "the server".into(), command);
+    wait_for("both ports", || (is_listened_on(first) && is_listened_on(first + 1)).then_some(()));
+}
+
+fn listen_on_all_ports() -> ! {
     let ports = std::env::var("PORTS").expect("run sets PORTS");
     let bind = |port: &str| {
         let port: u16 = port.parse().expect("a number");

@@ -7,10 +7,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::requires;
 use crate::run::{child_of, get, run_server, wait_until_bound, worker_here};
 use crate::spawned::{
-    Spawned, foreign_listener, free_ports, is_listened_on, is_running, own_program, send, server,
+    Spawned, as_child, foreign_listener, free_ports, is_child, is_listened_on, is_running, send,
+    server,
 };
 use crate::support::{Cluster, WAIT_MAX, port, wait_for, wait_within};
 
@@ -34,8 +34,8 @@ fn run(cluster: &Cluster, name: &str, flags: &[&str], program: &[&str]) -> Spawn
 /// portwarden the next run under the same name releases the allocation of the killed run, long before that
 /// lease expires.
 #[test]
+#[ignore = "slow"]
 fn kubernetes_42412() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     let first = free_ports(1);
     let range = format!("service={first}-{first}");
@@ -102,8 +102,8 @@ fn next_run_waits_for_leftover_processes() {
 /// Field failure nomad-24904: a port was granted while its last holder was still shutting down. In
 /// portwarden a released port is granted again once the agent of the worker has reported it closed.
 #[test]
+#[ignore = "slow"]
 fn nomad_24904() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     let first = worker_here(&cluster, 1);
     let _agent = agent(&cluster);
@@ -125,8 +125,8 @@ fn nomad_24904() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn run_waits_until_the_agent_reports_again() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start_with(3, &["--worker-lost-after", "5s"]);
     worker_here(&cluster, 2);
     let mut before = agent(&cluster);
@@ -158,8 +158,11 @@ fn is_closing(port: u16) -> bool {
 /// still in TIME_WAIT. `portwarden run` starts the program again once the kernel has removed them, after
 /// one minute.
 #[test]
+#[ignore = "slow"]
 fn vllm_9737() {
-    let Some(()) = requires::time() else { return };
+    if is_child() {
+        listen_without_reuseaddr();
+    }
     let cluster = Cluster::start(3);
     let first = worker_here(&cluster, 1);
     let listener = foreign_listener(first);
@@ -168,7 +171,7 @@ fn vllm_9737() {
     drop((listener.accept().expect("it connects"), listener));
     drop(client);
     assert!(is_closing(first));
-    let program = own_program("supervision::binds_its_port_without_SO_REUSEADDR");
+    let program = as_child("supervision::vllm_9737");
     let program: Vec<_> = program.iter().map(String::as_str).collect();
     let mut strict = run(&cluster, "a", &["--wait", "2m"], &program);
     strict.wait_for_stderr("waiting until the kernel has closed old connections of the port");
@@ -180,11 +183,8 @@ fn vllm_9737() {
     assert_eq!(strict.terminate(), 128 + 15);
 }
 
-/// Not a test. It is a server without SO_REUSEADDR that `portwarden run` starts.
-#[test]
-#[ignore = "the program under `run`"]
-#[allow(non_snake_case)]
-fn binds_its_port_without_SO_REUSEADDR() {
+/// Listens on the port in the environment variable `PORT`, without SO_REUSEADDR.
+fn listen_without_reuseaddr() -> ! {
     use rustix::net::{AddressFamily, SocketType, bind, listen, socket};
     let port: u16 = std::env::var("PORT").expect("run sets PORT").parse().expect("a number");
     let fd = socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
@@ -261,9 +261,8 @@ fn requested_port(file: &PathBuf) -> String {
 /// of the client. For portwarden a listener in the container belongs to the program. If the client is
 /// killed, the allocation stays as long as the container runs.
 #[test]
+#[ignore = "needs root"]
 fn moby_4469() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::root("cgroups") else { return };
     let cluster = Cluster::start(3);
     let first = worker_here(&cluster, 2);
     let _agent = agent(&cluster);
@@ -290,9 +289,8 @@ fn moby_4469() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn foreign_listener_on_container_port_is_a_conflict() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::root("cgroups") else { return };
     let cluster = Cluster::start(3);
     let first = worker_here(&cluster, 2);
     let cgroup = Cgroup::new(2);

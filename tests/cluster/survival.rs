@@ -5,14 +5,12 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::load::under_load;
-use crate::requires;
 use crate::support::{BINARY, Cluster, assert_unique, ports, wait_for};
 
 /// Eight clients allocate and release ports while the leader is killed twice. [`under_load`] describes the
 /// checks.
 #[test]
 fn acknowledged_writes_survive_two_leader_crashes() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     under_load(&mut cluster, 8, |cluster, load| {
         for kill in 1..=2 {
@@ -29,8 +27,8 @@ fn acknowledged_writes_survive_two_leader_crashes() {
 /// If the process of the leader has ended, a connection to its address is refused. So the followers can
 /// start an election at once. If the leader is only silent, they wait for the election timeout.
 #[test]
+#[ignore = "slow"]
 fn followers_distinguish_crashed_leader_from_silent_one() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     let detected_crash =
@@ -59,7 +57,6 @@ fn followers_distinguish_crashed_leader_from_silent_one() {
 /// After a SIGKILL of all nodes at once and a restart, the table is the same.
 #[test]
 fn table_survives_crash_of_all_nodes() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     for i in 0..5 {
@@ -83,8 +80,8 @@ fn table_survives_crash_of_all_nodes() {
 /// Without a majority, writes and linearizable reads fail with exit code 6. They work again once the
 /// majority is back.
 #[test]
+#[ignore = "slow"]
 fn requests_fail_without_a_majority() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1"]).ok();
@@ -114,8 +111,8 @@ fn requests_fail_without_a_majority() {
 /// While the leader is paused, the others elect a new one and release an allocation. After it resumes, the
 /// old leader must not return that allocation.
 #[test]
+#[ignore = "slow"]
 fn resumed_leader_serves_no_stale_reads() {
-    let Some(()) = requires::time() else { return };
     let cluster = Cluster::start(3);
     cluster.worker("w", 40063);
     let held = cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1", "-o", "json"]).ok();

@@ -8,7 +8,6 @@ use portwarden_client::ClientTls;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::requires;
 use crate::support::{BINARY, CliOutput, Cluster, Node, run_cli, wait_for};
 use crate::wire::block_on;
 
@@ -116,7 +115,6 @@ const WORKER: &str = "worker register w --address 10.0.0.1 --range service=40000
 
 #[test]
 fn callers_need_a_certificate_whose_role_allows_the_call() {
-    let Some(()) = requires::time() else { return };
     let certificates = Certificates::new();
     let cluster = cluster(&certificates);
     for role in ["reader", "scheduler", "agent", "operator"] {
@@ -158,8 +156,8 @@ fn callers_need_a_certificate_whose_role_allows_the_call() {
 
 /// Only nodes can use the listener for nodes, and nodes of another CA cannot join.
 #[test]
+#[ignore = "slow"]
 fn only_nodes_can_connect_to_the_peer_listener() {
-    let Some(()) = requires::time() else { return };
     let certificates = Certificates::new();
     let mut cluster = cluster(&certificates);
     let peer = cluster.nodes[0].peer();
@@ -184,8 +182,8 @@ fn only_nodes_can_connect_to_the_peer_listener() {
 
 /// Replaces the CA and all certificates while clients write. No request fails.
 #[test]
+#[ignore = "slow"]
 fn certificates_are_replaced_under_load() {
-    let Some(()) = requires::time() else { return };
     let certificates = Certificates::new();
     let cluster = cluster(&certificates);
     let replace = |pem: Vec<u8>, path: &Path| {

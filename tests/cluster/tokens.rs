@@ -8,7 +8,6 @@ use std::process::{Command, Stdio};
 
 use portwarden_client::read_token;
 
-use crate::requires;
 use crate::support::{BINARY, CliOutput, Cluster, wait_for};
 use crate::tls::{Certificates, call, call_at, cluster};
 
@@ -104,8 +103,8 @@ fn bootstrap_works_once_with_the_secret_of_the_same_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn first_token_can_come_from_a_file() {
-    let Some(()) = requires::time() else { return };
     let mut tokens = Tokens::new();
     let file = tokens.file("admin");
     fs::write(&file, "0123456789abcdef0123456789abcdef\n").expect("a file");
@@ -116,8 +115,8 @@ fn first_token_can_come_from_a_file() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn token_has_a_role_and_a_scope() {
-    let Some(()) = requires::time() else { return };
     let tokens = Tokens::new();
     tokens.create("admin", "admin");
     tokens.create("operator", "operator");
@@ -215,8 +214,8 @@ fn revoked_token_stops_working_on_all_nodes() {
 
 /// A node without a leader cannot know whether an unknown token is new. So it never says that the token is wrong.
 #[test]
+#[ignore = "slow"]
 fn node_without_a_leader_accepts_known_tokens_for_stale_reads() {
-    let Some(()) = requires::time() else { return };
     let mut tokens = Tokens::new();
     tokens.create("a", "reader");
     fs::write(tokens.file("unknown"), "pwt_unknown").expect("a file");

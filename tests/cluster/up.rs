@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use serde_json::Value;
 
-use crate::requires;
 use crate::spawned::{Spawned, server};
 use crate::support::{BINARY, CliOutput, Cluster, port, wait_for};
 
@@ -115,9 +114,8 @@ impl Host {
 }
 
 #[test]
+#[ignore = "needs root and ip"]
 fn up_run_and_down_need_no_further_flags() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::namespaces() else { return };
     let host = Host::new();
     host.cli(&["list"]).refused(2, "`portwarden up` writes this file");
 
@@ -173,9 +171,8 @@ fn join(host: &Host, number: usize, member: &str, token: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root and ip"]
 fn machines_join_with_a_token_and_voters_get_the_key_of_the_ca() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::namespaces() else { return };
     let (_switch, hosts) = Host::network(3);
     let (_first, token) = first(&hosts[0]);
     let mut second = hosts[1].up_with(&join(&hosts[1], 2, "10.65.0.1", &token));
@@ -217,9 +214,8 @@ fn machines_join_with_a_token_and_voters_get_the_key_of_the_ca() {
 }
 
 #[test]
+#[ignore = "needs root and ip"]
 fn join_token_only_permits_joining_and_expires() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::namespaces() else { return };
     let (_switch, hosts) = Host::network(2);
     let (_first, token) = first(&hosts[0]);
     let refused = |token: &str, code, says: &str| {
@@ -272,9 +268,8 @@ fn join_token_only_permits_joining_and_expires() {
 
 /// The first of two machines is lost. It cannot begin a second cluster, and the other machine recovers the first one.
 #[test]
+#[ignore = "needs root and ip"]
 fn machine_that_has_lost_its_data_begins_no_second_cluster() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::namespaces() else { return };
     let (_switch, hosts) = Host::network(2);
     let (mut lost, token) = first(&hosts[0]);
     let taken = join(&hosts[1], 2, "10.65.0.1", &token).replace("w2", "w1");
@@ -351,9 +346,8 @@ impl Drop for Writer {
 
 /// A single machine becomes a fleet of four. Then a voter is lost for good, and nobody types anything.
 #[test]
+#[ignore = "needs root and ip"]
 fn fleet_grows_from_one_machine_and_replaces_a_lost_one() {
-    let Some(()) = requires::time() else { return };
-    let Some(()) = requires::namespaces() else { return };
     let (_switch, hosts) = Host::network(4);
     let hosts: Vec<_> = hosts.into_iter().map(Arc::new).collect();
     let mut alone = hosts[0].up_with("up --worker w1 --replace-after 10s");

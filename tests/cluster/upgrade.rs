@@ -1,8 +1,9 @@
-//! Upgrades from the last release, and the way back to it.
+//! Upgrades from the last release, and rollbacks to it.
 //!
 //! `tests/upgrade/baseline` names the commit of the last release. `scripts/upgrade-test` builds its program, and runs
-//! the ignored tests of this file with the path of that program in [`BASELINE`]. The other test needs no old program: it
-//! opens the data that the releases have written, from `tests/upgrade/VERSION.tar.gz`.
+//! the tests named `baseline_*` with the path of that program in [`BASELINE`]. `.ci/run` skips them by that prefix. The
+//! other test needs no old program: it opens the data that the releases have written, from
+//! `tests/upgrade/VERSION.tar.gz`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -42,8 +43,8 @@ fn status(cluster: &Cluster) -> Value {
 /// Three nodes are upgraded one at a time, go back to the last release, and are upgraded again. In each mix of
 /// versions, a node of each version leads. Clients, agents and programs of both versions go on without an error.
 #[test]
-#[ignore = "run by scripts/upgrade-test"]
-fn rolling_upgrade_and_the_way_back_fail_no_request() {
+#[ignore = "needs the last release: scripts/upgrade-test"]
+fn baseline_upgrade_and_rollback_fail_no_request() {
     let (old, new) = (&*baseline(), Path::new(BINARY));
     let mut cluster = Cluster::prepare(3);
     // With frequent snapshots, each node that was down gets one from the leader.
@@ -176,8 +177,8 @@ impl Holders {
 /// Nodes of both versions begin a cluster together, at the feature level that all support. Once the level is raised,
 /// the last release can neither continue nor join, and says so. Its clients can go on.
 #[test]
-#[ignore = "run by scripts/upgrade-test"]
-fn last_release_is_refused_after_the_feature_level_was_raised() {
+#[ignore = "needs the last release: scripts/upgrade-test"]
+fn baseline_is_refused_after_the_feature_level_was_raised() {
     let old = baseline();
     for old_at in [0, 2] {
         let mut cluster = Cluster::prepare(3);
@@ -357,8 +358,8 @@ fn data_of_every_release_can_be_used() {
 
 /// With `UPDATE_FIXTURES=1`, the data becomes an archive for [`data_of_every_release_can_be_used`].
 #[test]
-#[ignore = "run by scripts/upgrade-test"]
-fn data_of_last_release_can_be_used() {
+#[ignore = "needs the last release: scripts/upgrade-test"]
+fn baseline_data_can_be_used() {
     let program = baseline();
     let cluster = write_data(&program);
     if std::env::var_os("UPDATE_FIXTURES").is_some() {

@@ -5,7 +5,6 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::requires;
 use crate::spawned::Spawned;
 use crate::support::{BINARY, Cluster, wait_for};
 
@@ -32,8 +31,8 @@ fn events(watch: &Spawned) -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn watch_misses_no_event_when_the_leader_crashes() {
-    let Some(()) = requires::time() else { return };
     let mut cluster = Cluster::start(3);
     cluster.worker("w", 40_063);
     let from = (revision(&cluster) + 1).to_string();
@@ -103,8 +102,8 @@ fn filters_select_events() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn watch_from_a_purged_revision_is_refused() {
-    let Some(()) = requires::time() else { return };
     // A node keeps recent events in memory. After a restart it has only the events of the log entries that
     // are not purged yet.
     let mut cluster = Cluster::start_with(1, &["--snapshot-every", "10"]);

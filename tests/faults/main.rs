@@ -12,7 +12,7 @@
 //!    allocated.
 //! 5. The checker ([`checker`]) reads the history and reports every violation.
 //!
-//! `scripts/faults` starts a run with arguments; `cargo test` executes a few short ones. docs/testing.md
+//! `scripts/faults` starts a run with arguments; CI executes a few short ones. docs/testing.md
 //! explains the faults and the results so far.
 
 mod caller;
@@ -23,9 +23,6 @@ mod history;
 mod lossy_fs;
 mod nemesis;
 mod real;
-#[allow(dead_code)] // for other tests
-#[path = "../cluster/requires.rs"]
-mod requires;
 mod rig;
 mod run;
 #[allow(dead_code)] // the other tests use the rest
@@ -138,13 +135,24 @@ fn execute(plan: Plan) -> Result<usize, String> {
     Ok(violations)
 }
 
-/// The entry point of `scripts/faults`. Cargo builds this program as a test, so the arguments come in the
-/// environment variable `PORTWARDEN_FAULTS`. The exit status is 1 for violations and 2 if the run could not
-/// be completed.
+/// Executes short runs with fixed seeds. Two kinds of processes re-execute this test for another purpose:
+///
+/// - `scripts/faults` passes the arguments of one run in the environment variable `PORTWARDEN_FAULTS`.
+/// - A run with `--real` starts it as the program of an instance.
 #[test]
-#[ignore = "run by scripts/faults"]
-fn run_from_environment() {
-    let arguments = std::env::var("PORTWARDEN_FAULTS").unwrap_or_default();
+#[ignore = "needs root, ip, nft and FUSE"]
+fn runs_have_no_violations() {
+    if std::env::var_os(real::SOCKET).is_some() {
+        real::listen();
+    } else if let Ok(arguments) = std::env::var("PORTWARDEN_FAULTS") {
+        run_for_script(&arguments);
+    } else {
+        short_runs();
+    }
+}
+
+/// Exits with 1 for violations, and with 2 if the run could not be completed.
+fn run_for_script(arguments: &str) {
     let args =
         Args::parse_from(std::iter::once("scripts/faults").chain(arguments.split_whitespace()));
     let done = match &args.check {
@@ -161,18 +169,7 @@ fn run_from_environment() {
     }
 }
 
-#[test]
-#[ignore = "a fault run starts this as the program of an instance"]
-fn instance_program() {
-    real::listen();
-}
-
-/// Short complete runs with fixed seeds.
-#[test]
-fn short_runs_have_no_violations() {
-    let Some(()) = requires::namespaces() else { return };
-    let Some(()) = requires::tool("nft") else { return };
-    let Some(()) = requires::fuse() else { return };
+fn short_runs() {
     for args in [
         "--seconds 20 --seed 1 --clients 6",
         "--seconds 12 --seed 2 --clients 4 --nodes 5 --plain",

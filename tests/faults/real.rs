@@ -28,7 +28,7 @@ use crate::runner::Process;
 use crate::workload::REAL_WORKERS;
 
 /// Environment variable with the path of the Unix socket of the test process.
-const SOCKET: &str = "PORTWARDEN_FAULTS_SOCKET";
+pub const SOCKET: &str = "PORTWARDEN_FAULTS_SOCKET";
 /// Number of concurrent instances on each worker.
 const SLOTS: usize = 5;
 /// The port range of a worker: only a few more ports than instances, so that ports are soon reused.
@@ -220,7 +220,7 @@ impl Slot {
             .args(["--ports", "1", "--lease-ttl", lease, "--start-timeout", "20s"])
             .args(["--confirm-within", "15s", "--timeout", "8s", "--stop-timeout", "2s", "--"])
             .arg(program)
-            .args(["instance_program", "--exact", "--ignored", "--nocapture"])
+            .args(["runs_have_no_violations", "--exact", "--ignored", "--nocapture"])
             .env(SOCKET, std::path::absolute(self.dir.join("socket")).expect("a path"));
         self.host.run_in(&mut command);
         let log = self.dir.join(format!("{}.log", self.name));

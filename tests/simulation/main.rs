@@ -46,9 +46,6 @@ mod log;
 mod moves;
 mod nemesis;
 mod plan;
-#[allow(dead_code)] // for other tests
-#[path = "../cluster/requires.rs"]
-mod requires;
 mod restore;
 mod run;
 mod runner;
@@ -66,6 +63,7 @@ mod world;
 use std::process::ExitCode;
 
 use clap::Parser as _;
+use libtest_mimic::{Arguments, Trial};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use self::runner::{Args, Summary};
@@ -118,25 +116,16 @@ const TESTS: &[Test] = &[
     ("short_runs_have_no_violations", short_runs),
 ];
 
-/// Runs the tests. Like other test binaries, it accepts parts of test names as filters, and `--list`.
+/// Runs the tests with the options of other test binaries. They are slow, and so ignored by default.
 fn run_tests() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let named: Vec<&String> = args.iter().filter(|arg| !arg.starts_with('-')).collect();
-    let is_chosen = |name: &str| named.is_empty() || named.iter().any(|n| name.contains(*n));
-    for (name, test) in TESTS.iter().filter(|(name, _)| is_chosen(name)) {
-        if args.iter().any(|arg| arg == "--list") {
-            println!("{name}: test");
-            continue;
-        }
-        // `requires` reads the name of the test from its thread.
-        let thread = std::thread::Builder::new().name((*name).into()).spawn(*test);
-        if thread.expect("a thread").join().is_err() {
-            println!("test {name} ... FAILED");
-            return ExitCode::FAILURE;
-        }
-        println!("test {name} ... ok");
-    }
-    ExitCode::SUCCESS
+    let trials = TESTS.iter().map(|&(name, test)| {
+        let trial = Trial::test(name, move || {
+            test();
+            Ok(())
+        });
+        trial.with_kind("slow").with_ignored_flag(true)
+    });
+    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
 }
 
 fn short() -> Args {
@@ -145,7 +134,6 @@ fn short() -> Args {
 
 /// A seed always produces the same trace. Neither the process nor the log level changes it.
 fn same_trace() {
-    let Some(()) = requires::time() else { return };
     let run = |args: &Args, seed| runner::run_in_process(args, seed, None).expect("a run");
     let every_line = Targets::new().with_default(LevelFilter::DEBUG);
     let logged = Args { log: Some(every_line), unseen: true, ..short() };
@@ -159,7 +147,6 @@ fn same_trace() {
 
 /// Short runs find no violation.
 fn short_runs() {
-    let Some(()) = requires::time() else { return };
     let args = Args { seed: 100, seeds: 2, ..short() };
     assert_eq!(runner::run_all(&args), Ok(0));
 }

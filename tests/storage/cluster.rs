@@ -23,7 +23,6 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::requires;
 use crate::samples;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -286,8 +285,8 @@ async fn full_restart_keeps_the_table() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn new_member_receives_a_snapshot() {
-    let Some(()) = requires::time() else { return };
     let Cluster { nodes, dirs: _dirs } = cluster(1, 10).await;
     for i in 0..30 {
         let many = (i * 50..i * 50 + 50).map(|i| samples::register(&format!("w{i}"), 2));

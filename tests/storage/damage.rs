@@ -13,8 +13,6 @@ use portwarden_storage::{LogRecord, LogStore};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::requires;
-
 const ROUNDS: u64 = 40;
 /// Time limit for opening a damaged log.
 const BOUND: Duration = Duration::from_secs(10);
@@ -113,13 +111,13 @@ fn damage(path: &Path, rng: &mut StdRng) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_log_is_recovered_or_rejected() {
-    let Some(()) = requires::time() else { return };
     let rounds = number_from("PORTWARDEN_ROUNDS").unwrap_or(ROUNDS);
     let seed =
         number_from("PORTWARDEN_SEED").unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
     println!(
-        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test storage damaged_log"
+        "PORTWARDEN_ROUNDS={rounds} PORTWARDEN_SEED={seed} cargo test --test storage damaged_log -- --ignored"
     );
     let mut rng = StdRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().unwrap();

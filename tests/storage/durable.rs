@@ -1,7 +1,7 @@
 //! Checks which system calls reach the disk, with strace. sled alone would not write durably (see
 //! `storage::sync`).
 //!
-//! Each test starts this test binary again, and runs one of the `child_` tests in it.
+//! Each test starts this test binary again, where the same test finds [`DIR`] set and acts as the child process.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -10,8 +10,6 @@ use std::sync::mpsc;
 
 use portwarden_storage::codec::{Ballot, Position};
 use portwarden_storage::{DataDir, FATAL_EXIT, LogRecord, LogStore};
-
-use crate::requires;
 
 const DIR: &str = "PORTWARDEN_TEST_DURABLE_DIR";
 const APPENDS: u64 = 200;
@@ -22,14 +20,21 @@ fn record(index: u64) -> LogRecord {
     LogRecord::new(at, vec![7; 300])
 }
 
-fn strace(dir: &Path, child: &str, options: &[&str]) -> (Output, String) {
+/// The arguments that run the current test again. The harness names each thread after its test.
+fn this_test() -> [String; 4] {
+    let thread = std::thread::current();
+    ["--exact", thread.name().unwrap(), "--include-ignored", "--nocapture"].map(String::from)
+}
+
+fn strace(dir: &Path, options: &[&str]) -> (Output, String) {
     let trace = dir.join("trace");
     let output = Command::new("strace")
         .args(["-f", "-y", "-e", "trace=openat,fdatasync,sync_file_range", "-o"])
         .arg(&trace)
         .args(options)
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", child, "--nocapture", "--test-threads=1"])
+        .args(this_test())
+        .arg("--test-threads=1")
         .env(DIR, dir.join("log"))
         .output()
         .unwrap();
@@ -39,11 +44,8 @@ fn strace(dir: &Path, child: &str, options: &[&str]) -> (Output, String) {
     (output, trace)
 }
 
-/// Runs only as a child process of the tests below, which set the environment variable.
-#[test]
-fn child_appends_and_votes() {
-    let Some(dir) = std::env::var_os(DIR) else { return };
-    let log = LogStore::open(Path::new(&dir)).unwrap();
+fn append_and_vote(dir: &Path) {
+    let log = LogStore::open(dir).unwrap();
     for index in 0..APPENDS {
         let (done, saved) = mpsc::channel();
         log.append(vec![record(index)], Box::new(move || done.send(()).unwrap())).unwrap();
@@ -57,10 +59,13 @@ fn child_appends_and_votes() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn every_acknowledgement_follows_a_sync() {
-    let Some(()) = requires::tool("strace") else { return };
+    if let Some(dir) = std::env::var_os(DIR) {
+        return append_and_vote(Path::new(&dir));
+    }
     let dir = tempfile::tempdir().unwrap();
-    let (output, trace) = strace(dir.path(), "durable::child_appends_and_votes", &[]);
+    let (output, trace) = strace(dir.path(), &[]);
     assert!(output.status.success(), "{output:?}");
     let syncs = |what: &str| trace.lines().filter(|line| line.contains(what)).count() as u64;
     let log_syncs = trace
@@ -77,12 +82,15 @@ fn every_acknowledgement_follows_a_sync() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn failed_sync_ends_the_process() {
-    let Some(()) = requires::tool("strace") else { return };
+    if let Some(dir) = std::env::var_os(DIR) {
+        return append_and_vote(Path::new(&dir));
+    }
     let dir = tempfile::tempdir().unwrap();
     // strace counts the calls of each thread separately.
     let inject = ["-e", "inject=fdatasync:error=EIO:when=60+"];
-    let (output, _) = strace(dir.path(), "durable::child_appends_and_votes", &inject);
+    let (output, _) = strace(dir.path(), &inject);
     assert_eq!(output.status.code(), Some(FATAL_EXIT), "{output:?}");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("cannot be written"), "{errors}");
@@ -96,10 +104,8 @@ fn failed_sync_ends_the_process() {
 
 /// Appends, truncates and purges until it is killed. Prints each truncation before it begins, and each
 /// append after its acknowledgement.
-#[test]
-fn child_writes_until_it_is_killed() {
-    let Some(dir) = std::env::var_os(DIR) else { return };
-    let log = LogStore::open(Path::new(&dir)).unwrap();
+fn write_until_killed(dir: &Path) {
+    let log = LogStore::open(dir).unwrap();
     let mut term = log.bounds().1.map_or(1, |last| last.term + 1);
     for round in 0_u64.. {
         let (purged, last) = log.bounds();
@@ -130,10 +136,13 @@ fn child_writes_until_it_is_killed() {
 
 #[test]
 fn killed_process_keeps_acknowledged_entries() {
+    if let Some(dir) = std::env::var_os(DIR) {
+        return write_until_killed(Path::new(&dir));
+    }
     let dir = tempfile::tempdir().unwrap();
     for lines in [1, 7, 20, 33, 64, 5, 90] {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "durable::child_writes_until_it_is_killed", "--nocapture"])
+            .args(this_test())
             .env(DIR, dir.path())
             .stdout(Stdio::piped())
             .spawn()
@@ -160,11 +169,8 @@ fn killed_process_keeps_acknowledged_entries() {
     }
 }
 
-/// Runs only as a child process of the test below.
-#[test]
-fn child_starts_for_the_first_time() {
-    let Some(dir) = std::env::var_os(DIR) else { return };
-    let dir = DataDir::open(Path::new(&dir), 1).unwrap();
+fn start_for_the_first_time(dir: &Path) {
+    let dir = DataDir::open(dir, 1).unwrap();
     let (log, snapshots) = (dir.log().unwrap(), dir.snapshots().unwrap());
     assert!(snapshots.newest().is_none());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -176,22 +182,20 @@ fn child_starts_for_the_first_time() {
 /// Kills the first start of a node at each of its system calls that change the disk, one after the
 /// other. The directory must always open again, and contain the vote if it was acknowledged.
 #[test]
+#[ignore = "needs strace"]
 fn first_start_survives_a_kill_at_any_moment() {
-    let Some(()) = requires::time() else { return };
+    if let Some(dir) = std::env::var_os(DIR) {
+        return start_for_the_first_time(Path::new(&dir));
+    }
     const CHANGES: &str = "openat,write,pwrite64,ftruncate,fallocate,mkdir,rename,renameat,unlink,\
                            unlinkat,rmdir,fsync,fdatasync,sync_file_range";
-    let Some(()) = requires::tool("strace") else { return };
     let mut ends = 0;
     for call in CHANGES.split(',') {
         for at in 1.. {
             let dir = tempfile::tempdir().unwrap();
             let inject = format!("inject={call}:signal=KILL:when={at}");
             let options = ["-e", &format!("trace={call}")];
-            let (output, _) = strace(
-                dir.path(),
-                "durable::child_starts_for_the_first_time",
-                &[&options[..], &["-e", &inject]].concat(),
-            );
+            let (output, _) = strace(dir.path(), &[&options[..], &["-e", &inject]].concat());
             if output.status.success() {
                 break;
             }

@@ -11,7 +11,6 @@ use portwarden_table::{
     Tombstone, WorkerPhase, WorkerSpec, digest,
 };
 
-use crate::requires;
 use crate::samples;
 
 fn at(index: u64) -> Position {
@@ -106,8 +105,8 @@ fn snapshot_restores_the_table() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn snapshot_with_many_blocks_can_be_loaded() {
-    let Some(()) = requires::time() else { return };
     let mut state = State::default();
     for i in 0..2000 {
         table::apply(&mut state, &samples::ORIGIN, &samples::register(&format!("w{i}"), 1));

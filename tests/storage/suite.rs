@@ -8,8 +8,6 @@ use portwarden_raft::{ApplyObserver, StateMachine, TypeConfig};
 use portwarden_storage::{LogStore, SnapshotStore};
 use tempfile::TempDir;
 
-use crate::requires;
-
 struct Ignore;
 
 impl ApplyObserver for Ignore {
@@ -38,7 +36,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn openraft_suite_passes() {
-    let Some(()) = requires::time() else { return };
     Suite::test_all(Builder).await.unwrap();
 }
