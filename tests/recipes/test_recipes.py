@@ -15,9 +15,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from nodes import BINARY, Cluster, running
 from portwarden_client import Client
-
-from nodes import BINARY, Nodes
 
 PAGE = Path(__file__).parents[2] / "docs/recipes.md"
 PROGRAMS = Path(__file__).with_name("programs.py")
@@ -27,10 +26,7 @@ PORTS = range(FIRST_PORT, FIRST_PORT + 200)
 GPUS = 4
 TIMEOUT = 60
 
-pytestmark = [
-    pytest.mark.skipif(not BINARY, reason="PORTWARDEN_BINARY is not set"),
-    pytest.mark.skipif(os.geteuid() != 0, reason="the agent needs root"),
-]
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="the agent needs root")
 
 
 def recipes() -> dict[str, dict[str, str]]:
@@ -56,8 +52,8 @@ def wait_for(condition: Callable[[], bool], goal: str) -> None:
 class Host:
     """A cluster with this host as its worker, and a PATH that begins with the stand-ins."""
 
-    def __init__(self, nodes: Nodes, directory: Path) -> None:
-        self.url = f"http://{nodes.endpoints[0]}"
+    def __init__(self, cluster: Cluster, directory: Path) -> None:
+        self.url = f"http://{cluster.endpoints[0]}"
         self.client = Client(self.url)
         self.directory = directory
         self.bound = directory / "bound-ports"
@@ -71,7 +67,7 @@ class Host:
         self.env = {
             **os.environ,
             "PATH": f"{programs}:{os.environ['PATH']}",
-            "PORTWARDEN_ENDPOINTS": nodes.endpoints[0],
+            "PORTWARDEN_ENDPOINTS": cluster.endpoints[0],
             "BOUND_PORTS": str(self.bound),
         }
 
@@ -122,22 +118,18 @@ class Host:
 @pytest.fixture(scope="module")
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     directory = tmp_path_factory.mktemp("host")
-    nodes = Nodes(directory, [1], [], [])
-    try:
-        nodes.wait_until_healthy()
+    with running(directory, 1) as cluster:
         flags = ["--worker=gpu1", "--address=127.0.0.1", "--interval=1s"]
         flags += [f"--range=service={PORTS[0]}-{PORTS[-1]}", *["--gpu=memory=24GiB"] * GPUS]
-        agent = nodes.start("agent", *nodes.command("agent", *flags))
+        agent = cluster.start_agent(*flags)
         try:
-            host = Host(nodes, directory)
+            host = Host(cluster, directory)
             wait_for(lambda: bool(host.client.workers()), "the agent registers its worker")
             yield host
             host.client.close()
         finally:
             agent.terminate()
             agent.wait()
-    finally:
-        nodes.close()
 
 
 def test_every_section_has_both_forms() -> None:

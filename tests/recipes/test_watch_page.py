@@ -17,21 +17,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from nodes import running
 from portwarden_client import Claim, Client, Ports
-
-from nodes import BINARY, NETWORK, Nodes
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 CHROMIUM = next(
     filter(None, map(shutil.which, ["chromium", "chromium-browser", "google-chrome"])), ""
 )
-IDS = (1, 2, 3)
 TIMEOUT = 60
 
-pytestmark = [
-    pytest.mark.skipif(not BINARY, reason="PORTWARDEN_BINARY is not set"),
-    pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),
-]
+pytestmark = pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed")
 
 
 class Page:
@@ -110,36 +105,22 @@ class Quiet(SimpleHTTPRequestHandler):
 def web_server() -> Iterator[str]:
     """Serves the examples. Returns the origin of the pages."""
     handler = functools.partial(Quiet, directory=str(EXAMPLES))
-    with ThreadingHTTPServer((f"{NETWORK}.9", 0), handler) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever).start()
         try:
-            yield f"http://{NETWORK}.9:{server.server_port}"
+            yield f"http://127.0.0.1:{server.server_port}"
         finally:
             server.shutdown()
 
 
-@contextmanager
-def cluster(directory: Path, origin: str, token: Path) -> Iterator[Nodes]:
-    certificates = directory / "certs"
-    for command in [["init"], *(["node", f"node{id}", f"{NETWORK}.{id}"] for id in IDS)]:
-        subprocess.run([BINARY, "certs", *command, f"--dir={certificates}"], check=True)
-    ca = f"--ca={certificates}/ca.crt"
-    own = [f"--cert={certificates}/node{{id}}.crt", f"--key={certificates}/node{{id}}.key"]
-    serve = [ca, *own, f"--bootstrap-token-file={token}", f"--allow-origin={origin}"]
-    nodes = Nodes(directory, IDS, serve, [ca, f"--token-file={token}"])
-    try:
-        nodes.wait_until_healthy()
-        yield nodes
-    finally:
-        nodes.close()
-
-
 def test_page_follows_the_cluster_also_after_a_node_was_killed(tmp_path: Path) -> None:
-    token = tmp_path / "token"
-    token.write_text("pwt_" + "0123456789" * 4)
-    with web_server() as origin, cluster(tmp_path, origin, token) as nodes:
+    with (
+        web_server() as origin,
+        running(tmp_path, 3, tls=True, serve_flags=[f"--allow-origin={origin}"]) as nodes,
+    ):
+        token = nodes.token_file
         nodes.run("worker", "register", "gpu1", "--address=10.0.0.7", "--range=service=40000-40063")
-        pw = Client(nodes.endpoints, ca=tmp_path / "certs/ca.crt", token_file=token, timeout=30)
+        pw = Client(nodes.endpoints, ca=nodes.ca, token_file=token, timeout=30)
         first, second, third = (Claim(f"web-{n}", ports=[Ports("http")]) for n in range(3))
         pw.allocate(first)
         page = Page(f"{origin}/watch.html", tmp_path / "profile")
@@ -155,7 +136,7 @@ def test_page_follows_the_cluster_also_after_a_node_was_killed(tmp_path: Path) -
             allocation = pw.allocate(second)
             page.wait_for_text(f"web-1\tgpu1\t{allocation.port()}\tRESERVED")
 
-            nodes.kill(IDS[0])
+            nodes.kill(1)
             page.wait_for_text(f"connected to https://{nodes.endpoints[1]}")
             pw.release(allocation)
             pw.allocate(third)

@@ -3,116 +3,42 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
-import json
 import os
-import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
+from nodes import Cluster, running
 from test_readme import run_readme
 
 from portwarden_client import Allocation, AsyncClient, Claim, Client, PermissionDenied, Ports
 
-BINARY = os.environ.get("PORTWARDEN_BINARY", "")
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="PORTWARDEN_BINARY is not set")
-
-IDS = (1, 2, 3)
-networks = itertools.count()
-READY_TIMEOUT = 60
 TTL = 10.0
 """The time to live of the leases. A lease without a holder exists for so long."""
 
 
-class Cluster:
-    """Three nodes on loopback addresses of their own."""
-
-    def __init__(
-        self, directory: Path, network: str, serve_flags: list[str], client_flags: list[str]
-    ) -> None:
-        self.directory = directory
-        self.network = network
-        self.client_flags = client_flags
-        self.serve_flags = serve_flags
-        self.nodes: dict[int, subprocess.Popen[bytes]] = {}
-        self.endpoints = [f"{network}.{id}:7601" for id in IDS]
-
-    def start(self, id: int) -> None:
-        host = f"{self.network}.{id}"
-        members = ",".join(f"{other}={self.network}.{other}:7701" for other in IDS)
-        listen = [f"--listen={host}:7601", f"--listen-peer={host}:7701"]
-        listen.append(f"--listen-http={host}:7801")
-        data = f"--data-dir={self.directory}/{id}"
-        with open(self.directory / f"{id}.log", "ab") as log:
-            self.nodes[id] = subprocess.Popen(
-                [BINARY, "serve", f"--id={id}", data, *listen, f"--initial-cluster={members}"]
-                + [flag.format(id=id) for flag in self.serve_flags],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
-
-    def run(self, *command: str) -> Any:
-        """Runs a subcommand, and returns its JSON."""
-        endpoints = f"--endpoints={','.join(self.endpoints)}"
-        command = (BINARY, "--output=json", endpoints, *self.client_flags, *command)
-        return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
-
-    def wait_until_healthy(self) -> None:
-        deadline = time.monotonic() + READY_TIMEOUT
-        while True:
-            try:
-                self.run("--timeout=2s", "status", "--check", "--members")
-                return
-            except subprocess.CalledProcessError:
-                assert time.monotonic() < deadline, "the cluster does not become healthy"
-                time.sleep(0.2)
-
-    def kill_leader(self) -> None:
-        """Kills the leader, and starts it again after the others have elected a new one."""
-        leader = self.run("status")["leader"]
-        self.nodes[leader].kill()
-        self.nodes[leader].wait()
-        time.sleep(3)
-        self.start(leader)
-        self.wait_until_healthy()
-
-
-def new_network() -> str:
-    """Returns the first three parts of loopback addresses that no other cluster uses."""
-    number = os.getpid() * 10 + next(networks)
-    return f"127.{41 + number % 200}.{number // 200 % 250}"
-
-
-@contextmanager
-def running(
-    directory: Path, network: str, serve_flags: Sequence[str] = (), client_flags: Sequence[str] = ()
-) -> Iterator[Cluster]:
-    cluster = Cluster(directory, network, list(serve_flags), list(client_flags))
-    try:
-        for id in IDS:
-            cluster.start(id)
-        cluster.wait_until_healthy()
-        worker = ["worker", "register", "gpu1", "--address=127.0.0.1", "--gpu=memory=24GiB"]
-        cluster.run(*worker, "--range=service=40000-40199")
-        yield cluster
-    finally:
-        for node in cluster.nodes.values():
-            node.kill()
-            node.wait()
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running(tmp_path_factory.mktemp("cluster"), new_network()) as cluster:
+    with running(tmp_path_factory.mktemp("cluster"), 3) as cluster:
+        register_worker(cluster)
         yield cluster
+
+
+def register_worker(cluster: Cluster) -> None:
+    resources = ["--gpu=memory=24GiB", "--range=service=40000-40199"]
+    cluster.run("worker", "register", "gpu1", "--address=127.0.0.1", *resources)
+
+
+def kill_leader(cluster: Cluster) -> None:
+    """Kills the leader, and starts it again after the others have elected a new one."""
+    leader = cluster.run("status")["leader"]
+    cluster.kill(leader)
+    time.sleep(3)
+    cluster.start(leader)
+    cluster.wait_until_healthy()
 
 
 class PortCheck:
@@ -173,22 +99,22 @@ async def hold_in_tasks(
 def test_no_error_while_the_leader_is_killed_twice(cluster: Cluster) -> None:
     check, done = PortCheck(), threading.Event()
     with Client(cluster.endpoints, timeout=30) as pw, ThreadPoolExecutor() as pool:
-        running = [
+        holders = [
             pool.submit(hold_in_thread, pw, f"thread-{thread}", check, done.is_set)
             for thread in range(8)
         ]
         tasks = hold_in_tasks(cluster.endpoints, check, done.is_set)
-        running.append(pool.submit(asyncio.run, tasks))
+        holders.append(pool.submit(asyncio.run, tasks))
         try:
             for _ in range(2):
                 time.sleep(1)
                 before = check.granted
-                cluster.kill_leader()
+                kill_leader(cluster)
                 assert check.granted > before
         finally:
             done.set()
-        for program in running:
-            program.result()
+        for holder in holders:
+            holder.result()
         assert not pw.allocations()
     deadline = time.monotonic() + 3 * TTL
     while cluster.run("lease", "list"):
@@ -202,7 +128,7 @@ def test_watch_continues_after_the_leader_was_killed(cluster: Cluster) -> None:
         with pw.watch(revision + 1, name_prefix="watched") as changes:
             allocation = pw.allocate(claim("watched"))
             assert next(changes).allocation == allocation
-            cluster.kill_leader()
+            kill_leader(cluster)
             pw.release(allocation)
             assert next(changes).type == "released"
 
@@ -220,24 +146,11 @@ def test_code_of_the_readme(
 
 
 def test_tls_with_an_access_token(tmp_path: Path) -> None:
-    certificates = tmp_path / "certs"
-    network = new_network()
-
-    def create(*command: str) -> None:
-        subprocess.run([BINARY, "certs", *command, f"--dir={certificates}"], check=True)
-
-    create("init")
-    for id in IDS:
-        create("node", f"node{id}", f"{network}.{id}")
-    token = tmp_path / "token"
-    token.write_text("pwt_" + "0123456789" * 4)
-    ca = f"--ca={certificates}/ca.crt"
-    own = [f"--cert={certificates}/node{{id}}.crt", f"--key={certificates}/node{{id}}.key"]
-    serve_flags = [ca, *own, f"--bootstrap-token-file={token}"]
-    with running(tmp_path, network, serve_flags, [ca, f"--token-file={token}"]) as cluster:
-        pw = Client(cluster.endpoints, ca=certificates / "ca.crt", token_file=token)
+    with running(tmp_path, 3, tls=True) as cluster:
+        register_worker(cluster)
+        pw = Client(cluster.endpoints, ca=cluster.ca, token_file=cluster.token_file)
         with pw, pw.hold(claim("secret")) as held:
             assert held.confirm().granted_by
-        pw = Client(cluster.endpoints, ca=certificates / "ca.crt", token="pwt_wrong")
+        pw = Client(cluster.endpoints, ca=cluster.ca, token="pwt_wrong")
         with pw, pytest.raises(PermissionDenied):
             pw.workers()
