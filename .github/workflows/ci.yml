@@ -10,18 +10,35 @@ permissions:
 
 jobs:
   checks:
+    name: ${{ matrix.steps }}
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        # Each line is a job. .ci/run has the commands of the steps.
+        steps:
+          - format dependencies lints client docs
+          - tests
+          - python demo benchmarks
+          - planted
+          - upgrade
+          - packages
+          - scripts
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # The upgrade test builds the commit of the last release.
+          fetch-depth: 0
       - name: Install the toolchain of rust-toolchain.toml
         run: rustup toolchain install
       - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.steps }}
       # The tests mount file systems and create network namespaces.
-      - name: Run all checks as root
-        run: sudo -E env "HOME=$HOME" "PATH=$PATH" .ci/run
+      - name: Run the steps as root
+        run: sudo -E env "HOME=$HOME" "PATH=$PATH" .ci/run ${{ matrix.steps }}
       # The cache action removes outdated files before it saves the others.
       - name: Return the build files to the user of the runner
         run: sudo chown -R "$(id -u):$(id -g)" target ~/.cargo
