@@ -11,7 +11,9 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use crate::load::under_load;
-use crate::support::{BINARY, Cluster, assert_unique, number_from_env, ports, wait_for};
+use crate::support::{
+    BINARY, Cluster, assert_unique, number_from_env, ports, processor_bound, wait_for,
+};
 
 /// A random generator with a seed that the test prints, and the number of rounds.
 fn seeded(rounds: u64) -> (StdRng, u64) {
@@ -25,6 +27,7 @@ fn seeded(rounds: u64) -> (StdRng, u64) {
 #[test]
 #[ignore = "slow"]
 fn follower_that_needs_purged_entries_gets_a_snapshot() {
+    let _cores = processor_bound();
     const EVERY: u64 = 20;
     let mut cluster = Cluster::start_with(3, &["--snapshot-every", &EVERY.to_string()]);
     cluster.worker("w", 40063);
@@ -61,6 +64,7 @@ fn follower_that_needs_purged_entries_gets_a_snapshot() {
 #[test]
 #[ignore = "slow"]
 fn random_crashes_under_load_lose_nothing() {
+    let _cores = processor_bound();
     let (mut random, rounds) = seeded(5);
     // With this small interval, nodes write snapshots and purge their logs all the time.
     let mut cluster = Cluster::start_with(3, &["--snapshot-every", "20"]);
@@ -116,6 +120,7 @@ fn crashes_during_bootstrap_do_no_harm() {
 #[test]
 #[ignore = "slow"]
 fn restarted_follower_becomes_ready_under_load() {
+    let _cores = processor_bound();
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;

@@ -13,7 +13,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Status};
 
-use crate::support::{BINARY, Cluster};
+use crate::support::{BINARY, Cluster, processor_bound};
 use crate::wire::{NodeClient, block_on, claim, ports, reason, refused, violation};
 
 /// The limit for the peak memory of a node, in MiB. Normal load needs far less. Without size limits the
@@ -98,6 +98,7 @@ fn assert_unharmed(cluster: &Cluster, pids: &[u32]) {
 #[test]
 #[ignore = "slow"]
 fn oversized_messages_are_refused() {
+    let _cores = processor_bound();
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_999);
     let pids = cluster.pids();
@@ -236,6 +237,7 @@ fn errors_name_the_invalid_field_and_its_limit() {
 #[test]
 #[ignore = "slow"]
 fn every_one_of_2000_concurrent_calls_gets_a_response() {
+    let _cores = processor_bound();
     let cluster = Cluster::start(3);
     cluster.worker("w", 42_999);
     let before = cluster.pids();
@@ -356,6 +358,7 @@ fn node_with_a_closed_log_pipe_goes_on() {
 #[test]
 #[ignore = "slow"]
 fn status_requests_do_not_block_a_new_node() {
+    let _cores = processor_bound();
     /// The number of status requests to each node.
     const PROBES: usize = 800;
     /// The test ends after this time on a slow machine, but not before [`PROBES_MIN`] requests. Each request must

@@ -32,7 +32,7 @@ use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::ServiceExt as _;
 
-use crate::support::{BINARY, Cluster, http_get, number_from_env, wait_for};
+use crate::support::{BINARY, Cluster, http_get, number_from_env, processor_bound, wait_for};
 use crate::tls::{self, Certificates};
 
 /// The limit for the peak memory of a node, in MiB. A node without load needs less than a quarter of it.
@@ -137,6 +137,7 @@ pub fn unfinished_request(path: &str, message: &Bytes) -> http::Request<Body> {
 #[test]
 #[ignore = "slow"]
 fn unread_watches_use_little_memory() {
+    let _cores = processor_bound();
     let attack = Attack::start();
     let channel = attack.connect();
     let watches = attack.clients.block_on(watch(&channel, 500));
@@ -148,6 +149,7 @@ fn unread_watches_use_little_memory() {
 #[test]
 #[ignore = "slow"]
 fn unread_listings_use_little_memory() {
+    let _cores = processor_bound();
     let attack = Attack::start();
     attack.fill("a", 8);
     let channel = attack.connect();
@@ -159,6 +161,7 @@ fn unread_listings_use_little_memory() {
 #[test]
 #[ignore = "slow"]
 fn unread_calls_on_several_connections_use_little_memory() {
+    let _cores = processor_bound();
     let attack = Attack::start();
     attack.fill("a", 8);
     let channels = [(); 8].map(|()| attack.connect());
@@ -175,6 +178,7 @@ fn unread_calls_on_several_connections_use_little_memory() {
 #[test]
 #[ignore = "slow"]
 fn endless_requests_use_little_memory() {
+    let _cores = processor_bound();
     const REQUESTS: usize = 500;
     /// The requests that fit into the limit of 24 MiB for one connection.
     const ACCEPTED_MAX: usize = 24;
@@ -318,6 +322,7 @@ async fn send(mut stream: impl AsyncRead + AsyncWrite + Unpin, input: Vec<u8>) {
 #[test]
 #[ignore = "slow"]
 fn random_input_does_no_harm() {
+    let _cores = processor_bound();
     const INPUTS: usize = 100;
     let seed = number_from_env("PORTWARDEN_SEED").unwrap_or_else(rand::random);
     eprintln!("PORTWARDEN_SEED={seed}");

@@ -6,7 +6,7 @@ use portwarden_proto::{Reason, v1};
 use tokio::task::JoinSet;
 use tonic::{Code, Request};
 
-use crate::support::Cluster;
+use crate::support::{Cluster, processor_bound};
 use crate::wire::{NodeClient, block_on, claim, reason};
 
 /// The number of allocations in the table.
@@ -23,6 +23,7 @@ const GANG: usize = 50;
 #[test]
 #[ignore = "slow"]
 fn large_listings_do_not_block_allocations() {
+    let _cores = processor_bound();
     let cluster = Cluster::start(3);
     cluster.worker("w", 59_999);
     let leader = cluster.leader();

@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::load::{failed_calls, under_load};
-use crate::support::{BINARY, CliOutput, Cluster, assert_unique, wait_for};
+use crate::support::{BINARY, CliOutput, Cluster, assert_unique, processor_bound, wait_for};
 use crate::wire::block_on;
 
 /// The `member list` entry of a node, or `None`.
@@ -45,6 +45,7 @@ fn start_joining(cluster: &mut Cluster, id: u64) -> usize {
 #[test]
 #[ignore = "slow"]
 fn replacing_the_leader_fails_no_write() {
+    let _cores = processor_bound();
     let mut cluster = Cluster::start(3);
     let old = cluster.leader();
     let old_id = cluster.nodes[old].id;
@@ -90,6 +91,7 @@ fn learner_removed_while_down_exits_at_its_next_start() {
 #[test]
 #[ignore = "slow"]
 fn removing_the_leader_fails_no_write() {
+    let _cores = processor_bound();
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let id = cluster.nodes[leader].id;
@@ -111,6 +113,7 @@ fn removing_the_leader_fails_no_write() {
 #[test]
 #[ignore = "slow"]
 fn membership_changes_survive_leader_crashes() {
+    let _cores = processor_bound();
     let mut cluster = Cluster::start(3);
     under_load(&mut cluster, 3, |cluster, load| {
         for id in [4, 5] {

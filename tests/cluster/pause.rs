@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::{BINARY, Cluster, assert_unique, number_from_env, wait_for};
+use crate::support::{BINARY, Cluster, assert_unique, number_from_env, processor_bound, wait_for};
 
 /// The duration of a pause: longer than the longest election timeout.
 const PAUSE: Duration = Duration::from_millis(1500);
@@ -20,6 +20,7 @@ const FLAGS: [&str; 4] = ["--timeout", "30s", "-o", "json"];
 #[test]
 #[ignore = "slow"]
 fn resumed_node_serves_no_stale_reads() {
+    let _cores = processor_bound();
     let cluster = Cluster::start(3);
     cluster.worker("w", 40999);
     let mut held = cluster
@@ -101,6 +102,7 @@ impl Drop for Burners {
 #[test]
 #[ignore = "slow"]
 fn nodes_without_cpu_time_send_no_wrong_responses() {
+    let _cores = processor_bound();
     let seconds = number_from_env("PORTWARDEN_STARVE_SECONDS").unwrap_or(10);
     let starved = Duration::from_secs(seconds);
     let cluster = Cluster::start(3);

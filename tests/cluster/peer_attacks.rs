@@ -24,7 +24,7 @@ use crate::hostile_clients::{
     RESIDENT_MAX_MIB, spawn_small, unfinished_message, unfinished_request,
 };
 use crate::identity::Peer;
-use crate::support::{Cluster, Node, wait_for};
+use crate::support::{Cluster, Node, processor_bound, wait_for};
 use crate::tls::{Certificates, call, certify, cluster_with};
 use crate::wire::block_on;
 
@@ -301,6 +301,7 @@ fn only_voters_get_the_key_of_the_ca() {
 #[test]
 #[ignore = "slow"]
 fn unfinished_messages_use_little_memory() {
+    let _cores = processor_bound();
     const MESSAGES: usize = 120;
     let mut scene = Scene::start();
     scene.certificates.create("node outsider 127.0.0.1");

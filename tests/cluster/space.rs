@@ -6,7 +6,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, assert_unique, wait_for};
+use crate::support::{Cluster, assert_unique, processor_bound, wait_for};
 
 /// The `--low-space` limit of the nodes.
 const LOW: &str = "12MiB";
@@ -104,6 +104,7 @@ fn problems(cluster: &Cluster) -> String {
 #[test]
 #[ignore = "needs root"]
 fn cluster_goes_on_when_one_disk_is_full() {
+    let _cores = processor_bound();
     let (mut cluster, disks) = start();
     allocate(&cluster, "before").ok();
     // The disk of the leader runs full.

@@ -5,12 +5,13 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::load::under_load;
-use crate::support::{BINARY, Cluster, assert_unique, ports, wait_for};
+use crate::support::{BINARY, Cluster, assert_unique, ports, processor_bound, wait_for};
 
 /// Eight clients allocate and release ports while the leader is killed twice. [`under_load`] describes the
 /// checks.
 #[test]
 fn acknowledged_writes_survive_two_leader_crashes() {
+    let _cores = processor_bound();
     let mut cluster = Cluster::start(3);
     under_load(&mut cluster, 8, |cluster, load| {
         for kill in 1..=2 {

@@ -178,7 +178,7 @@ pub fn loopback_addresses() -> [Ipv4Addr; 4] {
     // The second octet (64 to 127) and the third depend on the process id, the rest on the number of the cluster. So no
     // address is 127.0.0.1.
     let second = 64 + (process >> 6) as u8 % 64;
-    let third = ((process & 63) << 2) as u8 + (number >> 6) as u8;
+    let third = (((process & 63) << 2) + (number >> 6)) as u8;
     let fourth = ((number & 63) << 2) as u8;
     [1, 2, 3, 0].map(|node| Ipv4Addr::new(127, second, third, fourth + node))
 }
@@ -204,13 +204,19 @@ pub fn metric(response: &str, name: &str) -> Option<f64> {
     response.lines().filter_map(value).reduce(|sum, value| sum + value)
 }
 
-/// Calls `poll` every 20 ms until it returns a value. Returns `None` after `limit`.
+/// Calls `poll` until it returns a value. Returns `None` after `limit`.
+///
+/// The interval is 20 ms, and up to 200 ms if `poll` is expensive. Otherwise a test that waits by starting the CLI would
+/// use most of a core.
 pub fn poll_within<T>(limit: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
     let start = Instant::now();
     loop {
-        match poll() {
-            None if start.elapsed() < limit => std::thread::sleep(Duration::from_millis(20)),
-            outcome => return outcome,
+        let polled = Instant::now();
+        let outcome = poll();
+        if outcome.is_some() || start.elapsed() >= limit {
+            return outcome;
         }
+        let interval = 4 * polled.elapsed();
+        std::thread::sleep(interval.clamp(Duration::from_millis(20), Duration::from_millis(200)));
     }
 }
