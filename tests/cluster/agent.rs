@@ -306,7 +306,7 @@ fn orphaned_process_keeps_its_port_until_it_ends() {
     });
 }
 
-/// A supervisor is paused for longer than its lease. Its program goes on, and the allocation lingers. After
+/// A supervisor is paused for longer than its lease. Its program continues, and the allocation lingers. After
 /// it resumes, it confirms the allocation again, with the same token and a new lease.
 #[test]
 #[ignore = "slow"]
@@ -318,7 +318,7 @@ fn resumed_supervisor_recovers_lingering_allocation() {
     wait_for("the allocation to linger", || {
         Some(get(&cluster, "a")?).filter(|a| a["phase"] == "LINGERING")
     });
-    assert!(is_listened_on(first), "its program goes on");
+    assert!(is_listened_on(first), "its program still runs");
     let shown = cluster.cli(&["get", "a"]).stdout();
     assert!(shown.contains("lingers: lease"), "{shown}");
     run.signal("CONT");

@@ -28,7 +28,7 @@ fn list_of(cluster: &Cluster, nodes: &[usize]) -> String {
     nodes.iter().map(part).collect::<Vec<_>>().join(",")
 }
 
-/// Waits until a node exits by itself with an error, and returns that error.
+/// Waits until a node exits with an error, and returns that error.
 fn refusal(cluster: &mut Cluster, at: usize) -> String {
     let began = Instant::now();
     let code = wait_for("a refusal", || cluster.try_exit_code(at));
@@ -205,7 +205,7 @@ pub fn first_peers(cluster: &Cluster, count: usize) -> String {
     cluster.nodes[..count].iter().map(Node::peer).collect::<Vec<_>>().join(",")
 }
 
-/// Starts a node that finds or begins a cluster of three nodes. `failpoint` stops it before one of the steps.
+/// Starts a node that finds or bootstraps a cluster of three nodes. `failpoint` stops it before one of the steps.
 pub fn spawn_expecting(cluster: &mut Cluster, at: usize, list: &str, failpoint: Option<&str>) {
     let mut args = cluster.serve_args(at);
     let id = args.iter().position(|arg| arg == "--id").expect("an id");
@@ -237,7 +237,7 @@ fn assert_no_cluster(cluster: &mut Cluster) {
 
 #[test]
 #[ignore = "slow"]
-fn nodes_with_the_same_command_begin_one_cluster_in_any_order() {
+fn nodes_with_the_same_command_bootstrap_one_cluster_in_any_order() {
     for order in [[0, 1, 2], [2, 0, 1], [1, 2, 0]] {
         let mut cluster = prepare_expected(4);
         let list = first_peers(&cluster, 3);
@@ -271,7 +271,7 @@ fn nodes_with_the_same_command_begin_one_cluster_in_any_order() {
 
 #[test]
 #[ignore = "slow"]
-fn more_addresses_than_expected_nodes_begin_no_cluster() {
+fn more_addresses_than_expected_nodes_bootstrap_no_cluster() {
     let mut cluster = prepare_expected(4);
     let list = first_peers(&cluster, 4);
     (0..4).for_each(|at| spawn_expecting(&mut cluster, at, &list, None));
@@ -307,10 +307,10 @@ fn killed_nodes_finish_their_proposal() {
     }
 }
 
-/// A node loses its disk after all have accepted the proposal. No cluster begins, and the logs say what to do.
+/// A node loses its disk after all have accepted the proposal. No cluster is bootstrapped, and the logs show what to do.
 #[test]
 #[ignore = "slow"]
-fn disk_lost_between_the_steps_begins_no_cluster() {
+fn disk_lost_between_the_steps_bootstraps_no_cluster() {
     let mut cluster = prepare_expected(3);
     let list = first_peers(&cluster, 3);
     (0..3).for_each(|at| spawn_expecting(&mut cluster, at, &list, Some("formation-begin")));
@@ -330,7 +330,7 @@ fn disk_lost_between_the_steps_begins_no_cluster() {
     assert_one_cluster(&cluster);
 }
 
-/// Two empty nodes do not begin a cluster while the third one has data.
+/// Two empty nodes do not bootstrap a cluster while the third one has data.
 #[test]
 #[ignore = "slow"]
 fn two_emptied_nodes_wait_for_the_third() {
@@ -352,7 +352,7 @@ fn two_emptied_nodes_wait_for_the_third() {
 
 #[test]
 #[ignore = "slow"]
-fn nodes_with_certificates_begin_a_cluster() {
+fn nodes_with_certificates_bootstrap_a_cluster() {
     let certificates = Certificates::new();
     let mut cluster = prepare_expected(3);
     (0..3).for_each(|at| certify(&mut cluster, at, &certificates));

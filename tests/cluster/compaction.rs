@@ -42,7 +42,7 @@ fn follower_catches_up_by_snapshot_under_load() {
         (purged(&cluster, leader) > had + EVERY).then_some(())
     });
     cluster.spawn(away);
-    // The follower must catch up while the load goes on.
+    // The follower must catch up under load.
     wait_for("a snapshot to be installed", || {
         cluster.metric(away, "portwarden_snapshots_installed_total").filter(|n| *n > 0.0)
     });

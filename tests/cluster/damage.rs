@@ -259,7 +259,7 @@ fn damaged_node_recovers_or_exits() {
             test.check_copy(at).filter(|revision| *revision >= test.newest().0)
         });
     }
-    eprintln!("{rounds} damaged nodes: {recovered} recovered by themselves, {refused} exited");
+    eprintln!("{rounds} damaged nodes: {recovered} recovered automatically, {refused} exited");
 }
 
 /// If the leader did not exit, it would send the same damaged snapshot again and again, and the member

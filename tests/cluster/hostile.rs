@@ -1,5 +1,5 @@
-//! Invalid and abusive requests. Each gets a clear error, and the nodes go on: they neither crash nor run
-//! out of memory.
+//! Invalid and abusive requests. Each gets a clear error, and the nodes neither crash nor run out
+//! of memory.
 
 use std::net::TcpStream;
 use std::process::Command;
@@ -339,9 +339,9 @@ fn node_with_too_many_connections_stays_in_the_cluster() {
     assert_unharmed(&cluster, &pids);
 }
 
-/// The log of the node goes to a closed pipe, as with `serve … 2>&1 | head`. The node must go on.
+/// The log of the node goes to a closed pipe, as with `serve … 2>&1 | head`. The node must keep serving.
 #[test]
-fn node_with_a_closed_log_pipe_goes_on() {
+fn node_survives_a_closed_log_pipe() {
     let mut cluster = Cluster::prepare(1);
     let mut command = Command::new("bash");
     command.args(["-c", "exec 2> >(true); wait $!; exec \"$@\"", "bash", BINARY]);

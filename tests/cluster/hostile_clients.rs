@@ -290,7 +290,7 @@ fn frame(random: &mut StdRng) -> Vec<u8> {
     [&length[..], &[kind, flags][..], &stream[..], &payload[..]].concat()
 }
 
-/// Input that begins like a valid connection, goes on with random bytes, and ends somewhere.
+/// Input that begins like a valid connection, continues with random bytes, and ends somewhere.
 fn input(random: &mut StdRng) -> Vec<u8> {
     let mut input = match random.random_range(0..5) {
         0 => Vec::new(),

@@ -100,7 +100,7 @@ pub fn copy(from: &Path, to: &Path) {
 }
 
 /// Two processes run on copies of one data directory, with the same incarnation. The process that is not at
-/// the address of the member is refused and exits. The other one goes on, and still counts for the
+/// the address of the member is refused and exits. The other one continues, and still counts for the
 /// majority.
 #[test]
 #[ignore = "slow"]
@@ -149,7 +149,7 @@ fn copy_of_a_data_directory_is_refused() {
 }
 
 /// A data directory is replaced with an older copy, as after a restore of a disk image. The node lacks
-/// entries that it has acknowledged. It must exit before it votes, and the others go on.
+/// entries that it has acknowledged. It must exit before it votes, and the others continue.
 #[test]
 #[ignore = "slow"]
 fn outdated_data_directory_is_refused() {

@@ -62,7 +62,7 @@ fn replacing_the_leader_fails_no_write() {
         assert!(!ids(cluster).contains(&old_id));
         load.wait_for_progress(10);
         assert_eq!(failed_calls(load), 0, "every write must succeed");
-        assert_eq!(cluster.ended(old), Some(0), "a removed node stops by itself");
+        assert_eq!(cluster.ended(old), Some(0), "a removed node exits");
         load.wait_for_progress(5);
     });
     // A removed node cannot join again with its old data.
@@ -190,7 +190,7 @@ fn dead_node_is_replaced() {
     assert_unique(&cluster.list());
 }
 
-/// `member add` and `serve --join` can run in either order, and can be repeated. `status` shows a member
+/// `member add` and `serve --join` can run in either order, and are idempotent. `status` shows a member
 /// that has not joined yet, and this member cannot vote.
 #[test]
 #[ignore = "slow"]

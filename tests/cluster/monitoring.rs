@@ -131,7 +131,7 @@ fn number_of_series_is_independent_of_the_table() {
 }
 
 /// A follower remembers its last leader, which may be dead. The test kills the leader first, so the
-/// remaining node must notice by itself that there is no leader.
+/// remaining node must detect that there is no leader.
 #[test]
 #[ignore = "slow"]
 fn last_node_reports_that_there_is_no_leader() {

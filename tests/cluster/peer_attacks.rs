@@ -1,6 +1,6 @@
 //! Attacks on the listener for nodes, in a cluster with TLS. The attacker has a certificate with the role `node`: one
 //! that belongs to no member, one of another member, or one of a learner. Each request would do harm if a node
-//! accepted it. All nodes must go on, and nothing may change.
+//! accepted it. All nodes must keep serving, and nothing may change.
 
 use std::fs;
 use std::net::TcpStream;
@@ -226,7 +226,7 @@ fn member_can_only_act_as_itself() {
     scene.check_unharmed(&before);
 }
 
-/// Every node with a certificate of the cluster can join as a learner. It can do no more until an operator promotes it.
+/// Every node with a certificate of the cluster can join as a learner. It has no other rights until an operator promotes it.
 #[test]
 #[ignore = "slow"]
 fn learner_cannot_vote_lead_or_change_anything() {

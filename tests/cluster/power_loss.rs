@@ -127,7 +127,7 @@ async fn write_until_done(client: Client, me: u64, seed: u64, records: &Records)
 
 /// Compares a table with the recorded responses, and returns a description of each violation.
 ///
-/// Clients may go on while the table is read. So the test passes the records from before and after the
+/// Clients may continue while the table is read. So the test passes the records from before and after the
 /// read, and only checks allocations whose record did not change in between.
 fn violations(
     table: &[v1::Allocation],
@@ -368,7 +368,7 @@ fn leader_with_hanging_disk_transfers_leadership() {
     test.while_writing((1, 1), &records, |test| {
         test.wait_for_acknowledged(&records, 10);
         test.disks[leader].hang();
-        // Writes go on, because the two followers are a majority.
+        // Writes continue, because the two followers are a majority.
         test.wait_for_acknowledged(&records, 10);
         assert_eq!(test.cluster.leader(), leader);
         test.pile_up(40 << 20);

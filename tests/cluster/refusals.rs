@@ -1,4 +1,4 @@
-//! Invalid input and invalid starts. Each error names the field or the object, and the node goes on.
+//! Invalid input and invalid starts. Each error names the field or the object, and the node keeps serving.
 
 use std::io::Write;
 

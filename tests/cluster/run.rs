@@ -156,7 +156,7 @@ os._exit(3)";
     assert_nothing_left(&cluster);
 }
 
-/// An inference engine chose a second port by itself, and another instance held that port. In portwarden
+/// An inference engine chose its own second port, and another instance held that port. In portwarden
 /// one claim can have several named ports and a contiguous block. The program gets all of them in its
 /// environment and its arguments.
 #[test]
@@ -267,7 +267,7 @@ fn suspended_program_keeps_its_lease() {
     wait_for("more than the TTL of the lease", || (since.elapsed().as_secs() >= 5).then_some(()));
     assert_eq!(get(&cluster, "a").expect("it is held")["lease"], allocation["lease"]);
     run.signal("CONT");
-    wait_for("the program to go on", || (state() != Some('T')).then_some(()));
+    wait_for("the program to resume", || (state() != Some('T')).then_some(()));
     // SIGTERM also ends a suspended program.
     run.signal("TSTP");
     wait_for("the program to be stopped", || (state() == Some('T')).then_some(()));

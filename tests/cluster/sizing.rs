@@ -1,4 +1,4 @@
-//! A cluster that keeps its number of voters by itself. After each failure, the tests only start nodes again.
+//! A cluster that keeps its number of voters automatically. After each failure, the tests only start nodes again.
 
 use std::fs;
 

@@ -103,7 +103,7 @@ fn problems(cluster: &Cluster) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn cluster_goes_on_when_one_disk_is_full() {
+fn cluster_tolerates_one_full_disk() {
     let _cores = processor_bound();
     let (mut cluster, disks) = start();
     allocate(&cluster, "before").ok();

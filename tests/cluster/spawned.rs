@@ -92,7 +92,7 @@ impl Spawned {
         self.ended()
     }
 
-    /// Waits until the process ends by itself. Returns its exit code, or -1 if a signal killed it.
+    /// Waits until the process exits. Returns its exit code, or -1 if a signal killed it.
     pub fn ended(&mut self) -> i32 {
         let what = format!("{} to end", self.what);
         let status = wait_for(&what, || self.child.try_wait().expect("its status"));

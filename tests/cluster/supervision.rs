@@ -1,4 +1,4 @@
-//! `portwarden run` with obstacles that pass by themselves: an earlier run that was killed, an agent that
+//! `portwarden run` with transient errors: an earlier run that was killed, an agent that
 //! does not report, a port that is not closed yet. Also `run` with a program that only starts a container,
 //! as `docker run` does.
 

@@ -104,15 +104,15 @@ impl Cluster {
         self.flags.extend([name.to_string(), value.to_string()]);
     }
 
-    /// Panics if a started node has exited by itself.
+    /// Panics if a started node has exited.
     pub fn assert_running(&mut self) {
         for node in &mut self.nodes {
             let ended = node.exit_status(Duration::ZERO);
-            assert!(ended.is_none(), "node {} has exited by itself: {ended:?}", node.id);
+            assert!(ended.is_none(), "node {} has exited: {ended:?}", node.id);
         }
     }
 
-    /// The exit code of a node that has exited by itself, or -1 if a signal killed it. `None` while it
+    /// The exit code of a node that has exited, or -1 if a signal killed it. `None` while it
     /// runs.
     pub fn try_exit_code(&mut self, at: usize) -> Option<i32> {
         Some(self.nodes[at].exit_status(Duration::ZERO)?.code().unwrap_or(-1))
@@ -172,7 +172,7 @@ impl Cluster {
         self.ended(at)
     }
 
-    /// Waits until a node exits by itself, and returns its exit code. `None` means that a signal killed it.
+    /// Waits until a node exits, and returns its exit code. `None` means that a signal killed it.
     pub fn ended(&mut self, at: usize) -> Option<i32> {
         self.nodes[at].exit_status(WAIT_MAX).expect("the node exits").code()
     }

@@ -266,10 +266,10 @@ fn join_token_only_permits_joining_and_expires() {
     assert!(!hosts[1].files.dir().join("data/up.toml").exists(), "nothing was accepted");
 }
 
-/// The first of two machines is lost. It cannot begin a second cluster, and the other machine recovers the first one.
+/// The first of two machines is lost. It cannot bootstrap a second cluster, and the other machine recovers the first one.
 #[test]
 #[ignore = "needs root and ip"]
-fn machine_that_has_lost_its_data_begins_no_second_cluster() {
+fn machine_that_has_lost_its_data_bootstraps_no_second_cluster() {
     let (_switch, hosts) = Host::network(2);
     let (mut lost, token) = first(&hosts[0]);
     let taken = join(&hosts[1], 2, "10.65.0.1", &token).replace("w2", "w1");

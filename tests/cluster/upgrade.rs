@@ -40,8 +40,8 @@ fn status(cluster: &Cluster) -> Value {
     cluster.cli(&["status", "-o", "json"]).ok()
 }
 
-/// Three nodes are upgraded one at a time, go back to the last release, and are upgraded again. In each mix of
-/// versions, a node of each version leads. Clients, agents and programs of both versions go on without an error.
+/// Three nodes are upgraded one at a time, rolled back to the last release, and upgraded again. In each mix of
+/// versions, a node of each version leads. Clients, agents and programs of both versions continue without an error.
 #[test]
 #[ignore = "needs the last release: scripts/upgrade-test"]
 fn baseline_upgrade_and_rollback_fail_no_request() {
@@ -174,8 +174,8 @@ impl Holders {
     }
 }
 
-/// Nodes of both versions begin a cluster together, at the feature level that all support. Once the level is raised,
-/// the last release can neither continue nor join, and says so. Its clients can go on.
+/// Nodes of both versions bootstrap a cluster together, at the feature level that all support. Once the level is raised,
+/// the last release can neither continue nor join, and reports why. Its clients still work.
 #[test]
 #[ignore = "needs the last release: scripts/upgrade-test"]
 fn baseline_is_refused_after_the_feature_level_was_raised() {

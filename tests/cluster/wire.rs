@@ -1,7 +1,7 @@
 //! Calls the gRPC API of a single node without the client library.
 //!
 //! The client library retries requests and translates errors. Tests that check the status of a response, or
-//! the behaviour of one certain node, use [`NodeClient`] instead.
+//! the behaviour of a specific node, use [`NodeClient`] instead.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Clients that record every request and its outcome in the history.
 //!
-//! [`Caller`] sends each request once, to one node, and interprets errors by itself from `ErrorInfo`, as
+//! [`Caller`] sends each request once, to one node, and interprets errors directly from `ErrorInfo`, as
 //! the API documents them. It does not use the client library, so a bug in the library cannot hide a bug in
 //! the server. [`LibraryCaller`] uses the client library, which may send a request several times.
 

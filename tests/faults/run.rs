@@ -426,13 +426,13 @@ impl Run {
         let began = Instant::now();
         let patience = if self.plan.real { EVIDENCE_WITHIN } else { Duration::from_millis(3_500) };
         while began.elapsed() < patience
-            && self.table().await?.allocations.iter().any(ends_by_itself)
+            && self.table().await?.allocations.iter().any(is_reclaimed_automatically)
         {
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
         if self.plan.real {
             for held in self.table().await?.allocations {
-                if !ends_by_itself(&held) {
+                if !is_reclaimed_automatically(&held) {
                     self.release(held).await?;
                 }
             }
@@ -582,6 +582,6 @@ pub fn write_timelines(history: &Path) -> Result<(), String> {
 
 /// True if the cluster ends this allocation on its own. An allocation with neither a lease nor a liveness
 /// handle may persist, because a closed port proves nothing if the agent has never seen it open.
-fn ends_by_itself(held: &v1::Allocation) -> bool {
+fn is_reclaimed_automatically(held: &v1::Allocation) -> bool {
     held.lease != 0 || held.liveness.is_some() || held.phase() == v1::Phase::Reserved
 }

@@ -337,7 +337,7 @@ async fn grant_lease(a: &mut Actor) -> Option<u64> {
     }
 }
 
-/// Reports conflicts on the granted port, up to three times in a row.
+/// Reports conflicts on the granted port, up to three consecutive times.
 async fn conflicts(a: &mut Actor) {
     let (name, uid) = (a.own_name(), a.uid());
     let claim = v1::Claim { bound: false, ..random_claim(name, uid, &mut a.rng) };
@@ -447,7 +447,7 @@ async fn lift_all(a: &mut Actor, worker: String) {
     }
 }
 
-/// Uses the client library, which repeats requests by itself.
+/// Uses the client library, which retries requests.
 async fn library(a: &mut Actor) {
     let shared = format!("shared{}", a.rng.random_range(0..SHARED_NAMES));
     let name = if a.rng.random_bool(0.3) { shared } else { a.own_name() };

@@ -62,14 +62,14 @@ impl Process {
         })
     }
 
-    /// Waits for the process to end by itself. Returns `None` if it still runs after `limit`.
+    /// Waits for the process to exit. Returns `None` if it still runs after `limit`.
     pub fn exit_status(&mut self, limit: Duration) -> Option<ExitStatus> {
         poll_within(limit, || self.0.try_wait().expect("the status of a child"))
     }
 
     /// Kills the process with SIGKILL, and waits for its end.
     pub fn kill(&mut self) {
-        let _ = self.0.kill(); // it may have ended by itself
+        let _ = self.0.kill(); // it may have exited already
         let _ = self.0.wait();
     }
 }
@@ -162,7 +162,7 @@ impl Node {
         self.process = None;
     }
 
-    /// Waits for the node to exit by itself. Returns `None` if it still runs after `limit`, or is not started.
+    /// Waits for the node to exit. Returns `None` if it still runs after `limit`, or is not started.
     pub fn exit_status(&mut self, limit: Duration) -> Option<ExitStatus> {
         let status = self.process.as_mut()?.exit_status(limit)?;
         self.process = None;

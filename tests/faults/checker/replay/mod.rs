@@ -6,7 +6,7 @@
 //! does three things at each revision:
 //!
 //! 1. It finds the cause of the change. This is a request that was answered with this revision, a
-//!    request without a definite outcome, or something that the cluster did by itself (a deadline passed,
+//!    request without a definite outcome, or an automatic change by the leader (a deadline passed,
 //!    or evidence came in). The replay applies the candidate to the model. The result must equal the
 //!    recorded response and the recorded watch events.
 //! 2. It answers every read and every repeated request that returned this revision from the model, and
@@ -74,7 +74,7 @@ struct Branch {
     next_stale: usize,
     pending_stale: Vec<usize>,
     /// Requests without a definite outcome that caused an earlier revision. They cannot cause another one,
-    /// unless the client library repeats them by itself.
+    /// unless the client library retries them.
     used: BTreeSet<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! Commands that the leader proposes by itself: deadlines, expired leases, lost workers, evidence of
+//! Commands that the leader proposes automatically: deadlines, expired leases, lost workers, evidence of
 //! agents. The history does not contain them, so the replay derives candidates from watch events, or from
 //! the state of the table.
 
@@ -78,7 +78,7 @@ fn gone(state: &State, name: &InstanceName, reason: &str) -> Option<Command> {
     Some(Command::Reclaim { name: name.clone(), token, version, ground, under: Leader::default() })
 }
 
-/// The phase changes that the leader makes by itself: a silent worker is lost, and ready again later.
+/// The phase changes that the leader makes automatically: a silent worker is lost, and ready again later.
 fn phases(worker: &str) -> Vec<Command> {
     let Ok(name) = WorkerName::parse(worker) else { return Vec::new() };
     let by = Actor::Leader(Leader::default());
