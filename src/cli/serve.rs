@@ -23,7 +23,7 @@ use portwarden_client::read_token;
 use portwarden_grpc::WebAccess;
 use portwarden_grpc::startup::{Listeners, Server, find_cluster};
 use portwarden_net::tls::{NodeTls, TlsFiles};
-use portwarden_server::backups::BackupPlan;
+use portwarden_server::BackupPlan;
 use portwarden_server::formation::Seeds;
 use portwarden_server::{ClusterStart, Lifecycle, NodeConfig, NodeId, Upkeep};
 use portwarden_storage::{DataDir, FATAL_EXIT, exit_at_once};

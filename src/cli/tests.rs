@@ -665,7 +665,13 @@ async fn node_with(
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let incoming = tcp_incoming(listener, Kind::Client, tls);
-    tokio::spawn(serve(api, Default::default(), Readiness::new().await, incoming, std::future::pending()));
+    tokio::spawn(serve(
+        api,
+        Default::default(),
+        Readiness::new().await,
+        incoming,
+        std::future::pending(),
+    ));
     (fake, address)
 }
 

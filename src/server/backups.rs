@@ -21,7 +21,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::{error, info};
 
-use super::{CallError, Node, RETRY_AFTER, ticks};
+use super::config::BackupPlan;
+use super::ticks::ticks;
+use super::{CallError, Node, RETRY_AFTER};
 
 /// Size of one piece of a streamed backup.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -32,15 +34,6 @@ const CHUNKS_AHEAD: usize = 4;
 pub(super) const READ_AT_ONCE_MAX: usize = 4;
 /// A streamed backup is cancelled if its reader takes no piece for this long.
 const UNREAD_MAX: Duration = Duration::from_secs(30);
-
-/// The schedule and the place of backups.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BackupPlan {
-    pub dir: PathBuf,
-    pub every: Duration,
-    /// Number of backups of this cluster that are kept.
-    pub keep: usize,
-}
 
 /// The pieces of a streamed backup. An error ends the stream.
 pub type Pieces = mpsc::Receiver<io::Result<Vec<u8>>>;

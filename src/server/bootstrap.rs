@@ -26,7 +26,8 @@ use portwarden_table::FEATURE_LEVEL;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::{NodeConfig, StartError};
+use super::config::NodeConfig;
+use super::start_error::{BootstrapError, StartError};
 
 /// Pause between two rounds of probes.
 const PROBE_PAUSE: Duration = Duration::from_millis(200);
@@ -40,29 +41,6 @@ const ROUNDS_PER_REPORT: u32 = 25;
 const ASKS_PER_REPORT: u32 = 5;
 /// Timeout of a request to join. The response comes once a majority has the change in its log.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Why a cluster cannot be created. The process exits with this error.
-#[derive(Debug, thiserror::Error)]
-pub enum BootstrapError {
-    #[error(
-        "node {peer} was started with --initial-cluster {theirs}, this node with {ours}; \
-         start all nodes with the same list"
-    )]
-    ListsDiffer { peer: NodeId, theirs: String, ours: String },
-    #[error(
-        "node {peer} belongs to cluster {cluster} already, but this node's data directory is empty: \
-         a node that lost its data is a new node; remove node {id} from the cluster and join under \
-         a new id"
-    )]
-    AlreadyBegun { id: NodeId, peer: NodeId, cluster: String },
-    #[error(
-        "nodes {first} and {second} use the same certificate, {certificate}: create one for each node \
-         (portwarden certs node NAME HOST)"
-    )]
-    SameCertificate { first: NodeId, second: NodeId, certificate: String },
-    #[error("cannot create the cluster: {0}")]
-    Raft(String),
-}
 
 /// Creates the cluster, once all other listed nodes are ready.
 pub(super) async fn create_cluster(

@@ -20,7 +20,8 @@ use std::time::Duration;
 use portwarden_raft::{Metrics, NodeId};
 use portwarden_storage::LogStore;
 
-use super::{Inner, Node, ticks};
+use super::node::{Inner, Node};
+use super::ticks::ticks;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 

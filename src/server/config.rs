@@ -7,7 +7,6 @@ use std::time::Duration;
 use portwarden_raft::NodeId;
 use portwarden_table::Sizing;
 
-use super::backups::BackupPlan;
 use super::formation::Seeds;
 
 /// The settings of one node.
@@ -77,6 +76,15 @@ impl Default for Lifecycle {
             quarantine: Duration::from_secs(300),
         }
     }
+}
+
+/// The schedule and the place of backups.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupPlan {
+    pub dir: PathBuf,
+    pub every: Duration,
+    /// Number of backups of this cluster that are kept.
+    pub keep: usize,
 }
 
 /// Settings of a node's background tasks.

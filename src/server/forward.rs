@@ -15,23 +15,59 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use fail::fail_point;
 use portwarden_identity::Principal;
 use portwarden_proto::peer;
 use portwarden_raft::{NodeId, PeerHooks};
 use portwarden_runtime::guard;
 use prost::bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use super::{Deadline, Inner, LocalCalls, Node};
+use super::node::{Deadline, Inner, LocalCalls, Node};
+use super::outcome::ForwardError;
 
 /// Maximum number of abandoned calls that are remembered. The oldest is dropped first.
 const ABANDONED_MAX: usize = 16_384;
 /// Maximum duration of a forwarded call, whatever deadline it carries.
 const FORWARDED_MAX: Duration = Duration::from_secs(120);
 
+impl Node {
+    /// Sends a call to a peer, which runs it and does not forward it again. The outer error means that there is no
+    /// response; the inner result is the peer's response.
+    pub async fn forward(
+        &self,
+        to: NodeId,
+        method: &str,
+        request: Bytes,
+        caller: Option<&Arc<Principal>>,
+        deadline: Deadline,
+    ) -> Result<Result<Bytes, tonic::Status>, ForwardError> {
+        let membership = self.inner.metrics().membership_config;
+        let Some(member) = membership.membership().get_node(&to) else {
+            return Err(ForwardError::NotSent(format!("node {to} is not a member")));
+        };
+        fail_point!("forward-before-send", |_| Err(ForwardError::NotSent("a failpoint".into())));
+        let request = forwarded(method, request, caller, deadline);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let sent = self.inner.network.forward(to, &member.peer, request);
+        let answer = match timeout(remaining, sent).await {
+            Ok(answer) => answer?,
+            Err(_) => return Err(ForwardError::Broken("the deadline passed".into())),
+        };
+        fail_point!("forward-answer-lost", |_| Err(ForwardError::Broken("a failpoint".into())));
+        match answer.result {
+            Some(peer::forward_response::Result::Response(bytes)) => Ok(Ok(bytes)),
+            Some(peer::forward_response::Result::Status(status)) => Ok(Err(
+                tonic::Status::with_details(status.code.into(), status.message, status.details),
+            )),
+            None => Err(ForwardError::Broken(format!("node {to} sent an empty response"))),
+        }
+    }
+}
+
 /// Builds the request that forwards a call. It carries the remaining time instead of the deadline, because the
 /// clocks of two nodes differ.
-pub(super) fn forwarded(
+fn forwarded(
     method: &str,
     request: Bytes,
     caller: Option<&Arc<Principal>>,

@@ -35,9 +35,10 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use super::bootstrap::try_to_join;
-use super::leader::membership::{MembershipView, NotChanged};
+use super::leader::membership::NotChanged;
+use super::leader::membership_view::MembershipView;
 use super::outcome::CallError;
-use super::status::Probed;
+use super::probe::Probed;
 use super::{Deadline, Node, NodeId, StartError};
 
 /// How long the leader waits for a response from the old and the new address. Each is asked twice at most.

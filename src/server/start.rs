@@ -1,6 +1,5 @@
 //! The start of a node: opens its data directory, starts Raft and all background tasks, and enters the cluster.
 
-use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
@@ -11,10 +10,10 @@ use portwarden_net::connections::{Kind, tcp_incoming};
 use portwarden_net::tls::NodeTls;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::{
-    ApplyObserver as _, ClusterCell, ClusterMismatch, Dial, LocalIdentity, NodeId, PeerNetwork,
-    Raft, RaftCell, StateMachine, peer_service, peer_transport, raft_config,
+    ApplyObserver as _, ClusterCell, Dial, LocalIdentity, PeerNetwork, Raft, RaftCell,
+    StateMachine, peer_service, peer_transport, raft_config,
 };
-use portwarden_storage::{DataDir, StoreError};
+use portwarden_storage::DataDir;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -26,53 +25,15 @@ use super::credentials::Credentials;
 use super::critical_task::spawn_critical;
 use super::forward::Hooks;
 use super::health::{
-    consistency_check, disk_space, disk_stall, leader_failure, rollback_check, table_stats,
+    consistency_check, digests, disk_check, disk_space, disk_stall, leader_failure, rollback_check,
+    table_stats,
 };
-use super::leader::{membership, sizing, sweeper, timers};
-use super::{
-    BootstrapError, Health, Inner, LeaderState, Node, PeerListener, ReaderLimits, Recovery,
-    STALE_READERS_MAX, backups, bootstrap, compaction, moves, observers, proposer, reads,
-    telemetry, watch,
+use super::leader::{membership, replacements, sizing, sweeper, timer_queue, timers};
+use super::node::{
+    Health, Inner, LeaderState, Node, PeerListener, ReaderLimits, Recovery, STALE_READERS_MAX,
 };
-
-/// Why a node cannot start. Each message says what to do.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Listen(std::io::Error),
-    #[error("cannot start Raft: {0}")]
-    Raft(String),
-    #[error(transparent)]
-    Bootstrap(#[from] BootstrapError),
-    #[error(transparent)]
-    OtherCluster(#[from] ClusterMismatch),
-    #[error(
-        "node {id} started over a copy of its data directory that is outdated: the log in {} ends at entry {last}, \
-         but the leader, node {leader}, has received the acknowledgement of entry {acknowledged}; put the newest \
-         data directory back, or remove member {id} (portwarden member remove {id}) and start over an empty data \
-         directory with --join and a new id", .path.display()
-    )]
-    OutdatedData { id: NodeId, path: PathBuf, leader: NodeId, acknowledged: u64, last: u64 },
-    #[error(
-        "{} belongs to a node that has agreed to begin cluster {cluster}, and must not begin or join another one: \
-         start it with the same --join and --expect as before", .path.display()
-    )]
-    Agreed { path: PathBuf, cluster: String },
-    #[error("node {id} cannot join: {why}")]
-    CannotJoin { id: NodeId, why: String },
-    #[error("node {id} cannot continue at {address}: {why}")]
-    CannotMove { id: NodeId, address: String, why: String },
-    #[error("node {id} is refused by its peers: {why}")]
-    Refused { id: NodeId, why: String },
-    #[error(
-        "{} was node {id} of cluster {cluster}, and its log is gone: a node that \
-         lost its data is a new node; remove member {id} from the cluster (portwarden member remove \
-         {id}), and start over an empty data directory with --join and a new id", .path.display()
-    )]
-    LogLost { id: NodeId, cluster: String, path: PathBuf },
-}
+use super::start_error::StartError;
+use super::{backups, bootstrap, compaction, moves, observers, proposer, reads, telemetry, watch};
 
 impl Node {
     /// Opens the data directory, serves peers on `listener`, and starts the background tasks. Call
@@ -139,11 +100,11 @@ impl Node {
             ClusterStart::Join(peer) => [(0, peer.clone())].into(),
             entry => entry.initial_cluster(),
         });
-        let consistency = consistency_check::ConsistencyCheck::new(config.id, &config.data_dir);
+        let consistency = digests::ConsistencyCheck::new(config.id, &config.data_dir);
         let applied = telemetry::ApplyMetrics::default();
-        let timers = timers::Timers::new(config.lifecycle.clone());
+        let timers = timer_queue::Timers::new(config.lifecycle.clone());
         let hub = watch::Hub::default();
-        let sweeper = sweeper::Sweeper::default();
+        let sweeper = sweeper::samples::Sweeper::default();
         let observers = observers::Observers(vec![
             Arc::new(applied.clone()),
             Arc::new(consistency.clone()),
@@ -215,7 +176,7 @@ impl Node {
                 leader: LeaderState {
                     timers,
                     sweeper,
-                    replacements: sizing::Replacements::default(),
+                    replacements: replacements::Replacements::default(),
                     change_lock: tokio::sync::Mutex::new(()),
                 },
                 health: Health {
@@ -253,7 +214,7 @@ impl Node {
         spawn_critical("the recovery check", watch_recovery(node.clone(), applied));
         spawn_critical("telemetry", telemetry::report(node.clone()));
         spawn_critical("the disk stall check", disk_stall::run(node.clone(), log.clone()));
-        spawn_critical("table statistics", table_stats::report(node.clone()));
+        spawn_critical("table statistics", telemetry::report_table_stats(node.clone()));
         spawn_critical("membership maintenance", membership::maintain(node.clone()));
         spawn_critical("the number of voters", sizing::run(node.clone()));
         spawn_critical("the leader failure check", leader_failure::watch(node.clone()));
@@ -263,8 +224,8 @@ impl Node {
             spawn_critical("the backups", backups::run(node.clone(), plan));
         }
         if upkeep.low_space_bytes > 0 {
-            spawn_critical("the disk space check", disk_space::run(node.clone()));
-            spawn_critical("the disk space check of peers", disk_space::probe_others(node.clone()));
+            spawn_critical("the disk space check", disk_check::run(node.clone()));
+            spawn_critical("the disk space check of peers", disk_check::probe_others(node.clone()));
         }
         if upkeep.checkpoint_every > 0 {
             spawn_critical(

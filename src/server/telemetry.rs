@@ -21,12 +21,16 @@ use portwarden_table::{
     ReleaseReason, State, WorkerPhase,
 };
 
+use super::Node;
 use super::health::lag::Lags;
 use super::leader::sizing;
-use super::{Node, ticks};
+use super::ticks::ticks;
 
 /// How often gauges are updated.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
+
+/// How often the statistics of the table are updated.
+const TABLE_STATS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Registers all metrics with their units and descriptions. Call it once per process, after the recorder is set.
 pub fn describe() {
@@ -410,6 +414,16 @@ fn show_lag(raft: &Metrics, lags: &mut Lags, shown: &mut BTreeSet<NodeId>) {
             Some(None) => {} // the member has not reported its progress yet
             None => *lags = Lags::default(), // this node does not lead
         }
+    }
+}
+
+/// Updates the metrics with the statistics of the table while Raft runs.
+pub(super) async fn report_table_stats(node: Node) {
+    let id = node.id().to_string();
+    let mut every = ticks(TABLE_STATS_INTERVAL);
+    while node.runs() {
+        every.tick().await;
+        node.table_stats().await.show(&id);
     }
 }
 

@@ -22,27 +22,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use metrics::gauge;
 use portwarden_raft::NodeId;
-use portwarden_runtime::blocking;
 use portwarden_runtime::guard;
 use portwarden_storage::Reserve;
 use portwarden_table::{Command, Growth, Properties, State, Target};
 use tokio::time::Instant;
 
-use crate::status::PROBE_TIMEOUT;
-use crate::{CallError, Node, ticks};
-
-/// How often a node checks its own disk.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How often the leader probes the other members.
-const PROBE_EVERY: Duration = Duration::from_secs(1);
-/// How often a node checks whether it has become the leader. A new leader probes the others at once.
-const LEADER_CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Time without a response after which a member no longer counts as having space.
 const RESPONSE_MAX_AGE: Duration = Duration::from_secs(10);
 /// How long a refused client is asked to wait. An operator has to free space first.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+pub const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The reserve file has the size of the limit divided by this number.
 const RESERVE_DIVISOR: u64 = 4;
 
@@ -86,7 +75,7 @@ impl Space {
     }
 
     /// Checks the file system. Blocks on the disk.
-    fn check(&self) {
+    pub fn check(&self) {
         match self.0.reserve.tend(self.0.low_bytes) {
             Ok(free_bytes) => {
                 let room = DiskSpace { free_bytes, low: free_bytes < self.0.low_bytes };
@@ -111,12 +100,29 @@ impl Space {
         }
     }
 
+    /// Records when this node, as the leader, began to probe the others. Later calls change nothing.
+    pub fn start_probing(&self, now: Instant) {
+        self.known().probing_since.get_or_insert(now);
+    }
+
+    /// Records the response of another member.
+    pub fn record(&self, id: NodeId, space: DiskSpace) {
+        self.known().others.insert(id, (space, Instant::now()));
+    }
+
+    /// Discards the responses of the other members, because this node does not lead.
+    pub fn stop_probing(&self) {
+        let mut known = self.known();
+        known.others.clear();
+        known.probing_since = None;
+    }
+
     fn known(&self) -> MutexGuard<'_, Known> {
         guard(&self.0.known)
     }
 
     /// Returns whether the disk of any known node is low, including learners.
-    fn any_low(&self) -> bool {
+    pub fn any_low(&self) -> bool {
         let known = self.known();
         known.own.iter().chain(known.others.values().map(|(room, _)| room)).any(|room| room.low)
     }
@@ -161,82 +167,11 @@ fn refusal(
 }
 
 /// Returns whether a command makes the table grow. Claims whose names are all held are a retry, which adds nothing.
-fn grows(command: &Command, state: &State) -> bool {
+pub fn grows(command: &Command, state: &State) -> bool {
     let Properties { growth, target, .. } = command.properties();
     let is_retry = matches!(target, Target::Claims(claims)
         if claims.iter().all(|claim| state.allocation(&claim.name).is_some()));
     growth == Growth::Grows && !is_retry
-}
-
-impl Node {
-    /// Decides for each command whether there is enough disk space to propose it. Used on the leader.
-    pub(crate) fn admit(&self, commands: &[Command]) -> Vec<Result<(), CallError>> {
-        let Some(why) = self.refuses_growth() else { return vec![Ok(()); commands.len()] };
-        let state = &self.table().state;
-        let admit = |command| match grows(command, state) {
-            true => {
-                metrics::counter!("portwarden_proposals_refused_total", "reason" => "low_space")
-                    .increment(1);
-                Err(CallError::LowSpace { why: why.clone(), retry_after: RETRY_AFTER })
-            }
-            false => Ok(()),
-        };
-        commands.iter().map(admit).collect()
-    }
-
-    /// Returns why commands that make the table grow are refused now, or `None` if they are not.
-    pub(crate) fn refuses_growth(&self) -> Option<String> {
-        if !self.inner.health.space.any_low() {
-            return None;
-        }
-        let membership = self.inner.metrics().membership_config;
-        let voters: Vec<_> = membership.membership().voter_ids().collect();
-        self.inner.health.space.refusal(self.id(), &voters)
-    }
-}
-
-/// Checks the node's own disk while Raft runs.
-pub(crate) async fn run(node: Node) {
-    let id = node.id().to_string();
-    let mut every = ticks(CHECK_EVERY);
-    while node.runs() {
-        every.tick().await;
-        let space = node.inner.health.space.clone();
-        let _ = blocking(move || space.check()).await; // it logs errors itself
-        if let Some(room) = node.inner.health.space.own() {
-            gauge!("portwarden_low_space", "node" => id.clone()).set(f64::from(u8::from(room.low)));
-            gauge!("portwarden_disk_free_bytes", "node" => id.clone()).set(room.free_bytes as f64);
-        }
-    }
-}
-
-/// Probes the disk space of the other members while this node leads.
-pub(crate) async fn probe_others(node: Node) {
-    let mut every = ticks(LEADER_CHECK_EVERY);
-    let mut probed_at: Option<Instant> = None;
-    while node.runs() {
-        every.tick().await;
-        if node.leads().is_none() {
-            let mut known = node.inner.health.space.known();
-            known.others.clear();
-            known.probing_since = None;
-            probed_at = None;
-            continue;
-        }
-        if probed_at.is_some_and(|at| at.elapsed() < PROBE_EVERY) {
-            continue;
-        }
-        let now = Instant::now();
-        probed_at = Some(now);
-        node.inner.health.space.known().probing_since.get_or_insert(now);
-        for (id, answer) in node.probe_others(PROBE_TIMEOUT).await {
-            // Without a new response, the last one counts until it is too old.
-            if let Some(answer) = answer {
-                let room = DiskSpace { free_bytes: answer.free_bytes, low: answer.low_space };
-                node.inner.health.space.known().others.insert(id, (room, Instant::now()));
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -15,7 +15,8 @@ use metrics::gauge;
 use portwarden_storage::LogStore;
 use tracing::{info, warn};
 
-use crate::{Node, ticks};
+use crate::Node;
+use crate::ticks::ticks;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The disk counts as stalled if it has accepted nothing for this long.

@@ -2,6 +2,8 @@
 //! from the one of the peers, and followers that fall behind.
 
 pub(crate) mod consistency_check;
+pub(crate) mod digests;
+pub(crate) mod disk_check;
 pub(crate) mod disk_space;
 pub(crate) mod disk_stall;
 pub(crate) mod lag;

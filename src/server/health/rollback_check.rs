@@ -27,7 +27,7 @@ use portwarden_proto::peer;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
-use crate::status::{PROBE_TIMEOUT, Probed};
+use crate::probe::{PROBE_TIMEOUT, Probed};
 use crate::{Node, NodeId, StartError};
 
 /// Maximum number of attempts. The node tries again if a member did not respond in time and no leader was found.

@@ -11,10 +11,6 @@ use portwarden_table::{Pool, Quarantine, Revision, State, WorkerName, WorkerPhas
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::{Node, ticks};
-
-/// How often the metrics are updated.
-const EVERY: Duration = Duration::from_secs(5);
 /// With more workers than this, the table counts as large.
 const SMALL_WORKERS: usize = 1000;
 const LARGE_EVERY: Duration = Duration::from_secs(1);
@@ -128,7 +124,7 @@ impl TableStats {
     }
 
     /// Updates the metrics of this node.
-    fn show(&self, node: &str) {
+    pub fn show(&self, node: &str) {
         let set = |name: &'static str, label: (&'static str, &'static str), value: u64| {
             let labels = [("node", node.to_string()), (label.0, label.1.to_string())];
             gauge!(name, &labels).set(value as f64);
@@ -158,7 +154,7 @@ pub(crate) struct StatsCache(Mutex<(TableStats, Option<Instant>)>);
 impl StatsCache {
     /// Returns statistics of the table that `now` returns. A caller that arrives while they are being counted
     /// waits, and then shares the result if the table has not changed.
-    async fn of(&self, now: impl FnOnce() -> State) -> TableStats {
+    pub async fn of(&self, now: impl FnOnce() -> State) -> TableStats {
         let mut newest = self.0.lock().await;
         let (known, at) = &*newest;
         let state = now();
@@ -171,23 +167,6 @@ impl StatsCache {
             *newest = (stats, Some(Instant::now()));
         }
         newest.0.clone()
-    }
-}
-
-impl Node {
-    /// Returns statistics of this node's own copy of the table.
-    pub(crate) async fn table_stats(&self) -> TableStats {
-        self.inner.health.table_stats.of(|| self.table().state.clone()).await
-    }
-}
-
-/// Updates the metrics while Raft runs.
-pub(crate) async fn report(node: Node) {
-    let id = node.id().to_string();
-    let mut every = ticks(EVERY);
-    while node.runs() {
-        every.tick().await;
-        node.table_stats().await.show(&id);
     }
 }
 

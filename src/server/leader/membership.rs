@@ -22,27 +22,21 @@ use std::time::Duration;
 use futures::future::join_all;
 use itertools::Itertools as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 use portwarden_proto::peer;
-use portwarden_raft::{LeaderId, LogId, Member, Metrics, NodeId, TypeConfig};
-use portwarden_table::{Command, Millis, Refusal};
+use portwarden_raft::{Member, NodeId};
+use portwarden_table::{Command, Invalid, Millis, Refusal, Sizing};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 use tracing::{info, warn};
 
+pub use super::member_change::{MEMBERS_MAX, MemberChange, NotChanged, PROMOTE_LAG_MAX_ENTRIES};
+use super::membership_view::{LIVE_WITHIN, MembershipView};
 use crate::outcome::{CallError, write_error};
-use crate::status::PROBE_TIMEOUT;
-use crate::{Deadline, Node, bootstrap, ticks};
+use crate::probe::PROBE_TIMEOUT;
+use crate::ticks::ticks;
+use crate::{Deadline, Node, bootstrap};
 
-/// Maximum number of log entries that a learner may be behind when it is promoted. Under load, this many entries
-/// are always in flight.
-pub const PROMOTE_LAG_MAX_ENTRIES: u64 = 256;
-/// Maximum number of members, including learners. More members only add latency.
-pub const MEMBERS_MAX: usize = 16;
-/// A follower counts as live if it has responded to the leader within this time. A leader counts as live if its
-/// follower has received a message from it within this time.
-pub(crate) const LIVE_WITHIN: Duration = Duration::from_millis(1500);
 /// How often the leader checks the membership for unfinished changes and incomplete records.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// How long a node tries to join again through one member, before it tries the next one.
@@ -65,220 +59,14 @@ const LOG_AGAIN_AFTER: Duration = Duration::from_secs(30);
 const ADDRESS_MAX_BYTES: usize = 260;
 /// How long a request to join may take. The joining node then sends it again.
 const HANDLE_JOIN_MAX: Duration = Duration::from_secs(4);
+/// How long a stopping leader waits for another node to take over.
+const HAND_OVER_MAX: Duration = Duration::from_secs(3);
 /// Number and interval of attempts to notify a node that it was removed.
 const NOTIFY_ATTEMPTS: u32 = 10;
 const NOTIFY_PAUSE: Duration = Duration::from_millis(300);
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A change that an operator or a joining node requests.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MemberChange {
-    /// Adds a learner. `incarnation` and `certificate` are empty if an operator adds it before its node has joined.
-    /// `certificate` is also empty without TLS.
-    Add { id: NodeId, peer: String, client: String, incarnation: String, certificate: String },
-    /// Makes a learner a voter.
-    Promote { id: NodeId },
-    /// Removes a member. With `force`, even if the remaining voters have no live majority.
-    Remove { id: NodeId, force: bool },
-    /// Transfers the leadership to this member.
-    Transfer { id: NodeId },
-    /// Raises the feature level of the cluster. All members must support the new level.
-    FeatureLevel { level: u32 },
-    /// Sets the number of voters that the leader keeps by itself. A value that is `None` stays.
-    Size { voters: Option<u32>, replace_after: Option<Millis> },
-}
-
-/// Why the membership was not changed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotChanged {
-    #[error(transparent)]
-    Call(#[from] CallError),
-    #[error("there is no member {0}")]
-    NoMember(NodeId),
-    #[error("id {0} belonged to an earlier member and is never used again: choose another id")]
-    IdUsed(NodeId),
-    #[error(
-        "member {id} has {what} {held}, not {given}: this does not change in place. If the data directory of this node is a copy, delete it; otherwise remove the member, and join under a new id"
-    )]
-    OtherAddress { id: NodeId, what: &'static str, held: String, given: String },
-    #[error(
-        "{address} is the address of member {id}: if that member is gone for good, remove it first (portwarden member remove {id}), then start this node again; otherwise use another address"
-    )]
-    AddressUsed { id: NodeId, address: String },
-    #[error(
-        "the certificate {certificate} belongs to member {id}: if that member is gone or has lost its data, remove it first (portwarden member remove {id}), then start this node again; otherwise create another certificate (portwarden certs node NAME HOST)"
-    )]
-    CertificateUsed { id: NodeId, certificate: String },
-    #[error(
-        "the cluster has {MEMBERS_MAX} members, which is the maximum: a further machine only needs an agent (portwarden agent), and no node; a node can take the place of a member that you remove (portwarden member remove)"
-    )]
-    TooMany,
-    #[error(
-        "another change of the membership is in progress: check `portwarden member list` and try again"
-    )]
-    UnderWay,
-    #[error(
-        "member {0} has not joined yet: start it with `portwarden serve --id {0} --join HOST:PORT`"
-    )]
-    Pending(NodeId),
-    #[error(
-        "member {id} is {lag} log entries behind; at most {PROMOTE_LAG_MAX_ENTRIES} are allowed to be promoted or to lead: try again when it has caught up (`portwarden member list` shows its lag)"
-    )]
-    Lagging { id: NodeId, lag: u64 },
-    #[error("member {0} is the last voter: promote another member first")]
-    LastVoter(NodeId),
-    #[error(
-        "without member {id}, {live} of {voters} voters would be live, which is no majority: restart or replace the others first, or pass --force, after which the cluster accepts no writes until a majority is back"
-    )]
-    NoQuorum { id: NodeId, live: usize, voters: usize },
-    #[error("member {0} is a learner, and cannot lead: promote it first")]
-    Learner(NodeId),
-    #[error("member {0} cannot lead: it does not respond; check `portwarden status`")]
-    Dead(NodeId),
-    #[error(
-        "member {0} leads, and no other live voter can take over: restart another voter first, or stop member {0} and then remove it"
-    )]
-    NoSuccessor(NodeId),
-    #[error("member {0} does not report which feature levels it supports: start it, or remove it")]
-    LevelUntold(NodeId),
-    #[error(
-        "member {id} supports feature levels up to {known}, not {asked}: upgrade it first, or remove it"
-    )]
-    LevelUnknown { id: NodeId, asked: u32, known: u32 },
-    #[error(transparent)]
-    Refused(Box<Refusal>),
-}
-
-/// The membership from the leader's point of view, at one moment.
-pub(crate) struct MembershipView {
-    metrics: Metrics,
-    /// The last leader that has contacted this node, and when.
-    last_led: Option<(NodeId, Instant)>,
-}
-
-impl MembershipView {
-    pub fn members(&self) -> BTreeMap<NodeId, &Member> {
-        self.metrics.membership_config.nodes().map(|(id, member)| (*id, member)).collect()
-    }
-
-    pub fn member(&self, id: NodeId) -> Result<&Member, NotChanged> {
-        self.metrics.membership_config.membership().get_node(&id).ok_or(NotChanged::NoMember(id))
-    }
-
-    pub fn voters(&self) -> BTreeSet<NodeId> {
-        self.metrics.membership_config.membership().voter_ids().collect()
-    }
-
-    /// Returns whether the cluster has no other voter than this node.
-    pub fn is_only_voter(&self) -> bool {
-        self.voters().into_iter().eq([self.metrics.id])
-    }
-
-    pub fn is_joint(&self) -> bool {
-        self.metrics.membership_config.membership().get_joint_config().len() > 1
-    }
-
-    /// Returns whether the change in progress adds voters. The voters that it replaces then become learners. Without new
-    /// voters, it removes members.
-    fn is_replacing(&self) -> bool {
-        let configs = self.metrics.membership_config.membership().get_joint_config();
-        matches!(&configs[..], [before, .., after] if !after.is_subset(before))
-    }
-
-    /// The log entry that contains this membership.
-    fn at(&self) -> Option<LogId> {
-        *self.metrics.membership_config.log_id()
-    }
-
-    /// The term and the id of the leader, as this node knows them.
-    pub fn leader_id(&self) -> LeaderId {
-        self.metrics.vote.leader_id
-    }
-
-    /// Makes a change fail if the membership is no longer this one, or if this leader's term has ended.
-    fn preconditions(&self) -> [Precondition<TypeConfig>; 2] {
-        [
-            Precondition::LastMembershipLogId { last_membership_log_id: self.at() },
-            Precondition::CommittedLeaderId { committed_leader_id: self.leader_id() },
-        ]
-    }
-
-    /// Returns whether a member has responded to this leader within [`LIVE_WITHIN`].
-    pub fn is_live(&self, id: NodeId) -> bool {
-        id == self.metrics.id
-            || self.metrics.heartbeat.as_ref().is_some_and(|heard| {
-                use openraft::async_runtime::Instant as _;
-                heard
-                    .get(&id)
-                    .and_then(Option::as_ref)
-                    .is_some_and(|at| at.into_inner().elapsed() < LIVE_WITHIN)
-            })
-    }
-
-    /// Returns how many of these members are live.
-    fn live(&self, members: &BTreeSet<NodeId>) -> usize {
-        members.iter().filter(|id| self.is_live(**id)).count()
-    }
-
-    /// Returns whether the cluster has a live leader, as far as this node can tell. A leader must have had contact
-    /// with a majority recently. A follower must have received a message from its leader recently.
-    pub fn has_leader(&self) -> bool {
-        let is_backed = |voters: &BTreeSet<NodeId>| self.live(voters) * 2 > voters.len();
-        match self.metrics.state {
-            ServerState::Leader => {
-                let membership = self.metrics.membership_config.membership();
-                membership.get_joint_config().iter().all(is_backed)
-            }
-            _ => self.last_led.is_some_and(|(leader, at)| {
-                self.metrics.current_leader == Some(leader) && at.elapsed() < LIVE_WITHIN
-            }),
-        }
-    }
-
-    pub fn term(&self) -> u64 {
-        self.metrics.current_term
-    }
-
-    /// Fails if this node does not lead. A deposed leader no longer gets responses, so its view of the members is
-    /// outdated.
-    pub fn leads(&self) -> Result<(), CallError> {
-        match self.metrics.state {
-            ServerState::Leader => Ok(()),
-            _ => Err(CallError::NotLeader { leader: None }),
-        }
-    }
-
-    /// Returns the live voters other than this leader, each with its lag in entries. The smallest lag comes first.
-    pub fn successors(&self) -> impl Iterator<Item = (u64, NodeId)> {
-        let others = self.voters().into_iter().filter(|id| *id != self.metrics.id);
-        others.filter(|id| self.is_live(*id)).map(|id| (self.lag(id), id)).sorted()
-    }
-
-    /// Returns the index of the last log entry that a member has acknowledged to this leader. Returns 0 if there is
-    /// none, or if this node does not lead.
-    pub fn acknowledged(&self, id: NodeId) -> u64 {
-        self.matched(id).map_or(0, |at| at.index())
-    }
-
-    fn matched(&self, id: NodeId) -> Option<&LogId> {
-        self.metrics.replication.as_ref().and_then(|all| all.get(&id)?.as_ref())
-    }
-
-    /// Returns how many entries of the leader's log a member lacks.
-    pub fn lag(&self, id: NodeId) -> u64 {
-        if id == self.metrics.id {
-            return 0;
-        }
-        let have = self.matched(id).map_or(0, |at| at.index() + 1);
-        self.metrics.last_log_index.map_or(0, |last| last + 1).saturating_sub(have)
-    }
-}
-
 impl Node {
-    pub(crate) fn membership_view(&self) -> MembershipView {
-        MembershipView { metrics: self.inner.metrics(), last_led: self.inner.network.last_led() }
-    }
-
     /// Changes the membership. Works only on the leader. A change that is already done succeeds. If another change
     /// is in progress, this one waits for up to [`OTHERS_MAX`], and is then decided on the new membership.
     pub async fn change_members(
@@ -480,6 +268,25 @@ impl Node {
         }
     }
 
+    /// Transfers the leadership to a live follower that has the whole log, if this node leads. Call it before the
+    /// node stops serving: clients then need not wait for an election.
+    pub async fn hand_over(&self) {
+        let Ok(successor) = self.successor(Instant::now()).await else { return };
+        info!(successor, "transferring leadership");
+        self.hand_over_to(successor).await;
+    }
+
+    async fn hand_over_to(&self, successor: NodeId) {
+        if let Err(e) = self.inner.raft.trigger().transfer_leader(successor).await {
+            warn!(successor, error = %e, "cannot transfer leadership");
+            return;
+        }
+        let handed_over = self.raft_comes_to(|now| now.state != ServerState::Leader);
+        if timeout(HAND_OVER_MAX, handed_over).await.is_err() {
+            warn!(successor, "the successor did not take over in time; an election follows");
+        }
+    }
+
     /// Returns whether a member responds now. A member that has just died may still count as live.
     pub(super) async fn answers(&self, id: NodeId) -> bool {
         let membership_view = self.membership_view();
@@ -490,7 +297,7 @@ impl Node {
     }
 
     /// Returns the voter that should lead after this node. Waits until one has caught up.
-    pub(crate) async fn successor(&self, deadline: Deadline) -> Result<NodeId, NotChanged> {
+    async fn successor(&self, deadline: Deadline) -> Result<NodeId, NotChanged> {
         successor(|| self.membership_view(), |id| self.answers(id), deadline).await
     }
 
@@ -515,6 +322,27 @@ impl Node {
         all_support(level, join_all(levels).await)?;
         let raised = self.propose(Command::SetFeatureLevel { level }, deadline).await?;
         raised.applied.outcome.map(drop).map_err(|refusal| NotChanged::Refused(refusal.into()))
+    }
+
+    /// Sets the number of voters. A value that is `None` stays.
+    async fn set_size(
+        &self,
+        voters: Option<u32>,
+        replace_after: Option<Millis>,
+        deadline: Deadline,
+    ) -> Result<(), NotChanged> {
+        let refused = |refusal: Refusal| NotChanged::Refused(refusal.into());
+        let held = self.table().state.sizing();
+        let Some(voters) = voters.or(held.map(|held| held.voters)) else {
+            let why = "set, because the cluster does not keep its size yet";
+            return Err(refused(Invalid::new("voters", "", why).into()));
+        };
+        let replace_after = replace_after.or(held.map(|held| held.replace_after));
+        let replace_after = replace_after.unwrap_or(Sizing::REPLACE_AFTER);
+        let sizing = Sizing { voters, replace_after };
+        sizing.validate().map_err(|invalid| refused(invalid.into()))?;
+        let set = self.propose(Command::SetSizing { sizing, initial: false }, deadline).await?;
+        set.applied.outcome.map(drop).map_err(refused)
     }
 
     /// Fails if another member has one of the addresses of this one.
@@ -940,7 +768,7 @@ mod tests {
     use std::cell::Cell;
 
     use openraft::{Membership, StoredMembership};
-    use portwarden_raft::LeaderId;
+    use portwarden_raft::{LeaderId, LogId, Metrics, TypeConfig};
 
     use super::*;
 

@@ -1,7 +1,11 @@
 //! Work that only the leader does: it expires leases and unconfirmed allocations, judges the reports of agents, and
 //! changes the membership.
 
+mod member_change;
 pub mod membership;
+pub(crate) mod membership_view;
+pub(crate) mod replacements;
 pub(crate) mod sizing;
 pub mod sweeper;
+pub(crate) mod timer_queue;
 pub(crate) mod timers;

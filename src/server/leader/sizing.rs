@@ -23,7 +23,6 @@
 //! a replacement can take longer than the setting, but never less.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -32,13 +31,15 @@ use metrics::{counter, gauge};
 use openraft::ChangeMembers;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::{Member, NodeId};
-use portwarden_runtime::guard;
-use portwarden_table::{Command, Invalid, Millis, Refusal, Sizing};
+use portwarden_table::{Command, Sizing};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::membership::{MembershipView, NotChanged, PROMOTE_LAG_MAX_ENTRIES, TIDY_MAX};
-use crate::{ClusterStart, Deadline, Node};
+use super::member_change::{NotChanged, PROMOTE_LAG_MAX_ENTRIES};
+use super::membership::TIDY_MAX;
+use super::membership_view::MembershipView;
+use super::replacements::Reported;
+use crate::{ClusterStart, Node};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A new cluster gets its size before anybody stops it again.
@@ -179,39 +180,6 @@ impl Absences {
     }
 }
 
-/// The voters that are gone, as this leader reports them in the status. Empty on all other nodes.
-#[derive(Debug, Default)]
-pub(crate) struct Replacements(Mutex<Reported>);
-
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Reported {
-    /// The time from which a spare can replace the voter.
-    due_at: BTreeMap<NodeId, Instant>,
-    problem: Option<String>,
-}
-
-impl Replacements {
-    pub fn replaced_in_ms(&self) -> BTreeMap<NodeId, u64> {
-        let now = Instant::now();
-        let left = |at: &Instant| at.saturating_duration_since(now).as_millis();
-        let due_at = &guard(&self.0).due_at;
-        due_at.iter().map(|(id, at)| (*id, left(at).try_into().unwrap_or(u64::MAX))).collect()
-    }
-
-    pub fn problems(&self) -> Vec<String> {
-        guard(&self.0).problem.iter().cloned().collect()
-    }
-
-    /// Reports a new state. Logs a problem when it appears.
-    fn report(&self, new: Reported) {
-        let before = std::mem::replace(&mut *guard(&self.0), new);
-        let now = guard(&self.0).problem.clone();
-        if let Some(problem) = now.filter(|now| before.problem.as_ref() != Some(now)) {
-            warn!("{problem}");
-        }
-    }
-}
-
 impl Reported {
     fn new(sizing: Sizing, absences: &Absences, view: &MembershipView, step: &Step) -> Reported {
         let limit = Duration::from_millis(sizing.replace_after.0);
@@ -262,27 +230,6 @@ pub(crate) async fn run(node: Node) {
 }
 
 impl Node {
-    /// Sets the number of voters. A value that is `None` stays.
-    pub(super) async fn set_size(
-        &self,
-        voters: Option<u32>,
-        replace_after: Option<Millis>,
-        deadline: Deadline,
-    ) -> Result<(), NotChanged> {
-        let refused = |refusal: Refusal| NotChanged::Refused(refusal.into());
-        let held = self.table().state.sizing();
-        let Some(voters) = voters.or(held.map(|held| held.voters)) else {
-            let why = "set, because the cluster does not keep its size yet";
-            return Err(refused(Invalid::new("voters", "", why).into()));
-        };
-        let replace_after = replace_after.or(held.map(|held| held.replace_after));
-        let replace_after = replace_after.unwrap_or(Sizing::REPLACE_AFTER);
-        let sizing = Sizing { voters, replace_after };
-        sizing.validate().map_err(|invalid| refused(invalid.into()))?;
-        let set = self.propose(Command::SetSizing { sizing, initial: false }, deadline).await?;
-        set.applied.outcome.map(drop).map_err(refused)
-    }
-
     /// Proposes the size from the flags of this node, if the node is one of those that have begun the cluster.
     async fn propose_initial_sizing(&self) {
         let Some(sizing) = self.inner.config.initial_sizing else { return };
@@ -341,6 +288,8 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_table::Millis;
+
     use super::*;
 
     const LIMIT: Duration = Duration::from_secs(60);

@@ -10,29 +10,26 @@
 //! - The cost of a sample is proportional to the size of its worker.
 
 mod evidence;
+pub(crate) mod samples;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::join_all;
-use metrics::{counter, gauge};
-use portwarden_raft::ApplyObserver;
-use portwarden_runtime::guard;
+use metrics::counter;
 use portwarden_table::{
-    Actor, Applied, Command, Event, Identity, Leader, Millis, Origin, Revision, WorkerName,
-    WorkerPhase,
+    Actor, Applied, Command, Identity, Millis, Revision, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use self::evidence::SampleContext;
 pub use self::evidence::{Drift, GpuUse, InUse, Sample};
-use self::evidence::{SampleContext, WorkerHistory};
-use crate::leader::timers::millis;
+use super::timer_queue::millis;
 use crate::outcome::CallError;
 use crate::{Deadline, Node};
+
 /// Timeout of a proposal. If it fails, the next sample leads to the same command again.
 const PROPOSAL_MAX: Duration = Duration::from_secs(5);
 
@@ -67,101 +64,6 @@ fn describe(identity: Option<&Identity>) -> String {
     match identity {
         None => "a worker without an agent".into(),
         Some(identity) => identity.to_string(),
-    }
-}
-
-/// The evidence from all samples. Clones share it.
-#[derive(Clone, Default)]
-pub(crate) struct Sweeper(Arc<Mutex<Sweeps>>);
-
-#[derive(Default)]
-struct Sweeps {
-    /// The leader under which the samples were counted. Under another leader everything starts again.
-    leader: Leader,
-    workers: BTreeMap<WorkerName, WorkerSamples>,
-    /// The sum over all workers.
-    drift: Drift,
-}
-
-/// The samples of one worker.
-#[derive(Default)]
-struct WorkerSamples {
-    history: WorkerHistory,
-    /// The differences that the last sample reported.
-    drift: Drift,
-    /// Commands that follow from an earlier sample are being proposed. Until then no further ones are.
-    proposing: bool,
-}
-
-impl Sweeper {
-    fn sweeps(&self) -> MutexGuard<'_, Sweeps> {
-        guard(&self.0)
-    }
-
-    /// Deletes all counts. Called when this node stops leading.
-    pub fn end(&self) {
-        let mut sweeps = self.sweeps();
-        *sweeps = Sweeps::default();
-        sweeps.show_drift();
-    }
-
-    /// Describes the differences between the hosts and the table, for `status`.
-    pub fn problems(&self) -> Vec<String> {
-        let Drift { bound_but_closed, open_but_unknown, held_by_another } = self.sweeps().drift;
-        [
-            (bound_but_closed, "held and BOUND, but no process listens on them"),
-            (open_but_unknown, "in use, but not held by any allocation"),
-            (held_by_another, "held, but in use by a process other than the holder's"),
-        ]
-        .into_iter()
-        .filter(|(count, _)| *count > 0)
-        .map(|(count, what)| format!("drift: agents report {count} managed ports that are {what}"))
-        .collect()
-    }
-}
-
-impl Sweeps {
-    /// Counts a sample. Returns the commands to propose, or the reason why the sample does not count.
-    fn evaluate(&mut self, context: SampleContext<'_>) -> Result<Vec<Command>, &'static str> {
-        if self.leader != context.under {
-            *self = Sweeps { leader: context.under, ..Sweeps::default() };
-        }
-        let name = context.worker.name.clone();
-        let WorkerSamples { history, drift, proposing } = self.workers.entry(name).or_default();
-        let taken = history.take(context);
-        let (before, proposing) = (std::mem::replace(drift, context.sample.drift), *proposing);
-        self.change_drift(before, context.sample.drift);
-        taken.map(|commands| if proposing { Vec::new() } else { commands })
-    }
-
-    fn change_drift(&mut self, before: Drift, after: Drift) {
-        let Drift { bound_but_closed, open_but_unknown, held_by_another } = &mut self.drift;
-        for (total, before, after) in [
-            (bound_but_closed, before.bound_but_closed, after.bound_but_closed),
-            (open_but_unknown, before.open_but_unknown, after.open_but_unknown),
-            (held_by_another, before.held_by_another, after.held_by_another),
-        ] {
-            *total = total.saturating_sub(before).saturating_add(after);
-        }
-        self.show_drift();
-    }
-
-    fn show_drift(&self) {
-        for (kind, count) in self.drift.kinds() {
-            gauge!("portwarden_drift", "kind" => kind).set(count as f64);
-        }
-    }
-
-    fn set_proposing(&mut self, worker: &WorkerName, proposing: bool) {
-        if let Some(samples) = self.workers.get_mut(worker) {
-            samples.proposing = proposing;
-        }
-    }
-
-    fn remove_worker(&mut self, worker: &WorkerName) {
-        if let Some(samples) = self.workers.remove(worker) {
-            self.change_drift(samples.drift, Drift::default());
-        }
     }
 }
 
@@ -244,15 +146,5 @@ async fn propose(node: &Node, command: Command) {
             info!(kind, %why, "evidence is outdated: the table has changed");
         }
         Err(why) => warn!(kind, %why, "cannot propose a change proven by agent reports"),
-    }
-}
-
-impl ApplyObserver for Sweeper {
-    fn applied(&self, _: &Origin, _: &Command, _: &Applied, events: &[Event]) {
-        for event in events {
-            if let Event::WorkerRemoved(worker) = event {
-                self.sweeps().remove_worker(worker);
-            }
-        }
     }
 }

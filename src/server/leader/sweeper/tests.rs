@@ -1,14 +1,16 @@
 //! Tests of the evidence rules. A simulated agent sends samples, and the resulting commands are applied to a table.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 
 use portwarden_table::{
-    Allocation, Claim, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle, Labels, LeaseId, Liveness,
-    Origin, Outcome, Phase, Placement, Port, PortRequest, Ports, RangeSpec, ReclaimReason,
-    ReleaseReason, State, Token, Uid, WorkerSpec, apply,
+    Allocation, Claim, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle, Labels, Leader, LeaseId,
+    Liveness, Origin, Outcome, Phase, Placement, Port, PortRequest, Ports, RangeSpec,
+    ReclaimReason, ReleaseReason, State, Token, Uid, WorkerSpec, apply,
 };
 
 use super::evidence::{COMMANDS_MAX, InUse};
+use super::samples::{Sweeper, Sweeps};
 use super::*;
 use crate::Lifecycle;
 

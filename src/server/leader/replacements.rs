@@ -1,0 +1,41 @@
+//! The pending replacements of voters, which [`super::sizing`] reports in the status.
+
+use portwarden_raft::NodeId;
+use portwarden_runtime::guard;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use tokio::time::Instant;
+use tracing::warn;
+
+/// The voters that are gone, as this leader reports them in the status. Empty on all other nodes.
+#[derive(Debug, Default)]
+pub(crate) struct Replacements(Mutex<Reported>);
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Reported {
+    /// The time from which a spare can replace the voter.
+    pub due_at: BTreeMap<NodeId, Instant>,
+    pub problem: Option<String>,
+}
+
+impl Replacements {
+    pub fn replaced_in_ms(&self) -> BTreeMap<NodeId, u64> {
+        let now = Instant::now();
+        let left = |at: &Instant| at.saturating_duration_since(now).as_millis();
+        let due_at = &guard(&self.0).due_at;
+        due_at.iter().map(|(id, at)| (*id, left(at).try_into().unwrap_or(u64::MAX))).collect()
+    }
+
+    pub fn problems(&self) -> Vec<String> {
+        guard(&self.0).problem.iter().cloned().collect()
+    }
+
+    /// Reports a new state. Logs a problem when it appears.
+    pub fn report(&self, new: Reported) {
+        let before = std::mem::replace(&mut *guard(&self.0), new);
+        let now = guard(&self.0).problem.clone();
+        if let Some(problem) = now.filter(|now| before.problem.as_ref() != Some(now)) {
+            warn!("{problem}");
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! The samples that the leader has counted for each worker.
+
+use metrics::gauge;
+use portwarden_raft::ApplyObserver;
+use portwarden_runtime::guard;
+use portwarden_table::{Applied, Command, Event, Leader, Origin, WorkerName};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use super::evidence::{Drift, SampleContext, WorkerHistory};
+
+/// The evidence from all samples. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct Sweeper(pub(super) Arc<Mutex<Sweeps>>);
+
+#[derive(Default)]
+pub(crate) struct Sweeps {
+    /// The leader under which the samples were counted. Under another leader everything starts again.
+    pub(super) leader: Leader,
+    workers: BTreeMap<WorkerName, WorkerSamples>,
+    /// The sum over all workers.
+    pub(super) drift: Drift,
+}
+
+/// The samples of one worker.
+#[derive(Default)]
+struct WorkerSamples {
+    history: WorkerHistory,
+    /// The differences that the last sample reported.
+    drift: Drift,
+    /// Commands that follow from an earlier sample are being proposed. Until then no further ones are.
+    proposing: bool,
+}
+
+impl Sweeper {
+    pub(super) fn sweeps(&self) -> MutexGuard<'_, Sweeps> {
+        guard(&self.0)
+    }
+
+    /// Deletes all counts. Called when this node stops leading.
+    pub fn end(&self) {
+        let mut sweeps = self.sweeps();
+        *sweeps = Sweeps::default();
+        sweeps.show_drift();
+    }
+
+    /// Describes the differences between the hosts and the table, for `status`.
+    pub fn problems(&self) -> Vec<String> {
+        let Drift { bound_but_closed, open_but_unknown, held_by_another } = self.sweeps().drift;
+        [
+            (bound_but_closed, "held and BOUND, but no process listens on them"),
+            (open_but_unknown, "in use, but not held by any allocation"),
+            (held_by_another, "held, but in use by a process other than the holder's"),
+        ]
+        .into_iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, what)| format!("drift: agents report {count} managed ports that are {what}"))
+        .collect()
+    }
+}
+
+impl Sweeps {
+    /// Counts a sample. Returns the commands to propose, or the reason why the sample does not count.
+    pub(super) fn evaluate(
+        &mut self,
+        context: SampleContext<'_>,
+    ) -> Result<Vec<Command>, &'static str> {
+        if self.leader != context.under {
+            *self = Sweeps { leader: context.under, ..Sweeps::default() };
+        }
+        let name = context.worker.name.clone();
+        let WorkerSamples { history, drift, proposing } = self.workers.entry(name).or_default();
+        let taken = history.take(context);
+        let (before, proposing) = (std::mem::replace(drift, context.sample.drift), *proposing);
+        self.change_drift(before, context.sample.drift);
+        taken.map(|commands| if proposing { Vec::new() } else { commands })
+    }
+
+    pub(super) fn change_drift(&mut self, before: Drift, after: Drift) {
+        let Drift { bound_but_closed, open_but_unknown, held_by_another } = &mut self.drift;
+        for (total, before, after) in [
+            (bound_but_closed, before.bound_but_closed, after.bound_but_closed),
+            (open_but_unknown, before.open_but_unknown, after.open_but_unknown),
+            (held_by_another, before.held_by_another, after.held_by_another),
+        ] {
+            *total = total.saturating_sub(before).saturating_add(after);
+        }
+        self.show_drift();
+    }
+
+    fn show_drift(&self) {
+        for (kind, count) in self.drift.kinds() {
+            gauge!("portwarden_drift", "kind" => kind).set(count as f64);
+        }
+    }
+
+    pub(super) fn set_proposing(&mut self, worker: &WorkerName, proposing: bool) {
+        if let Some(samples) = self.workers.get_mut(worker) {
+            samples.proposing = proposing;
+        }
+    }
+
+    fn remove_worker(&mut self, worker: &WorkerName) {
+        if let Some(samples) = self.workers.remove(worker) {
+            self.change_drift(samples.drift, Drift::default());
+        }
+    }
+}
+
+impl ApplyObserver for Sweeper {
+    fn applied(&self, _: &Origin, _: &Command, _: &Applied, events: &[Event]) {
+        for event in events {
+            if let Event::WorkerRemoved(worker) = event {
+                self.sweeps().remove_worker(worker);
+            }
+        }
+    }
+}

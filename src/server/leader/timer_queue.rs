@@ -1,0 +1,566 @@
+//! The running timers of the leader, and its clock. [`super::timers`] has the rules, and proposes the commands.
+
+use portwarden_planted::{self as planted, Bug};
+use portwarden_raft::ApplyObserver;
+use portwarden_runtime::guard;
+use portwarden_table::{
+    Actor, Allocation, Applied, Command, Event, InstanceName, Leader, Lease, LeaseId, Millis,
+    Origin, Phase, Port, ReclaimReason, Revision, Source, State, Worker, WorkerName, WorkerPhase,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::time::Instant;
+
+use crate::config::Lifecycle;
+use crate::outcome::CallError;
+
+/// A longer pause between two ticks means that this process was held up. Keepalives may then still be queued.
+pub const GAP: Duration = Duration::from_millis(500);
+/// Maximum number of timers that are handled in one tick.
+const DUE_MAX: usize = 1024;
+
+/// The object of a timer. There is at most one timer for each.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    /// The lease expires.
+    Lease(LeaseId),
+    /// The allocation was not confirmed in time.
+    Confirm(InstanceName),
+    /// The agent of the worker does not report.
+    Silent(WorkerName),
+    /// The quarantine of a port ends, on a worker without an agent.
+    Quarantine(WorkerName, u16),
+}
+
+/// A running timer.
+#[derive(Debug, Clone)]
+struct Deadline {
+    /// When the timer runs out, on the leader's own clock.
+    at: Duration,
+    /// The command to propose then.
+    command: Command,
+    /// The command is being proposed, so the timer can no longer be reset.
+    ending: bool,
+}
+
+/// The timers of this node. Clones share them. They run only while the node leads.
+#[derive(Clone)]
+pub(crate) struct Timers(Arc<Mutex<TimerQueue>>);
+
+#[derive(Default)]
+pub struct TimerQueue {
+    lifecycle: Lifecycle,
+    /// The term in which this node leads. `None` while it does not lead; no timer runs then.
+    leader_term: Option<LeaderTerm>,
+    deadlines: BTreeMap<Key, Deadline>,
+    /// The same timers, ordered by the time at which they run out.
+    queue: BTreeSet<(Duration, Key)>,
+    /// Workers for which an event has arrived in this term. `None` once [`TimerQueue::catch_up`] has run.
+    workers_seen: Option<BTreeSet<WorkerName>>,
+}
+
+/// A term of this node as leader, with the clock of its timers.
+struct LeaderTerm {
+    leader: Leader,
+    since: Instant,
+    /// How long the clock has been stopped in total.
+    stopped: Duration,
+}
+
+impl LeaderTerm {
+    fn now(&self) -> Duration {
+        self.at(Instant::now())
+    }
+
+    fn at(&self, now: Instant) -> Duration {
+        now.duration_since(self.since).saturating_sub(self.stopped)
+    }
+}
+
+/// The result of an attempt to renew a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Renewal {
+    Renewed,
+    /// The expiry of the lease is being proposed. The table may still refuse it.
+    Ending,
+    /// This node does not lead, has not started its timers yet, or the lease has just ended. The client must retry.
+    Retry,
+}
+
+impl Timers {
+    pub fn timers(&self) -> MutexGuard<'_, TimerQueue> {
+        guard(&self.0)
+    }
+
+    pub fn new(lifecycle: Lifecycle) -> Timers {
+        Timers(Arc::new(Mutex::new(TimerQueue { lifecycle, ..TimerQueue::default() })))
+    }
+
+    /// Restarts the timer of a lease, unless its expiry is already being proposed.
+    pub fn renew(&self, lease: &Lease) -> Renewal {
+        self.timers().renew(lease)
+    }
+
+    /// Restarts the timer of a worker whose agent has just reported.
+    pub fn agent_reported(&self, worker: &Worker) {
+        self.timers().agent_reported(worker);
+    }
+
+    /// The term in which this node leads, once its timers run.
+    pub fn leader(&self) -> Option<Leader> {
+        self.timers().leader_term.as_ref().map(|leader_term| leader_term.leader)
+    }
+}
+
+impl TimerQueue {
+    fn renew(&mut self, lease: &Lease) -> Renewal {
+        match self.deadlines.get(&Key::Lease(lease.id)) {
+            _ if self.leader_term.is_none() => Renewal::Retry,
+            // The lease has no timer yet, or has ended since the table was read.
+            None => Renewal::Retry,
+            Some(_) if planted::is(Bug::RenewedTooLate) => {
+                self.start_lease(lease);
+                Renewal::Renewed
+            }
+            Some(deadline) if deadline.ending => Renewal::Ending,
+            Some(_) => {
+                self.start_lease(lease);
+                Renewal::Renewed
+            }
+        }
+    }
+
+    /// Starts a timer, and replaces an earlier one with the same key.
+    fn start(&mut self, key: Key, within: Millis, command: impl FnOnce(Leader) -> Command) {
+        let Some(leader_term) = &self.leader_term else { return };
+        let at = leader_term.now() + Duration::from_millis(within.0);
+        let command = command(leader_term.leader);
+        self.stop(&key);
+        self.queue.insert((at, key.clone()));
+        self.deadlines.insert(key, Deadline { at, command, ending: false });
+    }
+
+    /// Removes a timer.
+    fn stop(&mut self, key: &Key) {
+        if let Some(old) = self.deadlines.remove(key) {
+            self.queue.remove(&(old.at, key.clone()));
+        }
+    }
+
+    fn start_lease(&mut self, lease: &Lease) {
+        let id = lease.id;
+        self.start(Key::Lease(id), lease.ttl, |under| Command::ExpireLease { id, under });
+    }
+
+    /// Starts or stops the confirmation timer for the current version of an allocation. Each version gets a new
+    /// timer.
+    fn track(&mut self, allocation: &Allocation) {
+        let key = Key::Confirm(allocation.name().clone());
+        if allocation.phase != Phase::Reserved {
+            return self.stop(&key);
+        }
+        self.start(key, allocation.confirm_within, |under| Command::Reclaim {
+            name: allocation.name().clone(),
+            token: allocation.token,
+            version: allocation.version,
+            ground: ReclaimReason::Unconfirmed,
+            under,
+        });
+    }
+
+    /// Updates the timers of a worker: for its silent agent, and for each quarantined port if it has no agent.
+    fn track_worker(&mut self, worker: &Worker) {
+        let key = Key::Silent(worker.name.clone());
+        match expects_reports(worker) {
+            true if self.deadlines.contains_key(&key) => {}
+            true => self.start_silence(worker),
+            false => self.stop(&key),
+        }
+        let name = &worker.name;
+        let suspects: BTreeMap<u16, Revision> = match worker.has_agent() {
+            true => BTreeMap::new(),
+            false => {
+                let all = worker.pools.iter().flat_map(|pool| pool.quarantines());
+                let suspects = all.filter(|(_, q)| q.source != Source::Operator);
+                suspects.map(|(number, q)| (number, q.since)).collect()
+            }
+        };
+        for key in self.quarantines_on(name) {
+            if matches!(&key, Key::Quarantine(_, number) if !suspects.contains_key(number)) {
+                self.stop(&key);
+            }
+        }
+        let within = self.lifecycle.quarantine;
+        for (number, seen) in suspects {
+            let key = Key::Quarantine(name.clone(), number);
+            let Ok(port) = Port::new("port", u64::from(number)) else { continue };
+            let lift = |leader| {
+                let (worker, ports) = (name.clone(), vec![port]);
+                Command::LiftQuarantine { worker, ports, by: Actor::Leader(leader), seen }
+            };
+            let timed = self.deadlines.get(&key).is_some_and(|deadline| {
+                matches!(deadline.command, Command::LiftQuarantine { seen: timed, .. } if timed == seen)
+            });
+            if !timed {
+                self.start(key, millis(within), lift);
+            }
+        }
+    }
+
+    fn quarantines_on(&self, worker: &WorkerName) -> Vec<Key> {
+        let of = |number| Key::Quarantine(worker.clone(), number);
+        self.deadlines.range(of(0)..=of(u16::MAX)).map(|(key, _)| key.clone()).collect()
+    }
+
+    fn start_silence(&mut self, worker: &Worker) {
+        let name = worker.name.clone();
+        self.start(Key::Silent(name.clone()), millis(self.lifecycle.worker_lost_after), |leader| {
+            let (phase, by) = (WorkerPhase::Lost, Actor::Leader(leader));
+            Command::SetWorkerPhase { name, phase, by }
+        });
+    }
+
+    /// Restarts the silence timer of a worker, unless its loss is already being proposed.
+    fn agent_reported(&mut self, worker: &Worker) {
+        let timed = self.deadlines.get(&Key::Silent(worker.name.clone()));
+        if timed.map_or(expects_reports(worker), |deadline| !deadline.ending) {
+            self.start_silence(worker);
+        }
+    }
+
+    fn mark_seen(&mut self, worker: &WorkerName) {
+        if let Some(workers_seen) = &mut self.workers_seen {
+            workers_seen.insert(worker.clone());
+        }
+    }
+
+    fn on_event(&mut self, event: &Event) {
+        match event {
+            Event::Allocated(allocation) | Event::Changed(allocation) => self.track(allocation),
+            Event::Released { allocation, .. } => {
+                self.stop(&Key::Confirm(allocation.name().clone()));
+            }
+            Event::LeaseGranted(lease) => self.start_lease(lease),
+            Event::LeaseEnded { lease, .. } => self.stop(&Key::Lease(lease.id)),
+            Event::FeatureLevel(_) | Event::AccessToken { .. } | Event::Sizing(_) => {}
+            Event::Worker(worker) => {
+                self.mark_seen(&worker.name);
+                self.track_worker(worker);
+            }
+            Event::WorkerRemoved(name) => {
+                self.mark_seen(name);
+                self.stop(&Key::Silent(name.clone()));
+                self.quarantines_on(name).iter().for_each(|key| self.stop(key));
+            }
+        }
+    }
+
+    /// Stops the clock for good, because the term has ended.
+    pub fn end(&mut self) {
+        self.leader_term = None;
+    }
+
+    /// Starts a new term without any timers.
+    pub fn begin(&mut self, leader: Leader) {
+        let leader_term =
+            Some(LeaderTerm { leader, since: Instant::now(), stopped: Duration::ZERO });
+        let (lifecycle, workers_seen) = (self.lifecycle.clone(), Some(BTreeSet::new()));
+        *self = TimerQueue { leader_term, lifecycle, workers_seen, ..TimerQueue::default() };
+    }
+
+    /// Starts the timers for everything in the table for which no event has arrived in this term.
+    pub fn catch_up(&mut self, state: &State) {
+        for lease in state.leases_after(None) {
+            if !self.deadlines.contains_key(&Key::Lease(lease.id)) {
+                self.start_lease(lease);
+            }
+        }
+        // An event may be newer than `state`. It has already started all timers of its worker.
+        let workers_seen = self.workers_seen.take().unwrap_or_default();
+        let others =
+            state.workers_after(None).filter(|worker| !workers_seen.contains(&worker.name));
+        others.for_each(|worker| self.track_worker(worker));
+        for allocation in state.reserved() {
+            if !self.deadlines.contains_key(&Key::Confirm(allocation.name().clone())) {
+                self.track(allocation);
+            }
+        }
+    }
+
+    /// Stops the clock for this long, after the fact.
+    pub fn pause_clock(&mut self, span: Duration) {
+        if let Some(leader_term) = &mut self.leader_term {
+            leader_term.stopped += span;
+        }
+    }
+
+    /// Returns whether any timer has run out.
+    pub fn is_due(&self) -> bool {
+        let Some(leader_term) = &self.leader_term else { return false };
+        self.queue.first().is_some_and(|(at, _)| *at <= leader_term.now())
+    }
+
+    /// Returns the timers that have run out, at most [`DUE_MAX`], with their commands. Until [`TimerQueue::settle`]
+    /// is called, they cannot be reset.
+    ///
+    /// `last` is the time up to which pauses of the clock are already accounted for. If it is longer ago than
+    /// [`GAP`], this process was paused, so the clock stops for that span.
+    pub fn take_due(&mut self, last: &mut Instant) -> Vec<(Key, Command)> {
+        let now = Instant::now();
+        let since = now.duration_since(*last);
+        if since > GAP {
+            self.pause_clock(since);
+            *last = now;
+        }
+        let Some(now) = self.leader_term.as_ref().map(|leader_term| leader_term.at(now)) else {
+            return Vec::new();
+        };
+        let mut due = Vec::new();
+        while due.len() < DUE_MAX
+            && let Some((at, key)) = self.queue.first().cloned()
+            && at <= now
+        {
+            self.queue.pop_first();
+            if let Some(deadline) = self.deadlines.get_mut(&key) {
+                deadline.ending = true;
+                due.push((key, deadline.command.clone()));
+            }
+        }
+        due
+    }
+
+    /// Handles the result of a proposal. Does nothing if the timer was removed or restarted in the meantime.
+    pub fn settle(&mut self, key: &Key, command: &Command, answer: &Result<Applied, CallError>) {
+        let Some(deadline) = self.deadlines.get_mut(key) else { return };
+        if deadline.command != *command || !deadline.ending {
+            return;
+        }
+        match answer {
+            // The table has applied the command, or refused it because of a change that has updated the timers.
+            Ok(_) => self.stop(key),
+            // The command is proposed again. Until then the holder may renew, unless the first proposal may still
+            // be applied.
+            Err(error) => {
+                deadline.ending = matches!(error, CallError::Unknown(_));
+                self.queue.insert((deadline.at, key.clone()));
+            }
+        }
+    }
+}
+
+/// Returns whether the leader expects reports for this worker. It does not if the worker is lost already, or if it
+/// comes from a backup and its agent has not reported yet.
+fn expects_reports(worker: &Worker) -> bool {
+    worker.has_agent() && !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified)
+}
+
+pub(crate) fn millis(span: Duration) -> Millis {
+    Millis(span.as_millis() as u64)
+}
+
+impl ApplyObserver for Timers {
+    fn applied(&self, _: &Origin, _: &Command, _: &Applied, events: &[Event]) {
+        if events.is_empty() {
+            return;
+        }
+        let mut timers = self.timers();
+        if timers.leader_term.is_some() {
+            events.iter().for_each(|event| timers.on_event(event));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use portwarden_table::{Identity, Origin, RangeSpec, WorkerPatch, WorkerSpec, apply};
+
+    use super::*;
+
+    const LEADER: Leader = Leader { term: 3, node: 1 };
+
+    fn lease(id: u64, ttl_ms: u64) -> Lease {
+        let (id, ttl) = (LeaseId(id), Millis(ttl_ms));
+        Lease { id, ttl, owner: None, allocations: Default::default() }
+    }
+
+    fn leading() -> TimerQueue {
+        let mut timers = TimerQueue::default();
+        timers.begin(LEADER);
+        timers
+    }
+
+    async fn pass(ms: u64) {
+        tokio::time::advance(Duration::from_millis(ms)).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_expires_exactly_after_its_ttl() {
+        let mut timers = leading();
+        timers.start_lease(&lease(7, 2_000));
+        pass(1_999).await;
+        assert!(!timers.is_due());
+        pass(1).await;
+        assert!(timers.is_due());
+        let due = timers.take_due(&mut Instant::now());
+        let expire = Command::ExpireLease { id: LeaseId(7), under: LEADER };
+        assert_eq!(due, [(Key::Lease(LeaseId(7)), expire)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn keepalive_restarts_timer_until_expiry_is_proposed() {
+        let mut timers = leading();
+        timers.start_lease(&lease(7, 2_000));
+        pass(1_500).await;
+        assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Renewed);
+        pass(1_500).await;
+        assert!(!timers.is_due());
+        pass(500).await;
+        let due = timers.take_due(&mut Instant::now());
+        assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Ending);
+        // The result of the proposal is unknown: the lease stays `Ending`, and the command is proposed again.
+        let (key, command) = &due[0];
+        timers.settle(key, command, &Err(CallError::Unknown(String::new())));
+        assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Ending);
+        assert_eq!(timers.take_due(&mut Instant::now()), due);
+        // The command was certainly not proposed, so the holder may renew again.
+        timers.settle(key, command, &Err(CallError::Expired));
+        assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Renewed);
+        assert!(!timers.is_due());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn paused_clock_does_not_count() {
+        let mut timers = leading();
+        timers.start_lease(&lease(7, 2_000));
+        pass(60_000).await;
+        timers.pause_clock(Duration::from_secs(59));
+        assert!(!timers.is_due());
+        pass(999).await;
+        assert!(!timers.is_due());
+        pass(1).await;
+        assert!(timers.is_due());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_leader_restarts_all_timers_in_full() {
+        let mut state = State::default();
+        let grant = Command::GrantLease { ttl: Millis(2_000) };
+        apply(&mut state, &Origin::default(), &grant).0.outcome.unwrap();
+        let mut timers = leading();
+        timers.start_lease(&lease(7, 1_000));
+        pass(60_000).await;
+        timers.begin(Leader { term: 4, node: 1 });
+        timers.catch_up(&state);
+        pass(1_999).await;
+        assert!(!timers.is_due());
+        pass(1).await;
+        let under = Leader { term: 4, node: 1 };
+        let expire = Command::ExpireLease { id: LeaseId(1), under };
+        assert_eq!(timers.take_due(&mut Instant::now()), [(Key::Lease(LeaseId(1)), expire)]);
+    }
+
+    /// The process may be paused before or after it asks the quorum.
+    #[tokio::test(start_paused = true)]
+    async fn process_pause_does_not_count() {
+        let mut timers = leading();
+        timers.start_lease(&lease(7, 2_000));
+        pass(1_500).await;
+        let mut last = Instant::now();
+        pass(60_000).await;
+        assert!(timers.is_due());
+        assert_eq!(timers.take_due(&mut last), []);
+        assert_eq!(last, Instant::now(), "each pause counts once");
+        pass(499).await;
+        assert_eq!(timers.take_due(&mut last), []);
+        pass(1).await;
+        assert_eq!(timers.take_due(&mut last).len(), 1);
+    }
+
+    fn change(state: &mut State, command: Command) -> Vec<Event> {
+        let origin = Origin { leader: LEADER, ..Origin::default() };
+        let (applied, events) = apply(state, &origin, &command);
+        applied.outcome.unwrap();
+        events.to_vec()
+    }
+
+    /// A table with one worker that has no agent.
+    fn unwatched() -> (State, WorkerName) {
+        let (mut state, name) = (State::default(), WorkerName::parse("w").unwrap());
+        let spec = WorkerSpec {
+            address: "h".into(),
+            labels: Default::default(),
+            ranges: vec![RangeSpec {
+                name: "s".parse().unwrap(),
+                first: Port::new("port", 40_000).unwrap(),
+                last: Port::new("port", 40_009).unwrap(),
+            }],
+            reserved: Default::default(),
+            gpus: Vec::new(),
+            identity: None,
+            ..WorkerSpec::default()
+        };
+        change(&mut state, Command::RegisterWorker { name: name.clone(), spec });
+        (state, name)
+    }
+
+    fn adopted(name: &WorkerName) -> Command {
+        let identity =
+            Identity { machine_id: "m".into(), boot_id: "b".into(), namespace: 7, cookie: 0 };
+        let patch = WorkerPatch { identity: Some(identity), ..Default::default() };
+        Command::UpdateWorker { name: name.clone(), patch }
+    }
+
+    fn keys(timers: &TimerQueue) -> Vec<Key> {
+        timers.deadlines.keys().cloned().collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn event_takes_precedence_over_older_table() {
+        let (before, name) = unwatched();
+        let quarantine = Command::Quarantine {
+            worker: name.clone(),
+            ports: vec![Port::new("port", 40_003).unwrap()],
+            reason: "in use".into(),
+            by: Actor::Leader(LEADER),
+        };
+        let silent = [Key::Silent(name.clone())];
+        let quarantined = [Key::Quarantine(name.clone(), 40_003)];
+        for (command, timed) in [(adopted(&name), silent), (quarantine, quarantined)] {
+            let (mut timers, mut table) = (leading(), before.clone());
+            let events = change(&mut table, command);
+            events.iter().for_each(|event| timers.on_event(event));
+            timers.catch_up(&before);
+            assert_eq!(keys(&timers), timed);
+            // Without an event, the timers come from the table.
+            let mut timers = leading();
+            timers.catch_up(&table);
+            assert_eq!(keys(&timers), timed);
+        }
+        // A removed worker gets no timer from an older table.
+        let mut table = before.clone();
+        change(&mut table, adopted(&name));
+        let stale = table.clone();
+        let remove = Command::RemoveWorker { name, force: None };
+        let mut timers = leading();
+        change(&mut table, remove).iter().for_each(|event| timers.on_event(event));
+        timers.catch_up(&stale);
+        assert_eq!(keys(&timers), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn report_starts_missing_silence_timer() {
+        let (mut state, name) = unwatched();
+        let mut timers = leading();
+        timers.agent_reported(state.worker(&name).unwrap());
+        assert_eq!(keys(&timers), [], "it has no agent");
+        change(&mut state, adopted(&name));
+        timers.agent_reported(state.worker(&name).unwrap());
+        assert_eq!(keys(&timers), [Key::Silent(name)]);
+    }
+
+    #[test]
+    fn follower_renews_no_lease() {
+        assert_eq!(TimerQueue::default().renew(&lease(7, 1_000)), Renewal::Retry);
+    }
+}

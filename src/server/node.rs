@@ -1,0 +1,498 @@
+//! [`Node`]: the state of a running node, and its writes, reads and routing.
+//!
+//! This file imports the state of each component, such as the timer queue, and never a task that drives it. Tasks and
+//! larger operations, such as membership changes, build on `Node` in files of their own.
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{RaftMetrics, ServerState};
+use portwarden_identity::Principal;
+use portwarden_net::tls::ServerTls;
+use portwarden_raft::NodeId;
+use portwarden_raft::{self as raft, ClusterCell, PeerNetwork, Raft, TableView};
+use portwarden_storage::{DataDir, LogStore, StoreError};
+use portwarden_table::Leader;
+use portwarden_table::{Command, Millis, Revision, Specs, State, TokenHash, WorkerName};
+use prost::bytes::Bytes;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::sync::watch::Sender;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout, timeout_at};
+use tracing::warn;
+
+use crate::config::NodeConfig;
+use crate::health::digests::ConsistencyCheck;
+use crate::health::disk_space::{self, Space};
+use crate::health::table_stats::{StatsCache, TableStats};
+use crate::leader::membership_view::MembershipView;
+use crate::leader::replacements::Replacements;
+use crate::leader::sweeper::samples::Sweeper;
+use crate::leader::timer_queue::Timers;
+use crate::outcome::{CallError, RETRY_AFTER};
+use crate::proposer::{self, Written};
+use crate::start_error::StartError;
+use crate::wall_clock::wall_clock;
+use crate::{reads, watch};
+
+/// When the caller stops waiting for its result, on tokio's clock.
+pub type Deadline = Instant;
+
+/// Runs a call that a peer forwarded to this node. The call is never forwarded a second time. The peer has identified the
+/// caller and checked its role.
+#[tonic::async_trait]
+pub trait LocalCalls: Send + Sync + 'static {
+    async fn call(
+        &self,
+        method: &str,
+        request: Bytes,
+        request_id: &str,
+        caller: Option<Arc<Principal>>,
+        deadline: Deadline,
+    ) -> Result<Bytes, tonic::Status>;
+}
+
+/// A handle on a running node. Clones refer to the same node.
+#[derive(Clone)]
+pub struct Node {
+    pub(crate) inner: Arc<Inner>,
+}
+
+pub(crate) struct Inner {
+    pub config: NodeConfig,
+    pub data: DataDir,
+    pub cluster: ClusterCell,
+    pub raft: Raft,
+    pub view: TableView,
+    pub network: PeerNetwork,
+    /// The certificate of this node. Empty if it does not use TLS.
+    pub tls: OnceLock<ServerTls>,
+    pub peer_listener: PeerListener,
+    pub proposer: proposer::Proposer,
+    pub reads: reads::Reads,
+    pub readers: ReaderLimits,
+    pub hub: watch::Hub,
+    pub leader: LeaderState,
+    pub health: Health,
+    pub recovery: Recovery,
+}
+
+/// The listener for other nodes.
+pub(crate) struct PeerListener {
+    /// Runs the calls that peers forward.
+    pub calls: Arc<OnceLock<Arc<dyn LocalCalls>>>,
+    pub stop: Sender<bool>,
+    pub server: std::sync::Mutex<Option<JoinHandle<()>>>,
+}
+
+/// The limits for reads that occupy this node for a while.
+pub(crate) struct ReaderLimits {
+    pub stale: Semaphore,
+    pub backups: Arc<Semaphore>,
+}
+
+/// The state that this node uses only while it leads.
+pub(crate) struct LeaderState {
+    pub timers: Timers,
+    pub sweeper: Sweeper,
+    pub replacements: Replacements,
+    /// Held while this node changes the membership, so that only one change runs at a time.
+    pub change_lock: tokio::sync::Mutex<()>,
+}
+
+/// The results of the checks that run in the background.
+pub(crate) struct Health {
+    pub table_stats: StatsCache,
+    pub space: Space,
+    pub consistency: ConsistencyCheck,
+}
+
+/// The state of the node at its start.
+pub(crate) struct Recovery {
+    /// Whether the data directory was empty when the node started.
+    pub pristine: bool,
+    /// Set once the node has applied again everything that it had applied before its restart.
+    pub recovered: AtomicBool,
+    /// The index of the last log entry when the node started.
+    pub last_index_at_start: Option<u64>,
+}
+
+impl Inner {
+    /// Returns whether the cluster has been bootstrapped, as far as this node has received.
+    pub fn is_bootstrapped(&self) -> bool {
+        self.metrics().membership_config.nodes().next().is_some()
+    }
+
+    /// Returns a copy of Raft's metrics. Do not hold a reference to the original: it is behind a read-write lock,
+    /// and a thread that takes a second read lock while a writer waits causes a deadlock.
+    pub fn metrics(&self) -> RaftMetrics<raft::TypeConfig> {
+        self.raft.metrics().borrow_watched().clone()
+    }
+}
+
+/// Maximum number of stale reads that wait until this node has reached their `min_revision`.
+pub(crate) const STALE_READERS_MAX: usize = 1_024;
+
+impl Node {
+    pub fn id(&self) -> NodeId {
+        self.inner.config.id
+    }
+
+    /// The address at which clients reach this node.
+    pub fn client_endpoint(&self) -> &str {
+        &self.inner.config.advertise
+    }
+
+    /// Sets the handler for calls that peers forward. Until then, such calls are refused.
+    pub fn serve_calls(&self, calls: Arc<dyn LocalCalls>) {
+        let _ = self.inner.peer_listener.calls.set(calls);
+    }
+
+    /// Proposes a command, and returns once this node has applied it. Works only on the leader.
+    pub async fn propose(
+        &self,
+        command: Command,
+        deadline: Deadline,
+    ) -> Result<Written, CallError> {
+        if let Some(refused) = self.refuse_above_level(&command) {
+            return Ok(refused);
+        }
+        self.admit(std::slice::from_ref(&command)).into_iter().collect::<Result<(), _>>()?;
+        let written = self.inner.proposer.propose(command, deadline).await?;
+        self.set_recovered();
+        Ok(written)
+    }
+
+    /// Returns the refusal of a command whose feature level the cluster has not reached. Such a command must not
+    /// enter the log, because members with an older version could not decode it.
+    fn refuse_above_level(&self, command: &Command) -> Option<Written> {
+        // Most commands do not need the lock of the table.
+        command.check_level(portwarden_table::FEATURE_LEVEL_MIN).err()?;
+        self.inner.view.with_table(|raft::Table { state, .. }| {
+            let outcome = Err(command.check_level(state.feature_level).err()?);
+            let applied = portwarden_table::Applied { revision: state.revision, outcome };
+            Some(Written { applied, specs: Arc::default() })
+        })
+    }
+
+    /// Returns the feature level of the cluster, as far as this node has received it.
+    pub fn feature_level(&self) -> u32 {
+        self.inner.view.with_table(|table| table.state.feature_level)
+    }
+
+    /// Returns the caller that this access token identifies. `None` if this node does not know the token, or if it has
+    /// expired.
+    pub fn token_caller(&self, token: &TokenHash) -> Option<Arc<Principal>> {
+        let find = |table: &raft::Table| table.state.access_tokens().with_hash(token).cloned();
+        let found = self.inner.view.with_table(find)?;
+        let valid = found.expires_at.is_none_or(|expires_at| wall_clock() < expires_at);
+        valid.then(|| found.caller())
+    }
+
+    /// Proposes many commands of one caller. Returns one result for each, in the same order; urgent commands may be applied first.
+    pub async fn propose_all(
+        &self,
+        commands: Vec<Command>,
+        caller: Option<&Arc<Principal>>,
+        deadline: Deadline,
+    ) -> Vec<Result<Written, CallError>> {
+        let mut admitted = Vec::with_capacity(commands.len());
+        // The answer for each command that is refused without a proposal.
+        let mut refused = Vec::with_capacity(commands.len());
+        for (verdict, command) in self.admit(&commands).into_iter().zip(commands) {
+            let answer = verdict.map(|()| self.refuse_above_level(&command)).transpose();
+            if answer.is_none() {
+                admitted.push(command);
+            }
+            refused.push(answer);
+        }
+        let proposed = self.inner.proposer.propose_all(admitted, caller, deadline).await;
+        if proposed.iter().any(Result::is_ok) {
+            self.set_recovered();
+        }
+        let mut proposed = proposed.into_iter();
+        let mut next = || proposed.next().expect("as many answers as commands");
+        refused.into_iter().map(|answer| answer.unwrap_or_else(&mut next)).collect()
+    }
+
+    /// Decides for each command whether there is enough disk space to propose it. Used on the leader.
+    fn admit(&self, commands: &[Command]) -> Vec<Result<(), CallError>> {
+        let Some(why) = self.refuses_growth() else { return vec![Ok(()); commands.len()] };
+        let state = &self.table().state;
+        let admit = |command| match disk_space::grows(command, state) {
+            true => {
+                metrics::counter!("portwarden_proposals_refused_total", "reason" => "low_space")
+                    .increment(1);
+                Err(CallError::LowSpace { why: why.clone(), retry_after: disk_space::RETRY_AFTER })
+            }
+            false => Ok(()),
+        };
+        commands.iter().map(admit).collect()
+    }
+
+    /// Returns why commands that make the table grow are refused now, or `None` if they are not.
+    pub(crate) fn refuses_growth(&self) -> Option<String> {
+        if !self.inner.health.space.any_low() {
+            return None;
+        }
+        let membership = self.inner.metrics().membership_config;
+        let voters: Vec<_> = membership.membership().voter_ids().collect();
+        self.inner.health.space.refusal(self.id(), &voters)
+    }
+
+    /// Marks the node as recovered. Callers have just applied an entry of this leader, or everything up to a
+    /// confirmed commit index. Both include everything that was applied before a restart.
+    pub(crate) fn set_recovered(&self) {
+        self.inner.recovery.recovered.store(true, Ordering::Release);
+    }
+
+    /// Records that an urgent call, such as a confirmation, was refused because of overload. The leader then
+    /// postpones deadlines, because the holder could not reach it.
+    pub fn mark_urgent_refused(&self) {
+        self.inner.proposer.mark_urgent_refused();
+    }
+
+    /// How long an agent may send no report before its worker counts as lost.
+    pub fn worker_lost_after(&self) -> Duration {
+        self.inner.config.lifecycle.worker_lost_after
+    }
+
+    /// How long an allocation may stay unconfirmed if its request sets no limit.
+    pub fn confirm_within(&self) -> Millis {
+        Millis(self.inner.config.lifecycle.confirm_within.as_millis() as u64)
+    }
+
+    /// Returns a copy of the table that contains every change that was acknowledged before this call. Works only on
+    /// the leader.
+    pub async fn read(&self, deadline: Deadline) -> Result<State, CallError> {
+        let view = self.inner.reads.read(deadline).await?;
+        self.set_recovered();
+        Ok(view)
+    }
+
+    /// Like [`Node::read`], but can use the capacity that is reserved for renewals of leases.
+    pub async fn read_urgently(&self, deadline: Deadline) -> Result<State, CallError> {
+        self.inner.reads.read_for_keepalive(deadline).await
+    }
+
+    /// Returns this node's own copy of the table, once it has reached `min_revision`. The copy may lag behind the
+    /// leader, but never behind the state that this node had before a restart.
+    pub async fn read_stale(
+        &self,
+        min_revision: Revision,
+        deadline: Deadline,
+    ) -> Result<State, CallError> {
+        self.check_member()?;
+        if !self.has_recovered() {
+            return Err(CallError::NotReady("this node is still recovering its table".into()));
+        }
+        let table = self.inner.view.table();
+        if table.state.revision >= min_revision {
+            return Ok(table.state.clone());
+        }
+        let Ok(_room) = self.inner.readers.stale.try_acquire() else {
+            return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
+        };
+        let reached = self.inner.view.wait_for(|t| t.state.revision >= min_revision);
+        match timeout_at(deadline, reached).await {
+            Ok(table) => Ok(table.state.clone()),
+            Err(_) => {
+                let have = self.inner.view.table().state.revision;
+                let why = format!("this node is at revision {have}, not yet at {min_revision}");
+                Err(CallError::NotReady(why))
+            }
+        }
+    }
+
+    /// Returns the specs of these workers from this node's own copy. Waits while an entry is being applied.
+    pub fn specs_of(&self, workers: &BTreeSet<&WorkerName>) -> Specs {
+        match workers.is_empty() {
+            true => Specs::new(),
+            false => self.inner.view.with_table(|table| table.state.specs_of(workers)),
+        }
+    }
+
+    /// The hub through which watchers receive the changes that this node applies.
+    pub fn hub(&self) -> &watch::Hub {
+        &self.inner.hub
+    }
+
+    /// Returns the leader to which a call must go, or `None` if this node leads. Waits until a leader is known.
+    pub async fn route(&self, deadline: Deadline) -> Result<Option<NodeId>, CallError> {
+        self.check_member()?;
+        let mut metrics = self.inner.raft.metrics();
+        loop {
+            let leader = {
+                let now = metrics.borrow_watched();
+                if let Err(fatal) = &now.running_state {
+                    return Err(CallError::NotReady(format!("the node has stopped: {fatal}")));
+                }
+                match now.current_leader {
+                    // This node has won the election, but cannot serve as leader yet.
+                    Some(id) if id == now.id && now.state != ServerState::Leader => None,
+                    leader => leader,
+                }
+            };
+            match leader {
+                Some(id) if id == self.id() => return Ok(None),
+                Some(id) => return Ok(Some(id)),
+                None => match timeout_at(deadline, metrics.changed()).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(_)) => return Err(CallError::NotReady("the node is stopping".into())),
+                    Err(_) => return Err(CallError::NotReady(self.why_no_leader())),
+                },
+            }
+        }
+    }
+
+    /// Returns once this node sees a leader other than `than`.
+    pub async fn led_by_another(&self, than: NodeId) {
+        if !self.raft_comes_to(|now| now.current_leader.is_some_and(|leader| leader != than)).await
+        {
+            std::future::pending().await // the node is stopping
+        }
+    }
+
+    /// Returns true once Raft's metrics satisfy the condition, or false if the node stops first.
+    pub(crate) async fn raft_comes_to(
+        &self,
+        mut asked: impl FnMut(&raft::Metrics) -> bool,
+    ) -> bool {
+        let mut metrics = self.inner.raft.metrics();
+        while !asked(&metrics.borrow_watched()) {
+            if metrics.changed().await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns once this node has been removed from the cluster. The text tells clients what to do.
+    pub async fn removed(&self) -> String {
+        let mut removed = self.inner.network.removed();
+        let _ = removed.wait_for(|removed| *removed).await;
+        self.why_removed()
+    }
+
+    /// Returns whether a leader has contacted this node since it started.
+    pub fn had_contact_with_leader(&self) -> bool {
+        self.inner.network.last_led().is_some()
+    }
+
+    fn why_removed(&self) -> String {
+        format!("node {} was removed from the cluster: use its other nodes", self.id())
+    }
+
+    /// Fails if this node has been removed from the cluster.
+    pub fn check_member(&self) -> Result<(), CallError> {
+        match *self.inner.network.removed().borrow() {
+            true => Err(CallError::NotReady(self.why_removed())),
+            false => Ok(()),
+        }
+    }
+
+    fn why_no_leader(&self) -> String {
+        match self.inner.is_bootstrapped() {
+            true => "no leader is known: check that a majority of the nodes is running".into(),
+            false => "the cluster has not begun: waiting for all nodes of --initial-cluster".into(),
+        }
+    }
+
+    /// Returns the term in which this node leads, or `None` if it does not lead.
+    pub(crate) fn leads(&self) -> Option<Leader> {
+        let metrics = self.inner.metrics();
+        let leads = metrics.state == ServerState::Leader;
+        leads.then_some(Leader { term: metrics.current_term, node: self.id() })
+    }
+
+    pub(crate) fn membership_view(&self) -> MembershipView {
+        MembershipView { metrics: self.inner.metrics(), last_led: self.inner.network.last_led() }
+    }
+
+    /// Returns statistics of this node's own copy of the table.
+    pub(crate) async fn table_stats(&self) -> TableStats {
+        self.inner.health.table_stats.of(|| self.table().state.clone()).await
+    }
+
+    /// Returns Raft's metrics. For tests and simulations.
+    pub fn raft_metrics(&self) -> raft::Metrics {
+        self.inner.metrics()
+    }
+
+    /// Returns this node's log. For tests and simulations.
+    pub fn log(&self) -> Result<LogStore, StoreError> {
+        self.inner.data.log()
+    }
+
+    /// Returns this node's current copy of the table. For telemetry.
+    pub fn table(&self) -> Arc<raft::Table> {
+        self.inner.view.table()
+    }
+
+    /// Returns the reason once this node must stop: Raft has ended because of a storage error or a panic, or the
+    /// peers refuse this node because another data directory uses its id.
+    pub async fn failed(&self) -> String {
+        tokio::select! {
+            why = self.raft_ended() => why,
+            why = self.refused() => StartError::Refused { id: self.id(), why }.to_string(),
+        }
+    }
+
+    /// Returns the reason once a peer refuses this node because another data directory uses its id.
+    pub(crate) async fn refused(&self) -> String {
+        let mut refusals = self.inner.network.refusals();
+        match refusals.wait_for(Option::is_some).await {
+            Ok(why) => why.clone().unwrap_or_default(),
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// Returns the reason once Raft has ended.
+    pub(crate) async fn raft_ended(&self) -> String {
+        let mut metrics = self.inner.raft.server_metrics();
+        loop {
+            if let Err(fatal) = &self.inner.metrics().running_state {
+                return fatal.to_string();
+            }
+            if metrics.changed().await.is_err() {
+                return "Raft ended".into();
+            }
+        }
+    }
+
+    /// Returns whether Raft is still running.
+    pub(crate) fn runs(&self) -> bool {
+        self.inner.metrics().running_state.is_ok()
+    }
+
+    /// Returns whether the node has applied again everything that it had applied before its restart.
+    pub fn has_recovered(&self) -> bool {
+        self.inner.recovery.recovered.load(Ordering::Acquire)
+    }
+
+    /// Returns whether this node can serve calls: it is a member, has recovered, and has contact with a leader.
+    pub fn is_ready(&self) -> bool {
+        self.has_recovered()
+            && self.runs()
+            && self.membership_view().has_leader()
+            && self.check_member().is_ok()
+    }
+
+    /// Stops Raft and the peer listener. Every acknowledged write is already on disk.
+    pub async fn stop(&self) {
+        if let Err(e) = self.inner.raft.shutdown().await {
+            warn!(error = %e, "Raft did not stop cleanly");
+        }
+        self.inner.network.close();
+        let _ = self.inner.peer_listener.stop.send(true);
+        let server =
+            self.inner.peer_listener.server.lock().ok().and_then(|mut server| server.take());
+        if let Some(mut server) = server
+            && timeout(Duration::from_secs(1), &mut server).await.is_err()
+        {
+            server.abort(); // it waits for peers to close their connections
+        }
+    }
+}

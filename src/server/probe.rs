@@ -1,0 +1,108 @@
+//! Probes: the state that this node reports to its peers, and its requests for theirs.
+
+use futures::future::join_all;
+use openraft::ServerState;
+use portwarden_proto::peer;
+use portwarden_raft::{Member, NodeId};
+use portwarden_table::FEATURE_LEVEL;
+use std::time::{Duration, UNIX_EPOCH};
+
+use super::Node;
+
+/// Timeout of a probe to a member.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// The responses of the other members.
+pub(super) type Probed = Vec<(NodeId, Option<peer::ProbeResponse>)>;
+
+impl Node {
+    /// Requests the state of a member, or reads it if the member is this node. Returns `None` if there is no
+    /// response.
+    pub(super) async fn ask(
+        &self,
+        id: NodeId,
+        member: &Member,
+        timeout: Duration,
+    ) -> Option<peer::ProbeResponse> {
+        if id == self.id() {
+            return Some(self.own_state());
+        }
+        let request = peer::ProbeRequest { voter: self.id(), ..Default::default() };
+        self.inner.network.probe(id, &member.peer, request, timeout).await.ok()
+    }
+
+    /// Requests the state of all other members at the same time.
+    pub(super) async fn probe_others(&self, timeout: Duration) -> Probed {
+        let membership = self.inner.metrics().membership_config;
+        let others = membership.nodes().filter(|(id, _)| **id != self.id());
+        let asked =
+            others.map(|(id, member)| async move { (*id, self.ask(*id, member, timeout).await) });
+        join_all(asked).await
+    }
+
+    /// Describes the members that accept no log entries from this leader. They may respond to all other requests,
+    /// so only this shows that the cluster has lost a replica.
+    fn replication_problems(&self) -> Vec<String> {
+        let membership = self.inner.metrics().membership_config;
+        let failing = self.inner.network.failing().into_iter();
+        let problems = failing.filter_map(|(id, since, why)| {
+            let address = &membership.membership().get_node(&id)?.peer;
+            let seconds = since.as_secs();
+            Some(format!(
+                "member {id} at {address} has accepted no log entries for {seconds} s: {why}"
+            ))
+        });
+        problems.collect()
+    }
+
+    /// Returns the state that this node reports to its peers.
+    pub(super) fn own_state(&self) -> peer::ProbeResponse {
+        let room = self.inner.health.space.own();
+        let refused = self.refuses_growth();
+        let metrics = self.inner.metrics();
+        peer::ProbeResponse {
+            pristine: self.inner.recovery.pristine && !self.inner.is_bootstrapped(),
+            members: super::bootstrap::listed(&self.inner.config.entry.initial_cluster()),
+            cluster: self.inner.cluster.get().unwrap_or_default().to_string(),
+            incarnation: self.inner.data.incarnation().to_string(),
+            client_endpoint: self.inner.config.advertise.clone(),
+            state: match metrics.state {
+                ServerState::Leader => "leader",
+                ServerState::Candidate => "candidate",
+                ServerState::Learner | ServerState::Follower | ServerState::Shutdown => "follower",
+            }
+            .into(),
+            term: metrics.current_term,
+            applied: metrics.last_applied.as_ref().map_or(0, |id| id.index()),
+            last_log: metrics.last_log_index.unwrap_or(0),
+            session: self.inner.data.session().to_string(),
+            low_space: room.is_some_and(|room| room.low),
+            free_bytes: room.map_or(0, |room| room.free_bytes),
+            growth_refused: match metrics.state {
+                ServerState::Leader => refused.unwrap_or_default(),
+                _ => String::new(),
+            },
+            version: env!("CARGO_PKG_VERSION").into(),
+            feature_level_max: FEATURE_LEVEL,
+            problems: [
+                self.replication_problems(),
+                self.inner.leader.replacements.problems(),
+                self.inner.leader.sweeper.problems(),
+            ]
+            .concat(),
+            replaced_in_ms: self.inner.leader.replacements.replaced_in_ms(),
+            acknowledged: 0,
+            voter_certificate: String::new(),
+            voter_peer: String::new(),
+            voter_peer_at: None,
+            last_acknowledged: None,
+            formation: self.inner.data.proposal().as_ref().map(crate::formation::formation_of),
+            recovering: !self.has_recovered(),
+            certificate_expires_at_ms: self.inner.tls.get().map_or(0, |tls| {
+                let since_1970 = tls.expires_at().duration_since(UNIX_EPOCH).unwrap_or_default();
+                u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX)
+            }),
+            digest: self.inner.health.consistency.latest().map(super::health::digests::to_proto),
+        }
+    }
+}
