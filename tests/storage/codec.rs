@@ -151,6 +151,8 @@ fn later_commands_match_their_bytes() {
         let entry = batch(std::slice::from_ref(&command));
         let bytes = encode_payload(&entry);
         assert_eq!(hex(&bytes), expected, "{command:?}");
+        // Otherwise the leader would propose the command while older nodes cannot decode it.
+        assert_eq!(u32::from(bytes[1]), command.properties().feature_level, "{command:?}");
         assert_eq!(decode_payload(&bytes), Ok(entry));
     }
 }
