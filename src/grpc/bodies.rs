@@ -269,13 +269,13 @@ mod tests {
     use futures::{FutureExt as _, StreamExt as _, stream};
     use http_body::Body as _;
     use portwarden_net::budget::{LARGE_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX_BYTES};
-    use portwarden_net::pool::{Place, Pool};
+    use portwarden_net::pool::{Pool, Slot};
     use tokio::time::Instant;
     use tonic::Code;
 
     use super::*;
 
-    fn connection() -> (Place, CallBudget) {
+    fn connection() -> (Slot, CallBudget) {
         let place = Pool::new(1).enter().expect("there is a free place");
         let budget = ConnectionBudget::new(Arc::default(), &place);
         (place, CallBudget(Some(budget)))
@@ -296,7 +296,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn request_must_arrive_in_time_and_within_the_budget() {
-        let (_place, budget) = connection();
+        let (_slot, budget) = connection();
         let began = Instant::now();
         let mut slow = budget.limit(endless(vec!["abc".into()]));
         assert_eq!(next(&mut slow).await.unwrap(), "abc");

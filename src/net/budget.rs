@@ -11,8 +11,8 @@
 //! | bytes of responses that are not sent yet | | | 256 MiB |
 //! | watches and other streams | 64 | 1 024 | 65 536 watches |
 //!
-//! All connections with the same name in their certificate or access token belong to one caller. Without TLS nobody has a
-//! name, so each connection is a caller of its own.
+//! All connections with the same name in their certificate or access token belong to one caller. Without TLS callers
+//! have no names, so each connection is a caller of its own.
 //!
 //! - A request above a limit fails with `OVERLOADED`. A large response waits until the deadline of its call.
 //! - A finished response cannot be refused, because the change that it reports is made. If clients do not read their
@@ -29,7 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
 use super::connections::Caller;
-use super::pool::{CloseSignal, Place};
+use super::pool::{CloseSignal, Slot};
 
 /// Maximum number of concurrent calls of one caller: half of those that the node can serve.
 pub const CALLS_PER_CALLER_MAX: usize = 8_192;
@@ -126,12 +126,12 @@ pub struct ConnectionBudget {
 }
 
 impl ConnectionBudget {
-    pub fn new(node: Arc<NodeBudget>, place: &Place) -> Arc<ConnectionBudget> {
+    pub fn new(node: Arc<NodeBudget>, slot: &Slot) -> Arc<ConnectionBudget> {
         Arc::new(ConnectionBudget {
             node,
             caller: OnceLock::new(),
-            id: place.id(),
-            closing: place.closing().clone(),
+            id: slot.id(),
+            closing: slot.closing().clone(),
             request_bytes: AtomicUsize::new(0),
             large_responses: Arc::new(Semaphore::new(LARGE_PER_CONNECTION_MAX)),
             streams: Arc::new(Semaphore::new(WATCHES_PER_CONNECTION_MAX)),
@@ -355,9 +355,9 @@ mod tests {
         }
 
         /// Opens a connection. An empty name is a client without TLS.
-        fn open(&self, name: &str) -> (Place, Arc<ConnectionBudget>) {
-            let place = self.pool.enter().expect("there are free places");
-            let budget = ConnectionBudget::new(self.node.clone(), &place);
+        fn open(&self, name: &str) -> (Slot, Arc<ConnectionBudget>) {
+            let slot = self.pool.enter().expect("there are free slots");
+            let budget = ConnectionBudget::new(self.node.clone(), &slot);
             budget.set_caller(&match name {
                 "" => Caller::Unchecked,
                 _ => {
@@ -365,12 +365,12 @@ mod tests {
                     Caller::Known(Arc::new(principal.expect("a valid name")))
                 }
             });
-            (place, budget)
+            (slot, budget)
         }
     }
 
-    fn is_closed(place: &Place) -> bool {
-        poll_fn(|cx| place.closing().poll_closed(cx)).now_or_never().is_some()
+    fn is_closed(slot: &Slot) -> bool {
+        poll_fn(|cx| slot.closing().poll_closed(cx)).now_or_never().is_some()
     }
 
     #[test]
@@ -446,12 +446,12 @@ mod tests {
         let parts = [5, 4, 7];
         let mut held: Vec<_> =
             opened.iter().zip(parts).map(|((_, budget), parts)| count(budget, parts)).collect();
-        assert_eq!(opened.each_ref().map(|(place, _)| is_closed(place)), [false; 3]);
+        assert_eq!(opened.each_ref().map(|(slot, _)| is_closed(slot)), [false; 3]);
         held.push(count(&opened[2].1, 1));
-        assert_eq!(opened.each_ref().map(|(place, _)| is_closed(place)), [true, false, false]);
+        assert_eq!(opened.each_ref().map(|(slot, _)| is_closed(slot)), [true, false, false]);
         // The bytes of the closed connection no longer count.
         held.push(count(&opened[2].1, 4));
-        assert_eq!(opened.each_ref().map(|(place, _)| is_closed(place)), [true, false, false]);
+        assert_eq!(opened.each_ref().map(|(slot, _)| is_closed(slot)), [true, false, false]);
         drop(held);
         let unsent = guard(&connections.node.unsent);
         assert_eq!((unsent.bytes, unsent.connections.len()), (0, 0));

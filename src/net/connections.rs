@@ -1,21 +1,22 @@
 //! Accepts connections, and limits how many can be open.
 //!
 //! Each connection needs a file descriptor. A node without a free descriptor could no longer write its log, so each
-//! kind of connection has a limit. A client that opens connections and does not use them must not keep others out:
+//! kind of connection has a limit. A client that opens connections and does not use them must not lock out others:
 //!
-//! 1. With TLS, a connection first gets a place among the TLS handshakes. If there is none, it gets the
-//!    place of the oldest handshake.
-//! 2. Then it gets a place of its kind. If there is none, the oldest connection that has not
+//! 1. With TLS, a connection first gets a slot among the TLS handshakes. If there is none, it gets the
+//!    slot of the oldest handshake.
+//! 2. Then it gets a slot of its kind. If there is none, the oldest connection that has not
 //!    [proven](ConnectInfo::set_proven) itself is closed for it. If all have, the new connection is closed, and the
-//!    client tries another node. A caller keeps at most half of the places: its further connections can be closed.
+//!    client tries another node. A caller keeps at most half of the slots: its further connections can be closed.
 //! 3. A connection that sends nothing is closed after some time. A client without a certificate must show a valid access
 //!    token within 10 s.
 //!
-//! A node needs few connections to another one, and each has large buffers for messages whose sender is not checked yet.
-//! So the listener for nodes also limits the connections with the same certificate: the next one replaces the oldest.
+//! A node needs few connections to another one, and each has large buffers for messages whose sender is not checked
+//! yet. So the listener for nodes also limits the connections with the same certificate: the next one evicts the
+//! oldest.
 //!
-//! Requests for metrics and health checks take milliseconds. So on the HTTP listener, a new connection can always replace
-//! the oldest one. Health checks work even if somebody holds all connections.
+//! Requests for metrics and health checks take milliseconds. So on the HTTP listener, a new connection can always evict
+//! the oldest one. Health checks work even if an attacker holds all connections.
 //!
 //! After a failure to accept a connection, the next attempt waits for 100 ms.
 //!
@@ -48,7 +49,7 @@ use tracing::{debug, warn};
 
 use super::budget::{ConnectionBudget, NodeBudget};
 use super::handshakes::{HANDSHAKES_MAX, Handshakes};
-use super::pool::{Place, Pool};
+use super::pool::{Pool, Slot};
 use super::tls::{ServerTls, Socket};
 
 /// Maximum number of open client connections. If the process can open fewer than twice as many files, the limit is
@@ -67,18 +68,18 @@ const PREFACE_BYTES: usize = 24;
 /// How long a new connection can take to send the preface.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a client without a certificate can take until one of its requests is identified.
-const UNPROVEN_MAX: Duration = Duration::from_secs(10);
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection to the HTTP listener can be idle.
-const HTTP1_IDLE_MAX: Duration = Duration::from_secs(120);
+const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Idle time after which the kernel checks a connection with TCP keepalive.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// The kernel ends a connection whose client accepts no data for this long. HTTP/2 pings cannot detect such a client,
 /// because they would have to be sent after the data.
-const UNREAD_MAX: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failure to accept a connection. The usual reason is a lack of descriptors or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval of the log messages about the limit.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The users of a connection. Each kind has its own limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,7 +117,7 @@ impl Kind {
 /// low.
 pub fn raise_file_limit() -> usize {
     let limit = getrlimit(Resource::Nofile);
-    // If this fails, the present limit applies.
+    // If this fails, the current limit applies.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize)
 }
@@ -141,12 +142,12 @@ fn limited_incoming(
     let limits = Arc::new(Limits::new(max, handshakes, kind, tls));
     accept(listener, kind)
         .map(move |tcp| admit(limits.clone(), tcp))
-        // Besides the handshakes, another connection can wait for a place.
+        // Besides the handshakes, another connection can wait for a slot.
         .buffer_unordered(handshakes + 1)
         .filter_map(ready)
 }
 
-/// Accepts TCP connections, and goes on after errors.
+/// Accepts TCP connections, and continues after errors.
 fn accept(listener: TcpListener, kind: Kind) -> impl Stream<Item = TcpStream> {
     // Without TCP_NODELAY, the kernel would delay a small response until the previous one is acknowledged.
     let incoming =
@@ -156,12 +157,12 @@ fn accept(listener: TcpListener, kind: Kind) -> impl Stream<Item = TcpStream> {
             match incoming.next().await? {
                 Ok(tcp) => {
                     // This fails only if the client has already gone.
-                    let _ = set_tcp_user_timeout(&tcp, UNREAD_MAX.as_millis() as u32);
+                    let _ = set_tcp_user_timeout(&tcp, SEND_TIMEOUT.as_millis() as u32);
                     return Some((tcp, incoming));
                 }
                 Err(error) => {
                     warn!(?kind, %error, "cannot accept a connection");
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -180,7 +181,7 @@ struct Limits {
     budget: Arc<NodeBudget>,
 }
 
-/// Identifies the client of a new connection, and gives the connection a place. Returns `None` if it is refused.
+/// Identifies the client of a new connection, and gives the connection a slot. Returns `None` if it is refused.
 async fn admit(limits: Arc<Limits>, tcp: TcpStream) -> Option<io::Result<Connection>> {
     let (kind, from) = (limits.kind, tcp.peer_addr().ok());
     match limits.secure(tcp).await {
@@ -220,21 +221,21 @@ impl Limits {
         Ok((Socket::Tls(Box::new(stream.into())), caller))
     }
 
-    /// Takes a place for a connection. If none is free, this closes an older connection, or refuses the new one.
+    /// Takes a slot for a connection. If none is free, this closes an older connection, or refuses the new one.
     fn enter(&self, caller: &Caller) -> Option<OpenConnection> {
         let node = caller.principal().filter(|_| self.kind == Kind::Peer);
         let pools = node.map(|node| self.pool_of_node(&node.name)).into_iter();
-        let places: Option<Vec<_>> =
+        let slots: Option<Vec<_>> =
             pools.chain([self.pool.clone()]).map(|pool| pool.enter()).collect();
-        if places.iter().flatten().any(Place::has_replaced) || places.is_none() {
+        if slots.iter().flatten().any(Slot::has_evicted) || slots.is_none() {
             guard(&self.closed).record();
         }
-        let mut places = places?;
-        let place = places.pop()?;
-        Some(OpenConnection::new(self, place, places.pop()))
+        let mut slots = slots?;
+        let slot = slots.pop()?;
+        Some(OpenConnection::new(self, slot, slots.pop()))
     }
 
-    /// The places for connections with this name in their certificate.
+    /// The slots for connections with this name in their certificate.
     fn pool_of_node(&self, name: &Arc<str>) -> Arc<Pool> {
         let mut nodes = guard(&self.nodes);
         let new = || Pool::new(CONNECTIONS_PER_NODE_MAX);
@@ -300,7 +301,7 @@ impl ClosedLog {
     /// Counts one closed connection. Returns the number to log, if a log message is due.
     fn count_to_log(&mut self, now: Instant) -> Option<u64> {
         self.unreported += 1;
-        if self.reported_at.is_some_and(|reported_at| now - reported_at < LOG_EVERY) {
+        if self.reported_at.is_some_and(|reported_at| now - reported_at < LOG_INTERVAL) {
             return None;
         }
         self.reported_at = Some(now);
@@ -308,30 +309,30 @@ impl ClosedLog {
     }
 }
 
-/// The place and the budget of an open connection. The connection and its requests share them.
+/// The slot and the budget of an open connection. The connection and its requests share them.
 struct OpenConnection {
     kind: Kind,
-    place: Place,
+    slot: Slot,
     is_proven: AtomicBool,
     budget: Arc<ConnectionBudget>,
-    /// The place among the connections with the same certificate, for a connection from another node.
-    place_of_node: Option<Place>,
+    /// The slot among the connections with the same certificate, for a connection from another node.
+    slot_of_node: Option<Slot>,
 }
 
 impl OpenConnection {
-    fn new(limits: &Limits, place: Place, place_of_node: Option<Place>) -> OpenConnection {
+    fn new(limits: &Limits, slot: Slot, slot_of_node: Option<Slot>) -> OpenConnection {
         let kind = limits.kind;
         gauge!("portwarden_connections", "kind" => kind.name()).increment(1);
-        let budget = ConnectionBudget::new(limits.budget.clone(), &place);
-        OpenConnection { kind, place, is_proven: AtomicBool::new(false), budget, place_of_node }
+        let budget = ConnectionBudget::new(limits.budget.clone(), &slot);
+        OpenConnection { kind, slot, is_proven: AtomicBool::new(false), budget, slot_of_node }
     }
 
-    /// Returns `Ready` once the connection must close, because a new one has replaced it.
+    /// Returns `Ready` once the connection must close, because a new one has evicted it.
     fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
-        let of_node = self.place_of_node.as_ref();
-        match of_node.map(|place| place.closing().poll_closed(cx)) {
+        let of_node = self.slot_of_node.as_ref();
+        match of_node.map(|slot| slot.closing().poll_closed(cx)) {
             Some(Poll::Ready(())) => Poll::Ready(()),
-            _ => self.place.closing().poll_closed(cx),
+            _ => self.slot.closing().poll_closed(cx),
         }
     }
 
@@ -340,9 +341,9 @@ impl OpenConnection {
             return;
         }
         self.budget.set_caller(caller);
-        let is_within_share = self.budget.connections_of_caller() <= self.place.share();
+        let is_within_share = self.budget.connections_of_caller() <= self.slot.share();
         if self.kind != Kind::Http && is_within_share {
-            self.place.keep();
+            self.slot.keep();
         }
     }
 }
@@ -366,7 +367,7 @@ pub struct ConnectInfo {
 
 impl ConnectInfo {
     /// Records that a request of this connection was identified, or did not need it. From then on, the connection keeps
-    /// its place, unless its caller has more than half of the places. On the HTTP listener, it can still be replaced.
+    /// its slot, unless its caller has more than half of the slots. On the HTTP listener, it can still be evicted.
     pub fn set_proven(&self, caller: &Caller) {
         self.open.set_proven(caller);
     }
@@ -386,7 +387,7 @@ impl fmt::Debug for ConnectInfo {
     }
 }
 
-/// An accepted connection. It has its place until it and all its requests are dropped.
+/// An accepted connection. It has its slot until it and all its requests are dropped.
 pub struct Connection {
     socket: Coalesced<Socket>,
     info: ConnectInfo,
@@ -399,9 +400,9 @@ pub struct Connection {
 
 impl Connection {
     fn new(socket: Socket, caller: Caller, open: OpenConnection) -> Connection {
-        // Health checks need no credential, and new connections can replace theirs.
+        // Health checks need no credential, and new connections can evict theirs.
         let is_anonymous = caller == Caller::Anonymous && open.kind != Kind::Http;
-        let limit = if is_anonymous { UNPROVEN_MAX } else { PREFACE_TIMEOUT };
+        let limit = if is_anonymous { AUTHENTICATION_TIMEOUT } else { PREFACE_TIMEOUT };
         let until = Instant::now() + limit;
         let (tcp, has_agreed_on_http2) =
             (socket.tcp().connect_info(), socket.has_agreed_on_http2());
@@ -424,7 +425,7 @@ impl Connection {
         if !self.is_http() {
             self.idle_limit = None;
         } else if let Some(limit) = &mut self.idle_limit {
-            limit.as_mut().reset(Instant::now() + HTTP1_IDLE_MAX);
+            limit.as_mut().reset(Instant::now() + HTTP1_IDLE_TIMEOUT);
         }
     }
 
@@ -608,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn one_caller_keeps_half_of_the_places() {
+    fn one_caller_keeps_half_of_the_slots() {
         let limits = Limits::new(4, 1, Kind::Client, None);
         let open = |name| {
             let caller = caller(name, Role::Reader);
@@ -618,7 +619,7 @@ mod tests {
         };
         let mut held: Vec<_> = (0..4).map(|_| open("a")).collect();
         assert!(held.iter().all(Option::is_some));
-        // Two connections of `a` can be replaced.
+        // Two connections of `a` can be evicted.
         for _ in 0..2 {
             held.push(open("b"));
             assert!(held.last().is_some_and(Option::is_some));
@@ -673,7 +674,7 @@ mod tests {
             connection.info.set_proven(&Caller::Unchecked);
         }
         tokio::time::pause();
-        let limit = PREFACE_TIMEOUT + HTTP1_IDLE_MAX * 2;
+        let limit = PREFACE_TIMEOUT + HTTP1_IDLE_TIMEOUT * 2;
         tokio::time::timeout(limit, connection.read(&mut [0])).await.unwrap_or(Ok(usize::MAX))
     }
 

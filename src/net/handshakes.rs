@@ -1,11 +1,12 @@
 //! Limits the TLS handshakes that a listener performs at the same time.
 //!
-//! Anybody can begin a handshake, so the limit is small. A client that does not finish its handshake must not keep others
-//! out. So if all places are taken, the next connection gets the place of the oldest handshake:
+//! Any client can start a handshake, so the limit is small. A client that does not finish its handshake must not lock
+//! out others. So if all slots are taken, the next connection gets the slot of the oldest handshake:
 //!
-//! - A client that has sent nothing loses its place at once, because real clients begin the handshake when they connect.
-//! - Any other client keeps its place for at least [`PROTECTED`]. If many real clients connect at the same time, they wait
-//!   for each other instead of ending each other's handshakes.
+//! - A client that has sent nothing loses its slot at once, because legitimate clients begin the handshake when they
+//!   connect.
+//! - Any other client keeps its slot for at least [`EVICTION_DELAY`]. If many legitimate clients connect at the same
+//!   time, they wait for each other instead of ending each other's handshakes.
 
 use std::io;
 use std::time::Duration;
@@ -22,14 +23,14 @@ use super::tls::ServerTls;
 /// files, the limit is a 32nd of those.
 pub const HANDSHAKES_MAX: usize = 256;
 /// Maximum duration of a TLS handshake.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// How long a handshake that has begun cannot be replaced.
-const PROTECTED: Duration = Duration::from_millis(250);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a handshake that has begun cannot be evicted.
+const EVICTION_DELAY: Duration = Duration::from_millis(250);
 
-/// The places for handshakes on one listener.
+/// The slots for handshakes on one listener.
 pub struct Handshakes {
     free: Semaphore,
-    /// Has a permit for each connection that waits for a place. A handshake that acquires a permit must end.
+    /// Has a permit for each connection that waits for a slot. A handshake that acquires a permit must end.
     newcomers: Semaphore,
 }
 
@@ -38,50 +39,50 @@ impl Handshakes {
         Handshakes { free: Semaphore::new(max), newcomers: Semaphore::new(0) }
     }
 
-    /// Waits for a place, and performs the handshake on a new connection. Returns the identity of the client, if it has
+    /// Waits for a slot, and performs the handshake on a new connection. Returns the identity of the client, if it has
     /// a certificate.
     pub async fn perform(
         &self,
         tls: &ServerTls,
         tcp: TcpStream,
     ) -> io::Result<(TlsStream<TcpStream>, Option<Principal>)> {
-        let _place = self.enter().await;
+        let _slot = self.enter().await;
         let handshake = async {
-            // A new socket counts as readable until somebody has tried to read from it.
+            // A new socket counts as readable until the first attempt to read from it.
             let mut first = [0];
             tokio::select! {
                 biased;
                 peeked = tcp.peek(&mut first) => drop(peeked?),
-                () = self.replaced(Duration::ZERO) => return Err(overtaken()),
+                () = self.evicted(Duration::ZERO) => return Err(overtaken()),
             }
             tokio::select! {
                 biased;
                 accepted = tls.accept(tcp) => accepted,
-                () = self.replaced(PROTECTED) => Err(overtaken()),
+                () = self.evicted(EVICTION_DELAY) => Err(overtaken()),
             }
         };
-        timeout(HANDSHAKE_MAX, handshake)
+        timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Waits for a place. If none is free, the oldest handshake that can be replaced ends.
+    /// Waits for a slot. If none is free, the oldest handshake that can be evicted ends.
     async fn enter(&self) -> SemaphorePermit<'_> {
-        if let Ok(place) = self.free.try_acquire() {
-            return place;
+        if let Ok(slot) = self.free.try_acquire() {
+            return slot;
         }
         self.newcomers.add_permits(1);
-        let place = self.free.acquire().await.expect("the semaphore is never closed");
-        // If a handshake has ended by itself, no other one needs to end.
+        let slot = self.free.acquire().await.expect("the semaphore is never closed");
+        // If a handshake has finished meanwhile, no other one is evicted.
         if let Ok(unused) = self.newcomers.try_acquire() {
             unused.forget();
         }
-        place
+        slot
     }
 
     /// Returns when the handshake must end for a newer connection, but not before the time `protected` has passed.
     /// Semaphores of tokio are fair, so the oldest handshake ends first.
-    async fn replaced(&self, protected: Duration) {
+    async fn evicted(&self, protected: Duration) {
         if !protected.is_zero() {
             sleep(protected).await;
         }
@@ -102,33 +103,33 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn newcomer_gets_the_place_of_the_oldest_handshake() {
+    async fn newcomer_gets_the_slot_of_the_oldest_handshake() {
         let handshakes = Handshakes::new(2);
-        let places = [handshakes.enter().await, handshakes.enter().await];
-        let mut oldest = Box::pin(handshakes.replaced(Duration::ZERO));
-        let mut second = Box::pin(handshakes.replaced(Duration::ZERO));
-        assert!(oldest.as_mut().now_or_never().is_none(), "nobody waits for a place");
+        let slots = [handshakes.enter().await, handshakes.enter().await];
+        let mut oldest = Box::pin(handshakes.evicted(Duration::ZERO));
+        let mut second = Box::pin(handshakes.evicted(Duration::ZERO));
+        assert!(oldest.as_mut().now_or_never().is_none(), "nobody waits for a slot");
         assert!(second.as_mut().now_or_never().is_none());
 
         let mut newcomer = Box::pin(handshakes.enter());
         assert!(newcomer.as_mut().now_or_never().is_none());
         assert!(second.as_mut().now_or_never().is_none());
         assert!(oldest.now_or_never().is_some());
-        drop(places);
-        let _place = newcomer.now_or_never().expect("there is a free place");
+        drop(slots);
+        let _slot = newcomer.now_or_never().expect("there is a free slot");
         assert!(second.now_or_never().is_none(), "one handshake ends for one newcomer");
     }
 
     #[tokio::test(start_paused = true)]
     async fn handshake_that_has_begun_is_protected() {
         let handshakes = Handshakes::new(1);
-        let place = handshakes.enter().await;
+        let slot = handshakes.enter().await;
         let began = Instant::now();
         let mut newcomer = Box::pin(handshakes.enter());
         assert!(newcomer.as_mut().now_or_never().is_none());
-        handshakes.replaced(PROTECTED).await;
-        assert!(began.elapsed() >= PROTECTED);
-        drop(place);
+        handshakes.evicted(EVICTION_DELAY).await;
+        assert!(began.elapsed() >= EVICTION_DELAY);
+        drop(slot);
         assert!(newcomer.now_or_never().is_some());
     }
 
@@ -139,7 +140,7 @@ mod tests {
         let mut newcomer = Box::pin(handshakes.enter());
         assert!(newcomer.as_mut().now_or_never().is_none());
         drop(finished);
-        let _place = newcomer.now_or_never().expect("there is a free place");
-        assert!(handshakes.replaced(Duration::ZERO).now_or_never().is_none());
+        let _slot = newcomer.now_or_never().expect("there is a free slot");
+        assert!(handshakes.evicted(Duration::ZERO).now_or_never().is_none());
     }
 }

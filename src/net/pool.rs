@@ -1,12 +1,12 @@
-//! A limited number of places for connections, in which a new connection can replace an older one.
+//! A limited number of slots for connections, in which a new connection can evict an older one.
 //!
-//! Everybody who reaches a listener can open connections and keep them open. If a full pool only refused new connections,
-//! a few idle ones would lock out all other clients. So a connection can be replaced until it has
-//! [proven](Place::keep) that it is in use. A full pool closes the oldest connection that can be replaced, and gives its
-//! place to the new one.
+//! Any client that reaches a listener can open connections and keep them open. If a full pool only refused new
+//! connections, a few idle ones would lock out all other clients. So a connection can be evicted until it has
+//! [proven](Slot::keep) that it is in use. A full pool closes the oldest connection that can be evicted, and gives its
+//! slot to the new one.
 //!
-//! Real clients prove themselves within milliseconds. So they are only replaced if somebody opens as many connections as
-//! the pool has places within this time.
+//! Legitimate clients prove themselves within milliseconds. So they are only evicted if an attacker opens as many
+//! connections as the pool has slots within this time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,58 +16,58 @@ use std::task::{Context, Poll};
 use futures::task::AtomicWaker;
 use portwarden_runtime::guard;
 
-/// The places for one kind of connection.
+/// The slots for one kind of connection.
 #[derive(Debug)]
 pub struct Pool {
     max: usize,
-    places: Mutex<Places>,
+    slots: Mutex<Slots>,
 }
 
 #[derive(Debug, Default)]
-struct Places {
-    /// The number of open connections. It exceeds the maximum until the replaced connections have closed.
+struct Slots {
+    /// The number of open connections. It exceeds the maximum until the evicted connections have closed.
     open: usize,
     next_id: u64,
-    /// The connections that a new one can replace, oldest first.
-    replaceable: BTreeMap<u64, Arc<CloseSignal>>,
+    /// The connections that a new one can evict, oldest first.
+    evictable: BTreeMap<u64, Arc<CloseSignal>>,
 }
 
-/// The place of a connection. It is free again once this value is dropped.
+/// The slot of a connection. It is free again once this value is dropped.
 #[derive(Debug)]
-pub struct Place {
+pub struct Slot {
     pool: Arc<Pool>,
     id: u64,
     closing: Arc<CloseSignal>,
-    has_replaced: bool,
+    has_evicted: bool,
 }
 
 impl Pool {
     pub fn new(max: usize) -> Arc<Pool> {
-        Arc::new(Pool { max, places: Mutex::default() })
+        Arc::new(Pool { max, slots: Mutex::default() })
     }
 
-    /// Takes a place for a new connection. If none is free, this closes the oldest connection that can be replaced.
+    /// Takes a slot for a new connection. If none is free, this closes the oldest connection that can be evicted.
     /// Returns `None` if there is no such connection.
-    pub fn enter(self: &Arc<Pool>) -> Option<Place> {
-        let mut places = guard(&self.places);
-        let has_replaced = places.open >= self.max;
-        if has_replaced {
-            // Without this limit, connections could open faster than the replaced ones close.
-            if places.open >= self.max + (self.max / 16).max(1) {
+    pub fn enter(self: &Arc<Pool>) -> Option<Slot> {
+        let mut slots = guard(&self.slots);
+        let has_evicted = slots.open >= self.max;
+        if has_evicted {
+            // Without this limit, connections could open faster than the evicted ones close.
+            if slots.open >= self.max + (self.max / 16).max(1) {
                 return None;
             }
-            let (_, oldest) = places.replaceable.pop_first()?;
+            let (_, oldest) = slots.evictable.pop_first()?;
             oldest.close();
         }
-        let (id, closing) = (places.next_id, Arc::<CloseSignal>::default());
-        places.next_id += 1;
-        places.open += 1;
-        places.replaceable.insert(id, closing.clone());
-        Some(Place { pool: self.clone(), id, closing, has_replaced })
+        let (id, closing) = (slots.next_id, Arc::<CloseSignal>::default());
+        slots.next_id += 1;
+        slots.open += 1;
+        slots.evictable.insert(id, closing.clone());
+        Some(Slot { pool: self.clone(), id, closing, has_evicted })
     }
 }
 
-impl Place {
+impl Slot {
     /// A number that no other connection of the pool has or had.
     pub fn id(&self) -> u64 {
         self.id
@@ -79,26 +79,26 @@ impl Place {
     }
 
     /// Returns true if an older connection was closed for this one.
-    pub fn has_replaced(&self) -> bool {
-        self.has_replaced
+    pub fn has_evicted(&self) -> bool {
+        self.has_evicted
     }
 
-    /// The number of places that one caller can keep: half of the pool.
+    /// The number of slots that one caller can keep: half of the pool.
     pub fn share(&self) -> usize {
         (self.pool.max / 2).max(1)
     }
 
-    /// From now on, no other connection can replace this one.
+    /// From now on, no other connection can evict this one.
     pub fn keep(&self) {
-        guard(&self.pool.places).replaceable.remove(&self.id);
+        guard(&self.pool.slots).evictable.remove(&self.id);
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
-        let mut places = guard(&self.pool.places);
-        places.open -= 1;
-        places.replaceable.remove(&self.id);
+        let mut slots = guard(&self.pool.slots);
+        slots.open -= 1;
+        slots.evictable.remove(&self.id);
     }
 }
 
@@ -133,46 +133,46 @@ mod tests {
 
     use super::*;
 
-    fn is_closed(place: &Place) -> bool {
-        poll_fn(|cx| place.closing().poll_closed(cx)).now_or_never().is_some()
+    fn is_closed(slot: &Slot) -> bool {
+        poll_fn(|cx| slot.closing().poll_closed(cx)).now_or_never().is_some()
     }
 
     #[test]
     fn full_pool_replaces_the_oldest_unproven_connection() {
         let pool = Pool::new(3);
-        let places = [(); 3].map(|()| pool.enter().expect("there are free places"));
-        places[0].keep();
+        let slots = [(); 3].map(|()| pool.enter().expect("there are free slots"));
+        slots[0].keep();
         let newest = pool.enter().expect("a connection can be replaced");
-        assert!(newest.has_replaced() && !places[0].has_replaced());
-        assert_eq!(places.each_ref().map(is_closed), [false, true, false]);
+        assert!(newest.has_evicted() && !slots[0].has_evicted());
+        assert_eq!(slots.each_ref().map(is_closed), [false, true, false]);
     }
 
     #[test]
     fn pool_of_proven_connections_refuses_more() {
         let pool = Pool::new(2);
-        let places = [(); 2].map(|()| pool.enter().expect("there are free places"));
-        let mut places = Vec::from(places);
-        places.iter().for_each(Place::keep);
+        let slots = [(); 2].map(|()| pool.enter().expect("there are free slots"));
+        let mut slots = Vec::from(slots);
+        slots.iter().for_each(Slot::keep);
         assert!(pool.enter().is_none());
-        places.pop();
-        assert!(pool.enter().is_some_and(|place| !place.has_replaced()));
+        slots.pop();
+        assert!(pool.enter().is_some_and(|slot| !slot.has_evicted()));
     }
 
     #[test]
     fn new_connections_wait_until_replaced_ones_have_closed() {
         let pool = Pool::new(2);
-        let mut places = vec![pool.enter(), pool.enter(), pool.enter()];
-        assert!(places.iter().all(Option::is_some));
+        let mut slots = vec![pool.enter(), pool.enter(), pool.enter()];
+        assert!(slots.iter().all(Option::is_some));
         assert!(pool.enter().is_none(), "the replaced connection is still open");
-        places.remove(0);
+        slots.remove(0);
         assert!(pool.enter().is_some());
     }
 
     #[tokio::test]
     async fn closing_wakes_the_task_of_the_connection() {
         let pool = Pool::new(1);
-        let place = pool.enter().expect("there is a free place");
-        let closing = place.closing().clone();
+        let slot = pool.enter().expect("there is a free slot");
+        let closing = slot.closing().clone();
         let waiting = tokio::spawn(async move { poll_fn(|cx| closing.poll_closed(cx)).await });
         tokio::task::yield_now().await;
         let _newest = pool.enter().expect("the connection can be replaced");

@@ -9,7 +9,7 @@
 //! - an empty log that continues after the snapshot,
 //! - the members of the new cluster. All except this node are pending until they join.
 //!
-//! If a cluster has lost most of its nodes for good, [`salvage`] reads the table from the data directory of a
+//! If a cluster has permanently lost most of its nodes, [`salvage`] reads the table from the data directory of a
 //! survivor.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,7 +73,7 @@ pub enum RestoreError {
     Io { path: PathBuf, what: &'static str, source: io::Error },
 }
 
-/// Creates the data directory `dir` for node `id`, which can start a new cluster with this table. `members` are the
+/// Creates the data directory `dir` for node `id`, which can bootstrap a new cluster with this table. `members` are the
 /// peer addresses of all nodes of the new cluster. The caller must have prepared the table for a [new
 /// cluster](table::State::restored). Returns the id of the new cluster.
 pub fn restore(

@@ -1,4 +1,4 @@
-//! Claims of other members that this node must end.
+//! Claims of other members that this node must shut down.
 //!
 //! A member can inform this node that it was removed from the cluster, or that its id belongs to another data
 //! directory. If one such message ended the process, a single faulty or hostile member could stop all others, again
@@ -10,7 +10,7 @@
 //! | 2 or 3 | 2 |
 //! | 4 or 5 | 3 |
 //!
-//! A node that has no membership yet has no data to lose. It ends after one claim.
+//! A node that has no membership yet has no data to lose. It shuts down after one claim.
 //!
 //! After the first claim, the node asks all other members at once (see `PeerNetwork::note_claim`). So a true claim
 //! takes effect within a second or two. If too few of the other voters respond, the node continues to ask. A claim that no
@@ -24,9 +24,9 @@ use tokio::time::Instant;
 use super::types::NodeId;
 
 /// How long a claim counts. Members repeat a true claim at every call.
-const CLAIM_MAX_AGE: Duration = Duration::from_secs(30);
+const CLAIM_TTL: Duration = Duration::from_secs(30);
 
-/// The reason why this node must end.
+/// The reason why this node must shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Claim {
     /// The node was removed from the cluster.
@@ -61,7 +61,7 @@ impl Claims {
         let is_first = self.0.is_empty();
         self.0.insert((claim, by), Instant::now());
         let counts = |id: &&NodeId| {
-            self.0.get(&(claim, **id)).is_some_and(|made_at| made_at.elapsed() < CLAIM_MAX_AGE)
+            self.0.get(&(claim, **id)).is_some_and(|made_at| made_at.elapsed() < CLAIM_TTL)
         };
         match voters.iter().filter(counts).count() * 2 > voters.len() {
             true => Reaction::End,
@@ -72,7 +72,7 @@ impl Claims {
 
     /// Removes old claims. Returns one of the others: while there are any, this node must continue to ask.
     pub fn current(&mut self) -> Option<Claim> {
-        self.0.retain(|_, made_at| made_at.elapsed() < CLAIM_MAX_AGE);
+        self.0.retain(|_, made_at| made_at.elapsed() < CLAIM_TTL);
         self.0.keys().next().map(|(claim, _)| *claim)
     }
 }
@@ -109,10 +109,10 @@ mod tests {
         assert_eq!(add(Removed, 1), Wait, "one member can claim it only once");
         assert_eq!(add(Removed, 7), Wait, "node 7 is no voter");
         assert_eq!(add(Replaced, 2), Wait, "a claim of another kind");
-        tokio::time::advance(CLAIM_MAX_AGE).await;
+        tokio::time::advance(CLAIM_TTL).await;
         assert_eq!(add(Removed, 2), Wait, "the first claim is too old");
         assert_eq!(claims.current(), Some(Removed));
-        tokio::time::advance(CLAIM_MAX_AGE).await;
+        tokio::time::advance(CLAIM_TTL).await;
         assert_eq!(claims.current(), None);
         assert_eq!(claims.add(Removed, 2, Some(&voters)), Ask);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use openraft::{Config, SnapshotPolicy};
 
-/// Maximum size of a message between members, in bytes: the largest log entry, with 8 MiB for everything around it.
+/// Maximum size of a message between members, in bytes: the largest log entry, with 8 MiB foreverything around it.
 pub const PEER_MESSAGE_MAX_BYTES: usize = portwarden_storage::ENTRY_MAX_BYTES + (8 << 20);
 /// Maximum size of a request without log entries, in bytes. The request of a client, which a node can forward, has at
 /// most 1 MiB.
@@ -32,7 +32,7 @@ pub fn raft_config(snapshot_every_entries: u64) -> Result<Arc<Config>, String> {
         heartbeat_interval: HEARTBEAT_MS,
         election_timeout_min: *ELECTION_MS.start(),
         election_timeout_max: *ELECTION_MS.end(),
-        // A member that was disconnected must not force an election when it comes back.
+        // A member that was disconnected must not force an election when it reconnects.
         enable_pre_vote: Some(true),
         max_payload_entries: APPEND_ENTRIES_MAX,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
@@ -42,7 +42,7 @@ pub fn raft_config(snapshot_every_entries: u64) -> Result<Arc<Config>, String> {
         max_in_snapshot_log_to_keep: snapshot_every_entries,
         purge_batch_size: (snapshot_every_entries / 8).clamp(1, 1024),
         backoff: "50ms 100ms 200ms ..1s".into(),
-        // A member whose log went back has lost data and must not count. This is the default, stated for safety.
+        // A member whose log has reverted has lost data and must not count. This is the default, stated for safety.
         allow_log_reversion: Some(false),
         // The default would let a restarted leader continue without an election.
         enable_leader_restore: Some(false),

@@ -1,8 +1,8 @@
 //! Flow control for the stream of append requests to one follower.
 //!
 //! openraft produces the requests, and the peer client sends them. This module decides two things: when openraft is
-//! asked for the next request, and when it gets a response. The reason is that openraft can take a response for more
-//! than it proves, which would break linearizable reads.
+//! asked for the next request, and when it gets a response. The reason is that openraft can count a response for a
+//! request that it does not answer, which would break linearizable reads.
 //!
 //! # The problem
 //!
@@ -19,19 +19,19 @@
 //! # The rules
 //!
 //! - While a request is in flight, openraft is not asked for the next one. So the problem cannot arise.
-//! - If the response takes longer than [`PIPELINE_AFTER`], openraft is asked anyway, up to [`IN_FLIGHT_MAX_BYTES`] in
+//! - If the response takes longer than [`PIPELINE_DELAY`], openraft is asked anyway, up to [`IN_FLIGHT_MAX_BYTES`] in
 //!   flight. The limit matters because HTTP/2 cannot end or reset a request that waits for the flow-control window.
 //! - If that produces a request without entries, responses that openraft would also count for it are held back until
 //!   its own response has arrived.
 //!
 //! # Further duties
 //!
-//! - openraft may want to send something else to the follower, but it checks this only when a stream has nothing to
-//!   send. So a stream that is busy for [`STREAM_BUSY_MAX`] ends normally, and openraft opens a new one.
-//! - When the reader of the responses is dropped, openraft's requests are dropped at once. HTTP/2 would otherwise go
-//!   on sending them. openraft notifies only one stream of each follower about changes, and it could be this old one.
+//! - openraft may need to send something else to the follower, but it checks this only when a stream has nothing to
+//!   send. So a stream that is busy for [`BUSY_STREAM_TIMEOUT`] ends normally, and openraft opens a new one.
+//! - When the reader of the responses is dropped, openraft's requests are dropped at once. HTTP/2 would otherwise keep
+//!   sending them. openraft notifies only one stream of each follower about changes, and it could be this old one.
 //! - Under load, new entries follow a commit at once, and they carry the new commit index too. So a request without
-//!   entries waits for up to [`COMMIT_WAIT`], and is dropped if entries follow. This halves the number of messages.
+//!   entries waits for up to [`COMMIT_DELAY`], and is dropped if entries follow. This halves the number of messages.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -48,11 +48,11 @@ use super::peer_client::STREAM_WINDOW_BYTES;
 use super::types::{Entry, EntryPayload, TypeConfig};
 
 /// How long a request that only announces a new commit index waits for entries that can carry it.
-const COMMIT_WAIT: Duration = Duration::from_millis(1);
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// If the last request has had no response for this time, openraft is asked for another one.
-const PIPELINE_AFTER: Duration = Duration::from_millis(5);
+const PIPELINE_DELAY: Duration = Duration::from_millis(5);
 /// Maximum time for which one stream can be busy without a pause.
-const STREAM_BUSY_MAX: Duration = Duration::from_secs(10);
+const BUSY_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the entries in flight, after which openraft is not asked for more. The follower's HTTP/2 window
 /// has room for this and for one more read of the log.
 const IN_FLIGHT_MAX_BYTES: usize = 3 << 20;
@@ -119,7 +119,7 @@ fn bytes(request: &Request) -> usize {
 impl InFlight {
     /// The time from which openraft can be asked for the next request. `None`: now.
     fn next_request_at(&self) -> Option<Instant> {
-        self.sent.back().map(|latest| latest.at + PIPELINE_AFTER)
+        self.sent.back().map(|latest| latest.at + PIPELINE_DELAY)
     }
 
     fn on_request(&mut self, request: &Request) {
@@ -136,7 +136,7 @@ impl InFlight {
         let waits_until = self.next_request_at().filter(|at| *at > Instant::now());
         let is_full = self.bytes >= IN_FLIGHT_MAX_BYTES;
         let must_wait = self.delivering || is_full || waits_until.is_some();
-        if self.busy_since.is_some_and(|since| since.elapsed() >= STREAM_BUSY_MAX) {
+        if self.busy_since.is_some_and(|since| since.elapsed() >= BUSY_STREAM_TIMEOUT) {
             self.requests = None;
         }
         let Some(requests) = &mut self.requests else { return Pull::Next(Poll::Ready(None)) };
@@ -209,7 +209,7 @@ impl Flow {
     }
 }
 
-/// Runs when nobody reads the responses any more: drops openraft's requests, and ends the sending side.
+/// Runs when the reader of the responses is dropped: drops openraft's requests, and ends the sending side.
 impl Drop for Flow {
     fn drop(&mut self) {
         let (requests, sender) = {
@@ -238,8 +238,8 @@ pub(super) fn paced(
         Arc::new(Mutex::new(InFlight { requests: Some(requests.boxed()), ..InFlight::default() }));
     let flow = Flow(in_flight.clone());
     let mut held: Option<Request> = None;
-    let mut held_for = Box::pin(sleep(COMMIT_WAIT));
-    let mut pause = Box::pin(sleep(PIPELINE_AFTER));
+    let mut held_for = Box::pin(sleep(COMMIT_DELAY));
+    let mut pause = Box::pin(sleep(PIPELINE_DELAY));
     let sent = stream::poll_fn(move |cx| {
         let next = loop {
             // The lock is held while openraft is asked, so that no response is released at the same time.
@@ -247,7 +247,7 @@ pub(super) fn paced(
             match pull {
                 Pull::Next(Poll::Ready(Some(request))) if request.entries.is_empty() => {
                     if held.replace(request).is_none() {
-                        held_for.as_mut().reset(Instant::now() + COMMIT_WAIT);
+                        held_for.as_mut().reset(Instant::now() + COMMIT_DELAY);
                     }
                 }
                 Pull::Next(Poll::Ready(Some(request))) => {
@@ -346,7 +346,7 @@ mod tests {
             }
             let request = sent.next().await?;
             let committed = request.leader_commit.map(|at| at.index);
-            Some((committed?, request.entries.len(), began.elapsed() >= COMMIT_WAIT))
+            Some((committed?, request.entries.len(), began.elapsed() >= COMMIT_DELAY))
         };
         assert_eq!(next(false).await, Some((1, 1, false)), "entries never wait");
         assert_eq!(next(true).await, Some((3, 1, false)));
@@ -369,13 +369,13 @@ mod tests {
         assert!(sent.next().now_or_never().is_some());
         assert!(sent.next().now_or_never().is_none(), "an answer is due");
         assert_eq!(peer.respond(), [1]);
-        advance(2 * PIPELINE_AFTER).await;
+        advance(2 * PIPELINE_DELAY).await;
         assert!(sent.next().now_or_never().is_none(), "openraft may not have it yet");
         peer.flow.delivered();
         assert!(sent.next().now_or_never().is_some());
         let began = Instant::now();
         assert!(sent.next().await.is_some(), "its answer takes long");
-        assert_eq!(began.elapsed(), PIPELINE_AFTER);
+        assert_eq!(began.elapsed(), PIPELINE_DELAY);
         assert_eq!(peer.respond(), [2]);
         peer.flow.delivered();
         // A stream that has only one request ends without a wait.
@@ -394,7 +394,7 @@ mod tests {
         peer.respond();
         peer.flow.delivered();
         sent.next().await.unwrap();
-        advance(STREAM_BUSY_MAX).await;
+        advance(BUSY_STREAM_TIMEOUT).await;
         assert!(sent.next().await.is_none());
         assert_eq!(peer.respond(), [2], "what was sent is answered all the same");
 
@@ -407,7 +407,7 @@ mod tests {
             peer.respond();
             peer.flow.delivered();
             assert!(sent.next().now_or_never().is_none());
-            advance(STREAM_BUSY_MAX).await;
+            advance(BUSY_STREAM_TIMEOUT).await;
         }
     }
 
@@ -434,7 +434,7 @@ mod tests {
         for _ in 0..2 {
             sent.next().await.unwrap();
         }
-        let next = tokio::time::timeout(STREAM_BUSY_MAX / 2, sent.next()).await;
+        let next = tokio::time::timeout(BUSY_STREAM_TIMEOUT / 2, sent.next()).await;
         assert!(next.is_err(), "nothing is answered");
         peer.respond();
         assert!(sent.next().now_or_never().is_none(), "openraft may not have it yet");
@@ -530,7 +530,7 @@ mod tests {
                         asks.send(request(committed, end, 0)).unwrap();
                     }
                     2 | 3 => drop(sent.next().now_or_never()),
-                    4 => advance(PIPELINE_AFTER / 2).await,
+                    4 => advance(PIPELINE_DELAY / 2).await,
                     5 if flow.is_due() => {
                         let answered = flow.on_response().unwrap();
                         proven = answered.number;

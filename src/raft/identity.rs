@@ -133,7 +133,7 @@ impl RefusalKind {
         }
     }
 
-    /// The claim that a refusal with this name contains, if the node that receives it must end.
+    /// The claim that a refusal with this name contains, if the node that receives it must shut down.
     pub fn claim(name: &str) -> Option<Claim> {
         let claims = [
             (RefusalKind::SenderIncarnation, Claim::Replaced),
@@ -321,7 +321,7 @@ impl Identities {
         }
     }
 
-    /// Remembers the incarnation of another node, unless one is known already. Invented senders must not use memory.
+    /// Remembers the incarnation of another node, unless one is known already. Forged sender ids must not use memory.
     /// So this only works for members, and for a few nodes before there is a membership.
     pub fn learn(&self, node: NodeId, incarnation: &str) {
         if incarnation.is_empty() || node == self.local.node_id {
@@ -490,7 +490,7 @@ impl Identities {
         }
     }
 
-    /// Whether this is the present leader, as far as this node knows.
+    /// Whether this is the current leader, as far as this node knows.
     pub fn is_led_by(&self, leader: &LeaderId) -> bool {
         let roster = self.roster.get();
         roster.is_some_and(|roster| roster.metrics.borrow_watched().vote.leader_id == *leader)
@@ -499,7 +499,7 @@ impl Identities {
     /// Reads the vote in a message of another node, and checks that its term is possible.
     pub fn read_vote(&self, vote: Option<proto::Vote>) -> Result<Vote, Malformed> {
         let mut vote = convert::read_vote(vote)?;
-        // Only an election can make this node the leader. Raft would take the word of the other node.
+        // Only an election can make this node the leader. Raft would trust the other node's claim.
         vote.committed &= vote.leader_id.node_id != self.local.node_id;
         let own =
             self.roster.get().map_or(0, |roster| roster.metrics.borrow_watched().current_term);

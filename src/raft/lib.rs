@@ -27,8 +27,7 @@
 //! - Every call between members names its cluster, sender and receiver. A node refuses calls that are not for it, and
 //!   with TLS those whose sender has another certificate (`identity`).
 //! - A single member cannot end the process of another one (`claims`).
-//! - A follower's log is never allowed to go back, and a leader that restarts must be elected again
-//!   ([`raft_config`]).
+//! - A follower's log is never allowed to revert, and a leader that restarts must be elected again ([`raft_config`]).
 
 mod backup;
 mod claims;

@@ -1,4 +1,4 @@
-//! Implements openraft's log traits for the [`LogStore`] of the storage module. Only converts types.
+//! Implements openraft's log traits for the [`LogStore`] of the storage crate. Only converts types.
 
 use std::fmt::Debug;
 use std::io;
@@ -118,8 +118,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let records = entries.into_iter().map(|entry| convert::record(&entry)).collect();
         let done = Box::new(move || callback.io_completed(Ok(())));
         LogStore::append(self, records, done)?;
-        // Waits while too many entries are queued for a slow disk. Raft on this node then stands still. If this node
-        // is the leader, it sends no heartbeats, and the others elect a new leader. They can commit entries in the
+        // Waits while too many entries are queued for a slow disk. Raft on this node is then blocked. If this node is
+        // the leader, it sends no heartbeats, and the others elect a new leader. They can commit entries in the
         // meantime.
         self.room().await;
         Ok(())

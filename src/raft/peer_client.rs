@@ -10,12 +10,12 @@
 //!
 //! Errors:
 //!
-//! - `Unreachable`: the peer cannot be reached, or refuses the call. openraft waits before it tries again.
-//! - `NetworkError`: the connection broke during the call. openraft tries again soon.
-//! - Every wait has a limit: for the connection, for each response, and for each chunk of a snapshot.
+//! - `Unreachable`: the peer cannot be reached, or refuses the call. openraft retries with backoff.
+//! - `NetworkError`: the connection broke during the call. openraft retries soon.
+//! - Every wait has a timeout: for the connection, for each response, and for each chunk of a snapshot.
 //! - A forwarded call fails with [`ForwardError::NotSent`] only if the peer certainly did not start it. In all other
 //!   cases it fails with [`ForwardError::Broken`], and its outcome is unknown.
-//! - If a caller stops waiting, its call continues in the background for up to [`ABANDONED_CALL_MAX`]. The
+//! - If a caller stops waiting, its call continues in the background for up to [`ABANDONED_CALL_TIMEOUT`]. The
 //!   description of that constant has the reason.
 
 use std::collections::btree_map::Entry;
@@ -65,27 +65,27 @@ use super::identity::{ClusterCell, Identities, LocalIdentity, RefusalKind};
 use super::state_machine::TableView;
 use super::types::{LeaderId, LogId, Member, Metrics, NodeId, Snapshot, TypeConfig, Vote};
 
-/// Time limit for a new TCP connection.
+/// Timeout of a new TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of HTTP/2 pings. A connection is closed if a ping has no response within [`KEEPALIVE_TIMEOUT`].
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a follower can take to write entries to its disk. openraft's own limit is one heartbeat interval, which
+/// How long a follower can take to write entries to its disk. openraft's own timeout is one heartbeat interval, which
 /// is too short for a slow disk. The HTTP/2 pings detect a dead peer earlier.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of different reasons that are logged for a member that accepts no entries, until it accepts some.
 const REASONS_MAX: usize = 8;
 /// `status` reports a member that has accepted no entries for this time. With a shorter time it would report every
 /// restart and every change of the leader.
-const REPORTED_AFTER: Duration = Duration::from_secs(3);
+const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// How long a node can take to show its certificate.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout and interval of the probes that check a claim.
 const CLAIM_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-const CLAIM_PAUSE: Duration = Duration::from_secs(1);
+const CLAIM_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A claim also takes effect if no member has contradicted it for this time. The voters that this node knows may all have
 /// been replaced.
-const UNCONTRADICTED_MAX: Duration = Duration::from_secs(60);
+const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a peer can take to respond to a probe after its stream of entries has ended.
 const GONE_TIMEOUT: Duration = Duration::from_millis(500);
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
@@ -105,7 +105,7 @@ pub(super) const REFUSAL_KEY: &str = "portwarden-refusal";
 /// Without this, the caller would reset the HTTP/2 stream. The peer's HTTP library closes a connection on which too
 /// many streams were reset before it has read them. Then the outcome of every other write on that connection would be
 /// unknown. A slow peer usually responds within this time, and the stream ends normally.
-const ABANDONED_CALL_MAX: Duration = Duration::from_secs(5);
+const ABANDONED_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kinds of calls that have a connection of their own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -137,7 +137,7 @@ pub enum JoinError {
     /// The cluster never accepts the node with this id, data directory or address.
     #[error("{0}")]
     Refused(String),
-    /// The node can try again later.
+    /// The error is transient, so the node can retry.
     #[error("{0}")]
     NotNow(String),
 }
@@ -161,7 +161,7 @@ pub struct PeerNetwork {
     pub(super) identities: Identities,
     channels: Arc<Mutex<BTreeMap<(Lane, String), Channel>>>,
     dial: Dial,
-    /// The claims of other members that this node must end.
+    /// The claims of other members that this node must shut down.
     claims: Arc<Mutex<Claims>>,
     refusal: Arc<watch::Sender<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
@@ -169,7 +169,7 @@ pub struct PeerNetwork {
     led: Arc<Mutex<Option<(NodeId, Instant)>>>,
     leader_suspected: Arc<Notify>,
     closed: Arc<watch::Sender<bool>>,
-    /// The number of the last forwarded call. It identifies a call that must be cancelled.
+    /// The sequence number of the last forwarded call. It identifies a call that must be cancelled.
     call: Arc<AtomicU64>,
     /// A member that lacks an entry before this index gets a snapshot.
     left_behind: Arc<AtomicU64>,
@@ -206,14 +206,14 @@ impl PeerNetwork {
     }
 
     /// Records that a member did not accept entries. Logs each reason once, because Raft retries several times a
-    /// second. A member that starts accepts none for a moment, so this is logged only after [`REPORTED_AFTER`].
+    /// second. A member that starts accepts none for a moment, so this is logged only after [`FAILURE_REPORT_DELAY`].
     fn append_failed(&self, member: NodeId, why: &Rejected) {
         let why = why.to_string();
         let mut failing = guard(&self.failing);
         let new = || Failing { since: Instant::now(), why: String::new(), logged: BTreeSet::new() };
         let held = failing.entry(member).or_insert_with(new);
         held.why.clone_from(&why);
-        let lasts = held.since.elapsed() >= REPORTED_AFTER;
+        let lasts = held.since.elapsed() >= FAILURE_REPORT_DELAY;
         if lasts && held.logged.len() < REASONS_MAX && held.logged.insert(why.clone()) {
             tracing::warn!(member, why, "a member does not accept log entries");
         }
@@ -226,11 +226,12 @@ impl PeerNetwork {
         }
     }
 
-    /// The members that have accepted no entries from this node for [`REPORTED_AFTER`]. Each has the time since the
-    /// first failed attempt, and the latest reason. Empty if this node is not the leader.
+    /// The members that have accepted no entries from this node for [`FAILURE_REPORT_DELAY`]. Each has the time since
+    /// the first failed attempt, and the latest reason. Empty if this node is not the leader.
     pub fn failing(&self) -> Vec<(NodeId, Duration, String)> {
         let failing = guard(&self.failing);
-        let lasting = failing.iter().filter(|(_, held)| held.since.elapsed() >= REPORTED_AFTER);
+        let lasting =
+            failing.iter().filter(|(_, held)| held.since.elapsed() >= FAILURE_REPORT_DELAY);
         lasting.map(|(member, held)| (*member, held.since.elapsed(), held.why.clone())).collect()
     }
 
@@ -269,7 +270,7 @@ impl PeerNetwork {
     }
 
     /// Changes when the other members refuse the identity of this node. The text names both sides. This happens if the
-    /// node has lost its data directory, or runs on a copy of another one. Its process must then end.
+    /// node has lost its data directory, or runs on a copy of another one. Its process must then exit.
     pub fn refusals(&self) -> watch::Receiver<Option<String>> {
         self.refusal.subscribe()
     }
@@ -328,7 +329,7 @@ impl PeerNetwork {
     }
 
     /// Returns when this node should check whether the leader is still alive. The reason is that a stream of entries
-    /// has broken, or that another member wants to start an election. Only one task can wait at a time.
+    /// has broken, or that another member requests a pre-vote. Only one task can wait at a time.
     pub async fn leader_suspected(&self) {
         self.leader_suspected.notified().await;
     }
@@ -350,7 +351,7 @@ impl PeerNetwork {
         }
     }
 
-    /// Records the claim of another member that this node must end. `why` has the reason. See [`Claims`].
+    /// Records the claim of another member that this node must shut down. `why` has the reason. See [`Claims`].
     pub(super) fn note_claim(&self, claim: Claim, by: NodeId, why: &str) {
         let voters = self.identities.other_voters();
         let reaction = guard(&self.claims).add(claim, by, voters.as_ref());
@@ -395,11 +396,11 @@ impl PeerNetwork {
             if answers.iter().any(Result::is_ok) {
                 contradicted_at = Instant::now();
             }
-            if contradicted_at.elapsed() >= UNCONTRADICTED_MAX {
+            if contradicted_at.elapsed() >= CONTRADICTION_TIMEOUT {
                 let why = "a member claims that this node must end, and no other member responds";
                 return self.end_because_of(claim, why);
             }
-            sleep(CLAIM_PAUSE).await;
+            sleep(CLAIM_PROBE_INTERVAL).await;
         }
     }
 
@@ -526,7 +527,7 @@ impl PeerNetwork {
                     return self.identities.has_other_session(peer, &answer.session);
                 }
                 Ok(Some(Err(status))) if nobody_listens(&status) => return true,
-                // If this node was removed, it learns that from the response.
+                // If this node was removed, the response reports that.
                 Ok(Some(Err(status))) => drop(self.note_error(peer, peer_addr, &status)),
                 Ok(None) | Err(_) => return false,
             }
@@ -585,7 +586,7 @@ impl PeerNetwork {
     }
 
     /// Waits for a response for at most `limit`. `None`: there was none in time. The call then continues in the
-    /// background (see [`ABANDONED_CALL_MAX`]).
+    /// background (see [`ABANDONED_CALL_TIMEOUT`]).
     async fn call_with_limit<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -594,7 +595,7 @@ impl PeerNetwork {
         let network = self.clone();
         let call = tokio::spawn(async move {
             tokio::select! {
-                answer = tokio::time::timeout(limit + ABANDONED_CALL_MAX, call) => answer.ok(),
+                answer = tokio::time::timeout(limit + ABANDONED_CALL_TIMEOUT, call) => answer.ok(),
                 () = network.closed() => Some(Err(Status::unavailable("this node is stopping"))),
             }
         });
@@ -646,7 +647,7 @@ impl Drop for CancelOnDrop {
         let (network, mut rpc) = (self.network.clone(), self.rpc.clone());
         tokio::spawn(async move {
             let call = async move { rpc.give_up(message).await };
-            network.call_with_limit(ABANDONED_CALL_MAX, call).await
+            network.call_with_limit(ABANDONED_CALL_TIMEOUT, call).await
         });
     }
 }
@@ -955,8 +956,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let (requests, flow) = paced(input);
         let mut requests = requests.map(move |request| wire_append(header.take(), &request));
         Box::pin(async move {
-            // openraft's backoff after a failure is in its stream of requests. So wait for the first request before
-            // the call. Otherwise this node would call an unreachable peer again and again without a pause.
+            // openraft's backoff after a failure is in its stream of requests. So wait for the first request before the
+            // call. Otherwise this node would call an unreachable peer in a busy loop.
             let first = requests.next().await;
             let requests = stream::iter(first).chain(requests);
             let limit = option.soft_ttl().max(CONNECT_TIMEOUT);
@@ -1070,8 +1071,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 }
 
-/// Ends the process if the snapshot file is damaged. Otherwise this node would send it to the peer forever. At the
-/// next start, the node puts the file aside and uses the older snapshot.
+/// Exits the process if the snapshot file is damaged. Otherwise this node would send it to the peer forever. At the
+/// next start, the node renames the file to `*.damaged` and uses the older snapshot.
 async fn check_snapshot(file: SnapshotFile) {
     if let Ok(Err(error)) = blocking(move || file.check()).await {
         fatal("a snapshot that a member needs is damaged", &error);
@@ -1169,7 +1170,7 @@ mod tests {
             fails("refused");
             fails("silent");
             assert_eq!(latest(), None, "it may be starting");
-            tokio::time::advance(REPORTED_AFTER).await;
+            tokio::time::advance(FAILURE_REPORT_DELAY).await;
             assert!(latest().is_some_and(|(member, why)| member == 3 && why.contains("silent")));
             fails("refused");
             assert!(latest().is_some_and(|(_, why)| why.contains("refused")));

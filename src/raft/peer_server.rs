@@ -68,7 +68,7 @@ use super::types::{LogId, NodeId, Snapshot, TypeConfig, Vote};
 /// How long a member can take to confirm that a new process with its id is really its own.
 const SESSION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of the log messages about the progress of a snapshot.
-const LOG_PROGRESS_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of streams for which one caller has not sent the whole first message yet.
 const FIRST_MESSAGES_MAX: usize = 8;
 /// Maximum number of concurrent calls with the same certificate, if it belongs to no member.
@@ -248,8 +248,8 @@ const CLAIM_DELAY: Duration = Duration::from_millis(200);
 fn refused(refusal: identity::Refusal) -> Status {
     let identity::Refusal { kind, why } = refusal;
     match kind {
-        // A node that has lost its disk receives the calls for its earlier self, several times a second. The other node
-        // logs the reason.
+        // A node that has lost its disk receives the calls for its former member id, several times a second. The other
+        // node logs the reason.
         RefusalKind::Receiver => tracing::debug!(%why, "refused a call for another member"),
         _ => tracing::warn!(%why, "refused a call from another member"),
     }
@@ -448,7 +448,7 @@ async fn confirm_voter(network: &PeerNetwork, from: NodeId, name: &str) -> Resul
     if identities.is_confirmed_voter(from, name) {
         return Ok(());
     }
-    // All callers with this certificate share one turn, whatever ids they invent.
+    // All callers with this certificate share one turn, whatever ids they forge.
     let turn = identities.wait_for_turn(0, name).await;
     if identities.is_confirmed_voter(from, name) {
         return Ok(());
@@ -545,7 +545,7 @@ fn refuse_learner(from: NodeId, method: &str) -> Option<proto::ForwardResponse> 
 }
 
 /// Reduces the response to a probe to the fields that a node needs before it is a member.
-fn for_strangers(answer: proto::ProbeResponse) -> proto::ProbeResponse {
+fn for_non_members(answer: proto::ProbeResponse) -> proto::ProbeResponse {
     proto::ProbeResponse {
         pristine: answer.pristine,
         members: answer.members,
@@ -751,7 +751,7 @@ impl Peer for PeerService {
             last_acknowledged,
             ..state
         };
-        Ok(Response::new(if is_sender { answer } else { for_strangers(answer) }))
+        Ok(Response::new(if is_sender { answer } else { for_non_members(answer) }))
     }
 
     async fn join(&self, request: Request<proto::JoinRequest>) -> Reply<proto::JoinResponse> {
@@ -883,7 +883,7 @@ async fn receive(
                     return Err(malformed(format!("more than the announced {length} bytes")));
                 }
                 incoming = on_disk(move || incoming.write(&data).map(|()| incoming)).await?;
-                if logged_at.elapsed() >= LOG_PROGRESS_EVERY {
+                if logged_at.elapsed() >= PROGRESS_LOG_INTERVAL {
                     logged_at = Instant::now();
                     info!(received, of = length, "receiving a snapshot from the leader");
                 }

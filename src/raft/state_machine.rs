@@ -1,9 +1,9 @@
 //! The state machine that openraft drives: it applies committed log entries to the table.
 //!
-//! openraft calls [`StateMachine::apply`](RaftStateMachine::apply) with a stream of committed entries. For each
-//! entry, the state machine runs every command on the table and reports it to the [`ApplyObserver`]. After the last
-//! entry it notifies everybody who waits for the [`TableView`], and then sends the responses. So a client that has a
-//! response finds its change in the view and in everything that the observer maintains.
+//! openraft calls [`StateMachine::apply`](RaftStateMachine::apply) with a stream of committed entries. For each entry,
+//! the state machine runs every command on the table and reports it to the [`ApplyObserver`]. After the last entry it
+//! notifies all tasks that wait for the [`TableView`], and then sends the responses. So a client that has a response
+//! finds its change in the view and in everything that the observer maintains.
 //!
 //! The table is in memory. Two things make it durable:
 //!
@@ -44,7 +44,7 @@ use super::types::{
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Pause before the next attempt to write a snapshot, if the disk was full.
-const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Receives every change of the table. The calls run inside `apply`, before the responses, so they must not block.
 pub trait ApplyObserver: Send + Sync + 'static {
@@ -136,7 +136,7 @@ impl Current {
     }
 }
 
-/// Ends the process, because the lock is poisoned. A command has panicked, and may have changed only a part of the
+/// Exits the process, because the lock is poisoned. A command has panicked, and may have changed only a part of the
 /// table.
 fn poisoned() -> ! {
     fatal("the table is inconsistent", &"a command panicked while it was applied")
@@ -311,7 +311,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 // The incomplete file is deleted. The log still has all entries, so the snapshot can wait.
                 Err(error) if error.is_full() => {
                     tracing::warn!(%error, "disk is full; the snapshot will be retried");
-                    tokio::time::sleep(SNAPSHOT_PAUSE).await;
+                    tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
                 }
                 Err(error) => return Err(error.into()),
             }

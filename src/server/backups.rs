@@ -33,13 +33,13 @@ const CHUNKS_AHEAD: usize = 4;
 /// table in memory.
 pub(super) const READ_AT_ONCE_MAX: usize = 4;
 /// A streamed backup is cancelled if its reader takes no piece for this long.
-const UNREAD_MAX: Duration = Duration::from_secs(30);
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pieces of a streamed backup. An error ends the stream.
 pub type Pieces = mpsc::Receiver<io::Result<Vec<u8>>>;
 
 /// Writes a backup into a channel, piece by piece. It runs on a thread that may block. Writing fails if the reader
-/// has gone or takes no piece for [`UNREAD_MAX`].
+/// has gone or takes no piece for [`SEND_TIMEOUT`].
 struct ChunkWriter {
     piece: Vec<u8>,
     out: mpsc::Sender<io::Result<Vec<u8>>>,
@@ -48,8 +48,8 @@ struct ChunkWriter {
 impl ChunkWriter {
     fn send(&mut self) -> io::Result<()> {
         let piece = std::mem::take(&mut self.piece);
-        let sent = Handle::current().block_on(timeout(UNREAD_MAX, self.out.send(Ok(piece))));
-        let unread = || format!("no piece was read for {UNREAD_MAX:?}");
+        let sent = Handle::current().block_on(timeout(SEND_TIMEOUT, self.out.send(Ok(piece))));
+        let unread = || format!("no piece was read for {SEND_TIMEOUT:?}");
         sent.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, unread()))?
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
@@ -184,11 +184,11 @@ mod tests {
         // A slow reader is tolerated.
         for _ in 0..10 {
             assert_eq!(pieces.recv().await.unwrap().unwrap().len(), CHUNK_BYTES);
-            tokio::time::advance(UNREAD_MAX / 2).await;
+            tokio::time::advance(SEND_TIMEOUT / 2).await;
         }
         assert!(!writing.is_finished());
         while !writing.is_finished() {
-            tokio::time::advance(UNREAD_MAX).await;
+            tokio::time::advance(SEND_TIMEOUT).await;
             tokio::task::yield_now().await;
         }
         assert_eq!(writing.await.unwrap(), io::ErrorKind::TimedOut);

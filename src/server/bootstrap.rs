@@ -1,4 +1,4 @@
-//! The first start of a cluster, and the ways in which a new node gets into one.
+//! Bootstraps a new cluster, and joins a new node to an existing one.
 //!
 //! `--initial-cluster` lists the first nodes. The node with the lowest id creates the cluster, but only once every
 //! other listed node has responded that it has no data and was given the same list. The first log entry contains:
@@ -30,12 +30,12 @@ use super::config::NodeConfig;
 use super::start_error::{BootstrapError, StartError};
 
 /// Pause between two rounds of probes.
-const PROBE_PAUSE: Duration = Duration::from_millis(200);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of redirects to a leader in one attempt to join. Two nodes may each name the other as leader.
 const REDIRECTS_MAX: u32 = 4;
 /// Pause between two probes of a node that waits for its leader.
-const PROBE_AGAIN: Duration = Duration::from_secs(1);
+const WAITING_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this number of rounds, the missing nodes are logged again.
 const ROUNDS_PER_REPORT: u32 = 25;
 const ASKS_PER_REPORT: u32 = 5;
@@ -101,7 +101,7 @@ pub(super) async fn create_cluster(
             info!(waiting_for = missing.join("; "), "the cluster begins when all nodes are up");
         }
         round += 1;
-        sleep(PROBE_PAUSE).await;
+        sleep(PROBE_INTERVAL).await;
     }
     check_certificates(&members)?;
     members.values_mut().for_each(|member| member.begins_at_level = named_in_log(level));
@@ -139,7 +139,7 @@ pub(super) async fn wait_for_leader(
 ) {
     let mut round: u32 = 0;
     loop {
-        sleep(PROBE_AGAIN).await;
+        sleep(WAITING_PROBE_INTERVAL).await;
         let others = ours.iter().filter(|(id, _)| **id != config.id);
         let asked = others.map(|(id, addr)| async move {
             let request = peer::ProbeRequest { members: listed(ours), ..Default::default() };
@@ -152,7 +152,7 @@ pub(super) async fn wait_for_leader(
                 }
                 Ok(answer) => match check(config.id, *id, ours, &answer) {
                     Ok(()) => None,
-                    Err(BootstrapError::AlreadyBegun { cluster, .. }) => Some(format!(
+                    Err(BootstrapError::AlreadyBootstrapped { cluster, .. }) => Some(format!(
                         "{id} at {addr}: it belongs to cluster {cluster} and has not contacted this \
                          node yet; if this lasts, node {} is not a member of that cluster",
                         config.id
@@ -195,7 +195,11 @@ fn check(
     answer: &peer::ProbeResponse,
 ) -> Result<(), BootstrapError> {
     if !answer.pristine {
-        return Err(BootstrapError::AlreadyBegun { id, peer, cluster: answer.cluster.clone() });
+        return Err(BootstrapError::AlreadyBootstrapped {
+            id,
+            peer,
+            cluster: answer.cluster.clone(),
+        });
     }
     if answer.members != listed(ours) {
         return Err(BootstrapError::ListsDiffer {
@@ -230,8 +234,8 @@ pub(super) struct Joined {
     pub leader_peer: String,
 }
 
-/// Requests membership for this node at its peer address `own`, and repeats that until the change is in the log. The
-/// leader contacts this node from then on.
+/// Requests membership for this node at its peer address `own`, and retries until the change is in the log. The leader
+/// contacts this node from then on.
 pub(super) async fn join(
     config: &NodeConfig,
     own: &str,
@@ -255,7 +259,7 @@ pub(super) async fn join(
             warn!(at = peer, why, "cannot join yet; trying again");
         }
         round += 1;
-        sleep(PROBE_AGAIN).await;
+        sleep(WAITING_PROBE_INTERVAL).await;
     }
 }
 

@@ -23,14 +23,14 @@ use portwarden_storage::LogStore;
 use super::node::{Inner, Node};
 use super::ticks::ticks;
 
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Requests snapshots and deletes old log entries while Raft runs.
 pub(super) async fn run(node: Node, log: LogStore) {
     let Inner { config, raft, network, .. } = &*node.inner;
     let (every_entries, every_bytes) = (config.snapshot_every, config.upkeep.snapshot_every_bytes);
     let index = |metrics: &Metrics| metrics.snapshot.map(|at| at.index);
-    let mut every = ticks(CHECK_EVERY);
+    let mut every = ticks(CHECK_INTERVAL);
     let at_start = node.inner.metrics();
     let (mut newest, mut before) = (index(&at_start), None);
     let mut since = 0;
@@ -47,7 +47,7 @@ pub(super) async fn run(node: Node, log: LogStore) {
             if let Some(goes) = if requested { newest } else { before } {
                 let _ = raft.trigger().purge_log(goes).await; // fails if Raft has ended
             }
-            // A slow member would otherwise be sent the same old entries for ever.
+            // A slow member would otherwise be sent the same old entries forever.
             if let Some(left) = before {
                 network.send_snapshot_before(left);
             }
@@ -65,7 +65,7 @@ pub(super) async fn run(node: Node, log: LogStore) {
         let from = now.max(at_start.last_log_index).unwrap_or(0);
         let taken = metrics.last_applied.map_or(0, |at| at.index).saturating_sub(from);
         since = if appended - since >= span {
-            // Count whole spans only. Otherwise the delay of this check would bring the members back into step.
+            // Count whole spans only. Otherwise the delay of this check would synchronise the members again.
             appended - (appended - since - span) % every_bytes
         } else if !requested && entries > 0 && taken >= every_entries - entries {
             appended

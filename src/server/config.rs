@@ -26,18 +26,18 @@ pub struct NodeConfig {
     pub upkeep: Upkeep,
     pub lifecycle: Lifecycle,
     pub backups: Option<BackupPlan>,
-    /// The number of voters that a new cluster keeps by itself, if this node is one of those that begin it.
+    /// The number of voters that a new cluster maintains automatically, if this node is one of those that bootstrap it.
     pub initial_sizing: Option<Sizing>,
 }
 
 /// How a node gets into a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClusterStart {
-    /// The node starts a new cluster with these nodes, itself included. Each comes with its peer address.
+    /// The node bootstraps a new cluster with these nodes, itself included. Each comes with its peer address.
     Create(BTreeMap<NodeId, String>),
     /// The node joins an existing cluster through the member at this peer address.
     Join(String),
-    /// The node joins the cluster that it finds at these addresses, or starts a new one with the nodes there.
+    /// The node joins the cluster that it finds at these addresses, or bootstraps a new one with the nodes there.
     /// [`find_cluster`](super::formation::find_cluster) replaces this by one of the others before the node starts.
     Find(Seeds),
     /// The node has been in a cluster before. Its data directory contains the members.
@@ -45,7 +45,7 @@ pub enum ClusterStart {
 }
 
 impl ClusterStart {
-    /// The nodes that start the cluster together. Empty unless this node starts a new one.
+    /// The nodes that bootstrap the cluster together. Empty unless this node is one of them.
     pub(super) fn initial_cluster(&self) -> BTreeMap<NodeId, String> {
         match self {
             ClusterStart::Create(nodes) => nodes.clone(),
@@ -54,7 +54,7 @@ impl ClusterStart {
     }
 }
 
-/// The time limits after which the leader acts on silent holders and agents.
+/// The timeouts after which the leader acts on silent holders and agents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lifecycle {
     /// How long an allocation may stay unconfirmed if its request sets no limit.

@@ -30,7 +30,7 @@ use super::wall_clock::wall_clock;
 
 /// The directories for the files, in the data directory.
 const DIRS: [&str; 2] = [CA_DIR, "tls"];
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Certificates are replaced when they are valid for less than this.
 const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -196,7 +196,7 @@ impl Credentials {
                     reported = text;
                 }
             }
-            sleep(CHECK_EVERY).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Background tasks without which a node must not go on.
+//! Critical background tasks: if one panics, the process exits.
 
 use std::panic::AssertUnwindSafe;
 

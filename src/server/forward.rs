@@ -3,9 +3,8 @@
 //! A follower forwards a client's call to the leader. If the client stops waiting, the follower sends a second
 //! message that abandons the call.
 //!
-//! This matters if the forwarded call was delayed on its way. The client may have repeated the call through another
-//! node, and may already have released what it got. If the delayed call then ran, it would allocate ports that
-//! nobody uses.
+//! This matters if the forwarded call was delayed on its way. The client may have retried the call through another
+//! node, and may already have released what it got. If the delayed call then ran, it would allocate orphaned ports.
 //!
 //! Both messages travel over the same connection, the call first. So if both were delayed, they arrive together.
 //! The call therefore yields once before it starts, so that the second message can be handled. There is no stronger
@@ -29,7 +28,7 @@ use super::outcome::ForwardError;
 /// Maximum number of abandoned calls that are remembered. The oldest is dropped first.
 const ABANDONED_MAX: usize = 16_384;
 /// Maximum duration of a forwarded call, whatever deadline it carries.
-const FORWARDED_MAX: Duration = Duration::from_secs(120);
+const FORWARDED_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Node {
     /// Sends a call to a peer, which runs it and does not forward it again. The outer error means that there is no
@@ -65,8 +64,8 @@ impl Node {
     }
 }
 
-/// Builds the request that forwards a call. It carries the remaining time instead of the deadline, because the
-/// clocks of two nodes differ.
+/// Builds the request that forwards a call. It carries the remaining time instead of the deadline, because of clock
+/// skew between nodes.
 fn forwarded(
     method: &str,
     request: Bytes,
@@ -169,7 +168,8 @@ impl PeerHooks for Hooks {
         arrived: Instant,
     ) -> peer::ForwardResponse {
         // The deadline counts from the arrival of the call, so it includes the time to identify the caller.
-        let deadline = arrived + Duration::from_millis(request.remaining_ms).min(FORWARDED_MAX);
+        let deadline =
+            arrived + Duration::from_millis(request.remaining_ms).min(FORWARDED_CALL_TIMEOUT);
         let peer::ForwardRequest { header, method, request, request_id, call, caller, .. } =
             &request;
         tokio::task::yield_now().await;

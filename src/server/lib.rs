@@ -17,7 +17,7 @@
 //! 2. `node` defines [`Node`], which owns the components.
 //! 3. The components hold state and rules, and do not use [`Node`]: `proposer`, `leader::timer_queue`, `health::digests`.
 //!
-//! All time and all timers are tokio's. The network and the disk are behind the `raft` and `storage` modules. So a
+//! All time and all timers are tokio's. The network and the disk are behind the `raft` and `storage` crates. So a
 //! simulation can run many nodes in one thread.
 
 mod authority;

@@ -43,15 +43,15 @@ use super::{Deadline, Node, NodeId, StartError};
 
 /// How long the leader waits for a response from the old and the new address. Each is asked twice at most.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
-const ASK_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often the reason for waiting is logged.
-const LOG_EVERY: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a starting node must record a new address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Settled {
-    /// The cluster knows the address.
+    /// The membership has the address.
     Known,
     /// This node is the only voter, and must call [`record_own`].
     RecordsItself,
@@ -83,7 +83,7 @@ pub(super) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, Star
     }
 }
 
-/// Returns the peer address that the cluster has for this node, if it is another place than the present one. The log of
+/// Returns the peer address that the cluster has for this node, if it is another place than the current one. The log of
 /// this node can lack its last move, so the other voters are asked too.
 async fn earlier_address(node: &Node, probed: &Probed) -> Option<String> {
     let address = &node.inner.config.advertise_peer;
@@ -153,7 +153,7 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
             }
             Err(JoinError::NotNow(why)) => why,
         };
-        if logged_at.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
+        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             logged_at = Some(Instant::now());
             warn!(
                 old,
@@ -163,7 +163,7 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
                  all moved too, start them at their old addresses, or use `portwarden recover`"
             );
         }
-        sleep(ASK_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -186,7 +186,7 @@ async fn ask_to_record(node: &Node) -> Result<(), JoinError> {
 /// Records the new address of this node, once it leads as the only voter.
 pub(super) async fn record_own(node: Node) {
     let address = &node.inner.config.advertise_peer;
-    while node.raft_comes_to(|now| now.state == ServerState::Leader).await {
+    while node.wait_for_raft(|now| now.state == ServerState::Leader).await {
         let membership_view = node.membership_view();
         let Ok(own) = membership_view.member(node.id()) else { return };
         let moved = Member { peer: address.clone(), ..own.clone() };
@@ -198,7 +198,7 @@ pub(super) async fn record_own(node: Node) {
             }
             Err(error) => warn!(%error, "cannot record the new address of this node yet"),
         }
-        sleep(ASK_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 

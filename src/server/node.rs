@@ -349,14 +349,14 @@ impl Node {
 
     /// Returns once this node sees a leader other than `than`.
     pub async fn led_by_another(&self, than: NodeId) {
-        if !self.raft_comes_to(|now| now.current_leader.is_some_and(|leader| leader != than)).await
+        if !self.wait_for_raft(|now| now.current_leader.is_some_and(|leader| leader != than)).await
         {
             std::future::pending().await // the node is stopping
         }
     }
 
     /// Returns true once Raft's metrics satisfy the condition, or false if the node stops first.
-    pub(crate) async fn raft_comes_to(
+    pub(crate) async fn wait_for_raft(
         &self,
         mut asked: impl FnMut(&raft::Metrics) -> bool,
     ) -> bool {

@@ -1,9 +1,9 @@
 //! The errors that a caller gets if its call has no result. The table below is complete.
 //!
-//! | cause | error for the caller | may the server repeat the call? |
+//! | cause | error for the caller | may the server retry the call? |
 //! |---|---|---|
 //! | this node is not ready, was removed, or knows no leader until the deadline | [`CallError::NotReady`] | no: it has waited already |
-//! | a queue is full | [`CallError::Overloaded`] | no: the client repeats it after a pause |
+//! | a queue is full | [`CallError::Overloaded`] | no: the client retries with backoff |
 //! | too few members have disk space, and the command makes the table grow | [`CallError::LowSpace`] | no: an operator must free space |
 //! | the deadline passed before the command was proposed | [`CallError::Expired`] | no: the caller has stopped waiting |
 //! | openraft refused the command before it was appended (`ForwardToLeader`: another leader, a leadership transfer, or no Raft leader lease) | [`CallError::NotLeader`] | yes, within the deadline, at one other node |
@@ -15,8 +15,8 @@
 //!
 //! `tests/cluster/outcomes.rs` has a test for each row. It injects the failures at failpoints.
 //!
-//! After [`CallError::Unknown`], the client may repeat the request itself: the uid or token in the request makes
-//! this safe, and the second response shows the result.
+//! After [`CallError::Unknown`], the client may retry: the uid or token makes the request idempotent, and the second
+//! response shows the result.
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@
 //! - While an entry is in flight, new commands wait in two bounded queues, the urgent lane and the normal lane.
 //!   When the entry is answered, all waiting commands become the next entry, up to [`ENTRY_COMMANDS_MAX`] commands
 //!   and [`ENTRY_WEIGHT_MAX_BYTES`].
-//! - A further entry starts before that answer if the waiting commands fill an entry, or if [`NEXT_AFTER`] has
+//! - A further entry starts before that answer if the waiting commands fill an entry, or if [`PIPELINE_DELAY`] has
 //!   passed since the last entry was proposed. At most [`IN_FLIGHT_MAX`] entries are in flight.
 //! - Clients often send the next command as soon as the last one is answered. An entry waits briefly for them if
 //!   that has paid off recently: see [`BatchDelay`].
@@ -57,7 +57,7 @@ const NORMAL_SHARE_WEIGHT_BYTES: usize = ENTRY_WEIGHT_MAX_BYTES / 8;
 /// Maximum number of entries that are proposed and not yet answered.
 const IN_FLIGHT_MAX: usize = 4;
 /// How long an entry that is not full waits for the answer to the entries before it.
-const NEXT_AFTER: Duration = Duration::from_millis(5);
+const PIPELINE_DELAY: Duration = Duration::from_millis(5);
 
 /// The result of a command that the table has applied. The command itself may still have been refused: see `applied`.
 #[derive(Debug, Clone)]
@@ -82,7 +82,7 @@ pub(super) struct Proposer {
 #[derive(Clone)]
 struct Lane {
     queue: mpsc::UnboundedSender<Group>,
-    /// Each permit is a free place. A command holds its permit from admission until it is packed into an entry.
+    /// Each permit is a free slot. A command holds its permit from admission until it is packed into an entry.
     room: Arc<Semaphore>,
 }
 
@@ -309,12 +309,12 @@ impl InFlight {
     ///
     /// - all earlier entries are answered;
     /// - the waiting commands fill an entry;
-    /// - [`NEXT_AFTER`] has passed since the last entry was proposed.
+    /// - [`PIPELINE_DELAY`] has passed since the last entry was proposed.
     async fn slot(&mut self) -> Option<OwnedSemaphorePermit> {
         tokio::select! {
             _ = self.slots.acquire_many(IN_FLIGHT_MAX as u32) => {} // all entries are answered
             () = self.full() => {}
-            () = sleep_until(self.latest + NEXT_AFTER) => {}
+            () = sleep_until(self.latest + PIPELINE_DELAY) => {}
         }
         let slot = self.slots.clone().acquire_owned().await.ok();
         self.latest = Instant::now();
@@ -328,13 +328,13 @@ impl InFlight {
 /// other clients start a new entry first. The clients then split into two halves that take turns, and each entry
 /// carries only half of the commands. A short wait brings all of them into the same entry.
 ///
-/// The wait is wasted if the clients send at their own pace. So after a wait in vain the next entries skip it:
+/// The wait is wasted if the clients send at their own pace. So after such a wait the next entries skip it:
 /// [`SKIP_MIN`] entries at first, four times as many after each further failure, up to [`SKIP_MAX`].
 struct BatchDelay {
     last: Arc<Mutex<Answered>>,
     /// The number of coming entries that do not wait.
     skips_left: u32,
-    /// The number of entries that will not wait after the next wait in vain.
+    /// The number of entries that will not wait after the next wasted wait.
     next_skips: u32,
 }
 
@@ -346,7 +346,7 @@ struct Answered {
     took: Duration,
 }
 
-/// Bounds for the number of entries that skip the wait after a wait in vain.
+/// Bounds for the number of entries that skip the wait after a wasted wait.
 const SKIP_MIN: u32 = 4;
 const SKIP_MAX: u32 = 1024;
 
@@ -357,7 +357,7 @@ impl BatchDelay {
     }
 
     /// Returns how many clients may send again, and until when to wait for them. The wait lasts at most as long as
-    /// the last entry took, and at most [`NEXT_AFTER`]. Returns `None` if that time has passed already, or if the
+    /// the last entry took, and at most [`PIPELINE_DELAY`]. Returns `None` if that time has passed already, or if the
     /// wait is being skipped.
     fn expected(&mut self) -> Option<(usize, Instant)> {
         if self.skips_left > 0 {
@@ -365,14 +365,14 @@ impl BatchDelay {
             return None;
         }
         let last = *guard(&self.last);
-        let until = last.at + last.took.min(NEXT_AFTER);
+        let until = last.at + last.took.min(PIPELINE_DELAY);
         (Instant::now() < until).then_some((last.commands, until))
     }
 
     /// Records how many of the expected commands arrived during a wait.
     ///
-    /// Fewer than three quarters count as a wait in vain. Clients that send at their own pace deliver about half of
-    /// the expected number in that time, so this threshold tells them apart.
+    /// Fewer than three quarters count as a wasted wait. Clients that send at their own pace deliver about half of the
+    /// expected number in that time, so this threshold tells them apart.
     fn arrived(&mut self, commands: usize, expected: usize) {
         if 4 * commands < 3 * expected {
             self.skips_left = self.next_skips;
@@ -604,7 +604,7 @@ mod tests {
         let _second = in_flight.slot().await;
         assert_eq!(began.elapsed(), Duration::ZERO, "the first entry was answered");
         let _third = in_flight.slot().await;
-        assert_eq!(began.elapsed(), NEXT_AFTER);
+        assert_eq!(began.elapsed(), PIPELINE_DELAY);
         let deadline = Instant::now() + Duration::from_secs(60);
         let propose =
             |command: Command, count| proposer.propose_group(vec![command; count], None, deadline);
@@ -621,7 +621,7 @@ mod tests {
         assert!(fifth.is_some() && in_flight.slot().now_or_never().is_none(), "4 in flight");
         drop(fourth);
         assert!(in_flight.slot().now_or_never().flatten().is_some());
-        assert_eq!(began.elapsed(), NEXT_AFTER);
+        assert_eq!(began.elapsed(), PIPELINE_DELAY);
     }
 
     #[tokio::test(start_paused = true)]
@@ -639,7 +639,7 @@ mod tests {
         tokio::time::advance(ms(2)).await;
         assert_eq!(batch_delay.expected(), None, "the time to wait has passed");
         let at = answered(&batch_delay, ms(2_000));
-        assert_eq!(batch_delay.expected(), Some((4, at + NEXT_AFTER)), "the wait is capped");
+        assert_eq!(batch_delay.expected(), Some((4, at + PIPELINE_DELAY)), "the wait is capped");
 
         // Records a wait, and returns how many entries skip the next one.
         let mut skips_after = |arrived| {

@@ -23,10 +23,10 @@ use super::outcome::{CallError, RETRY_AFTER, read_error};
 
 /// Maximum number of readers that wait for the next round.
 const READERS_MAX: usize = 16_384;
-/// Additional places that only keepalives may use.
+/// Additional slots that only keepalives may use.
 const KEEPALIVES_MAX: usize = 4_096;
 /// Timeout of a round. Without a quorum, readers get an error and can look for another leader.
-const ROUND_MAX: Duration = Duration::from_secs(2);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 
 const OVERLOADED: CallError = CallError::Overloaded { retry_after: RETRY_AFTER };
 
@@ -57,7 +57,7 @@ impl Reads {
         }
     }
 
-    /// Like [`Reads::read`], but may also use the places that are reserved for keepalives.
+    /// Like [`Reads::read`], but may also use the slots that are reserved for keepalives.
     pub async fn read_for_keepalive(&self, deadline: Instant) -> Result<State, CallError> {
         let (answer, answered) = oneshot::channel();
         self.waiting.try_send(answer).map_err(|_| OVERLOADED)?;
@@ -104,7 +104,7 @@ async fn round(raft: &Raft, view: &TableView) -> Result<State, CallError> {
         let table = view.wait_for(|t| t.applied.as_ref().is_some_and(|a| a.index() >= index)).await;
         Ok(table.state.clone())
     };
-    match timeout(ROUND_MAX, confirmed).await {
+    match timeout(ROUND_TIMEOUT, confirmed).await {
         Ok(result) => result,
         Err(_) => Err(CallError::NotLeader { leader: None }),
     }

@@ -240,12 +240,12 @@ impl Node {
     /// stores the cluster's id. After an error, the process must exit.
     pub async fn enter_cluster(&self) -> Result<(), StartError> {
         tokio::select! {
-            entered = self.begin_or_wait() => entered,
+            entered = self.bootstrap_or_wait() => entered,
             why = self.refused() => Err(StartError::Refused { id: self.id(), why }),
         }
     }
 
-    async fn begin_or_wait(&self) -> Result<(), StartError> {
+    async fn bootstrap_or_wait(&self) -> Result<(), StartError> {
         let Inner { config, data, cluster, raft, network, .. } = &*self.inner;
         let begun = raft.is_initialized().await.map_err(|e| StartError::Raft(e.to_string()))?;
         let (listed, proposal) = (config.entry.initial_cluster(), data.proposal());
@@ -306,7 +306,7 @@ impl Node {
 /// From then on, applied commands are counted in the metrics.
 async fn watch_recovery(node: Node, applied: telemetry::ApplyMetrics) {
     let mut goal = None;
-    let reached = node.raft_comes_to(|now| {
+    let reached = node.wait_for_raft(|now| {
         if planted::is(Bug::RecoveredEarly)
             && now.last_applied.as_ref().map(|at| at.index)
                 >= node.inner.recovery.last_index_at_start

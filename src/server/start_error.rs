@@ -57,7 +57,7 @@ pub enum BootstrapError {
          a node that lost its data is a new node; remove node {id} from the cluster and join under \
          a new id"
     )]
-    AlreadyBegun { id: NodeId, peer: NodeId, cluster: String },
+    AlreadyBootstrapped { id: NodeId, peer: NodeId, cluster: String },
     #[error(
         "nodes {first} and {second} use the same certificate, {certificate}: create one for each node \
          (portwarden certs node NAME HOST)"

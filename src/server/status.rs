@@ -37,7 +37,7 @@ pub struct StatusReport {
     pub workers: u64,
     pub allocations: u64,
     pub feature_level: u32,
-    /// The number of voters that the cluster keeps by itself. `None`: only operators change the voters.
+    /// The number of voters that the cluster maintains automatically. `None`: only operators change the voters.
     pub sizing: Option<Sizing>,
 }
 
@@ -60,7 +60,7 @@ pub struct MemberReport {
     pub version: String,
     /// The member was added, but its node has not joined yet.
     pub pending: bool,
-    /// The member is a learner, and the leader can make it a voter by itself.
+    /// The member is a learner, and the leader can promote it automatically.
     pub spare: bool,
     /// The voter is gone, and a spare can replace it after this time.
     pub replaced_in: Option<Millis>,
@@ -211,7 +211,7 @@ impl Node {
     }
 }
 
-/// Whether the leader can make this member a voter by itself.
+/// Whether the leader can promote this member automatically.
 fn is_spare(sizing: Option<Sizing>, is_voter: bool, member: &Member) -> bool {
     sizing.is_some() && !is_voter && !member.incarnation.is_empty()
 }

@@ -27,7 +27,7 @@ use super::leader::sizing;
 use super::ticks::ticks;
 
 /// How often gauges are updated.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the statistics of the table are updated.
 const TABLE_STATS_INTERVAL: Duration = Duration::from_secs(5);
@@ -47,10 +47,7 @@ pub fn describe() {
         ("portwarden_keepalives_total", "Lease keepalives, by result"),
         ("portwarden_reports_total", "Reports of agents, by result"),
         ("portwarden_backups_total", "Scheduled backups, by result"),
-        (
-            "portwarden_automatic_changes_total",
-            "Changes of the membership that the leader has made by itself, by kind",
-        ),
+        ("portwarden_automatic_changes_total", "Automatic changes of the membership, by kind"),
         ("portwarden_watchers_cut_off_total", "Watchers cut off because they were too slow"),
         (
             "portwarden_connections_refused_total",
@@ -353,7 +350,7 @@ pub(super) async fn report(node: Node) {
     let backups = node.inner.config.backups.as_ref();
     let backup_seconds = backups.map_or(0.0, |plan| plan.every.as_secs_f64());
     gauge!("portwarden_backup_every_seconds", "node" => id.clone()).set(backup_seconds);
-    let mut every = ticks(REPORT_EVERY);
+    let mut every = ticks(REPORT_INTERVAL);
     let mut lags = Lags::default();
     let mut shown = BTreeSet::from([node.id()]);
     loop {

@@ -1,22 +1,22 @@
 //! The watch hub of a node. It sends the changes that the node applies to all watchers, and keeps recent changes.
 //!
-//! After each applied command, the hub receives the events. Once the table with these events is visible to readers,
-//! the hub puts them into one [`Batch`] and queues it for every watcher. The first batch after a quiet time is sent
-//! at once. After that there is at most one batch per [`PACE`], because a message costs more than the events in it.
+//! After each applied command, the hub receives the events. Once the table with these events is visible to readers, the
+//! hub puts them into one [`Batch`] and queues it forevery watcher. The first batch after a quiet time is sent at once.
+//! After that there is at most one batch per [`BATCH_INTERVAL`], because a message costs more than the events in it.
 //!
-//! A watcher [subscribes](Hub::subscribe) with a first revision. It receives the kept events from that revision on,
+//! A watcher [subscribes](Hub::subscribe) with a first revision. It receives the retained events from that revision on,
 //! and then the live ones. A client whose connection was lost can therefore resume where it stopped.
 //!
 //! - No event is lost or repeated between the kept and the live ones: both are handled in one step, under one lock.
 //! - `apply` never waits for a watcher. It only appends the events to a list, and sends them itself only if the
 //!   list holds more than [`DUE_MAX_EVENTS`].
-//! - The kept events are in a persistent data structure, so a subscription costs O(1). The queues hold references
+//! - The retained events are in a persistent data structure, so a subscription costs O(1). The queues hold references
 //!   to batches, not copies.
-//! - A watcher that is [`LAG_MAX_EVENTS`] behind is cut off with [`WatchEnd::Slow`], and its queue is dropped.
+//! - A watcher that lags by [`LAG_MAX_EVENTS`] is disconnected with [`WatchEnd::Slow`], and its queue is dropped.
 //! - A watcher of one worker receives only the revisions that concern this worker. Changes of other workers cost it
 //!   nothing.
-//! - If the table is replaced by a snapshot from a peer, the changes in between are unknown. All watchers are cut
-//!   off with [`WatchEnd::Gap`], and the kept events are dropped.
+//! - If the table is replaced by a snapshot from a peer, the changes in between are unknown. All watchers are
+//!   disconnected with [`WatchEnd::Gap`], and the retained events are dropped.
 //! - All events come from applied log entries, which are committed. An election never revokes them.
 
 use std::cmp::Ordering;
@@ -38,10 +38,10 @@ use tokio::time::sleep;
 pub const HISTORY_MAX_EVENTS: usize = 100_000;
 /// Maximum number of events that wait for one watcher.
 pub const LAG_MAX_EVENTS: usize = 50_000;
-/// Kept events are sent to a watcher in batches of about this size.
+/// Retained events are sent to a watcher in batches of about this size.
 const HISTORY_BATCH_EVENTS: usize = 2048;
 /// Minimum time between two batches.
-const PACE: Duration = Duration::from_millis(10);
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of published events that wait for the next batch. With more, `apply` sends them itself.
 const DUE_MAX_EVENTS: usize = 4096;
 /// Maximum number of watchers of one node. Each agent is a watcher with a connection of its own, so the limit on
@@ -144,10 +144,10 @@ struct UnsentEvents {
     published: Revision,
 }
 
-/// The kept events and the watchers.
+/// The retained events and the watchers.
 #[derive(Default)]
 struct WatchState {
-    /// The kept batches, oldest first.
+    /// The retained batches, oldest first.
     history: Vector<Batch>,
     history_events: usize,
     /// Every event after this revision is kept.
@@ -170,11 +170,12 @@ struct Watcher {
 /// The number of events in the queue.
 struct Waiting {
     events: AtomicUsize,
-    /// The watcher is cut off because it was too far behind.
+    /// The watcher is disconnected because it was too far behind.
     cut_off: AtomicBool,
 }
 
-/// The receiving end of a watcher. It returns the kept events first, then the live ones. Dropping it ends the watch.
+/// The receiving end of a watcher. It returns the retained events first, then the live ones. Dropping it ends the
+/// watch.
 pub struct Subscription {
     hub: Hub,
     id: u64,
@@ -276,7 +277,7 @@ impl Hub {
         loop {
             self.0.due.notified().await;
             self.send_events(&mut self.state());
-            sleep(PACE).await;
+            sleep(BATCH_INTERVAL).await;
         }
     }
 
@@ -296,7 +297,7 @@ impl UnsentEvents {
 }
 
 impl WatchState {
-    /// Queues the events for all watchers that they concern, and keeps them. Removes the oldest kept batches if
+    /// Queues the events for all watchers that they concern, and keeps them. Removes the oldest retained batches if
     /// there are more than [`HISTORY_MAX_EVENTS`].
     fn send_events(&mut self, groups: Vec<Group>) {
         if groups.is_empty() {
@@ -437,8 +438,8 @@ impl Subscription {
 }
 
 impl Subscription {
-    /// Returns the next kept events. Small batches are merged up to [`HISTORY_BATCH_EVENTS`], so that their messages
-    /// are built in one piece of work.
+    /// Returns the next retained events. Small batches are merged up to [`HISTORY_BATCH_EVENTS`], so that their
+    /// messages are built in one piece of work.
     fn next_kept(&mut self) -> Option<Batch> {
         let first = self.history.pop_front()?;
         let mut events = events_of(&first);
@@ -662,7 +663,7 @@ mod tests {
         assert!(matches!(next(0), Ok(WatchMessage::EventBatch(_))));
         assert!(matches!(next(0), Ok(WatchMessage::Proven(Revision(1)))));
         assert!(matches!(next(1), Ok(WatchMessage::Proven(Revision(1)))));
-        // Kept events come before it too.
+        // Retained events come before it too.
         let mut again = hub.subscribe(Revision(1), None).unwrap();
         hub.prove(Revision(1));
         let mut next = || again.next().now_or_never().unwrap();
@@ -701,9 +702,9 @@ mod tests {
         assert_eq!(received(1).await, [[1]]);
         assert!(received(2).await.is_empty());
         assert!(received(3).await.is_empty());
-        sleep(PACE * 3 / 2).await;
+        sleep(BATCH_INTERVAL * 3 / 2).await;
         assert_eq!(received(4).await, [[2, 3]], "4 is in the next batch");
-        sleep(PACE * 10).await;
+        sleep(BATCH_INTERVAL * 10).await;
         assert_eq!(received(5).await, [[4], [5]]);
     }
 

@@ -12,8 +12,7 @@
 //!
 //! - The *incarnation* is a random id, chosen when the directory is created. Peers use it to detect a
 //!   node that lost its disk and started again under the same id.
-//! - The *cluster* line is missing until the node has started or joined a cluster. It never changes
-//!   afterwards.
+//! - The *cluster* line is missing until the node has bootstrapped or joined a cluster. It never changes afterwards.
 //! - The node id is 0 while a node that was started with `--expect` does not have one.
 //! - The checksum covers the lines before it.
 //!
@@ -72,8 +71,8 @@ struct Identity {
 }
 
 impl DataDir {
-    /// Returns whether the directory belongs to a node that has started or joined a cluster. An
-    /// unreadable directory counts as no; opening it reports the error.
+    /// Returns whether the directory belongs to a node that has bootstrapped or joined a cluster. An unreadable
+    /// directory counts as no; opening it reports the error.
     pub fn has_cluster(path: &Path) -> bool {
         let file = path.join(IDENTITY);
         let text = fs::read_to_string(&file);
@@ -84,7 +83,7 @@ impl DataDir {
     /// Opens and locks a directory, or creates it if it does not exist.
     ///
     /// `node_id` is 0 if the caller does not know the id. The directory then keeps the id that it has, and a new
-    /// directory has none. The next call with an id sets it for good.
+    /// directory has none. The next call with an id sets it permanently.
     ///
     /// Errors:
     ///
@@ -238,8 +237,7 @@ impl DataDir {
         guard(&self.proposal).clone()
     }
 
-    /// Stores a proposal, and returns once it is durable. A node accepts one proposal in its life: another one is
-    /// an error.
+    /// Stores a proposal, and returns once it is durable. A node accepts at most one proposal: another one is an error.
     pub fn accept_proposal(&self, proposal: &Proposal) -> Result<(), StoreError> {
         let mut held = guard(&self.proposal);
         match &*held {

@@ -6,14 +6,14 @@
 //!
 //! The file consists of two slots of one page each. Each slot has a sequence number and a checksum, and
 //! the valid slot with the highest number counts. After each flush of the log, the writer updates the
-//! current slot. It syncs the slot after [`SYNC_EVERY`], or at once if the vote changed. After each
+//! current slot. It syncs the slot after [`SYNC_INTERVAL`], or at once if the vote changed. After each
 //! sync, the other slot becomes the current one.
 //!
 //! - There is always one synced slot that is not being written, so an interrupted write cannot destroy
 //!   both.
 //! - The mark is never ahead of the log. It is lowered durably before entries are truncated.
 //! - If only the process is killed, the mark is complete. After a power failure it can lack the entries
-//!   of the last [`SYNC_EVERY`].
+//!   of the last [`SYNC_INTERVAL`].
 
 use std::fs::File;
 use std::io;
@@ -26,7 +26,7 @@ use super::codec::{Ballot, Position};
 use super::files::{open_or_create, sync_dir};
 
 /// Longest time between a write to the mark and its sync.
-const SYNC_EVERY: Duration = Duration::from_millis(50);
+const SYNC_INTERVAL: Duration = Duration::from_millis(50);
 const SLOT_BYTES: u64 = 4096;
 const MAGIC: &[u8; 4] = b"PWMK";
 const VERSION: u8 = 2;
@@ -166,7 +166,7 @@ impl HighWaterMark {
 
     /// Returns the remaining time until the next sync, or `None` if everything is synced.
     pub fn due(&self) -> Option<Duration> {
-        self.unsynced.map(|since| SYNC_EVERY.saturating_sub(since.elapsed()))
+        self.unsynced.map(|since| SYNC_INTERVAL.saturating_sub(since.elapsed()))
     }
 
     /// Lowers the marked entry to the one in `marked` if it was higher. Returns once this is durable.

@@ -20,8 +20,8 @@
 //!
 //! Errors are handled in two ways:
 //!
-//! - A file that is damaged, missing or inconsistent with the others prevents the start. The
-//!   [`StoreError`] names the file and the way out.
+//! - A file that is damaged, missing or inconsistent with the others prevents the start. The [`StoreError`] names the
+//!   file and the remedy.
 //! - A failed write or sync ends the process ([`fatal`]), because the state of the disk is then
 //!   unknown.
 //!
@@ -32,7 +32,7 @@
 //!   without changing the format.
 //! - The newest good snapshot ends at or after the entry where the log begins, so no entries are
 //!   missing between them.
-//! - This module does not depend on openraft; `portwarden_raft` implements openraft's traits on top of it.
+//! - This crate does not depend on openraft; `portwarden_raft` implements openraft's traits on top of it.
 //!
 //! All functions block on the disk, except the `async` ones. Only this layer may use operating system
 //! threads, file times and randomness that the async runtime does not control.

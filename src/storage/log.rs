@@ -405,16 +405,16 @@ impl LogStore {
 
     /// Waits until the log can accept entries from a leader.
     pub async fn wait_for_follower_capacity(&self) {
-        self.drained_to(UNFLUSHED_FOLLOWER_MAX_BYTES).await;
+        self.wait_for_unflushed_at_most(UNFLUSHED_FOLLOWER_MAX_BYTES).await;
     }
 
     /// Waits until this node can append entries of its own.
     pub async fn room(&self) {
-        self.drained_to(UNFLUSHED_MAX_BYTES).await;
+        self.wait_for_unflushed_at_most(UNFLUSHED_MAX_BYTES).await;
     }
 
     /// Waits until at most `bytes` of payloads wait for the disk.
-    async fn drained_to(&self, bytes: usize) {
+    async fn wait_for_unflushed_at_most(&self, bytes: usize) {
         loop {
             let flushed = self.shared.state.flushed.notified();
             if self.index().tail.unflushed_bytes <= bytes {
@@ -845,13 +845,13 @@ impl Writer {
         self.or_exit(done);
     }
 
-    /// Returns the value, or ends the process if the disk failed.
+    /// Returns the value, or exits the process if the disk failed.
     fn or_exit<T, E: std::fmt::Display>(&self, result: Result<T, E>) -> T {
         result.unwrap_or_else(|error| failed(&self.path, &error))
     }
 }
 
-/// Ends the process because the log cannot be read or written.
+/// Exits the process because the log cannot be read or written.
 fn failed(path: &Path, error: &dyn std::fmt::Display) -> ! {
     let error = error.to_string();
     if error.contains("corrupt") {

@@ -5,7 +5,7 @@
 //!
 //! - The log is purged only up to the *older* of the two newest snapshots, so the node can recover if
 //!   the newest one is damaged. With a single snapshot, nothing is purged.
-//! - A snapshot from a peer replaces all others, so it is sufficient by itself.
+//! - A snapshot from a peer replaces all others, so it is sufficient on its own.
 //! - The newest good snapshot ends at or after the entry where the log begins. Otherwise entries are
 //!   missing, and the start fails with [`StoreError::Gap`].
 

@@ -14,7 +14,7 @@ const SLED_CACHE_BYTES: u64 = 32 << 20;
 /// After a process ends, sled's own lock can remain for a moment. Opening is retried, because the lock
 /// of the data directory already excludes other processes.
 const OPEN_TRIES: u32 = 200;
-const OPEN_PAUSE: Duration = Duration::from_millis(10);
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Creates the database if there is none. sled writes its first files in several steps, and cannot open
 /// the result if a crash interrupts them. Therefore the database is created under a temporary name, and
@@ -51,7 +51,7 @@ pub(super) fn open_sled(path: &Path) -> Result<sled::Db, StoreError> {
         tries += 1;
         match config.open() {
             Err(sled::Error::Io(error)) if is_locked(&error) && tries < OPEN_TRIES => {
-                std::thread::sleep(OPEN_PAUSE);
+                std::thread::sleep(OPEN_RETRY_DELAY);
             }
             opened => return opened.map_err(StoreError::sled(path, "cannot be opened")),
         }

@@ -46,9 +46,8 @@ pub(super) fn verify() -> Result<(), StoreError> {
 /// sysexits.h).
 pub const FATAL_EXIT: c_int = 74;
 
-/// Ends the process at once after an error that leaves the state of the disk unknown. Requests in
-/// flight get no response, so their outcome is unknown to the clients. No destructor runs, and nothing
-/// more is written.
+/// Exits the process at once after an error that leaves the state of the disk unknown. Requests in flight get no
+/// response, so their outcome is unknown to the clients. No destructor runs, and nothing more is written.
 pub fn fatal(what: &str, error: &dyn std::fmt::Display) -> ! {
     tracing::error!(%error, "{what}; the process exits");
     exit_at_once(FATAL_EXIT, &format!("{what}: {error}; the process exits"))

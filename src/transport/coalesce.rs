@@ -1,4 +1,4 @@
-//! Combines the small writes of a connection into fewer, larger ones.
+//! Coalesces the small writes of a connection into fewer, larger ones.
 //!
 //! The HTTP/2 library flushes a connection as soon as one stream has written something. With many calls in flight,
 //! every response would then be a write of its own, and so a packet of its own. A packet costs more than the response
@@ -132,7 +132,7 @@ pub fn channel_to(
             Ok::<_, Box<dyn Error + Send + Sync>>(TokioIo::new(Coalesced::new(socket)))
         }
     });
-    // tonic's own timeout has no error that shows that there was no connection. So the connector has the limit.
+    // tonic's own timeout has no error that shows that there was no connection. So the connector has the timeout.
     endpoint.clone().connect_timeout(Duration::MAX).connect_with_connector_lazy(connector)
 }
 

@@ -85,8 +85,8 @@ pub fn is_tls_mismatch(error: &str) -> bool {
         .any(|text| error.contains(text))
 }
 
-/// Whether an error contains a text of [`describe_cause`] about an endpoint that cannot be reached: nobody listens there,
-/// or its name cannot be resolved.
+/// Whether an error contains a text of [`describe_cause`] about an endpoint that cannot be reached: the connection is
+/// refused, or its name cannot be resolved.
 pub fn is_unreachable(error: &str) -> bool {
     [REFUSED, UNRESOLVED].iter().any(|text| error.contains(text))
 }

@@ -2,7 +2,7 @@
 //!
 //! - [`coalesce`] opens gRPC channels, and combines small writes into larger ones.
 //! - [`tls`] encrypts connections, and verifies the certificate of the server.
-//! - [`reloaded`] reads certificates and access tokens again after their files have changed.
+//! - [`reloaded`] reloads certificates and access tokens after their files have changed.
 //! - [`error`] finds the cause of a failed call.
 //!
 //! The Rust client depends on this crate, so it contains nothing that only a listener needs. That code is in

@@ -1,4 +1,4 @@
-//! Values that are built from files, and built again after the files have changed.
+//! Values that are built from files, and reloaded after the files have changed.
 //!
 //! Certificates and access tokens can therefore be replaced while a process runs. [`Reloaded::current`] looks for
 //! changes at most once a second. If the changed files cannot be used, the previous value stays in use, and the log
@@ -29,7 +29,7 @@ struct Built<T> {
     value: T,
     versions: Vec<Option<FileVersion>>,
     checked_at: Instant,
-    /// The reason why the changed files cannot be used. It is logged once, although each check tries again.
+    /// The reason why the changed files cannot be used. It is logged once, although each check retries.
     failure: Option<String>,
 }
 

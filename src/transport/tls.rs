@@ -71,8 +71,8 @@ impl ClientTls {
         Reloaded::new(Vec::new(), move || connector(roots.clone(), None)).map(ClientTls)
     }
 
-    /// Performs the handshake with the server at `host`, which is a DNS name or an IP address. The caller must limit
-    /// the time.
+    /// Performs the handshake with the server at `host`, which is a DNS name or an IP address. The caller must set a
+    /// timeout.
     ///
     /// The server checks the client's certificate after the client's part of the handshake. If the server refuses the
     /// certificate, only the first read fails.

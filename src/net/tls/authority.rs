@@ -27,8 +27,8 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 pub const CA_LIFETIME: Duration = DAY.saturating_mul(3650);
 /// How long a certificate is valid, unless an operator chooses another time.
 pub const CERTIFICATE_LIFETIME: Duration = DAY.saturating_mul(365);
-/// Certificates are valid from this long before their creation, because the clocks of machines differ.
-const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
+/// Certificates are valid from this long before their creation, to tolerate clock skew.
+const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 /// A certificate that cannot be created with the given fields.
 #[derive(Debug, thiserror::Error)]
@@ -174,7 +174,7 @@ pub fn is_valid_during(file: &Path, host: &str, time: Range<Duration>) -> bool {
 }
 
 fn limit(params: &mut CertificateParams, now: Duration, lifetime: Duration) {
-    params.not_before = (UNIX_EPOCH + now.saturating_sub(CLOCK_DIFFERENCE)).into();
+    params.not_before = (UNIX_EPOCH + now.saturating_sub(CLOCK_SKEW)).into();
     params.not_after = (UNIX_EPOCH + now + lifetime).into();
 }
 

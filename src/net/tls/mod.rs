@@ -4,8 +4,8 @@
 //! [`ServerTls`] accepts connections. Each side checks the certificate of the other one. [`principal_of`]
 //! reads from a certificate who the caller is.
 //!
-//! Both sides read their files again after a change, at most once a second and only for a new connection. So
-//! certificates can be replaced while a process runs:
+//! Both sides reload their files after a change, at most once a second and only for a new connection. So certificates
+//! can be replaced while a process runs:
 //!
 //! - Write each new file under another name, and then rename it.
 //! - If the changed files cannot be used, the previous certificates stay in use, and the log has the reason.

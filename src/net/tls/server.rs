@@ -82,7 +82,7 @@ impl ServerTls {
         Reloaded::new(watched, move || acceptor(&files)).map(ServerTls)
     }
 
-    /// Performs the handshake with a client, and returns its identity. The caller must limit the time.
+    /// Performs the handshake with a client, and returns its identity. The caller must set a timeout.
     ///
     /// A client without a certificate can connect, and gets no identity. A certificate of another CA is refused.
     pub async fn accept<IO>(&self, io: IO) -> io::Result<(server::TlsStream<IO>, Option<Principal>)>

@@ -1,4 +1,4 @@
-//! The rules by which a node without an id finds or begins its cluster. They have no I/O, so the tests can explore
+//! The rules by which a node without an id finds or bootstraps its cluster. They have no I/O, so the tests can explore
 //! many orders of events. [`super`] explains why the rules are safe.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use portwarden_storage::Proposal;
 pub struct Seeds {
     /// The peer addresses of the first nodes.
     pub addresses: BTreeSet<String>,
-    /// The number of nodes that begin a cluster together.
+    /// The number of nodes that bootstrap a cluster together.
     pub expected: usize,
 }
 
@@ -114,11 +114,11 @@ pub fn before_accepting(own: &str, seeds: &Seeds, reports: &Reports) -> Step {
 /// Decides the next step of a node that has accepted this proposal.
 pub fn after_accepting(proposal: &Proposal, reports: &Reports) -> Step {
     let id = proposal.cluster_id();
-    let has_begun = |report: &Result<Report, String>| {
+    let has_bootstrapped = |report: &Result<Report, String>| {
         report.as_ref().is_ok_and(|report| report.state == NodeState::Member(id.into()))
     };
     // A member takes part in Raft only after all nodes have accepted the proposal.
-    if reports.values().any(has_begun) {
+    if reports.values().any(has_bootstrapped) {
         return Step::Begin;
     }
     let mut reasons = Vec::new();
@@ -207,8 +207,8 @@ fn shared(seeds: &Seeds, reports: &Reports) -> Vec<String> {
     same_node.chain(same_certificate).collect()
 }
 
-/// Describes a proposal that can never begin, because one of its nodes has lost its data directory before all had
-/// accepted it. `None` if a node does not respond: it may be a member of a cluster that has begun.
+/// Describes a proposal that can never become a cluster, because one of its nodes has lost its data directory before
+/// all had accepted it. `None` if a node does not respond: it may be a member of a bootstrapped cluster.
 fn conflict(proposal: &Proposal, reports: &Reports) -> Option<String> {
     let mut accepted = Vec::new();
     let mut is_stuck = false;

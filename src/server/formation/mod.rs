@@ -1,6 +1,7 @@
-//! Finds or begins the cluster of nodes that all have the same configuration: `--join A,B,C --expect 3`, without ids.
+//! Finds or bootstraps the cluster of nodes that all have the same configuration: `--join A,B,C --expect 3`, without
+//! ids.
 //!
-//! A node asks every address in the list for its state, also its own. The address that responds with the node's own
+//! A node probes every address in the list, including its own. The address that responds with the node's own
 //! incarnation is the address of the node. Then it takes one of these steps ([`decision`]):
 //!
 //! - If a member of a cluster responds, the node joins that cluster. The leader chooses its id.
@@ -11,19 +12,19 @@
 //!   as with `--initial-cluster`, see [`bootstrap`](super::bootstrap).
 //! - Otherwise it waits, and logs the reasons.
 //!
-//! There are never two clusters, because a cluster begins only with the consent of every data directory in its
-//! proposal, and each directory accepts one proposal in its life. Suppose that two proposals for the same addresses
-//! begin. Then they have no directory in common, and at each address one directory was lost before the other one was
-//! created, because an address leads to one node at a time. It is the same proposal that has the lost directory at
-//! every address. Otherwise, the proposal `P` would have the older directory at an address A, and `Q` the older one at
-//! B:
+//! There are never two clusters, because a cluster is bootstrapped only with the consent of every data directory in its
+//! proposal, and each directory accepts at most one proposal. Suppose that two proposals for the same addresses both
+//! become clusters. Then they have no directory in common, and at each address one directory was lost before the other
+//! one was created, because an address leads to one node at a time. It is the same proposal that has the lost directory
+//! at every address. Otherwise, the proposal `P` would have the older directory at an address A, and `Q` the older one
+//! at B:
 //!
 //! 1. The older directory at B accepts `Q`, so the newer one at A exists already.
 //! 2. The older directory at B is lost, and the newer one is created.
 //! 3. The older directory at A accepts `P`, so the newer one at B exists already. But the older directory at A was
 //!    lost before step 1.
 //!
-//! So a second cluster can begin only after every data directory of the first one was lost.
+//! So a second cluster can be bootstrapped only after every data directory of the first one was lost.
 //!
 //! This holds for outdated responses too, so the timing does not matter. The tests explore a model of these rules.
 
@@ -57,13 +58,13 @@ use self::peer_service::WaitingNode;
 use super::bootstrap::{Joined, try_to_join};
 use super::{ClusterStart, NodeConfig, NodeId, StartError};
 
-/// Pause between two rounds of questions.
-const ASK_PAUSE: Duration = Duration::from_millis(200);
+/// Delay between two rounds of probes.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a cluster has refused this node.
-const JOIN_PAUSE: Duration = Duration::from_secs(2);
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How often the reasons for waiting are logged.
-const LOG_EVERY: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How long open connections of other nodes can delay the start.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -205,17 +206,17 @@ impl<'a> Search<'a> {
                 Step::Join(members) => match self.join(&members, &reports).await {
                     Ok(found) => return Ok(found),
                     Err(why) => {
-                        sleep(JOIN_PAUSE).await;
+                        sleep(JOIN_RETRY_DELAY).await;
                         vec![format!("cannot join the cluster yet: {why}; {}", self.join_hint())]
                     }
                 },
                 Step::Wait(reasons) => reasons,
             };
-            if logged_at.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
+            if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
                 logged_at = Some(Instant::now());
                 warn!(waiting_for = reasons.join("; "), "this node is in no cluster yet");
             }
-            sleep(ASK_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -243,7 +244,7 @@ impl<'a> Search<'a> {
         Ok(Report { incarnation: answer.incarnation, certificate, state })
     }
 
-    /// The way out if the node can never join.
+    /// Advice for the operator if the node can never join.
     fn join_hint(&self) -> String {
         match self.data.node_id() {
             0 => "the cluster needs a majority for that; only if it has never served, delete the data directories of all \

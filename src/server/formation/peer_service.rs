@@ -19,7 +19,7 @@ pub struct WaitingNode {
     pub incarnation: String,
     pub session: String,
     pub client_endpoint: String,
-    /// `None`: the node has joined a cluster before, and cannot begin another one.
+    /// `None`: the node has joined a cluster before, and cannot bootstrap another one.
     pub seeds: Option<Seeds>,
     pub proposal: Arc<Mutex<Option<Proposal>>>,
 }

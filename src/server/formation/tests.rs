@@ -17,14 +17,14 @@ struct Host {
     incarnation: String,
     accepted: Option<Proposal>,
     /// Whether the node has taken part in Raft, so that it may have voted.
-    has_begun: bool,
+    has_bootstrapped: bool,
     reports: Reports,
 }
 
 impl Host {
     fn with_empty_disk(at: usize, losses: u32) -> Host {
         let incarnation = format!("{at}.{losses}");
-        Host { incarnation, accepted: None, has_begun: false, reports: Reports::new() }
+        Host { incarnation, accepted: None, has_bootstrapped: false, reports: Reports::new() }
     }
 }
 
@@ -59,10 +59,10 @@ impl Model {
     }
 
     fn report(&self, at: usize) -> Report {
-        let Host { incarnation, accepted, has_begun, .. } = &self.hosts[at];
+        let Host { incarnation, accepted, has_bootstrapped, .. } = &self.hosts[at];
         let state = match accepted.as_ref().map(|proposal| proposal.cluster_id().to_string()) {
             None => NodeState::Empty(self.seeds()),
-            Some(cluster) if *has_begun => NodeState::Member(cluster),
+            Some(cluster) if *has_bootstrapped => NodeState::Member(cluster),
             Some(cluster) => NodeState::Accepted(cluster),
         };
         Report { incarnation: incarnation.clone(), certificate: String::new(), state }
@@ -84,7 +84,7 @@ impl Model {
             }
             Event::Act(at) => match self.next_step(at, rule) {
                 Step::Accept(proposal) => self.hosts[at].accepted = Some(proposal),
-                Step::Begin => self.hosts[at].has_begun = true,
+                Step::Begin => self.hosts[at].has_bootstrapped = true,
                 Step::Join(_) | Step::Wait(_) => {}
             },
             Event::Crash(at) => self.hosts[at].reports.clear(),
@@ -106,7 +106,7 @@ impl Model {
 
     /// The clusters in which a node may have voted whose disk still exists.
     fn clusters(&self) -> BTreeSet<&str> {
-        let begun = self.hosts.iter().filter(|host| host.has_begun);
+        let begun = self.hosts.iter().filter(|host| host.has_bootstrapped);
         begun.filter_map(|host| Some(host.accepted.as_ref()?.cluster_id())).collect()
     }
 
@@ -170,7 +170,7 @@ fn three_nodes_begin_one_cluster_or_say_why_not() {
         }
         model.settle(after_accepting);
         assert!(model.clusters().len() <= 1, "seed {seed}: {model:?}");
-        let waiting: Vec<_> = (0..3).filter(|at| !model.hosts[*at].has_begun).collect();
+        let waiting: Vec<_> = (0..3).filter(|at| !model.hosts[*at].has_bootstrapped).collect();
         begun += usize::from(waiting.is_empty());
         assert!(waiting.is_empty() || model.losses > 0, "seed {seed}: {model:?}");
         for at in waiting {

@@ -35,25 +35,25 @@ use crate::Node;
 use crate::probe::PROBE_TIMEOUT;
 
 /// Time after which a check starts if the table has changed, even if there were too few entries.
-const CHECKPOINT_EVERY: Duration = Duration::from_secs(60);
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for a majority of digests, or ten times as long as the leader's own digest took, if that is more.
-const MAJORITY_WAIT: Duration = Duration::from_secs(30);
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the leader waits for the remaining digests once it has a majority, or as long as its own digest took,
 /// if that is more.
-const EXTRA_WAIT: Duration = Duration::from_secs(3);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest wait for the leader's own digest.
-const DIGEST_MAX: Duration = Duration::from_secs(600);
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// The leader pauses this many times as long as its own digest took.
 const REST_FACTOR: u32 = 10;
 
-/// Starts checks while this node leads: after `every_entries` applied entries, or after [`CHECKPOINT_EVERY`].
+/// Starts checks while this node leads: after `every_entries` applied entries, or after [`CHECKPOINT_INTERVAL`].
 pub(crate) async fn run(node: Node, every_entries: u64) {
     let mut last = Instant::now();
     let mut rest = Duration::ZERO;
     while node.runs() {
-        sleep(CHECK_EVERY).await;
+        sleep(CHECK_INTERVAL).await;
         if node.leads().is_none() || last.elapsed() < rest || node.refuses_growth().is_some() {
             continue;
         }
@@ -64,7 +64,7 @@ pub(crate) async fn run(node: Node, every_entries: u64) {
         }
         let applied = table.applied.map_or(0, |at| at.index);
         let entries = applied.saturating_sub(latest.map_or(0, |taken| taken.at.0));
-        if entries < every_entries && last.elapsed() < CHECKPOINT_EVERY {
+        if entries < every_entries && last.elapsed() < CHECKPOINT_INTERVAL {
             continue;
         }
         drop(table);
@@ -87,13 +87,13 @@ async fn round(node: &Node, before: Option<CommandAt>) -> Result<Duration, Strin
     let began = Instant::now();
     let mut latest = node.inner.health.consistency.subscribe();
     let newer = |taken: &Option<Taken>| taken.map(|taken| taken.at) > before;
-    let own = match timeout(DIGEST_MAX, latest.wait_for(newer)).await {
+    let own = match timeout(DIGEST_TIMEOUT, latest.wait_for(newer)).await {
         Ok(Ok(taken)) => taken.ok_or("no digest")?,
         _ => return Err("this node's own digest was not ready in time".into()),
     };
     let hashing = began.elapsed();
-    let wait = MAJORITY_WAIT.max(hashing * REST_FACTOR);
-    let extra_wait = EXTRA_WAIT.max(hashing);
+    let wait = MAJORITY_TIMEOUT.max(hashing * REST_FACTOR);
+    let extra_wait = STRAGGLER_TIMEOUT.max(hashing);
     let Taken { at: (entry, command), revision, digest } =
         collect_digests(node, own, wait, extra_wait).await;
     propose(Checkpoint::Compare { entry, command, revision, digest }).await?;
@@ -134,7 +134,7 @@ async fn collect_digests(node: &Node, own: Taken, wait: Duration, extra_wait: Du
             }
             return most;
         }
-        sleep(CHECK_EVERY).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 

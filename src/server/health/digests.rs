@@ -25,7 +25,7 @@ pub const DISAGREES_EXIT: i32 = 70;
 const MARKER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum time for which a node reports that it differed. The comparisons that it replays at the start agree at
 /// once, and prove little.
-const SHOWN_MIN: Duration = Duration::from_secs(600);
+const MARKER_TTL: Duration = Duration::from_secs(600);
 /// Name of the marker file in the data directory. It contains the reason why the last process exited.
 const MARKER_FILE: &str = "differed";
 /// Number of digests that are kept for later comparisons.
@@ -198,7 +198,7 @@ impl ConsistencyCheck {
 
     /// Removes the marker once the table has agreed for long enough.
     fn remove_marker(&self) {
-        let shown = self.0.began.elapsed() >= SHOWN_MIN;
+        let shown = self.0.began.elapsed() >= MARKER_TTL;
         if shown && self.0.has_marker.swap(false, Ordering::Relaxed) {
             show_differed(self.0.node, false);
             let marker = self.0.marker.clone();
@@ -319,7 +319,7 @@ mod tests {
         differed(1);
         consistency.on_verdict(Verdict::Agrees(Revision(5)));
         differed(1);
-        tokio::time::advance(SHOWN_MIN).await;
+        tokio::time::advance(MARKER_TTL).await;
         consistency.on_verdict(Verdict::Unknown);
         differed(1);
         consistency.on_verdict(Verdict::Agrees(Revision(6)));

@@ -11,16 +11,16 @@ use crate::probe::PROBE_TIMEOUT;
 use crate::ticks::ticks;
 
 /// How often a node checks its own disk.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the leader probes the other members.
-const PROBE_EVERY: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node checks whether it has become the leader. A new leader probes the others at once.
-const LEADER_CHECK_EVERY: Duration = Duration::from_millis(100);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Checks the node's own disk while Raft runs.
 pub(crate) async fn run(node: Node) {
     let id = node.id().to_string();
-    let mut every = ticks(CHECK_EVERY);
+    let mut every = ticks(CHECK_INTERVAL);
     while node.runs() {
         every.tick().await;
         let space = node.inner.health.space.clone();
@@ -34,7 +34,7 @@ pub(crate) async fn run(node: Node) {
 
 /// Probes the disk space of the other members while this node leads.
 pub(crate) async fn probe_others(node: Node) {
-    let mut every = ticks(LEADER_CHECK_EVERY);
+    let mut every = ticks(LEADER_CHECK_INTERVAL);
     let mut probed_at: Option<Instant> = None;
     while node.runs() {
         every.tick().await;
@@ -43,7 +43,7 @@ pub(crate) async fn probe_others(node: Node) {
             probed_at = None;
             continue;
         }
-        if probed_at.is_some_and(|at| at.elapsed() < PROBE_EVERY) {
+        if probed_at.is_some_and(|at| at.elapsed() < PROBE_INTERVAL) {
             continue;
         }
         let now = Instant::now();

@@ -1,4 +1,4 @@
-//! Disk space: what a node and the cluster do when disks fill up.
+//! Disk space: the behaviour of a node and of the cluster when disks fill up.
 //!
 //! Every node checks the file system of its own data directory. If less space is free than the limit
 //! (`--low-space`), the node is *low*. It reports that in its status and to its peers. When the disk is full, it
@@ -12,7 +12,7 @@
 //! Releases, confirmations and renewals still work then.
 //!
 //! A new leader has not probed the other voters yet. It must not refuse allocations for that reason. So a voter
-//! without a response counts as having space for [`RESPONSE_MAX_AGE`], from the first probe or from its last
+//! without a response counts as having space for [`RESPONSE_TTL`], from the first probe or from its last
 //! response.
 //!
 //! A low minority does not stop the cluster. These nodes continue while their disks accept the log, and exit when
@@ -29,7 +29,7 @@ use portwarden_table::{Command, Growth, Properties, State, Target};
 use tokio::time::Instant;
 
 /// Time without a response after which a member no longer counts as having space.
-const RESPONSE_MAX_AGE: Duration = Duration::from_secs(10);
+const RESPONSE_TTL: Duration = Duration::from_secs(10);
 /// How long a refused client is asked to wait. An operator has to free space first.
 pub const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The reserve file has the size of the limit divided by this number.
@@ -158,7 +158,7 @@ fn refusal(
         .map(|(id, room)| format!("node {id} has {} bytes free", room.free_bytes))
         .collect();
     let may_have_space = |(_, (room, at)): &&(NodeId, (Option<DiskSpace>, Instant))| {
-        !room.is_some_and(|room| room.low) && now.saturating_duration_since(*at) < RESPONSE_MAX_AGE
+        !room.is_some_and(|room| room.low) && now.saturating_duration_since(*at) < RESPONSE_TTL
     };
     if low.is_empty() || voters.iter().filter(may_have_space).count() > voters.len() / 2 {
         return None;
@@ -196,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn growth_needs_majority_with_space_once_a_disk_is_low() {
         let now = Instant::now();
-        let long_ago = now.checked_sub(RESPONSE_MAX_AGE).unwrap();
+        let long_ago = now.checked_sub(RESPONSE_TTL).unwrap();
         let enough = Some(DiskSpace { free_bytes: 100, low: false });
         let low = Some(DiskSpace { free_bytes: 7, low: true });
         let refused = |known: [(Option<DiskSpace>, Instant); 3]| {
@@ -232,7 +232,7 @@ mod tests {
             space.known().probing_since = Some(now);
             space.known().others.extend(latest.map(|(id, room)| (id, (room, now))));
             assert_eq!(space.refusal(1, &voters), None, "not all have responded yet");
-            tokio::time::advance(RESPONSE_MAX_AGE).await;
+            tokio::time::advance(RESPONSE_TTL).await;
             assert!(space.refusal(1, &voters).is_some(), "the others had time to respond");
         }
         // A learner's disk does not count.

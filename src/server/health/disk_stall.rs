@@ -1,4 +1,4 @@
-//! Disk stalls: what a node does if its disk accepts no log entries, or too few.
+//! Disk stalls: the behaviour of a node whose disk accepts no log entries, or too few.
 //!
 //! A short stall has no effect on clients. A majority of the other nodes commits new entries, and this node applies
 //! them too. Most stalls end soon.
@@ -18,20 +18,20 @@ use tracing::{info, warn};
 use crate::Node;
 use crate::ticks::ticks;
 
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The disk counts as stalled if it has accepted nothing for this long.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Watches the disk while Raft runs.
 pub(crate) async fn run(node: Node, log: LogStore) {
     let id = node.id().to_string();
-    let mut every = ticks(CHECK_EVERY);
+    let mut every = ticks(CHECK_INTERVAL);
     let mut stalled = false;
     while node.runs() {
         every.tick().await;
         let waits = log.oldest_pending_write_age();
         gauge!("portwarden_log_waits_seconds", "node" => id.clone()).set(waits.as_secs_f64());
-        let was_stalled = mem::replace(&mut stalled, waits >= STALLED_AFTER);
+        let was_stalled = mem::replace(&mut stalled, waits >= STALL_TIMEOUT);
         match (was_stalled, stalled) {
             (false, true) => warn!(?waits, "the disk accepts no log entries"),
             (true, false) => info!("the disk accepts log entries again"),

@@ -11,7 +11,7 @@ use tracing::{info, warn};
 /// A follower counts as lagging if it is more entries than this behind the leader.
 pub(crate) const LAG_PROBLEM_ENTRIES: u64 = 1000;
 /// Minimum time between two messages about the same follower.
-const MESSAGE_EVERY: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// For each follower that lags: the time of the last message about it, and its lag at that time.
 #[derive(Default)]
@@ -47,7 +47,7 @@ impl Lags {
         }
         let message = match self.0.get(&member) {
             None => Message::Behind,
-            Some((last_message, before)) if now - *last_message >= MESSAGE_EVERY => {
+            Some((last_message, before)) if now - *last_message >= LOG_INTERVAL => {
                 Message::StillBehind { before: *before }
             }
             Some(_) => return None,

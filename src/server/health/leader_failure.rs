@@ -7,10 +7,10 @@
 //!
 //! - the stream of log entries from the leader has ended;
 //! - a peer requests a pre-vote;
-//! - every [`CHECK_EVERY`], because there may have been no stream.
+//! - every [`CHECK_INTERVAL`], because there may have been no stream.
 //!
-//! If the leader is gone, the follower no longer refuses votes for its sake. The voters then start elections one
-//! after the other, in the order of their ids and [`ELECTION_SPACING`] apart, so that they do not compete. Each
+//! If the leader is gone, the follower no longer rejects votes because of its lease. The voters then start elections
+//! one after the other, in the order of their ids and [`ELECTION_INTERVAL`] apart, so that they do not compete. Each
 //! election begins with a pre-vote.
 //!
 //! These are openraft's normal elections, only earlier. A follower that still receives messages from the leader
@@ -28,9 +28,9 @@ use tracing::{info, warn};
 use crate::Node;
 
 /// How often a follower checks the leader if nothing else indicates a failure.
-const CHECK_EVERY: Duration = Duration::from_millis(300);
+const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// Time between the elections of two voters, and between two attempts of one voter.
-const ELECTION_SPACING: Duration = Duration::from_millis(50);
+const ELECTION_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of attempts. After them, the normal election timeout applies.
 const ATTEMPTS: u32 = 8;
 
@@ -42,7 +42,7 @@ pub(crate) async fn watch(node: Node) {
         tokio::select! {
             () = network.closed() => return,
             () = network.leader_suspected() => {}
-            () = sleep(CHECK_EVERY) => {}
+            () = sleep(CHECK_INTERVAL) => {}
         }
         network.check_removed();
         start_election_if_failed(&node, &mut logged).await;
@@ -75,7 +75,7 @@ async fn start_election_if_failed(node: &Node, logged: &mut Option<Vote>) {
         return;
     }
     let before = voters().filter(|id| *id < node.id()).count() as u32;
-    sleep(ELECTION_SPACING * before).await;
+    sleep(ELECTION_INTERVAL * before).await;
     for _ in 0..ATTEMPTS {
         if raft.metrics().borrow_watched().vote != seen.vote {
             return;
@@ -83,6 +83,6 @@ async fn start_election_if_failed(node: &Node, logged: &mut Option<Vote>) {
         if let Err(error) = raft.trigger().elect(true).await {
             return warn!(%error, "cannot start an election");
         }
-        sleep(ELECTION_SPACING).await;
+        sleep(ELECTION_INTERVAL).await;
     }
 }

@@ -14,10 +14,10 @@
 //! - The leader became a member after the copy was made, so this node does not know it.
 //! - A virtual machine returns to an earlier state while this process runs, so there is no start.
 //!
-//! A single member must not be able to stop this node with a false response. So the node believes a leader only if a
-//! majority of the other voters is in the same term, and no member is in a later one. In a cluster of three, both
-//! other nodes must therefore respond. If a member claims to lead and to have an entry that this node lacks, but too
-//! few others respond, then it would be wrong to start and wrong to end. So the node waits, and asks again.
+//! A single member must not be able to stop this node with a false response. So the node trusts a leader only if a
+//! majority of the other voters is in the same term, and no member is in a later one. In a cluster of three, both other
+//! nodes must therefore respond. If a member claims to lead and to have an entry that this node lacks, but too few
+//! others respond, then neither starting nor exiting is safe. So the node waits, and asks again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,10 +30,10 @@ use tracing::warn;
 use crate::probe::{PROBE_TIMEOUT, Probed};
 use crate::{Node, NodeId, StartError};
 
-/// Maximum number of attempts. The node tries again if a member did not respond in time and no leader was found.
+/// Maximum number of attempts. The node retries if a member did not respond in time and no leader was found.
 const ATTEMPTS: u32 = 4;
 /// Pause while a single member claims that this node lacks an entry.
-const CLAIM_PAUSE: Duration = Duration::from_secs(1);
+const CLAIM_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member that has responded, and its response.
 type Answer<'a> = (NodeId, &'a peer::ProbeResponse);
@@ -73,7 +73,7 @@ pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
                     "this node may have an outdated data directory; it waits until more members respond"
                 );
             }
-            sleep(CLAIM_PAUSE).await;
+            sleep(CLAIM_PROBE_INTERVAL).await;
             continue;
         }
         let silent = all.iter().filter(|(_, answer)| answer.is_none()).map(|(id, _)| *id);

@@ -1,7 +1,7 @@
 //! Statistics of the table, for metrics and for the status: free ports, full ranges, lost workers and so on.
 //!
 //! They are counted on a copy of the table in the background, at a cost proportional to the number of workers.
-//! Concurrent callers share one result. For a large table, a result is valid for [`LARGE_EVERY`].
+//! Concurrent callers share one result. For a large table, a result is valid for [`LARGE_TABLE_TTL`].
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// With more workers than this, the table counts as large.
 const SMALL_WORKERS: usize = 1000;
-const LARGE_EVERY: Duration = Duration::from_secs(1);
+const LARGE_TABLE_TTL: Duration = Duration::from_secs(1);
 /// A range is nearly full if less than this part of it is free: a tenth.
 const NEARLY_FULL_DIVISOR: u32 = 10;
 
@@ -159,7 +159,7 @@ impl StatsCache {
         let (known, at) = &*newest;
         let state = now();
         let large = state.worker_count() > SMALL_WORKERS;
-        let still_valid = large && at.is_some_and(|at| at.elapsed() < LARGE_EVERY);
+        let still_valid = large && at.is_some_and(|at| at.elapsed() < LARGE_TABLE_TTL);
         if known.revision != state.revision
             && !still_valid
             && let Ok(stats) = blocking(move || TableStats::of(&state)).await
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!(cache.of(|| state.clone()).await.free, 2);
         (2..=SMALL_WORKERS).for_each(|i| register(&mut state, &format!("w{i}"), 1));
         assert_eq!(cache.of(|| state.clone()).await.free, 2, "the last result is still valid");
-        tokio::time::advance(LARGE_EVERY).await;
+        tokio::time::advance(LARGE_TABLE_TTL).await;
         assert_eq!(cache.of(|| state.clone()).await.free, 1 + SMALL_WORKERS as u64);
     }
 }

@@ -25,7 +25,7 @@ pub enum MemberChange {
     Transfer { id: NodeId },
     /// Raises the feature level of the cluster. All members must support the new level.
     FeatureLevel { level: u32 },
-    /// Sets the number of voters that the leader keeps by itself. A value that is `None` stays.
+    /// Sets the number of voters that the leader maintains automatically. A value that is `None` stays.
     Size { voters: Option<u32>, replace_after: Option<Millis> },
 }
 

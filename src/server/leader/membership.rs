@@ -1,20 +1,20 @@
 //! Changes of the cluster membership. The leader makes them, one at a time.
 //!
 //! A new node joins as a learner, which receives the log but has no vote. Once it has caught up, an operator or the
-//! leader ([`sizing`](super::sizing)) promotes it to a voter. A removed member leaves for good: its id is never used again.
+//! leader ([`sizing`](super::sizing)) promotes it to a voter. Removal is permanent: its id is never used again.
 //!
 //! - Every change names the membership on which it is based. If two operators make changes at the same time, the
 //!   second change is decided again on the result of the first.
 //! - Adding or removing a voter takes two log entries, with a joint configuration in between (Raft dissertation,
 //!   section 4.3). If a leader fails between the two, the next leader finishes the change.
-//! - A member that an operator has added is *pending* until its node has contacted the leader. Then the incarnation
-//!   of the node is written into the membership. It binds the id to that data directory for good.
+//! - A member that an operator has added is *pending* until its node has contacted the leader. Then the incarnation of
+//!   the node is written into the membership. It binds the id to that data directory permanently.
 //! - With TLS, the membership also binds the id to the name in the certificate that the member's address shows. If a
 //!   cluster begins to use TLS, its first leader reads these names.
 //! - Leadership is transferred only to a live voter that has the whole log. From the start of the transfer until
 //!   another node leads, openraft's leader refuses writes.
-//! - If a change may or may not be in the log, the result is [`CallError::Unknown`], as for every write. Each
-//!   change is safe to repeat: a change that is already done succeeds.
+//! - If a change may or may not be in the log, the result is [`CallError::Unknown`], as forevery write. Each change is
+//!   idempotent: a change that is already done succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,53 +31,53 @@ use tonic::Status;
 use tracing::{info, warn};
 
 pub use super::member_change::{MEMBERS_MAX, MemberChange, NotChanged, PROMOTE_LAG_MAX_ENTRIES};
-use super::membership_view::{LIVE_WITHIN, MembershipView};
+use super::membership_view::{LIVENESS_TIMEOUT, MembershipView};
 use crate::outcome::{CallError, write_error};
 use crate::probe::PROBE_TIMEOUT;
 use crate::ticks::ticks;
 use crate::{Deadline, Node, bootstrap};
 
 /// How often the leader checks the membership for unfinished changes and incomplete records.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a node tries to join again through one member, before it tries the next one.
-const JOIN_AGAIN_MAX: Duration = Duration::from_secs(5);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the leader requests the client addresses of all members.
-const ASK_ALL_EVERY: Duration = Duration::from_secs(2);
+const PROBE_ALL_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between two checks of a learner's progress.
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a change waits for other changes to finish.
-const OTHERS_MAX: Duration = Duration::from_secs(3);
+const CONCURRENT_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a promotion waits for a pending member to join.
-const JOIN_MAX: Duration = Duration::from_secs(2);
+const PENDING_JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that is kept free before the caller's deadline, so that an error with details still arrives.
-const ANSWER_MARGIN: Duration = Duration::from_millis(300);
-/// Timeout of a change that the leader makes by itself.
-pub(super) const TIDY_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_MARGIN: Duration = Duration::from_millis(300);
+/// Timeout of an automatic membership change.
+pub(super) const AUTOMATIC_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the leader waits before it logs the same problem again.
-const LOG_AGAIN_AFTER: Duration = Duration::from_secs(30);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum length of an address in a request to join. A host name has at most 253 bytes.
 const ADDRESS_MAX_BYTES: usize = 260;
 /// How long a request to join may take. The joining node then sends it again.
-const HANDLE_JOIN_MAX: Duration = Duration::from_secs(4);
+const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a stopping leader waits for another node to take over.
-const HAND_OVER_MAX: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number and interval of attempts to notify a node that it was removed.
 const NOTIFY_ATTEMPTS: u32 = 10;
-const NOTIFY_PAUSE: Duration = Duration::from_millis(300);
+const NOTIFY_INTERVAL: Duration = Duration::from_millis(300);
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Changes the membership. Works only on the leader. A change that is already done succeeds. If another change
-    /// is in progress, this one waits for up to [`OTHERS_MAX`], and is then decided on the new membership.
+    /// Changes the membership. Works only on the leader. A change that is already done succeeds. If another change is
+    /// in progress, this one waits for up to [`CONCURRENT_CHANGE_TIMEOUT`], and is then decided on the new membership.
     pub async fn change_members(
         &self,
         change: MemberChange,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        let until = (Instant::now() + OTHERS_MAX).min(deadline - ANSWER_MARGIN);
+        let until = (Instant::now() + CONCURRENT_CHANGE_TIMEOUT).min(deadline - RESPONSE_MARGIN);
         loop {
             match self.try_change(&change, deadline).await {
-                Err(NotChanged::UnderWay) if Instant::now() < until => sleep(CHECK_EVERY).await,
+                Err(NotChanged::UnderWay) if Instant::now() < until => sleep(CHECK_INTERVAL).await,
                 decided => return decided,
             }
         }
@@ -113,7 +113,7 @@ impl Node {
         let membership_view = self.membership_view();
         let certificate = &member.certificate;
         let has_same = |(other, held): &(NodeId, &Member)| {
-            // A node that has lost its data directory has the address and the certificate of its earlier self.
+            // A node that has lost its data directory has the address and the certificate of its former member.
             let is_elsewhere = held.peer != member.peer;
             let has_same = !certificate.is_empty() && held.certificate == *certificate;
             *other != id && has_same && is_elsewhere
@@ -168,7 +168,7 @@ impl Node {
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         let at = membership_view.at();
-        match timeout_at(deadline, self.raft_comes_to(|now| now.last_applied >= at)).await {
+        match timeout_at(deadline, self.wait_for_raft(|now| now.last_applied >= at)).await {
             Ok(true) => Ok(()),
             _ => Err(CallError::Unknown("the membership is not committed yet".into()).into()),
         }
@@ -176,7 +176,7 @@ impl Node {
 
     async fn promote(&self, id: NodeId, deadline: Deadline) -> Result<(), NotChanged> {
         // A node that has just been started joins within a moment, so wait for it.
-        let until_joined = (Instant::now() + JOIN_MAX).min(deadline - ANSWER_MARGIN);
+        let until_joined = (Instant::now() + PENDING_JOIN_TIMEOUT).min(deadline - RESPONSE_MARGIN);
         loop {
             let membership_view = self.membership_view();
             let member = membership_view.member(id)?;
@@ -191,21 +191,21 @@ impl Node {
             }
             if lag <= PROMOTE_LAG_MAX_ENTRIES && live && !pending {
                 info!(id, lag, "promoting a member");
-                // A node that has lost its data directory replaces its earlier self: both have one certificate, and must
-                // not have two votes.
-                let is_old_self = |other: &NodeId| {
+                // A node that has lost its data directory replaces its former member: both have one certificate, and
+                // must not have two votes.
+                let is_predecessor = |other: &NodeId| {
                     membership_view.member(*other).is_ok_and(|held| held.peer == member.peer)
                 };
                 let mut voters = membership_view.voters();
-                voters.retain(|other| !is_old_self(other));
+                voters.retain(|other| !is_predecessor(other));
                 voters.insert(id);
                 let change = ChangeMembers::ReplaceAllVoters(voters);
                 return self.change(&membership_view, change, deadline).await;
             }
-            if Instant::now() + ANSWER_MARGIN >= deadline {
+            if Instant::now() + RESPONSE_MARGIN >= deadline {
                 return Err(NotChanged::Lagging { id, lag });
             }
-            sleep(CATCH_UP_PAUSE).await;
+            sleep(CATCH_UP_POLL_INTERVAL).await;
         }
     }
 
@@ -227,7 +227,7 @@ impl Node {
             self.keeps_majority(id, &left, deadline).await?;
         }
         if id == self.id() {
-            // This leader cannot remove itself. It hands over, and the client repeats the request at the next leader.
+            // This leader cannot remove itself. It transfers the leadership, and the client retries at the next leader.
             let to = self.successor(deadline).await?;
             self.hand_over_to(to).await;
             return Err(CallError::NotLeader { leader: Some(to) }.into());
@@ -261,7 +261,7 @@ impl Node {
         }
         info!(to = id, "transferring leadership at an operator's request");
         self.hand_over_to(id).await;
-        let led = self.raft_comes_to(|now| now.current_leader == Some(id));
+        let led = self.wait_for_raft(|now| now.current_leader == Some(id));
         match timeout_at(deadline, led).await {
             Ok(_) => Ok(()),
             Err(_) => Err(CallError::Unknown("the member did not take over in time".into()).into()),
@@ -281,8 +281,8 @@ impl Node {
             warn!(successor, error = %e, "cannot transfer leadership");
             return;
         }
-        let handed_over = self.raft_comes_to(|now| now.state != ServerState::Leader);
-        if timeout(HAND_OVER_MAX, handed_over).await.is_err() {
+        let handed_over = self.wait_for_raft(|now| now.state != ServerState::Leader);
+        if timeout(TRANSFER_TIMEOUT, handed_over).await.is_err() {
             warn!(successor, "the successor did not take over in time; an election follows");
         }
     }
@@ -365,14 +365,14 @@ impl Node {
         Ok(())
     }
 
-    /// Returns whether the cluster keeps its number of voters by itself.
+    /// Returns whether the cluster maintains its number of voters automatically.
     fn keeps_size(&self) -> bool {
         self.inner.view.with_table(|table| table.state.sizing().is_some())
     }
 
-    /// Returns whether a new node runs at the address of this member, which responds no more: it has lost its data
-    /// directory. Only a cluster that keeps its size accepts the new node, because only there the leader removes the old
-    /// member.
+    /// Returns whether a new node runs at the address of this member, which is unreachable: it has lost its data
+    /// directory. Only a cluster that keeps its size accepts the new node, because only there the leader removes the
+    /// old member.
     async fn has_taken_place_of(&self, old: NodeId, held: &Member, new: &Member) -> bool {
         if !self.keeps_size() || new.incarnation.is_empty() || held.peer != new.peer {
             return false;
@@ -380,11 +380,11 @@ impl Node {
         let answer = self.inner.network.probe_address(&new.peer, PROBE_TIMEOUT).await;
         let is_gone = async {
             while self.membership_view().is_live(old) {
-                sleep(CATCH_UP_PAUSE).await;
+                sleep(CATCH_UP_POLL_INTERVAL).await;
             }
         };
         answer.is_ok_and(|answer| answer.incarnation == new.incarnation)
-            && timeout(LIVE_WITHIN * 2, is_gone).await.is_ok()
+            && timeout(LIVENESS_TIMEOUT * 2, is_gone).await.is_ok()
     }
 
     /// Fails unless a majority of the remaining voters responds now. A member that has just died may still count as
@@ -445,7 +445,7 @@ impl Node {
         }
     }
 
-    /// Finishes a joint configuration that an earlier leader has left behind.
+    /// Finishes a joint configuration that an earlier leader has left incomplete.
     async fn finish_change(
         &self,
         membership_view: &MembershipView,
@@ -453,7 +453,7 @@ impl Node {
         last_logged: &mut Option<Instant>,
     ) {
         let Ok(_lock) = self.inner.leader.change_lock.try_lock() else { return };
-        let log_now = last_logged.is_none_or(|last_logged| last_logged.elapsed() > LOG_AGAIN_AFTER);
+        let log_now = last_logged.is_none_or(|last_logged| last_logged.elapsed() > LOG_INTERVAL);
         if log_now {
             info!("finishing a membership change of an earlier leader");
             *last_logged = Some(Instant::now());
@@ -489,7 +489,7 @@ impl Node {
             let limit = format!("an address has more than {ADDRESS_MAX_BYTES} bytes");
             return Err(Status::invalid_argument(limit));
         }
-        let deadline = Instant::now() + HANDLE_JOIN_MAX;
+        let deadline = Instant::now() + JOIN_REQUEST_TIMEOUT;
         let not_now = |why: &dyn std::fmt::Display| Status::unavailable(why.to_string());
         if let Some(leader) = self.route(deadline).await.map_err(|error| not_now(&error))? {
             let membership_view = self.membership_view();
@@ -544,7 +544,7 @@ impl Node {
         }
     }
 
-    /// Chooses the id of a node that joins without one. A node that repeats its request gets the same id. So does the
+    /// Chooses the id of a node that joins without one. A node that retries its request gets the same id. So does the
     /// node at an address that an operator has added.
     fn id_for(&self, incarnation: &str, peer: &str) -> NodeId {
         let membership_view = self.membership_view();
@@ -582,11 +582,11 @@ impl Node {
         for (_, member) in members.into_iter().filter(|(other, _)| *other != id) {
             let (config, network) = (&self.inner.config, &self.inner.network);
             let join = bootstrap::join(config, &own.peer, &member.peer, network);
-            match timeout(JOIN_AGAIN_MAX, join).await {
+            match timeout(REJOIN_TIMEOUT, join).await {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => {
                     warn!(%error, "cannot join the cluster again");
-                    sleep(JOIN_AGAIN_MAX).await;
+                    sleep(REJOIN_TIMEOUT).await;
                 }
                 Err(_) => {}
             }
@@ -608,7 +608,7 @@ impl Node {
         let asked = asked.map(|(id, member)| async move {
             let answer = self.ask(id, member, PROBE_TIMEOUT).await?;
             let certificate = match member.certificate.is_empty() {
-                // If this fails, the next round tries again.
+                // If this fails, the next round retries.
                 true => {
                     self.inner.network.certificate_of(id, &member.peer).await.unwrap_or_default()
                 }
@@ -629,7 +629,7 @@ fn remove_shared_certificates(
 ) -> BTreeSet<String> {
     let newest = members.iter().map(|(id, member)| outdated.get(id).unwrap_or(member));
     let named = newest.filter(|member| !member.certificate.is_empty());
-    // A node that has lost its data directory has the address and the certificate of its earlier self.
+    // A node that has lost its data directory has the address and the certificate of its former member.
     let places = named.map(|member| (&member.certificate, &member.peer)).unique();
     let shared: BTreeSet<_> = places.map(|(name, _)| name.clone()).duplicates().collect();
     outdated.retain(|id, member| {
@@ -654,14 +654,14 @@ fn all_support(asked: u32, members: Vec<(NodeId, Option<u32>)>) -> Result<(), No
 }
 
 /// Fails unless a majority of the remaining voters is live. A new leader has not received responses from all
-/// members yet, so this waits up to [`LIVE_WITHIN`].
+/// members yet, so this waits up to [`LIVENESS_TIMEOUT`].
 async fn keeps_majority(
     look: impl Fn() -> MembershipView,
     without: NodeId,
     left: &BTreeSet<NodeId>,
     deadline: Deadline,
 ) -> Result<(), NotChanged> {
-    let until = (Instant::now() + LIVE_WITHIN).min(deadline - ANSWER_MARGIN);
+    let until = (Instant::now() + LIVENESS_TIMEOUT).min(deadline - RESPONSE_MARGIN);
     loop {
         let membership_view = look();
         membership_view.leads()?;
@@ -672,7 +672,7 @@ async fn keeps_majority(
         if Instant::now() >= until {
             return Err(NotChanged::NoQuorum { id: without, live, voters: left.len() });
         }
-        sleep(CATCH_UP_PAUSE).await;
+        sleep(CATCH_UP_POLL_INTERVAL).await;
     }
 }
 
@@ -695,7 +695,7 @@ async fn successor<Answer: Future<Output = bool>>(
                 return Ok(*id);
             }
         }
-        if Instant::now() + ANSWER_MARGIN >= deadline {
+        if Instant::now() + RESPONSE_MARGIN >= deadline {
             return Err(match behind.first() {
                 Some((lag, id)) if caught_up.is_empty() => {
                     NotChanged::Lagging { id: *id, lag: *lag }
@@ -703,14 +703,14 @@ async fn successor<Answer: Future<Output = bool>>(
                 _ => NotChanged::NoSuccessor(membership_view.metrics.id),
             });
         }
-        sleep(CATCH_UP_PAUSE).await;
+        sleep(CATCH_UP_POLL_INTERVAL).await;
     }
 }
 
 /// Runs on every node. On the leader, it finishes joint configurations, and keeps the records of the members up to
-/// date. On a learner, it repeats a request to join that was lost.
+/// date. On a learner, it retries a request to join that was lost.
 pub(crate) async fn maintain(node: Node) {
-    let mut every = ticks(CHECK_EVERY);
+    let mut every = ticks(CHECK_INTERVAL);
     let mut last_logged = None;
     let mut last_asked_all: Option<Instant> = None;
     let mut shared_logged: Option<Instant> = None;
@@ -721,19 +721,19 @@ pub(crate) async fn maintain(node: Node) {
             node.join_again_if_lost(&membership_view).await;
             continue;
         }
-        let deadline = Instant::now() + TIDY_MAX;
+        let deadline = Instant::now() + AUTOMATIC_CHANGE_TIMEOUT;
         if membership_view.is_joint() {
             node.finish_change(&membership_view, deadline, &mut last_logged).await;
             continue;
         }
         last_logged = None;
-        let all = last_asked_all.is_none_or(|at| at.elapsed() >= ASK_ALL_EVERY);
+        let all = last_asked_all.is_none_or(|at| at.elapsed() >= PROBE_ALL_INTERVAL);
         if all {
             last_asked_all = Some(Instant::now());
         }
         let mut outdated = node.outdated(&membership_view, all).await;
         let shared = remove_shared_certificates(&membership_view.members(), &mut outdated);
-        if !shared.is_empty() && shared_logged.is_none_or(|at| at.elapsed() > LOG_AGAIN_AFTER) {
+        if !shared.is_empty() && shared_logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) {
             shared_logged = Some(Instant::now());
             warn!(
                 ?shared,
@@ -759,7 +759,7 @@ async fn notify_removed(node: Node, id: NodeId, member: Member) {
             Ok(_) => return,
             Err(why) => tracing::debug!(id, why, "cannot notify a removed member yet"),
         }
-        sleep(NOTIFY_PAUSE).await;
+        sleep(NOTIFY_INTERVAL).await;
     }
 }
 
@@ -832,7 +832,7 @@ mod tests {
         };
         let began = Instant::now();
         assert_eq!(successor(looked, answers, soon()).await, Ok(2));
-        assert_eq!(began.elapsed(), CATCH_UP_PAUSE * 9);
+        assert_eq!(began.elapsed(), CATCH_UP_POLL_INTERVAL * 9);
     }
 
     #[tokio::test(start_paused = true)]
@@ -909,7 +909,7 @@ mod tests {
         let refused =
             keeps_majority(|| membership_view([(0, true), (0, false)]), 1, &left, soon()).await;
         assert_eq!(refused, Err(NotChanged::NoQuorum { id: 1, live: 1, voters: 2 }));
-        assert_eq!(began.elapsed(), LIVE_WITHIN);
+        assert_eq!(began.elapsed(), LIVENESS_TIMEOUT);
     }
 
     #[tokio::test]
@@ -929,7 +929,7 @@ mod tests {
         assert!(!follower.has_leader(), "another leader has contacted it");
         follower.last_led = Some((2, Instant::now()));
         assert!(follower.has_leader());
-        tokio::time::advance(LIVE_WITHIN).await;
+        tokio::time::advance(LIVENESS_TIMEOUT).await;
         assert!(!follower.has_leader(), "its leader is silent");
     }
 

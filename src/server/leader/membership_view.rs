@@ -13,7 +13,7 @@ use crate::outcome::CallError;
 
 /// A follower counts as live if it has responded to the leader within this time. A leader counts as live if its
 /// follower has received a message from it within this time.
-pub(crate) const LIVE_WITHIN: Duration = Duration::from_millis(1500);
+pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The membership from the leader's point of view, at one moment.
 pub(crate) struct MembershipView {
@@ -69,7 +69,7 @@ impl MembershipView {
         ]
     }
 
-    /// Returns whether a member has responded to this leader within [`LIVE_WITHIN`].
+    /// Returns whether a member has responded to this leader within [`LIVENESS_TIMEOUT`].
     pub fn is_live(&self, id: NodeId) -> bool {
         id == self.metrics.id
             || self.metrics.heartbeat.as_ref().is_some_and(|heard| {
@@ -77,7 +77,7 @@ impl MembershipView {
                 heard
                     .get(&id)
                     .and_then(Option::as_ref)
-                    .is_some_and(|at| at.into_inner().elapsed() < LIVE_WITHIN)
+                    .is_some_and(|at| at.into_inner().elapsed() < LIVENESS_TIMEOUT)
             })
     }
 
@@ -96,7 +96,7 @@ impl MembershipView {
                 membership.get_joint_config().iter().all(is_backed)
             }
             _ => self.last_led.is_some_and(|(leader, at)| {
-                self.metrics.current_leader == Some(leader) && at.elapsed() < LIVE_WITHIN
+                self.metrics.current_leader == Some(leader) && at.elapsed() < LIVENESS_TIMEOUT
             }),
         }
     }

@@ -36,14 +36,14 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::member_change::{NotChanged, PROMOTE_LAG_MAX_ENTRIES};
-use super::membership::TIDY_MAX;
+use super::membership::AUTOMATIC_CHANGE_TIMEOUT;
 use super::membership_view::MembershipView;
 use super::replacements::Reported;
 use crate::{ClusterStart, Node};
 
-const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A new cluster gets its size before anybody stops it again.
-const PROPOSE_PAUSE: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval until a new cluster has its size. It is short, so that the size is set before the cluster is stopped.
+const INITIAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The values of the label `kind` of the metric for automatic changes.
 pub(crate) const KINDS: [&str; 3] = ["growth", "replacement", "removal"];
 
@@ -83,7 +83,7 @@ fn decide(sizing: Sizing, members: &Members<'_>) -> Step {
         members.iter().filter(|(_, member)| which(member)).map(|(id, _)| *id).collect()
     };
     let gone_learners = select(&|m| !m.is_voter && m.gone_for.is_some());
-    if let Some(id) = gone_learners.into_iter().find(|id| has_new_self(members, *id)) {
+    if let Some(id) = gone_learners.into_iter().find(|id| is_superseded(members, *id)) {
         return Step::Remove(id);
     }
     let voters = select(&|m| m.is_voter);
@@ -113,17 +113,17 @@ fn decide(sizing: Sizing, members: &Members<'_>) -> Step {
 }
 
 /// Whether another member responds at the address of this one.
-fn has_new_self(members: &Members<'_>, id: NodeId) -> bool {
-    let is_new_self = |(other, member): (&NodeId, &MemberView<'_>)| {
+fn is_superseded(members: &Members<'_>, id: NodeId) -> bool {
+    let supersedes = |(other, member): (&NodeId, &MemberView<'_>)| {
         *other != id && member.peer == members[&id].peer && member.gone_for.is_none()
     };
-    members.iter().any(is_new_self)
+    members.iter().any(supersedes)
 }
 
 /// Replaces as many voters as there are spares.
 ///
-/// A node that has lost its disk always replaces its earlier self. Both have the same certificate, which must not have two
-/// votes.
+/// A node that has lost its disk always replaces its former member. Both have the same certificate, which must not have
+/// two votes.
 fn replace(members: &Members<'_>, gone: BTreeSet<NodeId>, spares: BTreeSet<NodeId>) -> Step {
     let sorted = |ids: &BTreeSet<NodeId>, others: &BTreeSet<NodeId>| {
         let is_among_others =
@@ -203,7 +203,7 @@ pub(crate) async fn run(node: Node) {
     while node.runs() {
         let sizing = node.inner.view.with_table(|table| table.state.sizing());
         let begins = sizing.is_none() && node.inner.config.initial_sizing.is_some();
-        sleep(if begins { PROPOSE_PAUSE } else { CHECK_EVERY }).await;
+        sleep(if begins { INITIAL_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
         let view = node.membership_view();
         if view.leads().is_err() {
             absences = Absences::default();
@@ -230,7 +230,7 @@ pub(crate) async fn run(node: Node) {
 }
 
 impl Node {
-    /// Proposes the size from the flags of this node, if the node is one of those that have begun the cluster.
+    /// Proposes the size from the flags of this node, if the node is one of those that have bootstrapped the cluster.
     async fn propose_initial_sizing(&self) {
         let Some(sizing) = self.inner.config.initial_sizing else { return };
         let agreed = self.inner.data.proposal();
@@ -240,12 +240,12 @@ impl Node {
         let entry = &self.inner.config.entry;
         // `portwarden up` may have stopped before it could propose the size.
         let is_alone = self.membership_view().is_only_voter();
-        let has_begun = is_agreed || is_alone || matches!(entry, ClusterStart::Create(_));
+        let has_bootstrapped = is_agreed || is_alone || matches!(entry, ClusterStart::Create(_));
         let command = Command::SetSizing { sizing, initial: true };
-        if !has_begun || command.check_level(self.feature_level()).is_err() {
+        if !has_bootstrapped || command.check_level(self.feature_level()).is_err() {
             return;
         }
-        match self.propose(command, Instant::now() + TIDY_MAX).await {
+        match self.propose(command, Instant::now() + AUTOMATIC_CHANGE_TIMEOUT).await {
             Ok(_) => info!(%sizing, "the cluster keeps its size"),
             Err(error) => warn!(%error, "cannot set the size of the cluster yet"),
         }
@@ -253,7 +253,7 @@ impl Node {
 
     /// Changes the membership, unless it has changed since `view`.
     async fn take(&self, step: Step, view: &MembershipView) {
-        let deadline = Instant::now() + TIDY_MAX;
+        let deadline = Instant::now() + AUTOMATIC_CHANGE_TIMEOUT;
         let (kind, change) = match &step {
             Step::Wait | Step::Blocked { .. } => return,
             Step::Remove(id) => (KINDS[2], ChangeMembers::RemoveNodes([*id].into())),

@@ -31,7 +31,7 @@ use crate::outcome::CallError;
 use crate::{Deadline, Node};
 
 /// Timeout of a proposal. If it fails, the next sample leads to the same command again.
-const PROPOSAL_MAX: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The leader's response to a sample that it has accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -137,7 +137,7 @@ impl Node {
 /// Proposes one command, and logs the result.
 async fn propose(node: &Node, command: Command) {
     let kind = command.kind();
-    let written = node.inner.proposer.propose(command, Instant::now() + PROPOSAL_MAX).await;
+    let written = node.inner.proposer.propose(command, Instant::now() + PROPOSE_TIMEOUT).await;
     match written.map(|written| written.applied) {
         Ok(Applied { outcome: Ok(_), revision }) => {
             info!(kind, %revision, "applied a change proven by agent reports");

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use crate::config::Lifecycle;
 use crate::outcome::CallError;
 
-/// A longer pause between two ticks means that this process was held up. Keepalives may then still be queued.
-pub const GAP: Duration = Duration::from_millis(500);
+/// A longer pause between two ticks means that this process was stalled. Keepalives may then still be queued.
+pub const TICK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of timers that are handled in one tick.
 const DUE_MAX: usize = 1024;
 
@@ -36,7 +36,7 @@ pub enum Key {
 /// A running timer.
 #[derive(Debug, Clone)]
 struct Deadline {
-    /// When the timer runs out, on the leader's own clock.
+    /// When the timer expires, on the leader's own clock.
     at: Duration,
     /// The command to propose then.
     command: Command,
@@ -54,7 +54,7 @@ pub struct TimerQueue {
     /// The term in which this node leads. `None` while it does not lead; no timer runs then.
     leader_term: Option<LeaderTerm>,
     deadlines: BTreeMap<Key, Deadline>,
-    /// The same timers, ordered by the time at which they run out.
+    /// The same timers, ordered by the time at which they expire.
     queue: BTreeSet<(Duration, Key)>,
     /// Workers for which an event has arrived in this term. `None` once [`TimerQueue::catch_up`] has run.
     workers_seen: Option<BTreeSet<WorkerName>>,
@@ -256,7 +256,7 @@ impl TimerQueue {
         }
     }
 
-    /// Stops the clock for good, because the term has ended.
+    /// Stops the clock permanently, because the term has ended.
     pub fn end(&mut self) {
         self.leader_term = None;
     }
@@ -269,7 +269,7 @@ impl TimerQueue {
         *self = TimerQueue { leader_term, lifecycle, workers_seen, ..TimerQueue::default() };
     }
 
-    /// Starts the timers for everything in the table for which no event has arrived in this term.
+    /// Starts the timers foreverything in the table for which no event has arrived in this term.
     pub fn catch_up(&mut self, state: &State) {
         for lease in state.leases_after(None) {
             if !self.deadlines.contains_key(&Key::Lease(lease.id)) {
@@ -295,21 +295,21 @@ impl TimerQueue {
         }
     }
 
-    /// Returns whether any timer has run out.
+    /// Returns whether any timer has expired.
     pub fn is_due(&self) -> bool {
         let Some(leader_term) = &self.leader_term else { return false };
         self.queue.first().is_some_and(|(at, _)| *at <= leader_term.now())
     }
 
-    /// Returns the timers that have run out, at most [`DUE_MAX`], with their commands. Until [`TimerQueue::settle`]
-    /// is called, they cannot be reset.
+    /// Returns the expired timers, at most [`DUE_MAX`], with their commands. Until [`TimerQueue::settle`] is called,
+    /// they cannot be reset.
     ///
     /// `last` is the time up to which pauses of the clock are already accounted for. If it is longer ago than
-    /// [`GAP`], this process was paused, so the clock stops for that span.
+    /// [`TICK_TIMEOUT`], this process was paused, so the clock stops for that span.
     pub fn take_due(&mut self, last: &mut Instant) -> Vec<(Key, Command)> {
         let now = Instant::now();
         let since = now.duration_since(*last);
-        if since > GAP {
+        if since > TICK_TIMEOUT {
             self.pause_clock(since);
             *last = now;
         }

@@ -1,14 +1,14 @@
 //! Timers that run on the leader. They end leases that are not renewed, allocations that are not confirmed, and
 //! quarantines on workers without an agent. They also mark workers lost whose agent has stopped reporting.
 //!
-//! When a timer runs out, the leader proposes a command for it, such as `ExpireLease`. The timer itself proves
-//! nothing: the command names the leader's term and the state that the leader has seen. The table refuses it if
-//! another node leads by then, or if the lease or allocation has changed.
+//! When a timer expires, the leader proposes a command for it, such as `ExpireLease`. The timer itself proves nothing:
+//! the command names the leader's term and the state that the leader has seen. The table refuses it if another node
+//! leads by then, or if the lease or allocation has changed.
 //!
 //! **The leader's clock.** A holder must not lose its lease because the leader could not receive its keepalives. So
 //! the timers run on a clock of their own, which stops in these cases:
 //!
-//! - The process was paused or starved: two ticks are further apart than [`GAP`].
+//! - The process was paused or starved: two ticks are further apart than [`TICK_TIMEOUT`].
 //! - The leader had no contact with a quorum. It confirms its leadership before it acts on any timer.
 //! - The leader refused urgent calls because of overload.
 //!
@@ -29,19 +29,19 @@ use portwarden_table::{Applied, Command, Leader, Lease, LeaseId, Millis, Phase};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use super::timer_queue::{GAP, Key, Renewal, Timers};
+use super::timer_queue::{Key, Renewal, TICK_TIMEOUT, Timers};
 use crate::outcome::CallError;
 use crate::ticks::ticks;
 use crate::{Deadline, Node};
 
-/// How often the leader checks for timers that have run out.
-const TICK: Duration = Duration::from_millis(100);
-/// Timeout of a proposal. Without a result it is repeated, which is safe because the command is guarded.
-const PROPOSAL_MAX: Duration = Duration::from_secs(5);
+/// How often the leader checks for expired timers.
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout of a proposal. Without a result it is retried, which is safe because the command is guarded.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a keepalive waits for the outcome if the expiry of its lease is already proposed.
-const ENDING_MAX: Duration = Duration::from_millis(250);
+const ENDING_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pause between two checks during that wait.
-const ENDING_PAUSE: Duration = Duration::from_millis(10);
+const ENDING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Node {
     /// Renews leases, and returns the time to live of each; `None` if a lease has ended or belongs to another caller. Works
@@ -57,7 +57,7 @@ impl Node {
             self.mark_urgent_refused();
         }
         let state = read?;
-        // For the caller, the lease of somebody else does not exist.
+        // For the caller, the lease of another caller does not exist.
         let find = |id: &LeaseId| {
             let lease = state.lease(*id);
             lease.filter(|lease| caller.is_none_or(|caller| lease.belongs_to(caller)))
@@ -66,7 +66,7 @@ impl Node {
         for lease in ids.iter().filter_map(find) {
             self.inner.leader.timers.renew(lease);
         }
-        let until = Instant::now() + ENDING_MAX;
+        let until = Instant::now() + ENDING_TIMEOUT;
         let mut ttls = Vec::with_capacity(ids.len());
         for id in ids {
             let ttl = match find(id) {
@@ -91,7 +91,7 @@ impl Node {
                 Renewal::Renewed => return Ok(Some(lease.ttl)),
                 Renewal::Retry => return Err(CallError::NotLeader { leader: None }),
                 Renewal::Ending if Instant::now() >= until => return Ok(None),
-                Renewal::Ending => sleep(ENDING_PAUSE).await,
+                Renewal::Ending => sleep(ENDING_POLL_INTERVAL).await,
             }
         }
     }
@@ -108,7 +108,7 @@ impl Node {
 
 /// Runs the timers while this node leads, until Raft ends.
 pub(crate) async fn run(node: Node) {
-    let mut every = ticks(TICK);
+    let mut every = ticks(TICK_INTERVAL);
     let timers = node.inner.leader.timers.clone();
     let mut last = Instant::now();
     while node.runs() {
@@ -128,7 +128,7 @@ pub(crate) async fn run(node: Node) {
             continue;
         }
         let urgent_refused = node.inner.proposer.take_urgent_refused();
-        if since > GAP || urgent_refused {
+        if since > TICK_TIMEOUT || urgent_refused {
             debug!(?since, urgent_refused, "timers are paused: renewals may be lost");
             timers.timers().pause_clock(since);
             continue;
@@ -141,7 +141,7 @@ pub(crate) async fn run(node: Node) {
 
 /// Starts all timers with their full duration, once this leader has applied all entries of earlier terms.
 async fn begin(node: &Node, timers: &Timers, leader: Leader) {
-    if node.read(Instant::now() + PROPOSAL_MAX).await.is_err() || node.leads() != Some(leader) {
+    if node.read(Instant::now() + PROPOSE_TIMEOUT).await.is_err() || node.leads() != Some(leader) {
         return;
     }
     timers.timers().begin(leader);
@@ -156,14 +156,13 @@ async fn begin(node: &Node, timers: &Timers, leader: Leader) {
     );
 }
 
-/// Proposes the commands of all timers that have run out, after a quorum has confirmed that this node still leads.
-/// For `last` see [`TimerQueue::take_due`](super::timer_queue::TimerQueue::take_due).
+/// Proposes the commands of all expired timers, after a quorum has confirmed that this node still leads. For `last` see
+/// [`TimerQueue::take_due`](super::timer_queue::TimerQueue::take_due).
 async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
-    if node.read(Instant::now() + PROPOSAL_MAX).await.is_err() {
-        // Without a quorum, no keepalive could be answered either. Clients retry after a pause, so they get more
-        // time.
+    if node.read(Instant::now() + PROPOSE_TIMEOUT).await.is_err() {
+        // Without a quorum, no keepalive could be answered either. Clients retry with backoff, so they get more time.
         let since = std::mem::replace(last, Instant::now()).elapsed();
-        timers.timers().pause_clock(since + GAP);
+        timers.timers().pause_clock(since + TICK_TIMEOUT);
         return;
     }
     // `take_due` also stops the clock if the read took long, or if this process was paused around it.
@@ -172,7 +171,7 @@ async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
         if planted::is(Bug::ExpiryOutsideLog) && matches!(key, Key::Lease(_)) {
             return node.apply_outside_log(command).await;
         }
-        let by = Instant::now() + PROPOSAL_MAX;
+        let by = Instant::now() + PROPOSE_TIMEOUT;
         let written = node.inner.proposer.propose(command.clone(), by).await;
         let answer = written.map(|written| written.applied);
         match &answer {

@@ -63,7 +63,7 @@ const FRAME_BYTES: usize = 512 << 10;
 /// Number of keys in each batch that is transferred to sled.
 const BATCH_KEYS: usize = 32;
 /// Longest pause between two batches.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// Key of the [`Transferred`] record in sled.
 const TRANSFERRED: &str = "journal";
@@ -235,7 +235,8 @@ impl Recent {
     fn pause(&self, written: usize) {
         let mut layers = self.layers();
         layers.resume_at_bytes = written / 2;
-        let paused = self.resume.wait_timeout_while(layers, PAUSE_MAX, |now| now.is_early(written));
+        let paused =
+            self.resume.wait_timeout_while(layers, MAX_BATCH_DELAY, |now| now.is_early(written));
         paused.unwrap_or_else(PoisonError::into_inner).0.resume_at_bytes = usize::MAX;
     }
 

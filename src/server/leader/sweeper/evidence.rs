@@ -1,12 +1,12 @@
 //! The rules by which samples of an agent become evidence.
 //!
 //! An agent sends a sample of its worker every few seconds: the ports in use, the processes and containers that are
-//! alive, and the use of the GPUs. Each sample is compared with the table. If enough samples in a row show the
-//! same, this counts as proof, and the leader proposes a command.
+//! alive, and the use of the GPUs. Each sample is compared with the table. If enough consecutive samples show the same,
+//! this counts as proof, and the leader proposes a command.
 //!
 //! # Example
 //!
-//! An allocation was confirmed with the process id of its instance. The process ends, and three samples in a row
+//! An allocation was confirmed with the process id of its instance. The process ends, and three consecutive samples
 //! report that it is gone. The leader then proposes `Reclaim`, which frees the ports and GPUs.
 //!
 //! # Rules
@@ -28,7 +28,7 @@
 //! | a GPU fails, or has much more memory in use than is allocated | any GPU | quarantined | [`UNFIT_GPU_SAMPLES`] |
 //! | a quarantined GPU responds and has free memory | a quarantine that no operator has set | lifted | [`FREE_SAMPLES`] |
 //! | the port is closed | a released port that has not been granted again | free to be granted | one sample |
-//! | the port is in use | a released port that has not been granted again | quarantined | [`CLOSING_MAX`] |
+//! | the port is in use | a released port that has not been granted again | quarantined | [`CLOSING_TIMEOUT`] |
 //!
 //! # Limits of the evidence
 //!
@@ -38,8 +38,8 @@
 //! - The count starts again when the agent was silent, when it restarts, and when the leader changes.
 //! - If two agents report for one worker, only the one that started last counts. The other one counts again once
 //!   the first is silent.
-//! - The leader learns of a boot when the agent reports it. An allocation that was confirmed shortly before may
-//!   have been started after the boot.
+//! - The leader detects a boot when the agent reports it. An allocation that was confirmed shortly before may have been
+//!   started after the boot.
 //! - A process that is alive while its port is closed counts as drift. The allocation is never reclaimed for that.
 //! - A sample leads to at most [`COMMANDS_MAX`] commands.
 
@@ -57,17 +57,17 @@ use tokio::time::Instant;
 
 use crate::Lifecycle;
 
-/// Samples in a row that prove that a process has ended, or that the ports of a failed start are closed.
+/// Consecutive samples that prove that a process has ended, or that the ports of a failed start are closed.
 const GONE_SAMPLES: u32 = 3;
-/// Samples in a row that prove that a foreign process uses a free port. A single sample is not enough: the port
-/// may be the local end of a closing connection, or its holder may have released it after the sample was taken.
+/// Consecutive samples that prove that a foreign process uses a free port. A single sample is not enough: the port may
+/// be the local end of a closing connection, or its holder may have released it after the sample was taken.
 const FOREIGN_SAMPLES: u32 = 2;
 /// How long a released port may stay in use before it counts as used by a foreign process. Many systems give a
 /// server 30 s to shut down.
-const CLOSING_MAX: Duration = Duration::from_secs(60);
-/// Samples in a row that prove that a quarantined port is free, or that a quarantined GPU works again.
+const CLOSING_TIMEOUT: Duration = Duration::from_secs(60);
+/// Consecutive samples that prove that a quarantined port is free, or that a quarantined GPU works again.
 const FREE_SAMPLES: u32 = 3;
-/// Samples in a row that prove that a GPU is unusable. In a single sample, the memory may still belong to a holder
+/// Consecutive samples that prove that a GPU is unusable. In a single sample, the memory may still belong to a holder
 /// that has just released the GPU.
 const UNFIT_GPU_SAMPLES: u32 = 2;
 /// Memory that may be in use on a GPU without being allocated: once for each holder, and once more. A CUDA context
@@ -75,7 +75,7 @@ const UNFIT_GPU_SAMPLES: u32 = 2;
 const GPU_OVERHEAD_BYTES: u64 = 1 << 30;
 /// Minimum time between two samples that count. A state must persist for a while to be proven, so faster samples
 /// are ignored.
-const SAMPLE_MIN: Duration = Duration::from_millis(500);
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of earlier agent processes of a worker that are remembered. They show whether an old agent still runs
 /// beside its successor.
 const FORMER_RUNS: usize = 4;
@@ -167,24 +167,24 @@ pub(super) struct WorkerHistory {
     at: Option<Instant>,
     /// Allocations that seem to be gone.
     gone: BTreeMap<InstanceName, Streak>,
-    /// Ports in use that no allocation holds: the number of samples in a row that showed it, and since when.
+    /// Ports in use that no allocation holds: the number of consecutive samples that showed it, and since when.
     foreign_ports: BTreeMap<u16, (u32, Instant)>,
     /// Allocations of which a port was seen in use, with their tokens. The agent keeps this too, because either
     /// side may have restarted.
     seen_open: BTreeMap<InstanceName, Token>,
-    /// For each quarantined port that is closed: when its quarantine began, and the number of samples in a row.
+    /// For each quarantined port that is closed: when its quarantine began, and the number of consecutive samples.
     free: BTreeMap<u16, (Revision, u32)>,
     gpus: BTreeMap<u32, GpuStreak>,
 }
 
-/// The number of samples in a row in which a GPU worked, or did not.
+/// The number of consecutive samples in which a GPU worked, or did not.
 struct GpuStreak {
     uuid: String,
     is_well: bool,
     samples: u32,
 }
 
-/// The samples in a row in which an allocation seemed to be gone.
+/// The consecutive samples in which an allocation seemed to be gone.
 #[derive(Debug, Clone, Copy)]
 struct Streak {
     version: Revision,
@@ -194,9 +194,9 @@ struct Streak {
 
 /// The amount of evidence that is needed.
 enum Proof {
-    /// This number of samples in a row.
+    /// This number of consecutive samples.
     Samples(u32),
-    /// Samples in a row over this time.
+    /// Consecutive samples over this time.
     For(Duration),
 }
 
@@ -329,7 +329,7 @@ impl WorkerHistory {
             Some(_) if falls && !sample.run.is_empty() => {
                 return Err("it is older than the last one");
             }
-            Some(since) if since < SAMPLE_MIN => {
+            Some(since) if since < MIN_SAMPLE_INTERVAL => {
                 return Err("it came too soon after the last one");
             }
             _ => {}
@@ -355,7 +355,7 @@ impl WorkerHistory {
         }
     }
 
-    /// Resets everything that requires samples in a row.
+    /// Resets everything that requires consecutive samples.
     fn reset_streaks(&mut self) {
         self.gone.clear();
         self.foreign_ports.clear();
@@ -363,7 +363,7 @@ impl WorkerHistory {
         self.gpus.clear();
     }
 
-    /// Compares a sample with the table, and returns the commands for everything that it completes the proof for.
+    /// Compares a sample with the table, and returns the commands foreverything that it completes the proof for.
     fn count(&mut self, context: SampleContext<'_>) -> Vec<Command> {
         let SampleContext { worker, sample, under, .. } = context;
         let mut commands = self.count_gone(context);
@@ -499,7 +499,7 @@ impl WorkerHistory {
             self.foreign_ports.insert(*number, (samples, since));
             let known = worker.phase != WorkerPhase::Unverified;
             let is_foreign = match closing {
-                true => now.duration_since(since) >= CLOSING_MAX,
+                true => now.duration_since(since) >= CLOSING_TIMEOUT,
                 false => (*listening && sure) || samples >= FOREIGN_SAMPLES,
             };
             if is_foreign || !known {
