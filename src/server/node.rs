@@ -3,6 +3,11 @@
 //! This file imports the state of each component, such as the timer queue, and never a task that drives it. Tasks and
 //! larger operations, such as membership changes, build on `Node` in files of their own.
 
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 use portwarden_identity::Principal;
@@ -13,10 +18,6 @@ use portwarden_storage::{DataDir, LogStore, StoreError};
 use portwarden_table::Leader;
 use portwarden_table::{Command, Millis, Revision, Specs, State, TokenHash, WorkerName};
 use prost::bytes::Bytes;
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
 use tokio::task::JoinHandle;

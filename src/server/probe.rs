@@ -1,11 +1,12 @@
 //! Probes: the state that this node reports to its peers, and its requests for theirs.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use futures::future::join_all;
 use openraft::ServerState;
 use portwarden_proto::peer;
 use portwarden_raft::{Member, NodeId};
 use portwarden_table::FEATURE_LEVEL;
-use std::time::{Duration, UNIX_EPOCH};
 
 use super::Node;
 

@@ -1,6 +1,12 @@
 //! The part of a [consistency check](super::consistency_check) that every replica runs: it computes digests of its table,
 //! and exits if one differs from that of the cluster.
 
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
+use std::time::Duration;
+
 use metrics::{counter, gauge, histogram};
 use portwarden_proto::peer;
 use portwarden_raft::{ApplyObserver, CommandAt, NodeId};
@@ -10,11 +16,6 @@ use portwarden_storage::exit_at_once;
 use portwarden_table::{
     Applied, Checkpoint, Command, Digest, Event, Origin, Revision, State, digest,
 };
-use std::collections::VecDeque;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, mpsc};
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

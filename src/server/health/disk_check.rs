@@ -1,8 +1,9 @@
 //! The tasks that measure the disk space of this node and of its peers. [`super::disk_space`] has the rules.
 
+use std::time::Duration;
+
 use metrics::gauge;
 use portwarden_runtime::blocking;
-use std::time::Duration;
 use tokio::time::Instant;
 
 use super::disk_space::DiskSpace;

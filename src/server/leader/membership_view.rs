@@ -1,11 +1,12 @@
 //! The members of the cluster, their liveness and their lag, from Raft's metrics.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
 use itertools::Itertools as _;
 use openraft::ServerState;
 use openraft::raft::Precondition;
 use portwarden_raft::{LeaderId, LogId, Member, Metrics, NodeId, TypeConfig};
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 use tokio::time::Instant;
 
 use super::member_change::NotChanged;

@@ -1,9 +1,10 @@
 //! The pending replacements of voters, which [`super::sizing`] reports in the status.
 
-use portwarden_raft::NodeId;
-use portwarden_runtime::guard;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+
+use portwarden_raft::NodeId;
+use portwarden_runtime::guard;
 use tokio::time::Instant;
 use tracing::warn;
 

@@ -1,5 +1,9 @@
 //! The running timers of the leader, and its clock. [`super::timers`] has the rules, and proposes the commands.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
 use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
@@ -7,9 +11,6 @@ use portwarden_table::{
     Actor, Allocation, Applied, Command, Event, InstanceName, Leader, Lease, LeaseId, Millis,
     Origin, Phase, Port, ReclaimReason, Revision, Source, State, Worker, WorkerName, WorkerPhase,
 };
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::config::Lifecycle;

@@ -1,11 +1,12 @@
 //! The samples that the leader has counted for each worker.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
 use metrics::gauge;
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
 use portwarden_table::{Applied, Command, Event, Leader, Origin, WorkerName};
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::evidence::{Drift, SampleContext, WorkerHistory};
 
