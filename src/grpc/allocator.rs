@@ -381,6 +381,7 @@ pub(super) struct ListQuery {
 
 impl ListQuery {
     /// Returns all matching allocations without pages, sorted by name.
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn all(&self, view: &State) -> Vec<v1::Allocation> {
         let held = view.allocations_named(&self.filter.prefix, None);
         let wanted = held.filter(|held| self.matches(held));
