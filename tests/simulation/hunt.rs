@@ -1,46 +1,55 @@
 //! Searches for planted bugs: `scripts/planted`.
 //!
-//! The build contains several known bugs ([`portwarden_planted`]), and the environment variable [`CHOSEN`]
-//! enables one of them. For each bug this program runs seeds of the simulation until one reports a
-//! violation. If none does within the budget, it runs the other test binaries. The search shows that the
-//! tests would detect such bugs. Without a bug, the same seeds must pass.
+//! Test builds contain several known bugs ([`portwarden_planted`]), and the environment variable [`CHOSEN`] enables one
+//! of them. A bug is *caught* if a seed of the simulation or another test fails with it, and passes without it. Only
+//! reported results count. A process that cannot start or that crashes catches nothing, and neither does a compile
+//! error or a filter that matches no test.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use clap::Parser as _;
 use portwarden_planted::{ALL, Bug, CHOSEN};
+use portwarden_runtime::guard;
 
 use crate::entropy::real_now;
 use crate::runner::{self, Args};
 
-/// Bugs that a simulation cannot show, because they only appear in a cluster of several processes.
-const NOT_SIMULATED: &[Bug] = &[Bug::DependsOnProcess];
+/// The bugs that the simulation does not find, each with a filter for the tests to try first.
+const NOT_SIMULATED: [(Bug, &str); 5] = [
+    (Bug::ReadJoinsRound, "reads::"),
+    (Bug::DeposedExpiry, "deposed"),
+    (Bug::RenewedTooLate, "timers::"),
+    (Bug::GangInPart, "gang"),
+    (Bug::DependsOnProcess, "follower_that_differs"),
+];
 
-/// The test targets that run for a bug that no simulation detects, as arguments of `cargo test`.
-const OTHER_TESTS: [&str; 3] = ["--package=portwarden-table", "--lib", "--test=planted"];
+/// The test targets that run for a bug that no seed finds, as arguments of `cargo test`.
+const OTHER_TESTS: [&str; 2] = ["--lib", "--test=planted"];
+
+/// The search for a bug fails after this many runs of the simulation without a result.
+const CRASHES_MAX: usize = 5;
 
 /// Check that the tests detect every planted bug
 #[derive(Debug, clap::Parser)]
 #[command(name = "scripts/planted")]
 pub struct HuntArgs {
-    /// Search only for these bugs, separated by commas; `NAME:SEED` tries that seed before the search
+    /// Search only for these bugs, separated by commas; `NAME:SEED` tries that seed before 1, 2, 3 and so on
     #[arg(long, value_delimiter = ',', value_parser = parse_bug)]
     bugs: Vec<ChosenBug>,
-    /// Maximum time to search for each bug in simulations, in seconds
-    #[arg(long, default_value_t = 120)]
+    /// Time after which the search for a bug starts no further seed, in seconds
+    #[arg(long, default_value_t = 240)]
     budget: u64,
     /// Duration of the faults in each run, in simulated seconds
     #[arg(long, default_value_t = 20)]
     seconds: u64,
-    /// Number of seeds to run in parallel [default: one for each processor]
+    /// Number of bugs to search for in parallel [default: one for each processor]
     #[arg(long)]
     jobs: Option<usize>,
-    /// Number of seeds to run without a bug first; they must pass
-    #[arg(long, default_value_t = 8)]
-    control: u64,
     /// Directory for the histories of failed runs
     #[arg(long, default_value = "target/planted/found")]
     keep: PathBuf,
@@ -50,6 +59,7 @@ pub struct HuntArgs {
 #[derive(Debug, Clone)]
 struct ChosenBug {
     bug: Bug,
+    name: &'static str,
     /// A seed that has detected the bug before. It saves time until a change of the code gives the seed another run.
     known_seed: Option<u64>,
 }
@@ -57,103 +67,200 @@ struct ChosenBug {
 fn parse_bug(text: &str) -> Result<ChosenBug, String> {
     let (name, seed) = text.split_once(':').map_or((text, None), |(name, seed)| (name, Some(seed)));
     let found = ALL.iter().find(|(_, known, _)| *known == name);
-    let (bug, ..) = found.ok_or("src/planted.rs has no bug with this name")?;
+    let &(bug, name, _) = found.ok_or("src/planted has no bug with this name")?;
     let known_seed = seed.map(str::parse).transpose().map_err(|_| "the seed must be a number")?;
-    Ok(ChosenBug { bug: *bug, known_seed })
+    Ok(ChosenBug { bug, name, known_seed })
 }
+
+/// Whether a run has the bug.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Run {
+    WithBug,
+    Control,
+}
+
+impl ChosenBug {
+    /// The value of [`CHOSEN`] for a run.
+    fn variable(&self, run: Run) -> &'static str {
+        if run == Run::WithBug { self.name } else { "" }
+    }
+}
+
+/// The description of the seed or test that has caught a bug, if there is one. An error ends the search for the bug.
+type Catch = Result<Option<String>, String>;
 
 /// Searches for all chosen bugs. Returns true if each of them was caught.
-pub fn hunt(args: &HuntArgs) -> Result<bool, String> {
-    let chosen = |bug: &Bug| args.bugs.iter().find(|chosen| chosen.bug == *bug);
-    let bugs: Vec<_> =
-        ALL.iter().filter(|(bug, ..)| args.bugs.is_empty() || chosen(bug).is_some()).collect();
-    let simulated = Args {
-        seconds: args.seconds,
-        jobs: args.jobs,
-        keep: args.keep.clone(),
-        seeds: args.control,
-        ..runner::standard()
-    };
-    println!("without a bug:");
-    if runner::run_all(&simulated)? > 0 {
-        return Err("the control seeds failed without a bug".into());
-    }
-    let mut caught = 0;
-    for (bug, name, what) in &bugs {
-        let began = real_now();
-        let known_seed = chosen(bug).and_then(|chosen| chosen.known_seed);
-        let mut found = known_seed.and_then(|seed| by_seed(&simulated, name, seed));
-        if found.is_none() && !NOT_SIMULATED.contains(bug) {
-            found = by_simulation(&simulated, name, Duration::from_secs(args.budget));
-        }
-        let found = found.or_else(|| by_tests(name));
-        let took = (real_now() - began).as_secs_f64();
-        match found {
-            Some(by) => {
-                caught += 1;
-                println!("{name} ({what}): caught after {took:.1} s by {by}");
-            }
-            None => println!("{name} ({what}): NOT CAUGHT in {took:.1} s"),
-        }
-    }
-    println!("caught {caught} of {}", bugs.len());
-    Ok(caught == bugs.len())
-}
-
-/// Runs seeds with the bug until one reports a violation. Describes that seed.
-fn by_simulation(args: &Args, bug: &str, budget: Duration) -> Option<String> {
-    let until = real_now() + budget;
-    let next = AtomicU64::new(1);
-    let done = AtomicBool::new(false);
-    let found = Mutex::new(None);
-    std::thread::scope(|scope| {
-        for _ in 0..runner::jobs(args) {
-            scope.spawn(|| {
-                while !done.load(Ordering::Relaxed) && real_now() < until {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let Some(by) = by_seed(args, bug, seed) else { continue };
-                    done.store(true, Ordering::Relaxed);
-                    found.lock().expect("nobody panics").get_or_insert(by);
+pub fn hunt(args: &HuntArgs) -> bool {
+    let all: Vec<_> =
+        ALL.iter().map(|&(bug, name, _)| ChosenBug { bug, name, known_seed: None }).collect();
+    let bugs = if args.bugs.is_empty() { &all } else { &args.bugs };
+    let (next, caught) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let clean_seeds = Mutex::default();
+    let work = || {
+        while let Some(chosen) = bugs.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let began = real_now();
+            let catch = search(args, chosen, &clean_seeds);
+            let (name, took) = (chosen.name, (real_now() - began).as_secs_f64());
+            match catch {
+                Ok(Some(by)) => {
+                    caught.fetch_add(1, Ordering::Relaxed);
+                    println!("{name}: caught after {took:.1} s by {by}");
                 }
-            });
+                Ok(None) => println!("{name}: NOT CAUGHT in {took:.1} s"),
+                Err(why) => println!("{name}: NOT CAUGHT, because {why}"),
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..runner::jobs(args.jobs) {
+            scope.spawn(work);
         }
     });
-    found.into_inner().expect("nobody panics")
+    let caught = caught.into_inner();
+    println!("caught {caught} of {}", bugs.len());
+    caught == bugs.len()
 }
 
-/// Runs one seed with the bug. Describes its first violation, if it has one.
-fn by_seed(args: &Args, bug: &str, seed: u64) -> Option<String> {
-    let violations = match runner::run_in_process(args, seed, Some(bug)) {
-        Ok(summary) => summary.violations,
-        Err(why) => vec![why],
+/// Searches for one bug: in the simulation until the budget is used up, and then in the other tests. `clean_seeds` has
+/// the seeds that have passed without a bug, so that several bugs share a control run.
+fn search(args: &HuntArgs, chosen: &ChosenBug, clean_seeds: &Mutex<BTreeSet<u64>>) -> Catch {
+    let simulation = Args {
+        seconds: args.seconds,
+        keep: args.keep.join(chosen.name),
+        ..Args::parse_from(["scripts/simulate"])
     };
-    let shown: String = violations.first()?.lines().next()?.chars().take(160).collect();
-    Some(format!("the simulation, seed {seed}: {shown}"))
+    let simulate = |seed, run| {
+        if run == Run::Control && guard(clean_seeds).contains(&seed) {
+            return Ok(None);
+        }
+        let summary = runner::run_in_process(&simulation, seed, Some(chosen.variable(run)))?;
+        if run == Run::Control && summary.violations.is_empty() {
+            guard(clean_seeds).insert(seed);
+        }
+        Ok(summary.violations.into_iter().next())
+    };
+    let test = |test_args: &[&str], run| cargo_test(test_args, chosen.variable(run));
+
+    let until = real_now() + Duration::from_secs(args.budget);
+    let seeds = chosen.known_seed.into_iter().chain((1..).take_while(|_| real_now() < until));
+    let first = match NOT_SIMULATED.iter().find(|(bug, _)| *bug == chosen.bug) {
+        Some((_, filter)) => by_tests(filter, test)?,
+        None => by_simulation(seeds, simulate)?,
+    };
+    if first.is_some() { Ok(first) } else { by_tests("", test) }
 }
 
-/// Finds a test that fails because of the bug: it fails with the bug, alone too, and passes alone without
-/// it. Each test target is built only when it is needed, because that takes minutes.
-fn by_tests(bug: &str) -> Option<String> {
-    OTHER_TESTS.into_iter().find_map(|target| {
-        let cargo_test = || {
-            let mut command = Command::new("cargo");
-            command.args(["test", "--locked", target]).stdin(Stdio::null());
-            command
+/// Finds a seed that has a violation with the bug, and none without it. `simulate` returns the first violation of a
+/// run, and fails if the run has no result.
+fn by_simulation(
+    seeds: impl Iterator<Item = u64>,
+    simulate: impl Fn(u64, Run) -> Result<Option<String>, String>,
+) -> Catch {
+    let mut crashes = 0;
+    for seed in seeds {
+        let violation = match simulate(seed, Run::WithBug) {
+            Ok(Some(violation)) => violation,
+            Ok(None) => continue,
+            Err(why) => {
+                crashes += 1;
+                if crashes == CRASHES_MAX {
+                    return Err(format!("{crashes} seeds have no result; seed {seed}: {why}"));
+                }
+                continue;
+            }
         };
-        let built = cargo_test().arg("--no-run").status();
-        assert!(built.is_ok_and(|status| status.success()), "cannot build `cargo test {target}`");
-        let run = |bug: &str, args: &[&str]| {
-            cargo_test().arg("--").args(args).env(CHOSEN, bug).output().ok()
-        };
-        let passes = |bug: &str, test: &str| {
-            run(bug, &[test, "--exact"]).is_some_and(|ran| ran.status.success())
-        };
-        let printed = run(bug, &[])?.stdout;
-        let printed = String::from_utf8_lossy(&printed);
-        let mut failed = printed.lines().filter_map(|line| {
-            line.strip_prefix("test ").and_then(|line| line.strip_suffix(" ... FAILED"))
+        if let Some(why) = simulate(seed, Run::Control).unwrap_or_else(Some) {
+            return Err(format!("seed {seed} also fails without a bug: {why}"));
+        }
+        let shown: String = violation.chars().take_while(|c| *c != '\n').take(160).collect();
+        return Ok(Some(format!("the simulation, seed {seed}: {shown}")));
+    }
+    Ok(None)
+}
+
+/// Finds a test that fails with the bug, also when it runs alone, and passes without it. `test` returns the output of
+/// the test harness for these arguments.
+fn by_tests(filter: &str, test: impl Fn(&[&str], Run) -> Result<String, String>) -> Catch {
+    for name in tests_with_result(&test(&[filter], Run::WithBug)?, "FAILED") {
+        let has = |output: &str, result| tests_with_result(output, result).any(|t| t == name);
+        let with_bug = test(&[name, "--exact"], Run::WithBug)?;
+        let control = test(&[name, "--exact"], Run::Control)?;
+        // Several crates can have a test with this name.
+        if has(&with_bug, "FAILED") && has(&control, "ok") && !has(&control, "FAILED") {
+            return Ok(Some(format!("the test {name}")));
+        }
+    }
+    Ok(None)
+}
+
+/// The names in the lines `test NAME ... RESULT`.
+fn tests_with_result<'a>(output: &'a str, result: &'a str) -> impl Iterator<Item = &'a str> {
+    let results = output.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... "));
+    results.filter(move |(_, found)| *found == result).map(|(name, _)| name)
+}
+
+/// Runs [`OTHER_TESTS`] with a bug, and returns their output. Fails if they do not start.
+fn cargo_test(test_args: &[&str], bug: &str) -> Result<String, String> {
+    let ran = Command::new("cargo")
+        .args(["test", "--locked", "--no-fail-fast"])
+        .args(OTHER_TESTS)
+        .args(["--", "--include-ignored"])
+        .args(test_args)
+        .env(CHOSEN, bug)
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| format!("cargo cannot start: {error}"))?;
+    match ran.stdout.is_empty() {
+        true => Err(format!("no test has started: {}", String::from_utf8_lossy(&ran.stderr))),
+        false => Ok(String::from_utf8_lossy(&ran.stdout).into()),
+    }
+}
+
+/// Each letter is the result of a seed: `v` is a violation, `x` a crash, and `.` a pass.
+pub fn test_by_simulation() {
+    for (with_bug, control, expected) in [
+        ("..v", "...", Ok(Some("the simulation, seed 2: violation"))),
+        ("...", "...", Ok(None)),
+        ("x", ".", Ok(None)),
+        ("xv", "..", Ok(Some("the simulation, seed 1: violation"))),
+        ("xxxxxv", "......", Err("5 seeds have no result; seed 4: crash")),
+        ("vv", "v.", Err("seed 0 also fails without a bug: violation")),
+        ("vv", "x.", Err("seed 0 also fails without a bug: crash")),
+    ] {
+        let catch = by_simulation(0..with_bug.len() as u64, |seed, run| {
+            let results = if run == Run::WithBug { with_bug } else { control };
+            match results.as_bytes()[seed as usize] {
+                b'v' => Ok(Some("violation".into())),
+                b'x' => Err("crash".into()),
+                _ => Ok(None),
+            }
         });
-        let test = failed.find(|test| !passes(bug, test) && passes("", test))?;
-        Some(format!("`cargo test {target} {test}`"))
-    })
+        let catch = catch.as_ref().map(Option::as_deref).map_err(String::as_str);
+        assert_eq!(catch, expected, "{with_bug} with the bug, {control} without");
+    }
+}
+
+pub fn test_by_tests() {
+    let (failed, ok, ignored) = ("test a ... FAILED", "test a ... ok", "test a ... ignored");
+    let no_match = "running 0 tests\ntest result: ok. 0 passed; 0 failed";
+    for (together, alone, control, is_caught) in [
+        (failed, failed, ok, true),
+        (ok, failed, ok, false),
+        (no_match, failed, ok, false),
+        (failed, ok, ok, false),
+        (failed, no_match, ok, false),
+        (failed, failed, failed, false),
+        (failed, failed, no_match, false),
+        (failed, failed, ignored, false),
+        (failed, failed, "test a ... ok\ntest a ... FAILED", false),
+    ] {
+        let catch = by_tests("", |args, run| match (args, run) {
+            (_, Run::Control) => Ok(control.into()),
+            ([_, "--exact"], Run::WithBug) => Ok(alone.into()),
+            (_, Run::WithBug) => Ok(together.into()),
+        });
+        let expected = Ok(is_caught.then(|| "the test a".into()));
+        assert_eq!(catch, expected, "{together:?}, alone {alone:?}, control {control:?}");
+    }
+    assert!(by_tests("", |_, _| Err("a compile error".into())).is_err());
 }

@@ -18,10 +18,11 @@
 //! | [`clients`] | clients and watchers |
 //! | [`nemesis`] | the faults |
 //! | [`moves`] | nodes that move to other machines, and copies of data directories |
-//! | [`spares`] | clusters that replace lost voters by themselves |
+//! | [`spares`] | clusters that replace lost voters automatically |
 //! | [`background`] | membership changes and reboots, which take a while |
 //! | [`invariants`] | the checks after each step |
 //! | [`runner`] | many seeds, each in its own process |
+//! | [`hunt`] | the search for planted bugs |
 //!
 //! Each seed runs in its own process, because libraries keep counters and caches for the whole process.
 //! `scripts/simulate` passes its arguments in the environment variable [`ARGUMENTS`]. Without them this
@@ -100,31 +101,34 @@ fn without_simulation() -> ExitCode {
     let Ok(arguments) = std::env::var(HUNT_ARGUMENTS) else { return run_tests() };
     let arguments = std::iter::once("scripts/planted").chain(arguments.split_whitespace());
     match hunt::hunt(&hunt::HuntArgs::parse_from(arguments)) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(why) => {
-            println!("planted: {why}");
-            ExitCode::from(2)
-        }
+        true => ExitCode::SUCCESS,
+        false => ExitCode::FAILURE,
     }
 }
 
 type Test = (&'static str, fn());
 
 const TESTS: &[Test] = &[
+    ("hunt_counts_only_violations_that_the_bug_causes", hunt::test_by_simulation),
+    ("hunt_counts_only_test_failures_that_the_bug_causes", hunt::test_by_tests),
+];
+
+/// These tests are ignored by default.
+const SLOW_TESTS: &[Test] = &[
     ("seed_has_same_trace_in_any_process_and_at_any_log_level", same_trace),
     ("short_runs_have_no_violations", short_runs),
 ];
 
-/// Runs the tests with the options of other test binaries. They are slow, and so ignored by default.
+/// Runs the tests with the options of other test binaries.
 fn run_tests() -> ExitCode {
-    let trials = TESTS.iter().map(|&(name, test)| {
-        let trial = Trial::test(name, move || {
+    let trial = |&(name, test): &Test| {
+        Trial::test(name, move || {
             test();
             Ok(())
-        });
-        trial.with_kind("slow").with_ignored_flag(true)
-    });
+        })
+    };
+    let slow = SLOW_TESTS.iter().map(|test| trial(test).with_kind("slow").with_ignored_flag(true));
+    let trials = TESTS.iter().map(trial).chain(slow);
     libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
 }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
+use portwarden_planted::CHOSEN;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::Targets;
 
@@ -18,8 +19,6 @@ const RUN_MAX_SECONDS: u32 = 600;
 /// A directory in memory for the data of the nodes.
 const MEMORY: &str = "/dev/shm";
 const HISTORY: &str = "history.jsonl";
-/// Environment variable with the name of the planted bug, in builds that contain such bugs.
-const PLANTED: &str = "PORTWARDEN_PLANTED";
 
 /// Simulate whole clusters with their clients, network and disks, and check them after every millisecond
 #[derive(Debug, Clone, clap::Parser)]
@@ -129,7 +128,8 @@ fn kept(args: &Args, seed: u64) -> PathBuf {
 
 /// The command that repeats this seed.
 fn command_of(args: &Args, seed: u64) -> String {
-    let planted = std::env::var(PLANTED).map(|bug| format!("{PLANTED}={bug} "));
+    let planted = std::env::var(CHOSEN).ok().filter(|bug| !bug.is_empty());
+    let planted = planted.map(|bug| format!("{CHOSEN}={bug} "));
     let seconds = match args.seconds {
         plan::SECONDS => String::new(),
         seconds => format!(" --seconds {seconds}"),
@@ -137,14 +137,10 @@ fn command_of(args: &Args, seed: u64) -> String {
     format!("{}scripts/simulate --seed {seed} --seeds 1{seconds}", planted.unwrap_or_default())
 }
 
-/// The default arguments.
-pub fn standard() -> Args {
-    clap::Parser::parse_from(["scripts/simulate"])
-}
-
-pub fn jobs(args: &Args) -> usize {
+/// The number of parallel runs for this value of `--jobs`.
+pub fn jobs(chosen: Option<usize>) -> usize {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    args.jobs.unwrap_or(processors).clamp(1, 256)
+    chosen.unwrap_or(processors).clamp(1, 256)
 }
 
 /// Runs a seed in a new process, with a planted bug if one is given.
@@ -157,7 +153,7 @@ pub fn run_in_process(args: &Args, seed: u64, planted: Option<&str>) -> Result<S
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let ran = Command::new(program)
         .env(ARGUMENTS, arguments)
-        .envs(planted.map(|bug| (PLANTED, bug)))
+        .envs(planted.map(|bug| (CHOSEN, bug)))
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()
@@ -181,7 +177,7 @@ struct Total {
 /// Runs all seeds, several in parallel, and prints each result in the order of the seeds. Returns the
 /// number of runs with a violation.
 pub fn run_all(args: &Args) -> Result<u64, String> {
-    let jobs = jobs(args);
+    let jobs = jobs(args.jobs);
     let began = entropy::real_now();
     let next = AtomicU64::new(0);
     let stop = Mutex::new(false);
