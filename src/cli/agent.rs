@@ -13,10 +13,12 @@ use portwarden_agent::{Agent, AgentError, WorkerOptions};
 use portwarden_table::WorkerName;
 use serde::Deserialize;
 
+use super::error::{CliError, usage};
+use super::globals::Globals;
+use super::logging::{LogFormat, log_to_stderr};
+use super::parse;
+use super::service::{notify_ready, stop_signals};
 use super::worker::SpecFlags;
-use super::{
-    CliError, Globals, LogFormat, log_to_stderr, notify_ready, parse, stop_signals, usage,
-};
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 const LOG_LEVEL: &str = "info";

@@ -18,7 +18,9 @@ use portwarden_proto::v1;
 use portwarden_table::{InstanceName, RangeName, Uid, WorkerName, limits};
 use serde::Deserialize;
 
-use super::{CliError, Globals, output, parse};
+use super::error::CliError;
+use super::globals::Globals;
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -4,7 +4,9 @@ use std::process::ExitCode;
 
 use clap::ArgGroup;
 
-use super::{CliError, Globals, output, parse};
+use super::error::CliError;
+use super::globals::Globals;
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -17,7 +17,9 @@ use portwarden_net::tls::{Authority, CA_LIFETIME, CERTIFICATE_LIFETIME, SigningE
 use portwarden_runtime::write_file;
 use serde::Serialize;
 
-use super::{CliError, Globals, output, parse, usage};
+use super::error::{CliError, usage};
+use super::globals::Globals;
+use super::{output, parse};
 
 /// Maximum of `--days`.
 const DAYS_MAX: u32 = 36_500;

@@ -13,7 +13,8 @@ use portwarden_runtime::write_file;
 use portwarden_table::WorkerName;
 use serde::{Deserialize, Serialize};
 
-use super::{parse, paths, usage};
+use super::error::usage;
+use super::{parse, paths};
 
 const HEADER: &str = "\
 # `portwarden up` has written this file, and every portwarden command reads it.

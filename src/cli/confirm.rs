@@ -10,7 +10,9 @@ use portwarden_agent::host;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 
-use super::{CliError, Globals, output, parse, usage};
+use super::error::{CliError, usage};
+use super::globals::Globals;
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(

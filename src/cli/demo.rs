@@ -28,8 +28,10 @@ use tokio::sync::{Barrier, watch};
 use tokio::task::{JoinSet, yield_now};
 
 use super::embedded::{self, NodePorts};
-use super::output::{self, table};
-use super::{Format, Globals, LogFormat, log_to_stderr, usage};
+use super::error::usage;
+use super::globals::Globals;
+use super::logging::{LogFormat, log_to_stderr};
+use super::output::{self, Format, table};
 
 /// The schedulers of the demo place instances like the example does.
 #[allow(dead_code)]

@@ -6,8 +6,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use super::embedded::{self, NodePorts};
+use super::globals::Globals;
+use super::logging::{LogFormat, log_to_stderr};
+use super::output;
 use super::serve::until_stopped;
-use super::{Globals, LogFormat, log_to_stderr, output};
 
 const CLIENT_PORT: u16 = 7601;
 const PEER_PORT: u16 = 7701;

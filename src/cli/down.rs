@@ -10,7 +10,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{CliError, Globals, output, paths};
+use super::error::CliError;
+use super::globals::Globals;
+use super::{output, paths};
 
 /// The process ends by itself within 20 s, even if its disk does not respond.
 const STOP_MAX: Duration = Duration::from_secs(30);

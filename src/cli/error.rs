@@ -25,7 +25,8 @@ use serde_json::Value;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use super::{Format, output};
+use super::output;
+use super::output::Format;
 
 /// An error of a subcommand with an exit code of its own. Every other error ends the process with code 1.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +76,11 @@ impl CliError {
     }
 }
 
+/// An error for invalid input that clap cannot detect. The exit code is 2.
+pub fn usage(text: impl Into<String>) -> anyhow::Error {
+    CliError::Usage(text.into()).into()
+}
+
 /// The next step if no access token with the role admin is left.
 pub const CREATE_ADMIN: &str =
     "`portwarden certs client NAME --role admin` creates an admin; this needs the key of the CA";
@@ -87,7 +93,7 @@ const NOTHING_FITS: u8 = 5;
 const UNAVAILABLE: u8 = 6;
 
 /// Returns the exit code of a failed request.
-pub fn client_exit_code(error: &ClientError) -> u8 {
+fn client_exit_code(error: &ClientError) -> u8 {
     match error {
         ClientError::Endpoint { .. } => USAGE,
         ClientError::Unavailable { .. } | ClientError::OutcomeUnknown { .. } => UNAVAILABLE,

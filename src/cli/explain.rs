@@ -6,8 +6,9 @@ use itertools::Itertools as _;
 use portwarden_proto::v1;
 
 use super::allocate::Source;
+use super::globals::Globals;
+use super::output;
 use super::output::{json_objects, non_empty};
-use super::{Globals, output};
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_table::InstanceName;
 
-use super::{Globals, output, parse};
+use super::globals::Globals;
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

@@ -28,9 +28,11 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tonic::Code;
 
+use super::error::{CliError, usage};
+use super::globals::Globals;
 use super::serve::UP_PORTS;
 use super::token::Secret;
-use super::{CliError, Globals, output, parse, usage};
+use super::{output, parse};
 
 /// How long the first connection to the cluster can take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

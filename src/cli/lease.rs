@@ -14,7 +14,11 @@ use portwarden_proto::v1;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{CliError, Format, Globals, output, parse, stop_signals};
+use super::error::CliError;
+use super::globals::Globals;
+use super::output::Format;
+use super::service::stop_signals;
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

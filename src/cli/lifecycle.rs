@@ -27,7 +27,9 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
 use super::embedded::{self, NodePorts};
-use super::{Format, Globals, output};
+use super::globals::Globals;
+use super::output;
+use super::output::Format;
 
 const WORKER: &str = "sealgpuhost4090";
 const RANGE: &str = "service=40000-40015";

@@ -8,7 +8,9 @@ use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
 use portwarden_table::WorkerName;
 
-use super::{Format, Globals, output, parse};
+use super::globals::Globals;
+use super::output::Format;
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

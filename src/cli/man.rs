@@ -4,9 +4,6 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::CommandFactory as _;
-
-use super::Cli;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
@@ -16,8 +13,8 @@ pub struct Args {
     dir: PathBuf,
 }
 
-pub fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let written = clap_mangen::generate_to(Cli::command(), &args.dir);
+pub fn run(args: Args, program: clap::Command) -> anyhow::Result<ExitCode> {
+    let written = clap_mangen::generate_to(program, &args.dir);
     written.with_context(|| format!("cannot write the man pages to {}", args.dir.display()))?;
     Ok(ExitCode::SUCCESS)
 }

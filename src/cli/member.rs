@@ -12,7 +12,9 @@ use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
 use tokio::time::sleep;
 
-use super::{CliError, Globals, output, parse};
+use super::error::CliError;
+use super::globals::Globals;
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

@@ -10,13 +10,20 @@ use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytesize::ByteSize;
+use clap::ValueEnum;
 use comfy_table::{Table, presets};
 use itertools::Itertools as _;
 use portwarden_proto::v1;
 use portwarden_table::{Millis, Sizing};
 use serde::Serialize;
 
-use super::Format;
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    Table,
+    Json,
+    /// The table with additional columns, if the command has any
+    Wide,
+}
 
 /// Writes to stdout. It is not an error if the reader has closed the pipe, as in `portwarden list | head`.
 pub fn emit(text: &str) -> anyhow::Result<()> {

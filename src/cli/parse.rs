@@ -24,8 +24,7 @@ use portwarden_table::{
 use serde::de::DeserializeOwned;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::error::CliError;
-use super::usage;
+use super::error::{CliError, usage};
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 const TOKEN_TTL_MIN: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@
 use std::env;
 use std::path::{Path, PathBuf};
 
-use super::usage;
+use super::error::usage;
 
 const SYSTEM_DATA: &str = "/var/lib/portwarden";
 const SYSTEM_CLIENT_CONFIG: &str = "/etc/portwarden/client.toml";

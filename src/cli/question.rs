@@ -2,7 +2,7 @@
 
 use std::io::{IsTerminal as _, Write as _};
 
-use super::usage;
+use super::error::usage;
 
 /// Asks a question on the terminal. Returns an error unless the answer is `y` or `yes`.
 ///

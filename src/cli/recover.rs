@@ -15,8 +15,10 @@ use portwarden_storage::DataDir;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::error::{CliError, usage};
+use super::globals::Globals;
 use super::snapshot::create_cluster;
-use super::{CliError, Globals, output, parse, usage};
+use super::{output, parse};
 
 /// Time limit for a connection to another member.
 const CONNECT_MAX: Duration = Duration::from_secs(2);

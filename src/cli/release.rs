@@ -14,9 +14,11 @@ use portwarden_proto::{Precondition, v1};
 use portwarden_table::InstanceName;
 use serde::Serialize;
 
+use super::error::CliError;
+use super::globals::Globals;
 use super::list::{SELECTION, Selection};
-use super::output::json_objects;
-use super::{CliError, Format, Globals, output, parse, question};
+use super::output::{Format, json_objects};
+use super::{output, parse, question};
 
 /// Number of release requests in flight at the same time.
 const RELEASES_AT_ONCE_MAX: usize = 32;

@@ -4,8 +4,10 @@ use std::process::ExitCode;
 
 use portwarden_proto::v1;
 
-use super::output::json_objects;
-use super::{CliError, Format, Globals, output, parse};
+use super::error::CliError;
+use super::globals::Globals;
+use super::output::{Format, json_objects};
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

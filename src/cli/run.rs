@@ -16,7 +16,10 @@ use portwarden_table::{InstanceName, WorkerName, limits};
 
 use super::allocate::ClaimFlags;
 use super::client_config::ClientConfig;
-use super::{CliError, Globals, LogFormat, log_to_stderr, parse, up, usage};
+use super::error::{CliError, usage};
+use super::globals::Globals;
+use super::logging::{LogFormat, log_to_stderr};
+use super::{parse, up};
 
 /// Time for a confirmation after `--start-timeout`, when `--confirm-within` is not given.
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);

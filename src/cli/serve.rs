@@ -32,9 +32,11 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use tracing::{info, warn};
 
-use super::{
-    DEFAULT_ENDPOINT, Globals, LogFormat, log_to_stderr, notify_ready, parse, stop_signals, usage,
-};
+use super::error::usage;
+use super::globals::{DEFAULT_ENDPOINT, Globals};
+use super::logging::{LogFormat, log_to_stderr};
+use super::parse;
+use super::service::{notify_ready, stop_signals};
 
 const DEFAULT_LISTEN_PEER: &str = "127.0.0.1:7701";
 /// The ports on which the node of `portwarden up` listens: for clients, for other nodes, and for HTTP.

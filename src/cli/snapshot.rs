@@ -24,9 +24,11 @@ use portwarden_table::{Millis, State, Worker, WorkerPhase};
 use serde::Serialize;
 use tempfile::NamedTempFile;
 
+use super::error::{CliError, usage};
+use super::globals::Globals;
 use super::serve::parse_initial_cluster;
 use super::up::copy_settings;
-use super::{CliError, Globals, output, parse, paths, usage};
+use super::{output, parse, paths};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

@@ -4,7 +4,8 @@ use std::process::ExitCode;
 
 use portwarden_proto::v1;
 
-use super::{Globals, output};
+use super::globals::Globals;
+use super::output;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

@@ -18,8 +18,10 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::client_config::ClientConfig;
-use super::error::{describe, to_json};
-use super::{Cli, CliError, DEFAULT_TIMEOUT, Format, Globals, output};
+use super::error::{CliError, describe, to_json};
+use super::globals::{DEFAULT_TIMEOUT, Globals};
+use super::output::Format;
+use super::{Cli, output};
 
 /// Parses a command line. The command then ignores the `client.toml` of this machine.
 fn parse(line: &str) -> Result<Cli, clap::Error> {

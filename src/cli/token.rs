@@ -26,8 +26,10 @@ use tempfile::NamedTempFile;
 use tonic::Code;
 
 use super::certs::ScopeFlags;
-use super::error::CREATE_ADMIN;
-use super::{CliError, Format, Globals, output, parse, paths, usage};
+use super::error::{CREATE_ADMIN, CliError, usage};
+use super::globals::Globals;
+use super::output::Format;
+use super::{output, parse, paths};
 
 /// The name of the token that `token bootstrap` creates.
 const FIRST_TOKEN: &str = "admin";

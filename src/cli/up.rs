@@ -35,10 +35,13 @@ use tracing::{error, warn};
 use self::machine::Machine;
 pub(super) use self::machine::copy_settings;
 use super::client_config::ClientConfig;
+use super::error::CliError;
+use super::globals::Globals;
+use super::logging::{LogFormat, log_to_stderr};
+use super::output::Format;
 use super::serve::{UP_PORTS, until_stopped};
-use super::{
-    CliError, Format, Globals, LogFormat, agent, log_to_stderr, output, parse, paths, stop_signals,
-};
+use super::service::stop_signals;
+use super::{agent, output, parse, paths};
 
 const CHECK_PAUSE: Duration = Duration::from_millis(50);
 const MEMBERS_CHECK_EVERY: Duration = Duration::from_secs(5);

@@ -12,7 +12,10 @@ use portwarden_proto::v1;
 use portwarden_table::WorkerName;
 use serde::Serialize;
 
-use super::{Format, Globals, output, parse, stop_signals};
+use super::globals::Globals;
+use super::output::Format;
+use super::service::stop_signals;
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

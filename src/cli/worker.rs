@@ -17,8 +17,10 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::allocate::{list_or_key, read};
-use super::output::json_objects;
-use super::{CliError, Format, Globals, output, parse, question};
+use super::error::CliError;
+use super::globals::Globals;
+use super::output::{Format, json_objects};
+use super::{output, parse, question};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

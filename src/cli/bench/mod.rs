@@ -26,7 +26,9 @@ use tokio::time::sleep;
 
 use self::callers::{BatchReads, Batches, Pairs, Reads, Turns};
 use self::load::{Caller, Report};
-use super::{Globals, output};
+use super::globals::Globals;
+use super::output;
+use super::service::stop_signals;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "Examples:
@@ -124,7 +126,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         options: globals.client_options()?,
         on: Vec::new(),
     };
-    let stopped = super::stop_signals(1)?.shared();
+    let stopped = stop_signals(1)?.shared();
     let make = async {
         bench.register(&args).await?;
         bench.callers(&args).await
@@ -138,7 +140,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         load::drive(args.workload.name(), callers, WARM_UP, over).await
     };
     let report = report.await;
-    let again = super::stop_signals(2)?;
+    let again = stop_signals(2)?;
     let cleaned = tokio::select! {
         cleaned = bench.clean_up(&args) => cleaned,
         () = again => Err(anyhow::anyhow!("stopped; workers named {}… are left", bench.prefix)),

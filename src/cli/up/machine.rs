@@ -24,8 +24,9 @@ use super::{Args, worker_of_host};
 use crate::agent::to_cli_error;
 use crate::certs::write;
 use crate::client_config::ClientConfig;
+use crate::error::{CliError, usage};
 use crate::serve::{UP_PORTS, UpNode};
-use crate::{CliError, join_token, parse, usage};
+use crate::{join_token, parse};
 
 /// The address of a machine without `--address`.
 const LOOPBACK: &str = "127.0.0.1";

@@ -1,0 +1,229 @@
+//! The options that every subcommand accepts, and the client that is built from them.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use portwarden_client::{Client, ClientTls, Options, TokenFile};
+use portwarden_net::host_of;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::client_config::ClientConfig;
+use super::error::usage;
+use super::output::Format;
+use super::{parse, paths};
+
+pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7601";
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONFIG_CHECK_EVERY: Duration = Duration::from_secs(2);
+
+/// Flags that every subcommand has. They may stand before or after its name. An option without a flag comes from its
+/// environment variable, then from `client.toml`, and then has its default.
+#[derive(Debug, Clone, Args)]
+pub struct Globals {
+    /// Client addresses of some nodes, or one DNS name for all, separated by commas. Commands find the other nodes, and
+    /// save their addresses [default: 127.0.0.1:7601]
+    #[arg(
+        long,
+        global = true,
+        env = "PORTWARDEN_ENDPOINTS",
+        value_name = "HOST:PORT",
+        value_delimiter = ',',
+        help_heading = "Global options"
+    )]
+    pub endpoints: Vec<String>,
+    /// Use only the nodes in --endpoints, and look for no others
+    #[arg(long, global = true, env = "PORTWARDEN_ONLY_ENDPOINTS", help_heading = "Global options")]
+    pub only_endpoints: bool,
+    /// Format of the results on stdout, and of the error on stderr
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_enum,
+        default_value_t = Format::Table,
+        help_heading = "Global options"
+    )]
+    pub output: Format,
+    /// Time limit of a request, including its retries on all endpoints (1ms to 24h). Without this flag, a command does
+    /// not retry if every endpoint refuses the connection or has an unknown name [default: 10s]
+    #[arg(
+        long,
+        global = true,
+        value_name = "DURATION",
+        value_parser = parse::timeout,
+        help_heading = "Global options"
+    )]
+    pub timeout: Option<Duration>,
+    /// Certificates of the CAs that sign the certificates of the nodes; turns TLS on
+    #[arg(
+        long,
+        global = true,
+        env = "PORTWARDEN_CA",
+        value_name = "FILE",
+        help_heading = "Global options"
+    )]
+    pub ca: Option<PathBuf>,
+    /// Own certificate; `portwarden certs` creates it
+    #[arg(
+        long,
+        global = true,
+        env = "PORTWARDEN_CERT",
+        value_name = "FILE",
+        help_heading = "Global options"
+    )]
+    pub cert: Option<PathBuf>,
+    /// Private key of --cert
+    #[arg(
+        long,
+        global = true,
+        env = "PORTWARDEN_KEY",
+        value_name = "FILE",
+        help_heading = "Global options"
+    )]
+    pub key: Option<PathBuf>,
+    /// File with an access token; `portwarden token` creates it. With --cert too, only the token counts
+    #[arg(
+        long,
+        global = true,
+        env = "PORTWARDEN_TOKEN_FILE",
+        value_name = "FILE",
+        help_heading = "Global options"
+    )]
+    pub token_file: Option<PathBuf>,
+    /// File with the endpoints, the credentials and the worker to use without flags; `portwarden up` writes it
+    /// [default: ~/.config/portwarden/client.toml, then /etc/portwarden/client.toml]
+    #[arg(
+        long,
+        global = true,
+        env = "PORTWARDEN_CLIENT_CONFIG",
+        value_name = "FILE",
+        help_heading = "Global options"
+    )]
+    pub client_config: Option<PathBuf>,
+}
+
+impl Globals {
+    pub fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(DEFAULT_TIMEOUT)
+    }
+
+    /// Reads `client.toml`, and takes each option from it that is not set yet.
+    pub fn with_config(self) -> anyhow::Result<Globals> {
+        let config = ClientConfig::load(self.client_config.as_deref())?;
+        Ok(self.or(config))
+    }
+
+    pub fn or(self, config: ClientConfig) -> Globals {
+        let ClientConfig { endpoints, ca, cert, key, token_file, worker: _ } = config;
+        let mut globals = Globals { ca: self.ca.or(ca), ..self };
+        if globals.endpoints.is_empty() {
+            globals.endpoints = endpoints;
+        }
+        if globals.endpoints.is_empty() {
+            globals.endpoints.push(DEFAULT_ENDPOINT.into());
+        }
+        // A certificate and a token identify the caller in two ways, so they are replaced together.
+        if globals.cert.is_none() && globals.key.is_none() && globals.token_file.is_none() {
+            (globals.cert, globals.key, globals.token_file) = (cert, key, token_file);
+        }
+        globals
+    }
+
+    /// The options of all clients: the timeout, the certificates and the access token.
+    pub fn client_options(&self) -> anyhow::Result<Options> {
+        self.check_tls_flags()?;
+        let own = self.cert.clone().zip(self.key.clone());
+        let tls = self.ca.clone().map(|ca| ClientTls::load(ca, own)).transpose();
+        let tls = tls.map_err(|error| usage(error.to_string()))?;
+        let token = self.token_file.clone().map(TokenFile::load).transpose();
+        let token = token.map_err(|error| usage(error.to_string()))?;
+        let options = Options { timeout: self.timeout(), tls, token, ..Options::default() };
+        Ok(match self.only_endpoints {
+            true => Options { refresh_members_every: Duration::MAX, ..options },
+            false => options,
+        })
+    }
+
+    /// Checks which flags need each other. clap cannot check this, because some may stand before the subcommand and others
+    /// after it.
+    fn check_tls_flags(&self) -> anyhow::Result<()> {
+        let (ca, cert) = (self.ca.is_some(), self.cert.is_some());
+        match (cert, self.key.is_some()) {
+            (true, false) => Err(usage("--cert needs --key, the private key of the certificate")),
+            (false, true) => Err(usage("--key needs --cert, the certificate of the key")),
+            (true, true) if !ca => Err(usage("--cert needs --ca, which turns TLS on")),
+            _ if self.token_file.is_some() && !ca => {
+                Err(usage("--ca is required, because access tokens are only sent over TLS"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates a client for a command that ends after a few requests. It connects when it sends its first request.
+    pub fn client(&self) -> anyhow::Result<Client> {
+        let client = self.patient_client()?;
+        Ok(if self.timeout.is_some() { client } else { client.failing_fast() })
+    }
+
+    /// Creates a client for a command that runs for long, and so also waits for nodes that are not up yet.
+    pub fn patient_client(&self) -> anyhow::Result<Client> {
+        let globals = self.clone().with_config()?;
+        // An address of this host belongs to the cluster that runs here now, or to which a port is forwarded now. A
+        // command must not go to the previous one.
+        let members_dir = paths::members_dir().filter(|_| !globals.has_local_endpoint());
+        globals.connect(members_dir)
+    }
+
+    /// Makes a client use the endpoints and credentials in `client.toml` after each change of the file. `portwarden up` changes
+    /// it when a machine gets another address, while programs continue to run.
+    pub async fn follow_config(self, client: Client) {
+        let load = || ClientConfig::load(self.client_config.as_deref()).ok();
+        let mut used = load();
+        let mut reported = String::new();
+        loop {
+            sleep(CONFIG_CHECK_EVERY).await;
+            let present = load();
+            if present.is_none() || present == used {
+                continue;
+            }
+            match self.patient_client().map_err(|error| format!("{error:#}")) {
+                Ok(new) => {
+                    client.switch_to(&new);
+                    used = present;
+                }
+                // The certificates may come later than the file that names them.
+                Err(error) if error == reported => {}
+                Err(error) => {
+                    warn!("cannot use the new client.toml yet: {error}");
+                    reported = error;
+                }
+            }
+        }
+    }
+
+    /// Creates a client for an agent. The worker of an agent always belongs to the same cluster, so the client saves the
+    /// members also if its endpoint is the node on this host.
+    pub fn agent_client(&self) -> anyhow::Result<Client> {
+        self.clone().with_config()?.connect(paths::members_dir())
+    }
+
+    fn connect(&self, members_dir: Option<PathBuf>) -> anyhow::Result<Client> {
+        let options = Options { members_dir, ..self.client_options()? };
+        Ok(Client::connect(self.named_endpoints(), options)?)
+    }
+
+    pub fn has_local_endpoint(&self) -> bool {
+        self.named_endpoints().iter().any(|endpoint| {
+            let host = host_of(endpoint.trim_start_matches("http://"));
+            ["127.0.0.1", "::1", "localhost"].contains(&host)
+        })
+    }
+
+    /// The endpoints without surrounding spaces and empty items, as in `a:1, b:1,`.
+    pub fn named_endpoints(&self) -> Vec<String> {
+        let named = self.endpoints.iter().map(|endpoint| endpoint.trim());
+        named.filter(|endpoint| !endpoint.is_empty()).map(String::from).collect()
+    }
+}
