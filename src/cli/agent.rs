@@ -26,9 +26,11 @@ const LOG_LEVEL: &str = "info";
 #[derive(Debug, clap::Args)]
 #[command(
     mut_arg("gpu", |arg| arg.help(
-        "A GPU of the worker; may be repeated [default: those that the drivers of NVIDIA and AMD report]"
+        "A GPU to offer instead of the detected ones; the form is \
+         memory=SIZE[,model=M][,uuid=U][,index=I]. May be repeated \
+         [default: those that the drivers of NVIDIA and AMD report]"
     )),
-    after_help = "Examples:
+    after_long_help = "Examples:
   # Register a new worker, and monitor it
   portwarden agent --worker w1 --address 10.0.0.1 \\
     --range service=20000-20063 --label zone=a
@@ -61,30 +63,29 @@ pub struct Args {
     #[arg(long, value_parser = parse::name::<WorkerName>, required_unless_present = "config")]
     worker: Option<String>,
     /// Time between two reports (1s to 24h) [default: 5s]
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, help_heading = "Advanced")]
     interval: Option<Duration>,
     #[command(flatten)]
     spec: SpecFlags,
     /// Offer the GPUs that the drivers report, even if the worker was registered with others
-    #[arg(long, conflicts_with = "gpu")]
+    #[arg(long, conflicts_with = "gpu", help_heading = "Advanced")]
     gpus_of_driver: bool,
     /// Offer no GPUs
-    #[arg(long, conflicts_with_all = ["gpu", "gpus_of_driver"])]
+    #[arg(long, conflicts_with_all = ["gpu", "gpus_of_driver"], help_heading = "Advanced")]
     no_gpus: bool,
     /// Path of the NVIDIA management library, if the loader does not find it [default: libnvidia-ml.so.1]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Advanced")]
     nvidia_library: Option<PathBuf>,
     /// Take over a worker that belongs to another machine; refused while the worker has allocations
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     take_over: bool,
     /// Log level (error, warn, info, debug or trace) or filter [default: info]
-    #[arg(long, value_name = "LEVEL")]
+    #[arg(long, value_name = "LEVEL", help_heading = "Logging")]
     log_level: Option<String>,
     /// Format of the log lines [default: text]
-    #[arg(long, value_enum, value_name = "FORMAT")]
+    #[arg(long, value_enum, value_name = "FORMAT", help_heading = "Logging")]
     log_format: Option<LogFormat>,
-    /// TOML file with worker, interval, address, advertise, range, reserve, gpu, gpu-overcommit, memory, label,
-    /// log-level and log-format; a flag overrides the value in the file
+    /// TOML file with settings; its keys are the names of these flags, which override it
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }

@@ -26,12 +26,13 @@ use super::{output, parse};
 #[command(
     mut_group("what", |group| group.arg("file").required(true)),
     mut_group("where", |group| group.arg("file")),
-    after_help = AFTER_HELP,
+    override_usage = "portwarden allocate [OPTIONS] <NAME|--file <FILE>>",
+    after_long_help = EXPLANATION,
 )]
 pub struct Args {
     #[command(flatten)]
     source: Source,
-    /// Attach the allocation to this lease, and release it when the lease ends
+    /// Lease whose end releases the allocation
     #[arg(
         long,
         value_name = "ID",
@@ -41,7 +42,7 @@ pub struct Args {
     )]
     lease: Option<u64>,
     /// Show what would be granted, without changing anything
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     dry_run: bool,
 }
 
@@ -53,13 +54,13 @@ pub(super) struct Source {
     name: Option<String>,
     #[command(flatten)]
     flags: ClaimFlags,
-    /// Identifies this request, so that repeating it grants nothing twice [default: a new one]
-    #[arg(long, value_parser = parse::name::<Uid>)]
+    /// Idempotency key: a retry with the same uid grants nothing twice [default: a new one]
+    #[arg(long, value_parser = parse::name::<Uid>, help_heading = "Advanced")]
     uid: Option<String>,
     /// Revision at which --uid was chosen; the error of an unknown outcome names both
-    #[arg(long, value_name = "REVISION", requires = "uid")]
+    #[arg(long, value_name = "REVISION", requires = "uid", help_heading = "Advanced")]
     known_revision: Option<u64>,
-    /// File with claims in YAML or JSON (`-`: stdin); several claims are granted together or not at all
+    /// Read claims from a YAML or JSON file (`-`: stdin); several claims are granted atomically
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["name", "ClaimFlags"])]
     file: Option<String>,
 }
@@ -76,11 +77,11 @@ pub(super) struct ClaimFlags {
     /// Worker to place the instance on [default: the cluster chooses one]
     #[arg(long, value_parser = parse::name::<WorkerName>)]
     worker: Option<String>,
-    /// Choose among the workers with these labels: k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    /// Choose a worker by its labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
     /// Choose the fullest worker and GPUs that fit (binpack), or the emptiest (spread) [default: binpack]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, help_heading = "Advanced")]
     policy: Option<Policy>,
     /// Number of ports; the cluster chooses them
     #[arg(
@@ -90,7 +91,7 @@ pub(super) struct ClaimFlags {
         value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::PORTS_PER_CLAIM_MAX))
     )]
     ports: Option<u32>,
-    /// A certain port, or any port under a name (http=any); may be repeated
+    /// A specific port, or a named one (http=any); may be repeated
     #[arg(
         long,
         value_name = "[NAME=]PORT",
@@ -98,12 +99,13 @@ pub(super) struct ClaimFlags {
         value_parser = parse::named_port
     )]
     port: Vec<parse::NamedPort>,
-    /// Number of consecutive ports, which can have a name (rpc=10)
+    /// Number of contiguous ports, which can have a name (rpc=10)
     #[arg(
         long,
         value_name = "[NAME=]N",
         allow_negative_numbers = true,
-        value_parser = parse::named_count
+        value_parser = parse::named_count,
+        help_heading = "Advanced"
     )]
     contiguous: Option<parse::NamedCount>,
     /// Range of the ports [default: the first range of the worker, or the one that contains --port]
@@ -111,7 +113,8 @@ pub(super) struct ClaimFlags {
         long,
         value_name = "RANGE",
         requires = "some-ports",
-        value_parser = parse::name::<RangeName>
+        value_parser = parse::name::<RangeName>,
+        help_heading = "Advanced"
     )]
     range: Option<String>,
     /// Number of GPUs; the cluster chooses them
@@ -123,16 +126,17 @@ pub(super) struct ClaimFlags {
         value_parser = clap::value_parser!(u32).range(1..=limits::GPUS_PER_CLAIM_MAX as i64)
     )]
     gpus: Option<u32>,
-    /// A certain GPU, by its index; may be repeated
+    /// A specific GPU, by its index; may be repeated
     #[arg(
         long,
         value_name = "INDEX",
         value_delimiter = ',',
         allow_negative_numbers = true,
-        value_parser = clap::value_parser!(u32).range(0..=i64::from(limits::GPU_INDEX_MAX))
+        value_parser = clap::value_parser!(u32).range(0..=i64::from(limits::GPU_INDEX_MAX)),
+        help_heading = "Advanced"
     )]
     gpu: Vec<u32>,
-    /// Memory to allocate on each GPU, such as 8GiB [default: the whole GPU]
+    /// Memory on each GPU, such as 8GiB [default: the whole GPU]
     #[arg(
         long,
         value_name = "SIZE",
@@ -142,25 +146,37 @@ pub(super) struct ClaimFlags {
         value_parser = parse::memory
     )]
     gpu_memory: Option<u64>,
-    /// Allocate each GPU as a whole, without other instances on it; this is the default
-    #[arg(long, group = "share", requires = "some-gpus")]
+    /// Allocate whole GPUs; this is the default
+    #[arg(long, group = "share", requires = "some-gpus", help_heading = "Advanced")]
     gpu_exclusive: bool,
     /// Host memory to reserve, such as 16GiB
-    #[arg(long, value_name = "SIZE", allow_hyphen_values = true, value_parser = parse::host_memory)]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        allow_hyphen_values = true,
+        value_parser = parse::host_memory,
+        help_heading = "Advanced"
+    )]
     memory: Option<u64>,
     /// Reclaim the allocation if it is not confirmed within this time (1s to 24h) [default: 10m, unless `serve`
     /// sets another; with `run`: long enough for the start]
-    #[arg(long, value_name = "DURATION", conflicts_with = "bound", value_parser = parse::duration)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        conflicts_with = "bound",
+        value_parser = parse::duration,
+        help_heading = "Advanced"
+    )]
     pub confirm_within: Option<Duration>,
     /// Grant the allocation as BOUND, so that it needs no confirmation
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     bound: bool,
     /// Label of the allocation; may be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label, help_heading = "Advanced")]
     label: Vec<(String, String)>,
 }
 
-const AFTER_HELP: &str = "\
+const EXPLANATION: &str = "\
 Examples:
   portwarden allocate qwen-0 --worker w1 --ports 2
   portwarden allocate qwen-0 --worker w1 --port http=40001 --port metrics=any \\
@@ -178,7 +194,7 @@ A file contains a list of claims, either directly or under the key `claims`:
     policy: spread             # or binpack
     ports:                     # each with count, specific or contiguous
     - {name: http, count: 1}
-    - {range: ray, contiguous: 4}      # and first: 41000 for certain ports
+    - {range: ray, contiguous: 4}      # and first: 41000 for specific ports
     gpus: {count: 1, memory: 24GiB}    # or indexes: [0, 1], exclusive: true
                                # or memory_by_index: {0: 24GiB, 1: 8GiB}
     memory: 16GiB              # of the host; optional
@@ -285,7 +301,7 @@ impl ClaimFlags {
             .into_iter()
             .map(|p| request(p.name, p.number.map_or(Ports::Count(1), Ports::Specific)));
         let counted = self.ports.map(|n| request(String::new(), Ports::Count(n)));
-        let band = self.contiguous.map(|c| request(c.name, Ports::Contiguous(c.count)));
+        let contiguous = self.contiguous.map(|c| request(c.name, Ports::Contiguous(c.count)));
         let share = match self.gpu_memory {
             Some(bytes) => v1::gpu_request::Share::MemoryBytes(bytes),
             None => v1::gpu_request::Share::Exclusive(true),
@@ -301,7 +317,7 @@ impl ClaimFlags {
             name,
             uid: String::new(),
             placement: placement(self.worker, self.selector, self.policy.unwrap_or_default()),
-            ports: counted.into_iter().chain(named).chain(band).collect(),
+            ports: counted.into_iter().chain(named).chain(contiguous).collect(),
             gpus,
             memory_bytes: self.memory.unwrap_or_default(),
             lease: 0,

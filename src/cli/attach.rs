@@ -11,7 +11,7 @@ use super::{output, parse};
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("to").args(["lease", "detach"]).required(true)),
-    after_help = "Examples:
+    after_long_help = "Examples:
   portwarden attach qwen-0 --token 7 --lease 12
   # Without a lease, the allocation lasts until it is released
   portwarden attach qwen-0 --token 7 --detach

@@ -26,7 +26,7 @@ const DAYS_MAX: u32 = 36_500;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden certs init
   portwarden certs node node1 10.0.0.1 node1.example.com
   portwarden certs client alice --role admin")]
@@ -38,7 +38,7 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// Create the certificate authority (CA), which signs all other certificates
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden certs init
   portwarden certs init --dir /root/certs --days 1000
 
@@ -50,7 +50,7 @@ Until all certificates are replaced, every node and client needs a file with the
 ca.crt of both CAs.")]
     Init(Files),
     /// Create the certificate of a node
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden certs node node1 10.0.0.1
   portwarden certs node node1 10.0.0.1 node1.example.com
 
@@ -58,7 +58,7 @@ The certificate is also valid for localhost, 127.0.0.1 and ::1. The node uses it
 for all its listeners, and for its connections to other nodes.")]
     Node(Node),
     /// Create the certificate of a client: a scheduler, an agent or a person
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden certs client alice --role admin
   portwarden certs client team-a --role scheduler --names team-a-
   portwarden certs client gpu1 --role agent

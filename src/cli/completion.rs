@@ -7,7 +7,7 @@ use clap_complete::Shell;
 use super::output;
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden completion bash > /etc/bash_completion.d/portwarden
   source <(portwarden completion zsh)")]
 pub struct Args {

@@ -17,7 +17,7 @@ use super::{output, parse};
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("handle").args(["pid", "cgroup", "container"])),
-    after_help = "Examples:
+    after_long_help = "Examples:
   portwarden confirm qwen-0 --token 7
   # Only if the allocation has not changed since version 9
   portwarden confirm qwen-0 --token 7 --version 9
@@ -35,21 +35,21 @@ pub struct Args {
     /// Move the allocation to this lease
     #[arg(long, value_name = "ID", allow_negative_numbers = true, value_parser = parse::id())]
     lease: Option<u64>,
-    /// Process of the instance, which ends with it
+    /// Process of the instance; the instance ends with it
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pid: Option<u32>,
     /// Start time of the process: field 22 of /proc/PID/stat [default: read from there]
-    #[arg(long, value_name = "TICKS", requires = "pid")]
+    #[arg(long, value_name = "TICKS", requires = "pid", help_heading = "Advanced")]
     start_ticks: Option<u64>,
-    /// Cgroup of the instance, as a path below the root of the cgroup file system; the instance ends with its
-    /// last process
+    /// Cgroup of the instance; a path below the root of the cgroup file system. The instance ends with its last
+    /// process
     #[arg(long, value_name = "PATH")]
     cgroup: Option<String>,
-    /// Id of the container of the instance: 12 to 64 hexadecimal digits in lower case
+    /// Container of the instance; its id has 12 to 64 hexadecimal digits in lower case
     #[arg(long, value_name = "ID")]
     container: Option<String>,
     /// Boot id of the worker where the instance runs [default: that of this machine]
-    #[arg(long, value_name = "ID", requires = "handle")]
+    #[arg(long, value_name = "ID", requires = "handle", help_heading = "Advanced")]
     boot_id: Option<String>,
 }
 

@@ -52,7 +52,7 @@ const SCHEDULERS_MAX: u32 = 64;
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, clap::Args)]
-#[command(after_help = "\
+#[command(after_long_help = "\
 Examples:
   portwarden demo
   portwarden demo --replicas 20 --schedulers 8 -o json

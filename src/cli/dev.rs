@@ -16,7 +16,7 @@ const PEER_PORT: u16 = 7701;
 const HTTP_PORT: u16 = 7801;
 
 #[derive(Debug, Clone, clap::Args)]
-#[command(after_help = "\
+#[command(after_long_help = "\
 Examples:
   # Three nodes at 127.0.0.1:7601 to 7603, data kept in ./portwarden-dev
   portwarden dev

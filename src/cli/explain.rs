@@ -14,7 +14,8 @@ use super::output::{json_objects, non_empty};
 #[command(
     mut_group("what", |group| group.arg("file").required(true)),
     mut_group("where", |group| group.arg("file").required(true)),
-    after_help = "Examples:
+    override_usage = "portwarden explain [OPTIONS] <NAME|--file <FILE>>",
+    after_long_help = "Examples:
   portwarden explain qwen-0 --selector zone=a --gpus 2 --gpu-memory 20GiB
   portwarden explain -f gang.yaml -o json
 
@@ -25,7 +26,7 @@ missing if it does not. It changes nothing."
 pub struct Args {
     #[command(flatten)]
     source: Source,
-    /// Read the copy of any node, which may be out of date
+    /// Read from any replica; the result may be stale
     #[arg(long)]
     stale: bool,
 }

@@ -9,7 +9,7 @@ use super::globals::Globals;
 use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden get qwen-0
   portwarden get qwen-0 -o json
 

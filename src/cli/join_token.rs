@@ -38,7 +38,7 @@ use super::{output, parse};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden join-token create
   portwarden join-token create --ttl 10m --file join.token")]
 pub struct Args {
@@ -53,7 +53,7 @@ enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden join-token create
   portwarden join-token create --ttl 10m --file join.token
 

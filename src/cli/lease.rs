@@ -21,7 +21,7 @@ use super::service::stop_signals;
 use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden lease grant --ttl 30s
   portwarden lease keep-alive 7
   portwarden lease get 7
@@ -38,27 +38,27 @@ enum Command {
     /// Create a lease
     Grant(Grant),
     /// Show a lease and the allocations on it
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden lease get 7
   portwarden lease get 7 -o json")]
     Get(Named),
     /// Renew leases until the command is stopped, or until one of them has ended
     KeepAlive(KeepAlive),
     /// End a lease now
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden lease revoke 7
 
 The command also succeeds if the lease has ended already.")]
     Revoke(Named),
     /// List leases
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden lease list
   portwarden lease list -o json")]
     List,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden lease grant --ttl 30s
   portwarden lease grant 5m -o json
 
@@ -81,7 +81,7 @@ struct Named {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden lease keep-alive 7
   portwarden lease keep-alive 7 8 9 -o json    # one line for each renewal
   portwarden lease keep-alive 7 --once

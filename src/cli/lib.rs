@@ -23,7 +23,7 @@
 //! An error with exit code 6 contains "outcome unknown" if the cluster may have executed the request.
 //!
 //! The help texts are written without a final period, and examples in them fit into 80 columns. A test parses
-//! every example.
+//! every example. `help.rs` says which parts `-h` shows.
 
 mod agent;
 mod allocate;
@@ -43,6 +43,7 @@ mod error;
 mod explain;
 mod get;
 mod globals;
+mod help;
 mod join_token;
 mod lease;
 mod lifecycle;
@@ -70,17 +71,19 @@ mod up;
 mod watch;
 mod worker;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use self::error::report;
 use self::globals::Globals;
+use self::help::Group;
 
-/// A replicated allocator of network ports and GPUs. It never grants the same port of a worker, or the
-/// same GPU memory, to two instances
+/// A replicated allocator of network ports and GPUs that never grants one twice
 #[derive(Debug, Parser)]
-#[command(name = "portwarden", version, max_term_width = 100, after_help = AFTER_HELP)]
+#[command(name = "portwarden", version, max_term_width = 100, after_long_help = EXPLANATION)]
 pub struct Cli {
     #[command(flatten)]
     pub globals: Globals,
@@ -88,7 +91,7 @@ pub struct Cli {
     pub command: Command,
 }
 
-const AFTER_HELP: &str = "\
+const EXPLANATION: &str = "\
 Exit codes:
   0  success
   1  any other failure
@@ -105,68 +108,102 @@ Examples:
   portwarden list
   portwarden down";
 
+/// The subcommands, in the groups in which the help and the man page list them.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Start portwarden on this machine: a node, and the agent of this host
+    #[command(flatten)]
+    Everyday(Everyday),
+    #[command(flatten)]
+    Scheduler(Scheduler),
+    #[command(flatten)]
+    Operator(Operator),
+    #[command(flatten)]
+    Trial(Trial),
+}
+
+fn groups() -> [Group; 4] {
+    [
+        Group::of::<Everyday>("Every day"),
+        Group::of::<Scheduler>("For schedulers"),
+        Group::of::<Operator>("For operators"),
+        Group::of::<Trial>("To try it out"),
+    ]
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Everyday {
+    /// Start portwarden on this machine: a node and an agent
     Up(up::Args),
-    /// Stop what `up` has started; programs keep running
-    Down(down::Args),
-    /// Allocate ports, run a program on them, and release them when it ends
+    /// Run a program on ports and GPUs of its own
     Run(Box<run::Args>),
-    /// Allocate ports and GPUs to an instance, or to a gang of instances
-    Allocate(allocate::Args),
-    /// Confirm that an instance is running: its allocation changes from RESERVED to BOUND
-    Confirm(confirm::Args),
-    /// Move an allocation to another lease
-    Attach(attach::Args),
-    /// Release the ports and GPUs of an instance
-    Release(release::Args),
-    /// Report that another program uses an allocated port, and get another port for it
-    ReportConflict(report_conflict::Args),
-    /// Show one allocation
-    Get(get::Args),
     /// List allocations
     List(list::Args),
-    /// Print changes of allocations, workers and leases as they happen
-    Watch(watch::Args),
-    /// Show which workers a claim fits on, and what the others lack
-    Explain(explain::Args),
-    /// Manage leases: allocations on a lease are released when nobody renews it
+    /// Show one allocation
+    Get(get::Args),
+    /// Show the health of the cluster and its nodes
+    Status(status::Args),
+    /// Stop what `up` has started; programs keep running
+    Down(down::Args),
+    /// Print the completion script of a shell
+    Completion(completion::Args),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Scheduler {
+    /// Allocate ports and GPUs to an instance, or to a gang
+    Allocate(allocate::Args),
+    /// Confirm that an instance is running (RESERVED to BOUND)
+    Confirm(confirm::Args),
+    /// Release the ports and GPUs of an instance
+    Release(release::Args),
+    /// Replace an allocated port that another program uses
+    ReportConflict(report_conflict::Args),
+    /// Manage leases, which release allocations when they expire
     Lease(lease::Args),
-    /// Run the agent of a worker: it reports the state of ports, processes and GPUs
+    /// Move an allocation to another lease
+    Attach(attach::Args),
+    /// Stream the changes of allocations, workers and leases
+    Watch(watch::Args),
+    /// Show which workers a claim fits on, and what others lack
+    Explain(explain::Args),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Operator {
+    /// Run one node of a cluster
+    Serve(Box<serve::Args>),
+    /// Run the agent that reports a worker's ports and GPUs
     Agent(agent::Args),
     /// Manage workers: the machines that run the instances
     Worker(worker::Args),
     /// Show and change the nodes of the cluster
     Member(member::Args),
-    /// Show the health of the cluster, its nodes and its problems
-    Status(status::Args),
-    /// Save backups, inspect them, and create a new cluster from one
-    Snapshot(snapshot::Args),
-    /// Create a new cluster from one surviving node, after the majority is lost for good
-    Recover(recover::Args),
-    /// Create the certificates of nodes and clients
-    Certs(certs::Args),
-    /// Manage access tokens, which identify clients without a certificate
-    Token(token::Args),
     /// Add machines to the cluster that `up` has started
     JoinToken(join_token::Args),
-    /// Run one node of a cluster
-    Serve(Box<serve::Args>),
-    /// Run a whole cluster in one process, to try things out
-    Dev(dev::Args),
-    /// Show that schedulers which allocate at the same time never get the same port
+    /// Create the certificates of nodes and clients
+    Certs(certs::Args),
+    /// Manage access tokens, for clients without a certificate
+    Token(token::Args),
+    /// Save, inspect and restore backups
+    Snapshot(snapshot::Args),
+    /// Rebuild a cluster from one node after the quorum is lost
+    Recover(recover::Args),
+    /// Write the man pages; `scripts/package` adds them to the packages
+    #[command(hide = true)]
+    Man(man::Args),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Trial {
+    /// Show that concurrent schedulers never get the same port
     Demo(demo::Args),
+    /// Run a whole cluster in one process
+    Dev(dev::Args),
     /// Measure the throughput and latency of a cluster
     Bench(bench::Args),
     /// Listen on a port; `demo --lifecycle` runs this as its instances
     #[command(hide = true)]
     Replica(replica::Args),
-    /// Print the completion script of a shell
-    Completion(completion::Args),
-    /// Write the man pages; `scripts/package` adds them to the packages
-    #[command(hide = true)]
-    Man(man::Args),
 }
 
 /// Builds the tokio runtime, with one worker thread less than there are cores.
@@ -184,7 +221,8 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 
 /// Runs the program: parses its arguments, runs the subcommand, and returns the exit code.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let words: Vec<OsString> = std::env::args_os().collect();
+    let cli = Cli::try_parse_from(&words).unwrap_or_else(|error| with_help(error, &words).exit());
     match runtime() {
         Ok(runtime) => runtime.block_on(run(cli)),
         Err(error) => {
@@ -194,40 +232,59 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Replaces clap's default help page, if that is what `error` holds, with the page of `help.rs`.
+fn with_help(error: clap::Error, words: &[OsString]) -> clap::Error {
+    match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            let program = help::with_pages(Cli::command(), &groups());
+            program.try_get_matches_from(words).err().unwrap_or(error)
+        }
+        _ => error,
+    }
+}
+
 /// Runs a subcommand and returns its exit code. Errors are printed on stderr, in the format of the results.
 async fn run(cli: Cli) -> ExitCode {
     let Cli { globals, command } = cli;
     let format = globals.output;
     let result = match command {
-        Command::Allocate(args) => allocate::run(args, globals).await,
-        Command::Confirm(args) => confirm::run(args, globals).await,
-        Command::Attach(args) => attach::run(args, globals).await,
-        Command::Watch(args) => watch::run(args, globals).await,
-        Command::Explain(args) => explain::run(args, globals).await,
-        Command::Run(args) => run::run(*args, globals).await,
-        Command::Up(args) => up::run(args, globals).await,
-        Command::Down(args) => down::run(args, globals).await,
-        Command::Agent(args) => agent::run(args, globals).await,
-        Command::Lease(args) => lease::run(args, globals).await,
-        Command::Release(args) => release::run(args, globals).await,
-        Command::ReportConflict(args) => report_conflict::run(args, globals).await,
-        Command::Get(args) => get::run(args, globals).await,
-        Command::List(args) => list::run(args, globals).await,
-        Command::Worker(args) => worker::run(args, globals).await,
-        Command::Member(args) => member::run(args, globals).await,
-        Command::Status(args) => status::run(args, globals).await,
-        Command::Snapshot(args) => snapshot::run(args, globals).await,
-        Command::Recover(args) => recover::run(args, globals).await,
-        Command::Certs(args) => certs::run(args, globals),
-        Command::Token(args) => token::run(args, globals).await,
-        Command::JoinToken(args) => join_token::run(args, globals).await,
-        Command::Serve(args) => serve::run(*args, globals).await,
-        Command::Dev(args) => dev::run(args, globals).await,
-        Command::Demo(args) => demo::run(args, globals).await,
-        Command::Bench(args) => bench::run(args, globals).await,
-        Command::Replica(args) => replica::run(args).await,
-        Command::Completion(args) => completion::run(args, Cli::command()),
-        Command::Man(args) => man::run(args, Cli::command()),
+        Command::Everyday(command) => match command {
+            Everyday::Up(args) => up::run(args, globals).await,
+            Everyday::Run(args) => run::run(*args, globals).await,
+            Everyday::List(args) => list::run(args, globals).await,
+            Everyday::Get(args) => get::run(args, globals).await,
+            Everyday::Status(args) => status::run(args, globals).await,
+            Everyday::Down(args) => down::run(args, globals).await,
+            Everyday::Completion(args) => completion::run(args, Cli::command()),
+        },
+        Command::Scheduler(command) => match command {
+            Scheduler::Allocate(args) => allocate::run(args, globals).await,
+            Scheduler::Confirm(args) => confirm::run(args, globals).await,
+            Scheduler::Release(args) => release::run(args, globals).await,
+            Scheduler::ReportConflict(args) => report_conflict::run(args, globals).await,
+            Scheduler::Lease(args) => lease::run(args, globals).await,
+            Scheduler::Attach(args) => attach::run(args, globals).await,
+            Scheduler::Watch(args) => watch::run(args, globals).await,
+            Scheduler::Explain(args) => explain::run(args, globals).await,
+        },
+        Command::Operator(command) => match command {
+            Operator::Serve(args) => serve::run(*args, globals).await,
+            Operator::Agent(args) => agent::run(args, globals).await,
+            Operator::Worker(args) => worker::run(args, globals).await,
+            Operator::Member(args) => member::run(args, globals).await,
+            Operator::JoinToken(args) => join_token::run(args, globals).await,
+            Operator::Certs(args) => certs::run(args, globals),
+            Operator::Token(args) => token::run(args, globals).await,
+            Operator::Snapshot(args) => snapshot::run(args, globals).await,
+            Operator::Recover(args) => recover::run(args, globals).await,
+            Operator::Man(args) => man::run(args, Cli::command(), &groups()),
+        },
+        Command::Trial(command) => match command {
+            Trial::Demo(args) => demo::run(args, globals).await,
+            Trial::Dev(args) => dev::run(args, globals).await,
+            Trial::Bench(args) => bench::run(args, globals).await,
+            Trial::Replica(args) => replica::run(args).await,
+        },
     };
     result.unwrap_or_else(|error| report(&error, format))
 }

@@ -13,25 +13,31 @@ use super::output::Format;
 use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden list --worker w1 --phase BOUND
   # Find the instance that has this port, on any worker
   portwarden list --port 40001
   portwarden list --phase LINGERING          # with the time and the reason
   portwarden list --selector model=qwen -o json
   portwarden list -o wide                    # also uids, leases, callers
-  # Read the copy of any node, after it has reached revision 120
+  # Read from any replica, after it has reached revision 120
   portwarden list --stale --min-revision 120
 
 Exit code 3: the worker that --worker names does not exist.")]
 pub struct Args {
     #[command(flatten)]
     selection: Selection,
-    /// Read the copy of any node, which may be out of date
+    /// Read from any replica; the result may be stale
     #[arg(long)]
     stale: bool,
-    /// With --stale: wait until the copy has reached this revision
-    #[arg(long, value_name = "REVISION", requires = "stale", default_value_t = 0)]
+    /// With --stale: wait until the replica has reached this revision
+    #[arg(
+        long,
+        value_name = "REVISION",
+        requires = "stale",
+        default_value_t = 0,
+        help_heading = "Advanced"
+    )]
     min_revision: u64,
 }
 
@@ -41,13 +47,13 @@ pub(super) struct Selection {
     /// Only allocations on this worker
     #[arg(long, value_parser = parse::name::<WorkerName>)]
     worker: Option<String>,
-    /// Only allocations with these labels: k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
     /// Only allocations in this phase
     #[arg(long, value_enum, ignore_case = true)]
     phase: Option<Phase>,
-    /// Only allocations whose names begin with this
+    /// Only allocations whose names have this prefix
     #[arg(long)]
     prefix: Option<String>,
     /// Only allocations that have this port

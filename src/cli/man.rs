@@ -1,20 +1,42 @@
 //! `portwarden man`: writes a man page for the program, and one for each subcommand.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use clap_mangen::Man;
+
+use super::help::Group;
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden man /usr/local/share/man/man1")]
 pub struct Args {
     /// Existing directory for the man pages
     dir: PathBuf,
 }
 
-pub fn run(args: Args, program: clap::Command) -> anyhow::Result<ExitCode> {
-    let written = clap_mangen::generate_to(program, &args.dir);
+pub fn run(args: Args, program: clap::Command, groups: &[Group]) -> anyhow::Result<ExitCode> {
+    let written = write_pages(program, groups, &args.dir);
     written.with_context(|| format!("cannot write the man pages to {}", args.dir.display()))?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn write_pages(program: clap::Command, groups: &[Group], dir: &Path) -> io::Result<()> {
+    clap_mangen::generate_to(program.clone(), dir)?;
+    // The page of the program is written again, with a section for each group of commands.
+    let page = Man::new(program.clone());
+    let mut file = File::create(dir.join(page.get_filename()))?;
+    page.render_title(&mut file)?;
+    page.render_name_section(&mut file)?;
+    page.render_synopsis_section(&mut file)?;
+    page.render_description_section(&mut file)?;
+    for group in groups {
+        Man::new(group.alone(&program)).render_subcommands_section(&mut file)?;
+    }
+    page.render_options_section(&mut file)?;
+    page.render_extra_section(&mut file)?;
+    page.render_version_section(&mut file)
 }

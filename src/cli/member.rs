@@ -17,7 +17,7 @@ use super::globals::Globals;
 use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden member list
   portwarden member add 4 --peer 10.0.0.4:7701 --client 10.0.0.4:7601
   portwarden member promote 4 --timeout 2m
@@ -37,16 +37,16 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// List the nodes of the cluster
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden member list
   portwarden member list -o json")]
     List,
-    /// Add a node as a learner; it is shown as pending until it joins
-    #[command(after_help = "Examples:
+    /// Add a node as a learner; it is pending until it joins
+    #[command(after_long_help = "Examples:
   portwarden member add 4 --peer 10.0.0.4:7701 --client 10.0.0.4:7601")]
     Add(Add),
-    /// Make a learner a voter, after it has caught up with the leader
-    #[command(after_help = "Examples:
+    /// Make a learner a voter, once it has caught up
+    #[command(after_long_help = "Examples:
   portwarden member promote 4
   # Wait up to 10 minutes for the node to catch up
   portwarden member promote 4 --timeout 10m
@@ -54,8 +54,8 @@ enum Command {
 If the node has not caught up in time, the command fails with exit code 4. The
 error contains the position of the node in the log.")]
     Promote(Id),
-    /// Remove a node for good; a leader transfers its leadership first
-    #[command(after_help = "Examples:
+    /// Remove a node permanently; a leader steps down first
+    #[command(after_long_help = "Examples:
   portwarden member remove 1
   # Even if the remaining voters have no majority that is alive
   portwarden member remove 1 --force
@@ -65,18 +65,18 @@ cluster may accept no changes until a majority of the remaining voters is back.
 No data is lost.")]
     Remove(Remove),
     /// Transfer the leadership to another node
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden member transfer-leader 2")]
     TransferLeader(Id),
-    /// Enable the features of a new version, after all nodes have been upgraded to it
-    #[command(after_help = "Examples:
+    /// Enable new features, after all nodes were upgraded
+    #[command(after_long_help = "Examples:
   portwarden member set-feature-level 3
 
 `portwarden status` shows the current level. A level cannot be lowered again:
 nodes with an older version can then no longer start or join.")]
     SetFeatureLevel(Level),
-    /// Show or set the number of voters that the cluster keeps by itself
-    #[command(after_help = "Examples:
+    /// Show or set the number of voters to maintain
+    #[command(after_long_help = "Examples:
   # Show the size
   portwarden member size
   portwarden member size --voters 3 --replace-after 10m

@@ -217,7 +217,7 @@ pub struct Holder {
     /// Name of the instance
     #[arg(value_parser = name::<InstanceName>)]
     pub name: String,
-    /// Token of the allocation, from `allocate`
+    /// Fencing token of the allocation, from `allocate`
     #[arg(long, allow_negative_numbers = true, value_parser = FencingToken)]
     pub token: u64,
     /// Fail if the allocation has another version; 0: accept any version

@@ -23,10 +23,14 @@ use super::{output, parse};
 /// Time limit for a connection to another member.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 
+const USAGE: &str = "\
+portwarden recover [OPTIONS] --from <DIR> --data-dir <DIR> --id <ID>
+         --initial-cluster <LIST>";
+
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
+#[command(override_usage = USAGE, after_long_help = "\
 Examples:
-  portwarden recover --from ./n2 --data-dir ./anew --id 1 \\
+  portwarden recover --from ./n2 --data-dir ./n1 --id 1 \\
     --initial-cluster 1=10.0.0.2:7701
 
 Use this only if a majority of the nodes is lost for good, and there is no newer
@@ -52,7 +56,7 @@ pub struct Args {
     /// Id of the first node: the lowest id in --initial-cluster
     #[arg(long, value_parser = parse::id())]
     id: u64,
-    /// Ids and peer addresses of the nodes of the new cluster: 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT
+    /// Nodes of the new cluster; ids and peer addresses, as in 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT
     #[arg(long, value_name = "LIST")]
     initial_cluster: String,
     /// Continue even if other members may be alive

@@ -26,7 +26,7 @@ const RELEASES_AT_ONCE_MAX: usize = 32;
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("authority").args(["token", "force"])),
-    after_help = "Examples:
+    after_long_help = "Examples:
   portwarden release qwen-0 --token 7
   portwarden release qwen-0 --force --reason 'host was scrapped'
   # Release many allocations: first show them, then release them
@@ -49,7 +49,7 @@ pub struct Args {
         conflicts_with_all = SELECTION
     )]
     name: Option<String>,
-    /// Token of the allocation; the instance must not use its ports and GPUs any more
+    /// Fencing token of the allocation; the instance must have stopped using its ports and GPUs
     #[arg(
         long,
         requires = "name",
@@ -57,20 +57,20 @@ pub struct Args {
         value_parser = parse::FencingToken
     )]
     token: Option<u64>,
-    /// Release the allocation without its token, as an operator
+    /// Release it without its token, as an operator
     #[arg(long, requires = "name", conflicts_with_all = SELECTION)]
     force: bool,
     /// Reason for --force; the cluster records it
     #[arg(long, conflicts_with = "token", conflicts_with_all = SELECTION, default_value = "")]
     reason: String,
-    #[command(flatten)]
-    selection: Selection,
-    /// Show the allocations that would be released, without releasing them
+    /// Only show what would be released
     #[arg(long, conflicts_with = "name")]
     dry_run: bool,
-    /// Do not ask before the selected allocations are released
+    /// Do not ask before releasing a selection
     #[arg(long, conflicts_with = "name")]
     yes: bool,
+    #[command(flatten, next_help_heading = "Selection")]
+    selection: Selection,
 }
 
 json_objects! {

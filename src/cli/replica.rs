@@ -12,7 +12,7 @@ Examples:
     -- portwarden replica --port {port} --fail";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_long_help = EXAMPLES)]
 pub struct Args {
     /// Port to listen on
     #[arg(long)]

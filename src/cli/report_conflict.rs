@@ -10,7 +10,7 @@ use super::output::{Format, json_objects};
 use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden report-conflict qwen-0 --token 7 --port 40001
 
 Report a port only if binding it failed with \"address in use\". The cluster

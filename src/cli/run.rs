@@ -30,48 +30,27 @@ const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
     mut_arg("worker", |arg| arg.help(
         "Worker to place the instance on; it must be this host [default: the worker of `portwarden up`]"
     )),
-    after_help = "Examples:
-  portwarden run qwen-0 --gpus 1 --ports 1 \\
-    -- vllm serve Qwen/Qwen2.5-0.5B --port {port}
+    override_usage = "portwarden run [OPTIONS] <NAME> -- <CMD>...",
+    after_long_help = "Examples:
+  portwarden run web --ports 1 -- python3 -m http.server {port}
+  portwarden run llm --gpus 1 --ports 1 -- vllm serve MODEL --port {port}
   portwarden run api --port http=any --port metrics=any \\
     -- ./api --listen :{port:http}
-  portwarden run job --worker w1 --ports 1 --gpus 1 --gpu-memory 8GiB \\
-    --start-timeout 5m -- ./serve.sh
   portwarden run web --ports 1 \\
     -- docker run --rm --cidfile {cidfile} -p {port}:80 nginx
 
-Steps:
-  1. Allocate the ports and GPUs on a new lease.
-  2. Bind the ports for a moment, to check that they are free.
-  3. Start the program, and wait until it listens on its ports.
-  4. Confirm the allocation. Renew the lease and pass on signals.
-  5. Release the allocation after the program has ended.
+`run` allocates on a new lease, replaces ports that are in use, and starts the
+program. It confirms the allocation once the program listens, and stops the
+program if that fails within --confirm-within. It then renews the lease,
+forwards signals, and releases the allocation when the program has ended.
 
-If another program uses one of the ports, `run` reports the conflict and tries
-another port.
+{port}, {ports}, {port:NAME} and {cidfile} are replaced in the arguments. The
+environment has PORT (the first port), PORTS, PORT_<NAME>, PORTWARDEN_NAME,
+PORTWARDEN_TOKEN, PORTWARDEN_WORKER, PORTWARDEN_ADDRESS, and the granted GPUs in
+CUDA_VISIBLE_DEVICES (NVIDIA) and ROCR_VISIBLE_DEVICES (AMD).
 
-Retries: some refusals are temporary. The agent may not have reported yet, a
-released port may still be open, or an earlier run with the same name was
-killed. `run` tries again for up to --wait. If no process of a killed run is
-left on this host, its ports and GPUs are taken over immediately. Otherwise the
-log names the process that is left.
-
-Containers: a container is not a child process of `docker run`. So that `run`
-can find it, put --cidfile {cidfile} into the command (docker and podman), or
-pass --container or --cgroup. The allocation is then held until the container
-has ended, even if its client is killed.
-
-Environment of the program: PORT (the first port), PORTS (all ports),
-PORT_<NAME>, PORTWARDEN_NAME, PORTWARDEN_TOKEN, PORTWARDEN_WORKER and
-PORTWARDEN_ADDRESS. CUDA_VISIBLE_DEVICES has its NVIDIA GPUs and
-ROCR_VISIBLE_DEVICES its AMD GPUs; they are empty if it has none. In its
-arguments, {port}, {ports}, {port:NAME} and {cidfile} are replaced.
-
-If the lease cannot be renewed and the worker has an agent, the program
-continues. `run` confirms the allocation again when it reaches the cluster.
-Without an agent, the ports are granted to other instances as soon as the lease
-ends, so `run` stops the program before that. It does the same if it cannot
-confirm the allocation within --confirm-within.
+A container is not a child of `docker run` or `podman run`. With {cidfile},
+--container or --cgroup, the allocation is held until the container has ended.
 
 The exit code is that of the program, or 128 + n if signal n ended it.
 Otherwise:
@@ -91,45 +70,70 @@ pub struct Args {
         long,
         value_name = "N",
         default_value_t = 10,
-        value_parser = clap::value_parser!(u32).range(0..=i64::from(limits::SWAPS_MAX))
+        value_parser = clap::value_parser!(u32).range(0..=i64::from(limits::SWAPS_MAX)),
+        help_heading = "Startup"
     )]
     retries: u32,
     /// TTL of the lease, which is renewed while the program runs (1s to 24h)
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "30s",
+        value_parser = parse::duration,
+        help_heading = "Lease"
+    )]
     lease_ttl: Duration,
-    /// Keep or stop the program if the lease is lost [default: keep if the worker has an agent, else stop]
-    #[arg(long, value_enum)]
+    /// Keep or stop the program if the lease cannot be renewed. Without an agent, its ports are granted again when
+    /// the lease expires [default: keep if the worker has an agent, else stop]
+    #[arg(long, value_enum, value_name = "ACTION", help_heading = "Lease")]
     on_lease_lost: Option<LeaseLost>,
     /// Time limit for the program to listen on its ports (1s to 24h)
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse::duration)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "1h",
+        value_parser = parse::duration,
+        help_heading = "Startup"
+    )]
     start_timeout: Duration,
-    /// How long to repeat an allocation that is refused for a temporary reason (0s to 24h)
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse::wait)]
+    /// How long to retry after transient errors: the agent has not reported yet, a released port is still open, or a
+    /// killed run with this name still has a process (0s to 24h)
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "60s",
+        value_parser = parse::wait,
+        help_heading = "Startup"
+    )]
     wait: Duration,
     /// Name or id of the container that the program starts
-    #[arg(long, value_name = "NAME", conflicts_with = "cgroup")]
+    #[arg(long, value_name = "NAME", conflicts_with = "cgroup", help_heading = "Containers")]
     container: Option<String>,
     /// Cgroup of the processes that the program starts, as a path below the root of the cgroup file system
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", help_heading = "Containers")]
     cgroup: Option<String>,
-    /// Ports on which the program must listen before the allocation is confirmed; none: confirm it as soon as
-    /// the program is started
-    #[arg(long, value_enum, default_value_t = Listens::All)]
+    /// Ports on which the program must listen before the allocation is confirmed
+    #[arg(long, value_enum, default_value_t = Listens::All, help_heading = "Startup")]
     listens: Listens,
-    /// Time between asking the program to stop and killing it (1s to 24h)
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse::duration)]
+    /// Time between the stop signal and SIGKILL (1s to 24h)
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "10s",
+        value_parser = parse::duration,
+        help_heading = "Advanced"
+    )]
     stop_timeout: Duration,
-    /// Let a program without NVIDIA GPUs see all of them, and the same for AMD: leave CUDA_VISIBLE_DEVICES or
-    /// ROCR_VISIBLE_DEVICES unchanged
-    #[arg(long)]
+    /// Leave CUDA_VISIBLE_DEVICES or ROCR_VISIBLE_DEVICES unchanged if no GPU of that vendor is granted
+    #[arg(long, help_heading = "Advanced")]
     all_gpus_visible: bool,
     /// Log level (error, warn, info, debug or trace) or filter
-    #[arg(long, value_name = "LEVEL", default_value = "info")]
+    #[arg(long, value_name = "LEVEL", default_value = "info", help_heading = "Logging")]
     log_level: String,
     /// Format of the log lines
-    #[arg(long, value_enum, value_name = "FORMAT", default_value_t)]
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t, help_heading = "Logging")]
     log_format: LogFormat,
-    /// The program and its arguments
+    /// The program and its arguments, in which {port} is replaced
     #[arg(last = true, required = true, value_name = "CMD")]
     command: Vec<OsString>,
 }

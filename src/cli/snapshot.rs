@@ -31,7 +31,7 @@ use super::up::copy_settings;
 use super::{output, parse, paths};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden snapshot save backup.snap
   portwarden snapshot inspect backup.snap
   portwarden snapshot restore backup.snap --data-dir ./n1 --id 1 \\
@@ -44,7 +44,7 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// Save a backup of the running cluster to a file
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden snapshot save backup.snap
 
 The backup contains every change that was acknowledged before the command
@@ -52,14 +52,18 @@ started. Any node can serve it. The file appears under its name only after it is
 complete and checked.")]
     Save(FileArg),
     /// Check a backup, and show a summary of its contents
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden snapshot inspect backup.snap
   portwarden snapshot inspect backup.snap -o json")]
     Inspect(FileArg),
     /// Create the data directory of the first node of a new cluster from a backup
-    #[command(after_help = RESTORE_HELP)]
+    #[command(override_usage = RESTORE_USAGE, after_long_help = RESTORE_HELP)]
     Restore(Restore),
 }
+
+const RESTORE_USAGE: &str = "\
+portwarden snapshot restore [OPTIONS] --data-dir <DIR> --id <ID>
+         --initial-cluster <LIST> <FILE>";
 
 const RESTORE_HELP: &str = "\
 Examples:
@@ -99,7 +103,7 @@ struct Restore {
     /// Id of the node: the lowest id in --initial-cluster
     #[arg(long, value_parser = parse::id())]
     id: u64,
-    /// Ids and peer addresses of the nodes of the new cluster: 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT
+    /// Nodes of the new cluster; ids and peer addresses, as in 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT
     #[arg(long, value_name = "LIST")]
     initial_cluster: String,
 }

@@ -8,7 +8,7 @@ use super::globals::Globals;
 use super::output;
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden status
   # For a health check: exit code 1 if there are problems
   portwarden status --check

@@ -21,7 +21,7 @@ use super::client_config::ClientConfig;
 use super::error::{CliError, describe, to_json};
 use super::globals::{DEFAULT_TIMEOUT, Globals};
 use super::output::Format;
-use super::{Cli, output};
+use super::{Cli, groups, help, output};
 
 /// Parses a command line. The command then ignores the `client.toml` of this machine.
 fn parse(line: &str) -> Result<Cli, clap::Error> {
@@ -231,7 +231,7 @@ fn words(line: &str) -> Vec<String> {
 #[test]
 fn help_examples_parse_and_fit_into_80_columns() {
     fn examples(command: &clap::Command, found: &mut Vec<String>) {
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let help = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
         let help = help.replace("\\\n", " ");
         let is_one = |line: &&str| {
             ["  portwarden ", "  source "].iter().any(|begins| line.starts_with(begins))
@@ -241,7 +241,7 @@ fn help_examples_parse_and_fit_into_80_columns() {
     }
     // A terminal with 80 columns must not wrap an example, because a wrapped line cannot be copied as one command.
     fn widest(command: &clap::Command) -> Option<String> {
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let help = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
         let own = help.lines().filter(|line| line.starts_with("  ")).map(String::from);
         let inner = command.get_subcommands().filter_map(widest);
         own.chain(inner).max_by_key(|line| line.chars().count())
@@ -256,6 +256,65 @@ fn help_examples_parse_and_fit_into_80_columns() {
         {
             panic!("{line}: {error}");
         }
+    }
+}
+
+/// Returns the path of each command, such as `worker list`. The path of the root is empty.
+fn command_paths(command: &clap::Command) -> Vec<String> {
+    let below = command.get_subcommands().flat_map(|inner| {
+        command_paths(inner).into_iter().map(|path| format!("{} {path}", inner.get_name()))
+    });
+    below.chain([String::new()]).collect()
+}
+
+/// Returns a function that prints the help for a command line, on a terminal with 80 columns.
+fn help_printer() -> impl FnMut(&str) -> String {
+    let mut program = help::with_pages(Cli::command().term_width(80), &groups());
+    move |line| {
+        let words = ["portwarden"].into_iter().chain(line.split_whitespace());
+        let error = program.try_get_matches_from_mut(words).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::DisplayHelp, "{line}");
+        error.to_string()
+    }
+}
+
+#[test]
+fn short_help_of_every_command_fits_one_screen() {
+    let mut help = help_printer();
+    let pages = command_paths(&Cli::command()).into_iter().map(|path| help(&format!("{path} -h")));
+    let fits = |page: &String| {
+        page.lines().count() <= 24 && page.lines().all(|line| line.chars().count() <= 80)
+    };
+    let too_large: Vec<_> = pages.filter(|page| !fits(page)).collect();
+    assert!(too_large.is_empty(), "{}", too_large.join("\n"));
+}
+
+#[test]
+fn long_help_of_every_command_has_all_its_flags() {
+    let (mut help, mut program) = (help_printer(), Cli::command());
+    program.build();
+    for path in command_paths(&Cli::command()) {
+        let page = help(&format!("{path} --help"));
+        let words: Vec<_> = page.split([' ', ',', '[', '\n']).collect();
+        let names = path.split_whitespace();
+        let command = names.fold(&program, |parent, name| parent.find_subcommand(name).unwrap());
+        for flag in command.get_arguments().filter_map(clap::Arg::get_long) {
+            assert!(words.contains(&&*format!("--{flag}")), "no --{flag} in\n{page}");
+        }
+    }
+}
+
+#[test]
+fn first_page_lists_every_command_in_its_group() {
+    let (mut help, program) = (help_printer(), Cli::command());
+    let (short, long) = (help("-h"), help("--help"));
+    for command in program.get_subcommands() {
+        let (name, is_visible) = (command.get_name(), !command.is_hide_set());
+        assert_eq!(short.split([' ', ',', '\n']).any(|word| word == name), is_visible, "{name}");
+        assert_eq!(long.contains(&format!("\n  {name} ")), is_visible, "{name}");
+    }
+    for start in ["Every day:\n  up ", "For schedulers:\n  allocate", "To try it out:\n  demo"] {
+        assert!(short.contains(start) && long.contains(start), "{start}");
     }
 }
 

@@ -35,7 +35,7 @@ use super::{output, parse, paths};
 const FIRST_TOKEN: &str = "admin";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden token create team-a --role scheduler --names team-a- --file a.token
   portwarden token list
   portwarden token revoke team-a
@@ -55,12 +55,12 @@ enum Command {
     /// Create a token, and print it or write it to a file
     Create(Create),
     /// List all tokens, without their secret texts
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden token list
   portwarden token list -o json")]
     List,
     /// End a token: within a second, all nodes refuse it
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden token revoke team-a
 
 The command also succeeds if there is no such token. Streams that were opened
@@ -71,7 +71,7 @@ with the token end, too.")]
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden token create alice --role operator --file alice.token
   portwarden token create team-a --role scheduler --names team-a- --file a.token
   portwarden token create gpu1 --role agent --ttl 90d --file gpu1.token
@@ -106,7 +106,7 @@ struct Named {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   # On the machine of a node that listens on 10.0.0.1
   portwarden token bootstrap --data-dir /var/lib/portwarden --ca ca.crt \\
     --endpoints 10.0.0.1:7601 --file admin.token

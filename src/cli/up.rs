@@ -51,7 +51,7 @@ const SLOW_START: Duration = Duration::from_secs(10);
 const HOLDER_CHECKS: u32 = 10;
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
+#[command(after_long_help = "\
 Examples:
   portwarden up
   portwarden run web --ports 1 -- python3 -m http.server {port}
@@ -76,14 +76,14 @@ their defaults. Later starts need no flags: they keep --address and --worker.
 Run it as root if the programs of several users get ports: the agent of another
 user cannot see whose processes use a port.")]
 pub struct Args {
-    /// IP address or host name at which other machines reach this one; connections then use TLS [default: 127.0.0.1,
-    /// without TLS]
+    /// Address at which other machines reach this one; an IP address or a host name. Connections then use TLS
+    /// [default: 127.0.0.1, without TLS]
     #[arg(long, value_name = "HOST", value_parser = parse::host)]
     address: Option<String>,
-    /// Join the cluster of this machine; ignored once this machine has joined
+    /// Join the cluster of that machine; ignored once this machine has joined
     #[arg(long, value_name = "HOST", value_parser = parse::host, requires = "address")]
     join: Option<String>,
-    /// File with a token from `portwarden join-token create`
+    /// File from `portwarden join-token create`
     #[arg(long, value_name = "FILE", requires = "join")]
     join_token_file: Option<PathBuf>,
     /// Name of this host's worker [default: the host name]
@@ -92,17 +92,34 @@ pub struct Args {
     /// Directory for the data [default: /var/lib/portwarden for root, otherwise ~/.local/share/portwarden]
     #[arg(long, env = "PORTWARDEN_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Number of voters that the cluster keeps once more machines join; further ones are spares
-    #[arg(long, value_name = "N", default_value = "3", value_parser = parse::voters)]
+    /// Number of voters that the cluster maintains once more machines join; further ones are spares
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "3",
+        value_parser = parse::voters,
+        help_heading = "Automatic membership"
+    )]
     voters: u32,
-    /// Replace a voter with a spare after it has been gone for this long; 0: never
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse::replace_after)]
+    /// Replace a voter with a spare after it has been unreachable for this long; 0: never
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "10m",
+        value_parser = parse::replace_after,
+        help_heading = "Automatic membership"
+    )]
     replace_after: Duration,
     /// Log level (error, warn, info, debug or trace) or filter
-    #[arg(long, value_name = "LEVEL", default_value = "warn,openraft=error")]
+    #[arg(
+        long,
+        value_name = "LEVEL",
+        default_value = "warn,openraft=error",
+        help_heading = "Logging"
+    )]
     log_level: String,
     /// Format of the log lines
-    #[arg(long, value_enum, value_name = "FORMAT", default_value_t)]
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t, help_heading = "Logging")]
     log_format: LogFormat,
 }
 

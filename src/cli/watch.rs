@@ -18,7 +18,7 @@ use super::service::stop_signals;
 use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden watch
   portwarden watch --worker w1 --prefix qwen-
   portwarden watch --from-revision 120 -o json    # one JSON object a line
@@ -44,10 +44,10 @@ pub struct Args {
     /// Only changes on this worker
     #[arg(long, value_parser = parse::name::<WorkerName>)]
     worker: Option<String>,
-    /// Only allocations with these labels: k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
-    /// Only allocations whose names begin with this
+    /// Only allocations whose names have this prefix
     #[arg(long)]
     prefix: Option<String>,
 }

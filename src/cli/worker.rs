@@ -23,7 +23,7 @@ use super::output::{Format, json_objects};
 use super::{output, parse, question};
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden worker register w1 --address 10.0.0.1 --range service=40000-40063
   portwarden worker apply -f workers.yaml
   portwarden worker list")]
@@ -34,32 +34,32 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Add a worker, or replace its description; its allocations stay
+    /// Add a worker, or replace its spec; its allocations stay
     Register(Register),
-    /// Register the workers of a file, or change some settings of one worker
+    /// Register the workers of a file, or change one worker
     Apply(Apply),
     /// List workers
     List(List),
-    /// Show one worker, with its quarantined ports and the instances on its GPUs
-    #[command(after_help = "Examples:
+    /// Show one worker, with its quarantined ports and GPU holders
+    #[command(after_long_help = "Examples:
   portwarden worker get w1
   portwarden worker get w1 -o json")]
     Get(Named),
     /// Accept no new allocations on a worker; existing ones stay
-    #[command(after_help = "Examples:
+    #[command(after_long_help = "Examples:
   portwarden worker cordon w1")]
     Cordon(Named),
-    /// Accept new allocations on a cordoned or draining worker again
-    #[command(after_help = "Examples:
+    /// Accept allocations on a cordoned or draining worker again
+    #[command(after_long_help = "Examples:
   portwarden worker uncordon w1")]
     Uncordon(Named),
-    /// Accept allocations on a restored (UNVERIFIED) worker, after its ports were checked on the host
+    /// Accept allocations on a restored (UNVERIFIED) worker
     Verify(Verify),
-    /// Accept no new allocations on a worker, and show or await the end of the existing ones
+    /// Cordon a worker, and show or await the end of its allocations
     Drain(Drain),
     /// Remove a worker without allocations
     Remove(Remove),
-    /// Exclude ports or GPUs from allocation, because other programs use them or they are broken
+    /// Exclude busy or broken ports or GPUs from allocation
     Quarantine(Quarantine),
     /// End the quarantine of ports or GPUs
     Lift(Lift),
@@ -68,7 +68,7 @@ enum Command {
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("which").args(["name", "all"]).required(true)),
-    after_help = "Examples:
+    after_long_help = "Examples:
   portwarden worker verify w1
   portwarden worker verify --all
 
@@ -94,7 +94,7 @@ struct Named {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden worker drain w1
   portwarden worker drain w1 --wait --timeout 10m
 
@@ -111,7 +111,7 @@ struct Drain {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden worker remove w1
   portwarden worker remove w1 --force --yes --reason 'host was scrapped'
 
@@ -140,28 +140,42 @@ pub(super) struct SpecFlags {
     /// Host name or IP address of the worker
     #[arg(long)]
     pub address: Option<String>,
-    /// Host name or IP address at which clients reach its ports, if it is another one ('' removes it)
-    #[arg(long, value_name = "ADDRESS")]
+    /// Host name or IP address at which clients reach its ports, if it differs from --address ('' removes it)
+    #[arg(long, value_name = "ADDRESS", help_heading = "Advanced")]
     pub advertise: Option<String>,
     /// A range of ports to allocate from; may be repeated, and the first is the default range
     #[arg(long, value_name = "NAME=FIRST-LAST", value_parser = parse::range)]
     pub range: Vec<v1::PortRange>,
     /// Ports in these ranges that are never allocated; may be repeated
-    #[arg(long, value_name = "PORT[-PORT]", allow_negative_numbers = true, value_parser = parse::port_span)]
+    #[arg(
+        long,
+        value_name = "PORT[-PORT]",
+        allow_negative_numbers = true,
+        value_parser = parse::port_span,
+        help_heading = "Advanced"
+    )]
     pub reserve: Vec<parse::PortSpan>,
-    /// A GPU; may be repeated; without an index, GPUs are numbered in this order
-    #[arg(long, value_name = "memory=SIZE[,model=M][,uuid=U][,index=I]", value_parser = parse::gpu)]
+    /// A GPU, such as memory=24GiB,model=RTX4090; the form is memory=SIZE[,model=M][,uuid=U][,index=I]. May be
+    /// repeated; without an index, GPUs are numbered in this order
+    #[arg(long, value_name = "SPEC", value_parser = parse::gpu)]
     pub gpu: Vec<parse::GpuFlag>,
     /// Grant more memory of each GPU than it has: 150 grants 36 GiB of 24 GiB [default: 100]
     #[arg(
         long,
         value_name = "PERCENT",
         allow_negative_numbers = true,
-        value_parser = clap::value_parser!(u32).range(100..=i64::from(limits::GPU_OVERCOMMIT_MAX_PERCENT))
+        value_parser = clap::value_parser!(u32).range(100..=i64::from(limits::GPU_OVERCOMMIT_MAX_PERCENT)),
+        help_heading = "Advanced"
     )]
     pub gpu_overcommit: Option<u32>,
     /// Host memory that instances can reserve, such as 64GiB
-    #[arg(long, value_name = "SIZE", allow_hyphen_values = true, value_parser = parse::host_memory)]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        allow_hyphen_values = true,
+        value_parser = parse::host_memory,
+        help_heading = "Advanced"
+    )]
     pub memory: Option<u64>,
     /// Label of the worker, for selectors; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
@@ -217,7 +231,7 @@ fn number_gpus(gpus: Vec<parse::GpuFlag>) -> Vec<v1::GpuSpec> {
 #[derive(Debug, clap::Args)]
 #[command(
     mut_arg("address", |arg| arg.required(true)),
-    after_help = "Examples:
+    after_long_help = "Examples:
   portwarden worker register w1 --address 10.0.0.1 \\
     --range service=40000-40063 --range ray=41000-41999
   portwarden worker register w2 --address 10.0.0.2 \\
@@ -236,7 +250,7 @@ struct Register {
 #[command(
     group(ArgGroup::new("target").args(["name", "file"]).required(true)),
     group(ArgGroup::new("change").multiple(true).args(CHANGES)),
-    after_help = "Examples:
+    after_long_help = "Examples:
   portwarden worker apply -f workers.yaml
   # Replace the labels, and keep everything else
   portwarden worker apply w1 --label zone=b
@@ -258,7 +272,7 @@ struct Apply {
     /// Name of the worker to change
     #[arg(value_parser = parse::name::<WorkerName>, requires = "change")]
     name: Option<String>,
-    /// File with workers in YAML or JSON (`-`: stdin)
+    /// Read workers from a YAML or JSON file (`-`: stdin)
     #[arg(short, long, value_name = "FILE", conflicts_with = "change")]
     file: Option<String>,
     #[command(flatten)]
@@ -286,38 +300,41 @@ const CHANGES: [&str; 11] = [
 #[derive(Debug, Default, clap::Args)]
 struct Cleared {
     /// Remove all labels
-    #[arg(long, conflicts_with = "label")]
+    #[arg(long, conflicts_with = "label", help_heading = "Advanced")]
     no_labels: bool,
     /// Remove all port reservations
-    #[arg(long, conflicts_with = "reserve")]
+    #[arg(long, conflicts_with = "reserve", help_heading = "Advanced")]
     no_reserve: bool,
     /// Remove all GPUs; refused while one is allocated
-    #[arg(long, conflicts_with = "gpu")]
+    #[arg(long, conflicts_with = "gpu", help_heading = "Advanced")]
     no_gpus: bool,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden worker list
   portwarden worker list --selector zone=a -o json")]
 struct List {
-    /// Only workers with these labels: k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    /// Only workers with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector, default_value = "")]
     selector: String,
-    /// Read the copy of any node, which may be out of date
+    /// Read from any replica; the result may be stale
     #[arg(long)]
     stale: bool,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(
+    override_usage = "portwarden worker quarantine [OPTIONS] <--port|--gpu> <NAME>",
+    after_long_help = "Examples:
   portwarden worker quarantine w1 --port 40010 --port 40020-40022 \\
     --reason 'node exporter'
   portwarden worker quarantine w1 --gpu 2 --reason 'memory errors'
 
 An instance on a quarantined GPU keeps it. These quarantines last until `worker
 lift`. The cluster also quarantines GPUs that fail or that other programs use,
-as the agent reports them, until they can be used again.")]
+as the agent reports them, until they can be used again."
+)]
 struct Quarantine {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
@@ -330,7 +347,7 @@ struct Quarantine {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden worker lift w1 --port 40010
   portwarden worker lift w1 --gpu 2")]
 struct Lift {
@@ -344,7 +361,7 @@ struct Lift {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 struct PortsOrGpus {
-    /// A port or several consecutive ports; may be repeated
+    /// A port or contiguous ports; may be repeated
     #[arg(long, value_name = "PORT[-PORT]", allow_negative_numbers = true, value_parser = parse::port_span)]
     port: Vec<parse::PortSpan>,
     /// A GPU, by its index; may be repeated

@@ -31,7 +31,7 @@ use super::output;
 use super::service::stop_signals;
 
 #[derive(Debug, Clone, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_long_help = "Examples:
   portwarden bench
   portwarden bench --clients 256 --seconds 30 --hot -o json
   portwarden bench --workload batch --clients 8 --batch 256
@@ -54,25 +54,45 @@ pub struct Args {
     #[arg(long, conflicts_with = "spread")]
     pub hot: bool,
     /// Spread the claims over all workers (default)
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     pub spread: bool,
     /// Number of workers to spread the claims over
     #[arg(long, default_value_t = 16, conflicts_with = "hot", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub workers: u32,
     /// Let the cluster choose the worker of each claim, by a label that a tenth of the workers have
-    #[arg(long, conflicts_with = "hot")]
+    #[arg(long, conflicts_with = "hot", help_heading = "Advanced")]
     pub by_label: bool,
     /// Number of claims in each request; more than one is a gang
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
+    #[arg(
+        long,
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(1..=64),
+        help_heading = "Advanced"
+    )]
     pub gang: u32,
     /// Number of ports in each claim
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
+    #[arg(
+        long,
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(1..=64),
+        help_heading = "Advanced"
+    )]
     pub ports: u32,
     /// With --workload batch: number of commands that each client has in flight
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4096))]
+    #[arg(
+        long,
+        default_value_t = 64,
+        value_parser = clap::value_parser!(u32).range(1..=4096),
+        help_heading = "Advanced"
+    )]
     pub batch: u32,
     /// Number of connections that the clients share
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
+    #[arg(
+        long,
+        default_value_t = 4,
+        value_parser = clap::value_parser!(u32).range(1..=64),
+        help_heading = "Advanced"
+    )]
     pub connections: u32,
 }
 
@@ -86,7 +106,7 @@ pub enum Workload {
     Get,
     /// Read allocations (linearizable), with the commands of several clients in each request
     GetBatch,
-    /// Read allocations from the copy of any node, which may be out of date
+    /// Read allocations from any replica (stale)
     GetStale,
 }
 

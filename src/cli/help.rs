@@ -1,0 +1,145 @@
+//! Lays out the help pages. The texts are the doc comments and the `after_long_help` of each subcommand.
+//!
+//! | | `-h` | `--help` |
+//! |---|---|---|
+//! | flags | those without a `help_heading` | all, with their defaults and environment variables |
+//! | text of a flag | the first clause, see [`first_clause`] | all |
+//! | `after_long_help` | the first example | all |
+//! | global options | none | described by the root command; the others list their names |
+//!
+//! A test checks that every `-h` fits into 24 lines of 80 columns.
+
+use std::fmt::Write as _;
+
+use clap::{Arg, Command};
+use itertools::Itertools as _;
+
+/// The top-level commands for one kind of user. clap cannot group subcommands.
+pub struct Group {
+    title: &'static str,
+    commands: Vec<Command>,
+}
+
+impl Group {
+    /// Creates a group with the visible variants of the enum `T`.
+    pub fn of<T: clap::Subcommand>(title: &'static str) -> Group {
+        let parent = T::augment_subcommands(Command::new(title));
+        let visible = parent.get_subcommands().filter(|command| !command.is_hide_set());
+        Group { title, commands: visible.cloned().collect() }
+    }
+
+    /// Returns `program` with only the commands of this group, under its title.
+    pub fn alone(&self, program: &Command) -> Command {
+        Command::new(program.get_name().to_string())
+            .disable_help_subcommand(true)
+            .subcommand_help_heading(self.title.to_uppercase())
+            .subcommands(self.commands.clone())
+    }
+}
+
+/// Replaces the help pages of the program and of all its subcommands. This renders every page, so call it only to print
+/// one.
+pub fn with_pages(mut program: Command, groups: &[Group]) -> Command {
+    program.build();
+    let (short, long) = root_pages(&program, groups);
+    set_pages(program, short, long)
+}
+
+fn set_pages(command: Command, short: String, long: String) -> Command {
+    // clap's own layout for `--help` takes up to eight lines for a flag. So both pages use its compact layout, and clap
+    // only chooses between the finished texts. It must not wrap them again.
+    let command = command
+        .term_width(0)
+        .help_template("{before-help}")
+        .before_help(short)
+        .before_long_help(long);
+    command.mut_subcommands(|inner| {
+        let (short, long) = (short_page(&inner), long_page(&inner));
+        set_pages(inner, short, long)
+    })
+}
+
+/// Returns `-h` and `--help` of the root command. `-h` describes the first group, and only names the other commands.
+fn root_pages(program: &Command, groups: &[Group]) -> (String, String) {
+    let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
+    let list = |group: &Group, described: bool| {
+        let mut text = format!("{header}{}:{header:#}\n", group.title);
+        if !described {
+            let names = group.commands.iter().map(Command::get_name).join(", ");
+            return format!("{text}  {literal}{names}{literal:#}\n");
+        }
+        for command in &group.commands {
+            let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
+            let _ = writeln!(text, "  {literal}{name:<16}{literal:#} {about}");
+        }
+        text
+    };
+    let render = |rest: String| {
+        let template = format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{rest}");
+        let page = program.clone().help_template(template).mut_args(in_full);
+        page.after_help(explanation(program)).render_help().ansi().to_string()
+    };
+    let short = groups.iter().enumerate().map(|(i, group)| list(group, i == 0)).join("");
+    let long = groups.iter().map(|group| list(group, true)).join("\n");
+    let more = "`portwarden --help` has all commands, the global options and the exit codes.";
+    let short = render(format!("{short}\n{more}"));
+    (short, render(format!("{long}\n{header}Global options:{header:#}\n{{options}}{{after-help}}")))
+}
+
+fn short_page(command: &Command) -> String {
+    let name = command.get_bin_name().unwrap_or_default();
+    let example = first_example(&explanation(command));
+    let more = format!("Example:\n{example}\n`{name} --help` has all options and examples.");
+    let page = command.clone().after_help(more).mut_args(|arg| {
+        let is_hidden = arg.get_help_heading().is_some() || arg.get_id() == "help";
+        let text = arg.get_help().unwrap_or_default().to_string();
+        let arg = arg.hide(is_hidden).help(first_clause(&text).to_string());
+        arg.hide_env(true).hide_default_value(true)
+    });
+    render(page)
+}
+
+fn long_page(command: &Command) -> String {
+    let globals = command.get_arguments().filter(|arg| arg.is_global_set());
+    let globals = globals.filter_map(Arg::get_long).map(|name| format!("--{name}")).join(", ");
+    let more = format!("Global options (see `portwarden --help`): {globals}");
+    let page = command.clone().after_help(format!("{more}\n\n{}", explanation(command)));
+    render(page.mut_args(|arg| match arg.is_global_set() {
+        true => arg.hide(true),
+        false => in_full(arg),
+    }))
+}
+
+fn render(mut page: Command) -> String {
+    page.render_help().ansi().to_string()
+}
+
+fn explanation(command: &Command) -> String {
+    command.get_after_long_help().unwrap_or_default().to_string()
+}
+
+/// Adds the descriptions of a flag's values to its text, because the compact layout only has their names.
+fn in_full(arg: Arg) -> Arg {
+    let mut text = arg.get_long_help().or(arg.get_help()).unwrap_or_default().to_string();
+    if arg.get_id() == "help" {
+        text = "Print help; -h prints a summary".into();
+    }
+    for value in arg.get_possible_values() {
+        if let Some(meaning) = value.get_help() {
+            let _ = write!(text, ". {}: {meaning}", value.get_name());
+        }
+    }
+    arg.help(text).hide_env_values(true)
+}
+
+/// Returns the text up to the first semicolon, sentence end or opening bracket.
+fn first_clause(text: &str) -> &str {
+    let end = ["; ", ". ", " (", " ["].into_iter().filter_map(|mark| text.find(mark)).min();
+    &text[..end.unwrap_or(text.len())]
+}
+
+/// Returns the first command line in a text, with its continuation lines.
+fn first_example(text: &str) -> String {
+    let lines = text.lines().skip_while(|line| !line.starts_with("  portwarden "));
+    lines.take_while_inclusive(|line| line.ends_with('\\')).map(|line| format!("{line}\n")).join("")
+}
