@@ -1,8 +1,10 @@
 //! Entry points for the fuzzers: every parser of text that a user writes. No input may cause a panic.
 
-use clap::Parser as _;
+use std::sync::LazyLock;
 
-use super::{Cli, agent, allocate, parse, serve, worker};
+use clap::{CommandFactory as _, Parser as _};
+
+use super::{Cli, allocate, config_file, parse, serve, worker};
 
 /// Parses a command line, split at white space.
 pub fn command_line(text: &str) -> bool {
@@ -12,7 +14,16 @@ pub fn command_line(text: &str) -> bool {
 
 /// Parses a configuration file, as that of a node and as that of an agent.
 pub fn config(text: &str) -> bool {
-    serve::parses(text) | agent::parses(text)
+    static PROGRAM: LazyLock<clap::Command> = LazyLock::new(|| {
+        let mut program = Cli::command();
+        program.build();
+        program
+    });
+    let accepts = |name| {
+        let command = PROGRAM.find_subcommand(name).expect("the subcommand exists");
+        config_file::parse(command, text).is_ok()
+    };
+    accepts("serve") | accepts("agent")
 }
 
 /// Parses a file for `allocate -f` and for `worker apply -f`.

@@ -6,6 +6,7 @@
 //!
 //! - Results go to stdout, as a table or as JSON (`output.rs`). Logs, notes and errors go to stderr.
 //! - Flag values are parsed and checked in `parse.rs`, so that an error names the flag and its limit.
+//! - The file of `--config` is translated into flags in `config_file.rs`.
 //! - Errors become an exit code and a text with a hint in `error.rs`.
 //!
 //! Scripts can decide by the exit code whether to retry:
@@ -32,6 +33,7 @@ pub mod bench;
 mod certs;
 mod client_config;
 mod completion;
+mod config_file;
 mod confirm;
 pub mod demo;
 pub mod dev;
@@ -75,7 +77,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use self::error::report;
 use self::globals::Globals;
@@ -221,8 +223,10 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 
 /// Runs the program: parses its arguments, runs the subcommand, and returns the exit code.
 pub fn main() -> ExitCode {
-    let words: Vec<OsString> = std::env::args_os().collect();
-    let cli = Cli::try_parse_from(&words).unwrap_or_else(|error| with_help(error, &words).exit());
+    let cli = match parse_command_line(std::env::args_os().collect()) {
+        Ok(cli) => cli,
+        Err(code) => return code,
+    };
     match runtime() {
         Ok(runtime) => runtime.block_on(run(cli)),
         Err(error) => {
@@ -230,6 +234,27 @@ pub fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Parses the arguments of the program, and the file of `--config`. On failure, it has printed the help or an error, and
+/// returns the exit code.
+fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
+    let print = |error: clap::Error| {
+        // If the output is closed, the exit code still reports the result.
+        let _ = error.print();
+        ExitCode::from(error.exit_code() as u8)
+    };
+    let mut program = Cli::command();
+    let given = program.try_get_matches_from_mut(&words);
+    let given = given.map_err(|error| print(with_help(error, &words)))?;
+    let cli = Cli::from_arg_matches(&given).map_err(print)?;
+    let from_file = config_file::arguments(program, &given);
+    let from_file = from_file.map_err(|error| report(&error, cli.globals.output))?;
+    if from_file.is_empty() {
+        return Ok(cli);
+    }
+    words.extend(from_file.into_iter().map(OsString::from));
+    Cli::try_parse_from(words).map_err(print)
 }
 
 /// Replaces clap's default help page, if that is what `error` holds, with the page of `help.rs`.

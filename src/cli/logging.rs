@@ -1,14 +1,12 @@
 //! Sets up the log of the subcommands that keep running.
 
 use clap::ValueEnum;
-use serde::Deserialize;
 use tracing_subscriber::EnvFilter;
 
 use super::error::usage;
 
 /// The format of the log lines on stderr.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
     #[default]
     Text,

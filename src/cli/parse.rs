@@ -5,8 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs;
-use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -21,10 +19,9 @@ use portwarden_table::{
     InstanceName, Invalid, LabelKey, LabelValue, Millis, Port, PortName, RangeName, Selector,
     limits,
 };
-use serde::de::DeserializeOwned;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::error::{CliError, usage};
+use super::error::CliError;
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 const TOKEN_TTL_MIN: Duration = Duration::from_secs(1);
@@ -32,14 +29,6 @@ const TOKEN_TTL_MAX: Duration = Duration::from_secs(36_500 * 24 * 3600);
 
 fn limit(error: Invalid) -> String {
     format!("must be {}", error.limit)
-}
-
-/// Reads the TOML file of `--config`.
-pub fn config<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
-    let shown = path.display();
-    let text = fs::read_to_string(path)
-        .map_err(|e| usage(format!("--config: {shown} cannot be read: {e}")))?;
-    toml::from_str(&text).map_err(|e| usage(format!("--config: {shown}: {e}")))
 }
 
 /// Checks a name of the given type, such as `InstanceName`, and returns it as text.

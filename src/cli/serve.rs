@@ -28,7 +28,6 @@ use portwarden_server::formation::Seeds;
 use portwarden_server::{ClusterStart, Lifecycle, NodeConfig, NodeId, Upkeep};
 use portwarden_storage::{DataDir, FATAL_EXIT, exit_at_once};
 use portwarden_table::{Millis, Sizing};
-use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use tracing::{info, warn};
 
@@ -64,10 +63,8 @@ pub const SNAPSHOT_EVERY: u64 = 20_000;
 /// Least value of `--snapshot-every`: with less, the node would write snapshots all the time.
 const SNAPSHOT_EVERY_MIN: u64 = 10;
 
-/// The settings as they were written. A flag overrides the environment variable, and both override the file,
-/// which uses the names of the flags as keys.
-#[derive(Debug, Clone, Default, clap::Args, Deserialize)]
-#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+/// The settings as they were written: in flags, environment variables or the file of `--config`.
+#[derive(Debug, Clone, Default, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   # The first of three nodes; start the other two with the same
@@ -269,9 +266,8 @@ pub struct Args {
     log_format: Option<LogFormat>,
     /// TOML file with settings; its keys are the names of these flags, which override it
     #[arg(long, env = "PORTWARDEN_CONFIG", value_name = "FILE")]
-    #[serde(skip)]
     config: Option<PathBuf>,
-    /// The global flags `--ca`, `--cert` and `--key`, which can also stand in the file.
+    /// The global flags `--ca`, `--cert` and `--key`.
     #[arg(skip)]
     ca: Option<PathBuf>,
     #[arg(skip)]
@@ -297,7 +293,7 @@ struct Settings {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let Globals { ca, cert, key, .. } = globals;
-    let settings = Args { ca, cert, key, ..args }.with_file()?.check()?;
+    let settings = Args { ca, cert, key, ..args }.check()?;
     log_to_stderr(&settings.log_level, settings.log_format)?;
     let listeners = listen(&settings).await?;
     // The node may still wait for the others. `systemctl start` must not wait with it, because the others may be
@@ -447,46 +443,6 @@ pub(super) async fn until_stopped(
 }
 
 impl Args {
-    /// Reads the file of `--config`, and takes each setting from it that is not set yet.
-    fn with_file(self) -> anyhow::Result<Args> {
-        let Some(path) = &self.config else { return Ok(self) };
-        let file: Args = parse::config(path)?;
-        Ok(Args {
-            id: self.id.or(file.id),
-            data_dir: self.data_dir.or(file.data_dir),
-            listen: self.listen.or(file.listen),
-            listen_peer: self.listen_peer.or(file.listen_peer),
-            listen_http: self.listen_http.or(file.listen_http),
-            initial_cluster: self.initial_cluster.or(file.initial_cluster),
-            join: self.join.or(file.join),
-            expect: self.expect.or(file.expect),
-            voters: self.voters.or(file.voters),
-            replace_after: self.replace_after.or(file.replace_after),
-            advertise: self.advertise.or(file.advertise),
-            advertise_peer: self.advertise_peer.or(file.advertise_peer),
-            snapshot_every: self.snapshot_every.or(file.snapshot_every),
-            snapshot_every_bytes: self.snapshot_every_bytes.or(file.snapshot_every_bytes),
-            checkpoint_every: self.checkpoint_every.or(file.checkpoint_every),
-            low_space: self.low_space.or(file.low_space),
-            confirm_within: self.confirm_within.or(file.confirm_within),
-            zombie_after: self.zombie_after.or(file.zombie_after),
-            worker_lost_after: self.worker_lost_after.or(file.worker_lost_after),
-            quarantine: self.quarantine.or(file.quarantine),
-            backup_dir: self.backup_dir.or(file.backup_dir),
-            backup_every: self.backup_every.or(file.backup_every),
-            backup_keep: self.backup_keep.or(file.backup_keep),
-            insecure: self.insecure.or(file.insecure),
-            allow_origin: self.allow_origin.or(file.allow_origin),
-            bootstrap_token_file: self.bootstrap_token_file.or(file.bootstrap_token_file),
-            log_level: self.log_level.or(file.log_level),
-            log_format: self.log_format.or(file.log_format),
-            ca: self.ca.or(file.ca),
-            cert: self.cert.or(file.cert),
-            key: self.key.or(file.key),
-            config: None,
-        })
-    }
-
     fn check(self) -> anyhow::Result<Settings> {
         let need = |flag: &str| usage(format!("{flag} is required (see portwarden serve --help)"));
         let data_dir = self.data_dir.clone().ok_or_else(|| need("--data-dir"))?;
@@ -820,11 +776,6 @@ fn check_upkeep(
     })
 }
 
-/// Returns whether the text is a valid `--config` file. Only the fuzzers use this.
-pub(super) fn parses(text: &str) -> bool {
-    toml::from_str::<Args>(text).is_ok()
-}
-
 /// Largest number of nodes that can create a cluster. More voters only add latency.
 const INITIAL_NODES_MAX: usize = 7;
 
@@ -1056,16 +1007,11 @@ mod tests {
     fn upkeep_settings_have_defaults_and_limits() {
         let settings = check(|_| ()).expect("accepted").node;
         assert_eq!((settings.snapshot_every, settings.upkeep), (SNAPSHOT_EVERY, Upkeep::default()));
-        let file: Args = toml::from_str(
-            "snapshot-every = 50\nsnapshot-every-bytes = \"2MiB\"\ncheckpoint-every = 0\n\
-             low-space = \"8MiB\"",
-        )
-        .expect("TOML");
         let settings = check(|a| {
-            a.snapshot_every = file.snapshot_every;
-            a.snapshot_every_bytes = file.snapshot_every_bytes;
-            a.checkpoint_every = file.checkpoint_every;
-            a.low_space = file.low_space;
+            a.snapshot_every = Some(50);
+            a.snapshot_every_bytes = Some("2MiB".into());
+            a.checkpoint_every = Some(0);
+            a.low_space = Some("8MiB".into());
         });
         let node = settings.expect("accepted").node;
         let upkeep =
@@ -1086,15 +1032,5 @@ mod tests {
         assert_eq!(of(Some(SNAPSHOT_EVERY_MIN)).ok(), Some(SNAPSHOT_EVERY_MIN));
         let why = error(|a| a.snapshot_every = Some(SNAPSHOT_EVERY_MIN - 1));
         assert!(why.contains("--snapshot-every: 9 must be 10 or more"), "{why}");
-    }
-
-    #[test]
-    fn config_file_rejects_unknown_keys() {
-        let file: Args =
-            toml::from_str("id = 7\nlisten = \"127.0.0.1:1\"\nsnapshot-every = 99").expect("TOML");
-        assert_eq!((file.id, file.listen.as_deref()), (Some(7), Some("127.0.0.1:1")));
-        assert_eq!(file.snapshot_every, Some(99));
-        assert!(toml::from_str::<Args>("idd = 7").is_err(), "unknown keys are refused");
-        assert!(toml::from_str::<Args>("config = \"x\"").is_err());
     }
 }

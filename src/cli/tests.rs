@@ -21,7 +21,7 @@ use super::client_config::ClientConfig;
 use super::error::{CliError, describe, to_json};
 use super::globals::{DEFAULT_TIMEOUT, Globals};
 use super::output::Format;
-use super::{Cli, groups, help, output};
+use super::{Cli, config_file, groups, help, output};
 
 /// Parses a command line. The command then ignores the `client.toml` of this machine.
 fn parse(line: &str) -> Result<Cli, clap::Error> {
@@ -154,6 +154,60 @@ fn options_come_from_flags_then_client_toml_then_defaults() {
     // The certificate in the file is not used beside an access token.
     let token = of("--token-file t", config);
     assert_eq!((token.ca, token.cert, token.key), (Some("f.ca".into()), None, None));
+}
+
+/// Returns the arguments that a `--config` file with this text adds to a command line, or the error.
+fn from_config_file(line: &str, text: &str) -> Result<String, String> {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("settings.toml");
+    std::fs::write(&file, text).unwrap();
+    let line = format!("portwarden {line} --config {}", file.display());
+    let given = Cli::command().try_get_matches_from(line.split_whitespace()).unwrap();
+    let added = config_file::arguments(Cli::command(), &given).map_err(|e| e.to_string())?;
+    super::parse_command_line(line.split_whitespace().map(Into::into).collect()).unwrap();
+    Ok(added.join(" "))
+}
+
+#[test]
+fn flags_override_the_config_file() {
+    let ranges = "range = [\"a=1-9\", \"b=10-19\"]\nworker = \"w\"";
+    for (line, text, added) in [
+        ("serve", "id = 7\ninsecure = false\nca = \"f\"", "--ca=f --id=7 --insecure=false"),
+        ("--ca g serve --id 1", "id = 7\nca = \"f\"\nlow-space = \"8MiB\"", "--low-space=8MiB"),
+        ("agent", ranges, "--range=a=1-9 --range=b=10-19 --worker=w"),
+        ("agent --range c=20-29", ranges, "--worker=w"),
+        ("agent", "no-gpus = true\ntake-over = false\nlabel = []", "--no-gpus"),
+        ("agent --no-gpus", "gpu = [\"memory=8GiB\"]", ""),
+        ("agent --gpu memory=8GiB", "no-gpus = true", ""),
+    ] {
+        assert_eq!(from_config_file(line, text).as_deref(), Ok(added), "{line}: {text}");
+    }
+}
+
+#[test]
+fn config_file_errors_name_the_file_the_key_the_value_and_the_limit() {
+    for (line, text, says) in [
+        ("serve", "id = 1\nidd = 7", "line 2: idd: unknown key; the keys are advertise, "),
+        ("serve", "config = \"x\"", "config: unknown key"),
+        ("serve", "id = ", "TOML parse error at line 1"),
+        ("serve", "id = \"x\"", "id: invalid value \"x\": invalid digit"),
+        ("serve", "id = [1, 2]", "id: [1, 2] must be a string or an integer"),
+        ("serve", "data-dir = true", "data-dir: true must be a string"),
+        ("serve", "insecure = \"no\"", "insecure: \"no\" must be true or false"),
+        ("serve", "log-format = \"xml\"", "\"xml\": must be one of text, json"),
+        ("agent", "range = [\"a=9-1\"]", "range: invalid value \"a=9-1\": must be rising"),
+        ("agent --interval 1s", "interval = \"1ms\"", "\"1ms\": must be 1s to 24h"),
+        ("agent", "gpu = [\"memory=17TiB\"]", "16 TiB"),
+        ("agent", "label = [\"k\"]", "key=value"),
+        (
+            "agent",
+            "gpu = [\"memory=1GiB\"]\nno-gpus = true",
+            "no-gpus: cannot be combined with gpu",
+        ),
+    ] {
+        let error = from_config_file(line, text).unwrap_err();
+        assert!(error.contains("settings.toml: ") && error.contains(says), "{text}: {error}");
+    }
 }
 
 #[tokio::test]

@@ -135,7 +135,7 @@ struct Remove {
 }
 
 /// The flags that describe a worker, for `worker register`, `worker apply` and `agent`.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub(super) struct SpecFlags {
     /// Host name or IP address of the worker
     #[arg(long)]
