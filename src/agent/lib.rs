@@ -21,6 +21,7 @@
 //!   the worker again.
 
 mod drift;
+mod error;
 #[cfg(test)]
 mod fake;
 mod gpu_record;
@@ -30,6 +31,7 @@ mod ranges;
 mod register;
 pub mod run;
 mod sample;
+mod warning;
 mod worker_view;
 
 use std::collections::BTreeSet;
@@ -45,12 +47,14 @@ use tonic::Code;
 use tracing::{info, warn};
 
 use self::drift::Differences;
+pub use self::error::AgentError;
 use self::host::gpus::Look;
 use self::host::{Host, Seen};
 pub use self::processes::{Process, Processes};
 pub use self::ranges::LocalPorts;
 pub use self::register::{WorkerOptions, check_owner};
 use self::sample::{Plan, ReportHeader, SeenOpen};
+use self::warning::{REPEAT_WARNING_AFTER, RepeatedWarning};
 use self::worker_view::WorkerView;
 
 /// Pause between two attempts to register the worker.
@@ -64,31 +68,6 @@ const REPORTS_BEFORE_LOST: u32 = 3;
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Number of consecutive samples with an unreadable process after which the agent logs a warning.
 const UNREADABLE_SAMPLES_MAX: u32 = 3;
-/// Pause between two warnings about the same ongoing failure.
-const REPEAT_WARNING_AFTER: Duration = Duration::from_secs(60);
-
-/// The reasons for which an agent exits.
-#[derive(Debug, thiserror::Error)]
-pub enum AgentError {
-    #[error(transparent)]
-    Call(#[from] ClientError),
-    #[error("cannot determine the identity of this host: {0}")]
-    NoIdentity(std::io::Error),
-    #[error("worker {worker} does not exist; pass --address to register it")]
-    NoSuchWorker { worker: String },
-    #[error("worker {worker} was removed; restart this agent to register it again")]
-    Removed { worker: String },
-    #[error(
-        "worker {worker} belongs to machine {}, boot {}, network namespace {}, not to this host",
-        .machine.machine_id, .machine.boot_id, .machine.namespace
-    )]
-    OtherMachine { worker: String, machine: v1::Identity },
-    #[error(
-        "another agent has taken over worker {worker}: machine {}, boot {}, network namespace {}",
-        .by.machine_id, .by.boot_id, .by.namespace
-    )]
-    Taken { worker: String, by: v1::Identity },
-}
 
 /// Watches one worker host and reports it to the cluster. [`Agent::run`] drives it until it is stopped or has no
 /// worker any more.
@@ -421,30 +400,6 @@ impl Agent {
                 None => info!("the kernel no longer uses managed ports for outgoing connections"),
             }
             self.range_warning = warning;
-        }
-    }
-}
-
-/// Limits the warnings about one ongoing failure: it logs the first one at once, then one a minute, and finally a
-/// message that the failure is over.
-#[derive(Default)]
-struct RepeatedWarning {
-    last_warned: Option<Instant>,
-}
-
-impl RepeatedWarning {
-    /// Logs a warning, unless one was logged within the last minute.
-    fn warn(&mut self, what: &str) {
-        if self.last_warned.is_none_or(|last_warned| last_warned.elapsed() > REPEAT_WARNING_AFTER) {
-            warn!("{what}; retrying");
-            self.last_warned = Some(Instant::now());
-        }
-    }
-
-    /// Logs that the failure is over, if a warning was logged.
-    fn resolve(&mut self, what: &str) {
-        if self.last_warned.take().is_some() {
-            info!("{what}");
         }
     }
 }

@@ -19,7 +19,7 @@ use portwarden_proto::{Precondition, Reason, v1};
 use tonic::Code;
 use tracing::{info, warn};
 
-use super::AgentError;
+use super::error::AgentError;
 
 /// The settings of the worker from the flags and the configuration file of the agent.
 #[derive(Debug, Clone, Default)]

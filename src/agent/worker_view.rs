@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::RepeatedWarning;
+use super::warning::RepeatedWarning;
 
 /// Pause before a new listing after a failure.
 const RELIST_PAUSE: Duration = Duration::from_secs(1);

@@ -28,7 +28,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::processes;
-use crate::{Process as Seen, Processes};
+use crate::processes::{Process as Seen, Processes};
 
 /// Pause between two searches for orphans that have ended. Each search scans all processes.
 const REAP_PAUSE: Duration = Duration::from_secs(1);

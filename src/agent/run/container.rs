@@ -24,9 +24,9 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::Processes;
 use crate::host::child::{Child, ENDING, Program, start};
 use crate::host::{Host, SampleRequest, liveness_of, signal_contained};
+use crate::processes::Processes;
 
 /// Pause between two checks of a container whose client has ended.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

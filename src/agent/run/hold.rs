@@ -23,8 +23,8 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::{debug, info, warn};
 
-use super::super::RepeatedWarning;
-use super::{port_numbers, probe_ports};
+use super::ports::{port_numbers, probe_ports};
+use crate::warning::RepeatedWarning;
 
 /// Pause between two attempts to confirm the allocation.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -27,6 +27,7 @@
 
 mod container;
 mod hold;
+mod ports;
 mod predecessor;
 mod program;
 mod readiness;
@@ -52,13 +53,13 @@ pub use self::container::ContainerSource;
 use self::container::Running;
 pub use self::hold::OnLeaseLost;
 use self::hold::{Hold, StopReason};
+use self::ports::{port_numbers, probe_ports};
 pub use self::program::{check as check_command, names_cidfile};
 pub use self::readiness::Ready;
 use self::readiness::{Stage, stage};
 use self::reserve::{Reserved, reserve};
 use self::signals::{Signals, requests_termination};
 use super::host::child::{self, exit_code};
-use super::host::probe::{Probe, probe};
 use super::host::{Host, SampleRequest, boot_clock};
 
 /// Shortest and longest pause between two checks whether a starting program listens.
@@ -499,41 +500,6 @@ async fn confirm_and_keep(hold: &mut Hold, liveness: Option<v1::Liveness>) -> St
         "the program listens; its allocation is confirmed"
     );
     hold.keep(liveness).await
-}
-
-fn port_numbers(held: &v1::Allocation) -> Vec<u16> {
-    held.ports.iter().filter_map(|port| u16::try_from(port.number).ok()).collect()
-}
-
-/// The result of probing the ports of an allocation by binding them.
-#[derive(Default)]
-struct Probed {
-    /// The first port that is in use, and its user. The ports after it were not probed.
-    in_use: Option<(u32, String)>,
-    /// A port on which connections of its last user are still closing.
-    closing: Option<u16>,
-    /// Whether any port could not be probed.
-    unknown: bool,
-}
-
-/// Probes ports by binding them, one after the other, until one is in use.
-async fn probe_ports(ports: &[u16]) -> io::Result<Probed> {
-    let mut probed = Probed::default();
-    for port in ports.iter().copied() {
-        match spawn_blocking(move || probe(port)).await.map_err(io::Error::other)? {
-            Probe::Free => {}
-            Probe::Closing => probed.closing = Some(port),
-            Probe::InUse(why) => {
-                probed.in_use = Some((port.into(), why));
-                return Ok(probed);
-            }
-            Probe::Unknown(why) => {
-                warn!(port, why, "cannot determine whether the port is free");
-                probed.unknown = true;
-            }
-        }
-    }
-    Ok(probed)
 }
 
 /// Checks repeatedly, with growing pauses, whether a starting program listens.

@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 
-use super::port_numbers;
+use super::ports::port_numbers;
 use crate::host::{
     Host, SampleRequest, boot_id, describe_process, pid_namespace, process_with, sees_other_users,
     start_ticks,

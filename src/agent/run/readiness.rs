@@ -61,8 +61,8 @@ pub fn stage(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Process;
     use crate::host::sockets::Socket;
+    use crate::processes::Process;
 
     fn stage_of(ready: Ready, sockets: &[(u16, State, u32)]) -> Stage {
         let socket = |&(port, state, pid): &(u16, State, u32)| {
