@@ -9,7 +9,7 @@
 //! | a GPU that the record does not have | it is added, at the driver's index if that is free |
 //! | another GPU at the index of an old one | it replaces the old one once no allocation holds that |
 //! | a GPU no longer, or the GPU does not respond | none; the leader quarantines the GPU |
-//! | other slices of a divided GPU | new slices are added; missing ones are removed unless they are held |
+//! | other slices of a partitioned GPU | new slices are added; missing ones are removed unless they are held |
 //!
 //! A GPU without a UUID was described by an operator. An agent does not change a record with such a GPU, unless it
 //! was started with `--gpus-of-driver`. With that flag, the record has exactly the GPUs that the driver shows, and
@@ -53,7 +53,7 @@ fn shortened(mut reason: String) -> String {
     reason
 }
 
-/// By UUID, or by index where the record has none.
+/// Finds a GPU by its UUID, or by its index if the record has no UUID.
 fn find<'a>(look: &'a Look, index: u32, uuid: &str) -> Option<&'a GpuSeen> {
     look.gpus.iter().find(|seen| match uuid {
         "" => seen.index == index,
@@ -61,7 +61,7 @@ fn find<'a>(look: &'a Look, index: u32, uuid: &str) -> Option<&'a GpuSeen> {
     })
 }
 
-/// Why a GPU that did not answer cannot be used, if that is certain.
+/// Returns the reason for which an unresponsive GPU is unusable, if that is certain.
 fn fault(look: &Look, index: u32, uuid: &str) -> Option<String> {
     if let Some(why) = look.failed.get(&index) {
         return Some(format!("the driver reports: {why}"));

@@ -57,9 +57,9 @@ use self::sample::{Plan, ReportHeader, SeenOpen};
 use self::warning::{REPEAT_WARNING_AFTER, RepeatedWarning};
 use self::worker_view::WorkerView;
 
-/// Pause between two attempts to register the worker.
+/// Delay between two attempts to register the worker.
 const REGISTER_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Longest timeout of a report. After it, the agent takes a new sample instead of repeating the old one.
+/// Longest timeout of a report. After it, the agent takes a new sample instead of retrying the old one.
 const REPORT_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// The agent sends at least this many reports in the time after which the cluster declares a silent worker lost, so
 /// that one or two of them may fail.
@@ -96,8 +96,8 @@ pub struct Agent {
     unreadable_samples: u32,
 }
 
-/// Whether the same request may succeed later.
-fn may_succeed_later(error: &ClientError) -> bool {
+/// Whether a retry of the same request may succeed.
+fn is_transient(error: &ClientError) -> bool {
     matches!(error, ClientError::Unavailable { .. } | ClientError::OutcomeUnknown { .. })
         || error.reason() == Some(Reason::LowSpace)
 }
@@ -195,7 +195,7 @@ impl Agent {
     }
 
     /// Shortens the interval if it is too long for `lost_after`, the silence after which the cluster declares a
-    /// worker lost. Otherwise the worker would be lost again and again, and its reports would count for nothing.
+    /// worker lost. Otherwise the worker would be lost repeatedly, and the leader would ignore its reports.
     fn limit_interval(&mut self, lost_after: Duration) {
         let longest = (lost_after / REPORTS_BEFORE_LOST).max(REPORT_INTERVAL_MIN);
         if !lost_after.is_zero() && self.interval > longest {
@@ -209,8 +209,8 @@ impl Agent {
         }
     }
 
-    /// Retries until the worker is registered under this agent's identity. Returns an error if the cluster refuses it
-    /// for a reason that waiting does not solve.
+    /// Retries until the worker is registered under this agent's identity. Returns the first error that is not
+    /// transient.
     async fn register_or_adopt(&mut self) -> Result<(), AgentError> {
         let began = Instant::now();
         loop {
@@ -218,7 +218,7 @@ impl Agent {
                 register::attempt(&self.client, &self.worker, &self.options, &self.identity).await;
             match result {
                 Ok(()) => return Ok(()),
-                Err(AgentError::Call(error)) if may_succeed_later(&error) => {
+                Err(AgentError::Call(error)) if is_transient(&error) => {
                     self.report_failure.warn(&error.to_string());
                 }
                 Err(AgentError::Call(ClientError::Refused(refused)))
@@ -258,8 +258,8 @@ impl Agent {
         }
     }
 
-    /// Takes one sample of the host and reports it. A failure that may pass is logged, and the next interval tries
-    /// again.
+    /// Takes one sample of the host and reports it. A transient error is logged, and the next interval
+    /// retries.
     async fn report_once(&mut self, view: &WorkerView) -> Result<(), AgentError> {
         if view.worker.is_none() {
             return Err(AgentError::Removed { worker: self.worker.clone() });

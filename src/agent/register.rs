@@ -36,7 +36,7 @@ pub struct WorkerOptions {
 pub const IDENTITY: &str = "identity";
 pub const GPUS: &str = "gpus";
 
-/// The request that brings the record of a worker in line with the options.
+/// The request that reconciles the record of a worker with the options.
 #[derive(Debug, PartialEq)]
 pub enum Step {
     Register(v1::WorkerSpec),
@@ -57,7 +57,7 @@ async fn find(client: &Client, name: &str) -> Result<Option<v1::Worker>, AgentEr
 }
 
 /// Fails with [`AgentError::OtherMachine`] if the worker belongs to another machine, or if another agent reports for it at
-/// the moment. Then both machines have the same id, because one is a copy, or a container on the other.
+/// the moment. Then both machines have the same id, because one is a clone, or a container on the other.
 pub async fn check_owner(
     client: &Client,
     name: &str,

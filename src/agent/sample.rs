@@ -6,7 +6,7 @@
 //! sampled the host. So the leader never applies an observation to an allocation that is newer than the sample.
 //!
 //! Missing information is safe: the leader frees nothing because a report omits something. Therefore a report that is
-//! too large is cut ([`trim`]).
+//! too large is truncated ([`trim`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -21,9 +21,9 @@ use super::host::{SampleRequest, Seen};
 use super::ranges::LocalPorts;
 use super::worker_view::WorkerView;
 
-/// Most drift entries in one report. More of them have a single cause, such as a wrong range.
+/// Maximum number of drift entries in one report. More of them have a single cause, such as a wrong range.
 const DRIFT_MAX: usize = 1024;
-/// Most liveness handles in one report, and the most bytes of a report. Both are within the limits of a node
+/// Maximum number of liveness handles in one report, and its maximum size. Both are within the limits of a node
 /// (docs/limits.md).
 const HANDLES_MAX: usize = 16_384;
 const REPORT_MAX_BYTES: usize = 1_000_000;
@@ -117,7 +117,7 @@ pub struct ReportHeader<'a> {
     pub identity: &'a v1::Identity,
     /// Random id of this run of the agent.
     pub run: &'a str,
-    /// Rises with each report.
+    /// The sequence number of the report.
     pub number: u64,
     pub kernel: &'a LocalPorts,
 }
@@ -158,7 +158,7 @@ pub fn report(
     report
 }
 
-/// Shortens a report that is too large. It first removes the details, which are for people, and then halves the lists
+/// Truncates a report that is too large. It first removes the details, which are for people, and then halves the lists
 /// of handles and closed ports until the report fits. The leader frees nothing because of a missing entry.
 fn trim(report: &mut v1::ReportRequest) {
     if report.encoded_len() > REPORT_MAX_BYTES {
@@ -174,7 +174,7 @@ fn trim(report: &mut v1::ReportRequest) {
 }
 
 /// Lists the worker's GPUs that respond, with their use, and those that cannot be used. Both lists are empty if the
-/// driver was not asked.
+/// driver was not queried.
 fn gpus(view: &WorkerView, seen: &Seen) -> (Vec<v1::GpuInUse>, Vec<v1::GpuFault>) {
     let spec = view.worker.as_ref().and_then(|worker| worker.spec.as_ref());
     let (Some(spec), Some(look)) = (spec, &seen.gpus) else { return Default::default() };
@@ -364,7 +364,7 @@ mod tests {
             held("d", v1::Phase::Bound, &[20005], 60),
         ]);
         let seen = Seen {
-            // The grandchild of a's process has port 20001, and a stranger has c's port.
+            // The grandchild of a's process has port 20001, and a foreign process has c's port.
             sockets: vec![
                 tcp(20001, State::Listening, &[52]),
                 tcp(20004, State::Listening, &[90]),

@@ -31,7 +31,7 @@ pub struct WorkerView {
     pub allocations: BTreeMap<String, v1::Allocation>,
 }
 
-/// Follows a worker for ever. `shown` has the latest view, or `None` until the first listing.
+/// Follows a worker forever. `shown` has the latest view, or `None` until the first listing.
 pub async fn follow(
     client: Client,
     worker: String,

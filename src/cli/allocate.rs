@@ -2,7 +2,7 @@
 //!
 //! A file can contain several claims. They are a gang: the cluster grants all of them or none.
 //!
-//! Each request has a uid. If its outcome is unknown, the error names the uid, and the user repeats the command with
+//! Each request has a uid. If its outcome is unknown, the error names the uid, and the user retries the command with
 //! it. The cluster then returns the existing allocation, or makes it now. It never makes a second one.
 //!
 //! `explain` uses the same flags and files ([`Source`]), and `run` the same flags ([`ClaimFlags`]).
@@ -202,7 +202,7 @@ A file contains a list of claims, either directly or under the key `claims`:
     confirm_within: 60s        # or bound: true
     labels: {model: qwen}
 
-If the outcome is unknown (exit code 6), repeat the command with the --uid and
+If the outcome is unknown (exit code 6), retry the command with the --uid and
 the --known-revision that the error names. A uid whose allocation has ended is
 not granted again.";
 

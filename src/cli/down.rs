@@ -14,7 +14,7 @@ use super::error::CliError;
 use super::globals::Globals;
 use super::{output, paths};
 
-/// The process ends by itself within 20 s, even if its disk does not respond.
+/// The process exits within 20 s of the signal, even if its disk hangs.
 const STOP_MAX: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 

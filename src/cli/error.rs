@@ -11,7 +11,7 @@
 //! With `-o json`, an error is one line of JSON instead, in the form that nodes use over HTTP (`docs/http.md`).
 //!
 //! Errors of the cluster arrive as [`ClientError`]. Their exit code follows from the gRPC status code and the
-//! reason in its details ([`Reason`]). All other errors that need a certain exit code are a [`CliError`].
+//! reason in its details ([`Reason`]). All other errors that need a specific exit code are a [`CliError`].
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -57,7 +57,7 @@ pub enum CliError {
     /// `worker drain --wait` timed out while the worker still had these allocations.
     #[error("worker {worker} still has {} allocations: {}", .left.len(), .left.join(", "))]
     StillHeld { worker: String, left: Vec<String> },
-    /// A request to the cluster failed. `repeat` contains the flags with which the command can be repeated safely.
+    /// A request to the cluster failed. `repeat` contains the flags with which the command can be retried safely.
     #[error("{error}")]
     Call { error: ClientError, repeat: Option<String> },
 }
@@ -70,7 +70,7 @@ impl From<ClientError> for CliError {
 
 impl CliError {
     /// Returns a function for `map_err`. If the outcome of the request is unknown, the hint then tells the user to
-    /// repeat the command with `flags`.
+    /// retry the command with `flags`.
     pub fn repeat_with(flags: String) -> impl FnOnce(ClientError) -> CliError {
         move |error| CliError::Call { error, repeat: Some(flags) }
     }
@@ -155,7 +155,7 @@ pub(super) fn describe(error: &anyhow::Error) -> (u8, String) {
 }
 
 /// Returns an error as JSON: `{"code", "message", "details"}`. If the outcome is unknown, `repeat_with` in the metadata
-/// of the `ErrorInfo` has the flags with which the command can be repeated safely.
+/// of the `ErrorInfo` has the flags with which the command can be retried safely.
 pub(super) fn to_json(error: &anyhow::Error) -> Value {
     let (call, repeat) = match error.downcast_ref::<CliError>() {
         Some(CliError::Call { error, repeat }) => (Some(error), repeat.as_ref()),
@@ -258,7 +258,7 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         }
         ClientError::Unavailable { .. } => {
             return Some(
-                "nothing was changed; check that the nodes at --endpoints are running and have a majority \
+                "nothing was changed; check that the nodes at --endpoints are running and have a quorum \
                  (`portwarden status`). With --min-revision, the node may not have reached it yet"
                     .into(),
             );
@@ -313,7 +313,7 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         }
         (_, Some(Reason::PortsClosing)) => {
             "try again in a few seconds: the free ports were released just now, and the worker's agent has \
-             not reported them as closed yet; `portwarden run` retries by itself"
+             not reported them as closed yet; `portwarden run` retries automatically"
         }
         (_, Some(Reason::Compacted)) => {
             "`portwarden status` shows the current revision, and `portwarden list` the state; then watch with \

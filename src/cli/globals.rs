@@ -22,8 +22,8 @@ const CONFIG_CHECK_EVERY: Duration = Duration::from_secs(2);
 /// environment variable, then from `client.toml`, and then has its default.
 #[derive(Debug, Clone, Args)]
 pub struct Globals {
-    /// Client addresses of some nodes, or one DNS name for all, separated by commas. Commands find the other nodes, and
-    /// save their addresses [default: 127.0.0.1:7601]
+    /// Client addresses of some nodes, or one DNS name for all, separated by commas. Commands discover the other nodes,
+    /// and save their addresses [default: 127.0.0.1:7601]
     #[arg(
         long,
         global = true,
@@ -33,7 +33,7 @@ pub struct Globals {
         help_heading = "Global options"
     )]
     pub endpoints: Vec<String>,
-    /// Use only the nodes in --endpoints, and look for no others
+    /// Use only the nodes in --endpoints, and discover no others
     #[arg(long, global = true, env = "PORTWARDEN_ONLY_ENDPOINTS", help_heading = "Global options")]
     pub only_endpoints: bool,
     /// Format of the results on stdout, and of the error on stderr
@@ -46,7 +46,7 @@ pub struct Globals {
         help_heading = "Global options"
     )]
     pub output: Format,
-    /// Time limit of a request, including its retries on all endpoints (1ms to 24h). Without this flag, a command does
+    /// Timeout of a request, including its retries on all endpoints (1ms to 24h). Without this flag, a command does
     /// not retry if every endpoint refuses the connection or has an unknown name [default: 10s]
     #[arg(
         long,
@@ -56,7 +56,7 @@ pub struct Globals {
         help_heading = "Global options"
     )]
     pub timeout: Option<Duration>,
-    /// Certificates of the CAs that sign the certificates of the nodes; turns TLS on
+    /// CA certificates with which the nodes are verified; enables TLS
     #[arg(
         long,
         global = true,
@@ -65,7 +65,7 @@ pub struct Globals {
         help_heading = "Global options"
     )]
     pub ca: Option<PathBuf>,
-    /// Own certificate; `portwarden certs` creates it
+    /// Certificate of this client or node; `portwarden certs` creates it
     #[arg(
         long,
         global = true,
@@ -83,7 +83,7 @@ pub struct Globals {
         help_heading = "Global options"
     )]
     pub key: Option<PathBuf>,
-    /// File with an access token; `portwarden token` creates it. With --cert too, only the token counts
+    /// File with an access token; `portwarden token` creates it. It takes precedence over --cert
     #[arg(
         long,
         global = true,
@@ -146,8 +146,8 @@ impl Globals {
         })
     }
 
-    /// Checks which flags need each other. clap cannot check this, because some may stand before the subcommand and others
-    /// after it.
+    /// Checks which flags need each other. clap cannot check this, because some may stand before the subcommand and
+    /// others after it.
     fn check_tls_flags(&self) -> anyhow::Result<()> {
         let (ca, cert) = (self.ca.is_some(), self.cert.is_some());
         match (cert, self.key.is_some()) {
@@ -176,22 +176,22 @@ impl Globals {
         globals.connect(members_dir)
     }
 
-    /// Makes a client use the endpoints and credentials in `client.toml` after each change of the file. `portwarden up` changes
-    /// it when a machine gets another address, while programs continue to run.
+    /// Makes a client use the endpoints and credentials in `client.toml` after each change of the file. `portwarden up`
+    /// changes it when a machine gets another address, while programs continue to run.
     pub async fn follow_config(self, client: Client) {
         let load = || ClientConfig::load(self.client_config.as_deref()).ok();
         let mut used = load();
         let mut reported = String::new();
         loop {
             sleep(CONFIG_CHECK_EVERY).await;
-            let present = load();
-            if present.is_none() || present == used {
+            let current = load();
+            if current.is_none() || current == used {
                 continue;
             }
             match self.patient_client().map_err(|error| format!("{error:#}")) {
                 Ok(new) => {
                     client.switch_to(&new);
-                    used = present;
+                    used = current;
                 }
                 // The certificates may come later than the file that names them.
                 Err(error) if error == reported => {}
@@ -203,8 +203,8 @@ impl Globals {
         }
     }
 
-    /// Creates a client for an agent. The worker of an agent always belongs to the same cluster, so the client saves the
-    /// members also if its endpoint is the node on this host.
+    /// Creates a client for an agent. The worker of an agent always belongs to the same cluster, so the client saves
+    /// the members also if its endpoint is the node on this host.
     pub fn agent_client(&self) -> anyhow::Result<Client> {
         self.clone().with_config()?.connect(paths::members_dir())
     }

@@ -1,7 +1,7 @@
-//! `portwarden join-token`: lets further machines join the cluster that `portwarden up` has begun.
+//! `portwarden join-token`: lets further machines join the cluster that `portwarden up` has bootstrapped.
 //!
 //! A join token is an access token, which expires soon, and can only get the certificates of a new machine. Its text also
-//! has the SHA-256 of the certificate of the cluster's certificate authority (CA):
+//! has the SHA-256 fingerprint of the cluster's certificate authority (CA):
 //!
 //! ```text
 //! pwt_join_SHA256_SECRET
@@ -34,7 +34,7 @@ use super::serve::UP_PORTS;
 use super::token::Secret;
 use super::{output, parse};
 
-/// How long the first connection to the cluster can take.
+/// Timeout of the first connection to the cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
@@ -48,7 +48,7 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Create a token with which other machines can join, and print it or write it to a file
+    /// Create a token with which other machines can join
     Create(Create),
 }
 
@@ -118,7 +118,7 @@ fn prefix(ca_sha256: &str) -> String {
     format!("{TOKEN_PREFIX}join_{ca_sha256}_")
 }
 
-/// Returns the SHA-256 in a join token. `None` if the text is no join token.
+/// Returns the SHA-256 in a join token. `None` if the text is not a join token.
 fn ca_sha256(token: &str) -> Option<&str> {
     let (sha256, _) = token.strip_prefix(TOKEN_PREFIX)?.strip_prefix("join_")?.split_once('_')?;
     (sha256.len() == 64).then_some(sha256)

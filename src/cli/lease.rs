@@ -1,6 +1,6 @@
 //! `portwarden lease`: grants, renews and revokes leases.
 //!
-//! A lease has a time to live (TTL). Its owner must renew it before the TTL is over, or the lease ends, and with it
+//! A lease has a time to live (TTL). Its owner must renew it within the TTL, or the lease expires, and with it
 //! the allocations that are attached to it. A scheduler uses leases so that its allocations do not outlive it.
 
 use std::process::ExitCode;

@@ -236,8 +236,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Parses the arguments of the program, and the file of `--config`. On failure, it has printed the help or an error, and
-/// returns the exit code.
+/// Parses the arguments of the program, and the file of `--config`. On failure, it has printed the help or an error,
+/// and returns the exit code.
 fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
     let print = |error: clap::Error| {
         // If the output is closed, the exit code still reports the result.

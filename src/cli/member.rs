@@ -1,8 +1,8 @@
 //! `portwarden member`: shows the nodes of the cluster, and changes which of them vote and which one leads.
 //!
 //! The life of a node: it joins as a learner, which receives the log but does not vote. `promote` makes it a voter
-//! once it has caught up. `remove` removes it for good: its id can never join again. In a cluster that keeps its `size`,
-//! the leader takes most of these steps itself.
+//! once it has caught up. `remove` removes it permanently: its id can never join again. In a cluster that maintains its
+//! `size`, the leader takes most of these steps itself.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -57,7 +57,7 @@ error contains the position of the node in the log.")]
     /// Remove a node permanently; a leader steps down first
     #[command(after_long_help = "Examples:
   portwarden member remove 1
-  # Even if the remaining voters have no majority that is alive
+  # Even if the remaining voters have no live quorum
   portwarden member remove 1 --force
 
 The command also succeeds if the node was removed before. After --force, the
@@ -81,10 +81,10 @@ nodes with an older version can then no longer start or join.")]
   portwarden member size
   portwarden member size --voters 3 --replace-after 10m
 
-The cluster then makes learners voters by itself: they are its spares. If a voter
-has been gone for --replace-after, a spare that has caught up takes its place. A
-node that comes back with an empty disk replaces its earlier self. Healthy voters
-are never removed.")]
+The cluster then promotes learners automatically: they are its spares. A spare
+that has caught up replaces a voter that is unreachable for --replace-after. A
+node that returns with an empty disk replaces its old member. Healthy voters are
+never removed.")]
     Size(Size),
 }
 
@@ -93,7 +93,8 @@ struct Size {
     /// Number of voters: 1, 3, 5 or 7 [default: as before]
     #[arg(long, value_name = "N", value_parser = parse::voters)]
     voters: Option<u32>,
-    /// Replace a voter with a spare after it has been gone for this long; 0: never [default: as before, at first 10m]
+    /// Replace a voter with a spare after it has been unreachable for this long; 0: never
+    /// [default: as before, at first 10m]
     #[arg(long, value_name = "DURATION", value_parser = parse::replace_after)]
     replace_after: Option<Duration>,
 }
@@ -130,7 +131,7 @@ struct Remove {
     /// Id of the node
     #[arg(value_parser = parse::id())]
     id: u64,
-    /// Remove the node even if fewer than a majority of the remaining voters are alive
+    /// Remove it even if the remaining voters have no live quorum
     #[arg(long)]
     force: bool,
 }

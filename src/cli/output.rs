@@ -323,7 +323,7 @@ fn none_as_dash(text: String) -> String {
     if text.is_empty() { "-".into() } else { text }
 }
 
-/// Formats ports as `http=40001,40003-40006`. Consecutive ports with the same name, or without one, become a span.
+/// Formats ports as `http=40001,40003-40006`. Contiguous ports with the same name, or without one, become a span.
 fn ports_text(ports: &[v1::Port]) -> String {
     let mut spans: Vec<(&str, u32, u32)> = Vec::new();
     for port in ports {
@@ -462,7 +462,7 @@ pub fn worker_text(worker: &v1::Worker) -> String {
     text
 }
 
-/// Describes the number of voters that the cluster keeps by itself.
+/// Describes the number of voters that the cluster maintains automatically.
 pub fn sizing_text(sizing: Option<&v1::Sizing>) -> String {
     let text = |sizing: &v1::Sizing| {
         let replace_after = Millis(sizing.replace_after_ms);

@@ -71,13 +71,13 @@ pub fn wait(text: &str) -> Result<Duration, String> {
     duration.ok_or_else(|| "must be 0s to 24h, such as 30s or 5m".into())
 }
 
-/// Parses the number of voters that a cluster keeps by itself.
+/// Parses the number of voters that a cluster maintains automatically.
 pub fn voters(text: &str) -> Result<u32, String> {
     let voters = text.parse().ok().filter(|voters| (1..=limits::VOTERS_MAX).contains(voters));
     voters.filter(|voters| voters % 2 == 1).ok_or_else(|| "must be 1, 3, 5 or 7".into())
 }
 
-/// Parses the time until a spare replaces a voter that is gone. 0 means never.
+/// Parses the time until a spare replaces an unreachable voter. 0 means never.
 pub fn replace_after(text: &str) -> Result<Duration, String> {
     match text {
         "0" => Ok(Duration::ZERO),
@@ -173,12 +173,12 @@ fn span(text: &str) -> Result<(u32, u32), String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (port(first)?, port(last)?);
     if first > last {
-        return Err(format!("must be rising: {first} is greater than {last}"));
+        return Err(format!("must be ascending: {first} is greater than {last}"));
     }
     Ok((first, last))
 }
 
-/// The first and the last of several consecutive ports, or the same port twice.
+/// The first and the last of a contiguous range of ports, or the same port twice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortSpan(pub u32, pub u32);
 

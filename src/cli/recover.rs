@@ -1,4 +1,4 @@
-//! `portwarden recover`: creates a new cluster from one surviving node, after the majority is lost for good.
+//! `portwarden recover`: creates a new cluster from one surviving node, after the quorum is lost permanently.
 //!
 //! The command reads the state from the data directory of the survivor, and then does the same as `snapshot
 //! restore`. Changes that only the lost nodes had on their disks are gone.
@@ -20,7 +20,7 @@ use super::globals::Globals;
 use super::snapshot::create_cluster;
 use super::{output, parse};
 
-/// Time limit for a connection to another member.
+/// Timeout of a connection to another member.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 
 const USAGE: &str = "\
@@ -33,7 +33,7 @@ Examples:
   portwarden recover --from ./n2 --data-dir ./n1 --id 1 \\
     --initial-cluster 1=10.0.0.2:7701
 
-Use this only if a majority of the nodes is lost for good, and there is no newer
+Use this only if the quorum is lost permanently, and there is no newer
 backup. Stop the surviving node first. The command only reads its directory.
 
 Changes that the survivor had not received yet are lost, even if they were
@@ -72,7 +72,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     if !others.is_empty() && (others.len() + 1) * 2 > voters && !force {
         return Err(CliError::Precondition(format!(
             "a majority of the {voters} voters may be alive: {}. Start them and node {survivor} \
-             with their own directories: then nothing is lost. If they are gone for good, use --force",
+             with their own directories: then nothing is lost. If they are gone permanently, use --force",
             others.join(", ")
         ))
         .into());
@@ -96,7 +96,7 @@ fn read(from: &Path) -> anyhow::Result<(NodeId, Table)> {
 
 /// Connects to the other voters, and returns a description of each that may be alive.
 ///
-/// Only a refused connection proves that a node is down. A timeout may also mean that its host cannot be reached
+/// Only a refused connection proves that a node is down. A timeout may also mean that its host is unreachable
 /// from here.
 async fn voters_maybe_alive(survivor: NodeId, table: &Table) -> Vec<String> {
     let membership = table.membership.membership();

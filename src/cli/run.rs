@@ -87,7 +87,7 @@ pub struct Args {
     /// the lease expires [default: keep if the worker has an agent, else stop]
     #[arg(long, value_enum, value_name = "ACTION", help_heading = "Lease")]
     on_lease_lost: Option<LeaseLost>,
-    /// Time limit for the program to listen on its ports (1s to 24h)
+    /// Timeout for the program to listen on its ports (1s to 24h)
     #[arg(
         long,
         value_name = "DURATION",

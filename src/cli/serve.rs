@@ -6,7 +6,7 @@
 //!
 //! `until_stopped` then runs the node. It ends
 //!
-//! - at SIGTERM or SIGINT: a leader first transfers its leadership, and open requests are finished;
+//! - at SIGTERM or SIGINT: a leader first transfers its leadership, and in-flight requests are finished;
 //! - if the node fails, or cannot create or join its cluster;
 //! - if the node was removed from the cluster.
 //!
@@ -50,17 +50,17 @@ const DEFAULT_LOG_LEVEL: &str = "info,openraft=warn,openraft::core::heartbeat=er
                                  openraft::engine::handler::replication_handler=error";
 const BACKUP_EVERY: Duration = Duration::from_secs(3600);
 const BACKUP_KEEP: usize = 24;
-/// Time limit of an orderly stop: transfer the leadership, finish open requests, stop Raft. After that the
+/// Timeout of a graceful shutdown: transfer the leadership, finish in-flight requests, stop Raft. After that the
 /// process exits anyway.
 const STOP_MAX: Duration = Duration::from_secs(20);
 /// Minimum length of the token in `--bootstrap-token-file`, because a short one can be guessed.
 const BOOTSTRAP_TOKEN_MIN_BYTES: usize = 32;
-/// How long a removed node keeps running. It refuses all requests in this time, so that its clients switch to
-/// another node.
+/// How long a removed node keeps running. It refuses all requests in this time, so that its clients fail over
+/// to another node.
 const REMOVED_GRACE: Duration = Duration::from_secs(3);
 /// Default of `--snapshot-every`: log entries between two snapshots.
 pub const SNAPSHOT_EVERY: u64 = 20_000;
-/// Least value of `--snapshot-every`: with less, the node would write snapshots all the time.
+/// Minimum of `--snapshot-every`: with less, the node would write snapshots all the time.
 const SNAPSHOT_EVERY_MIN: u64 = 10;
 
 /// The settings as they were written: in flags, environment variables or the file of `--config`.
@@ -79,7 +79,7 @@ Examples:
     --listen-peer 127.0.0.1:7704 --join 127.0.0.1:7701
 
   # Three nodes with the same command: no node needs an id or its own address.
-  # The cluster begins when all three are up
+  # The cluster is bootstrapped when all three are up
   portwarden serve --data-dir ./data --listen 0.0.0.0:7601 \\
     --listen-peer 0.0.0.0:7701 --join n1:7701,n2:7701,n3:7701 --expect 3 \\
     --ca ca.crt --cert node.crt --key node.key
@@ -219,7 +219,7 @@ pub struct Args {
     /// Number of backups to keep [default: 24]
     #[arg(long, env = "PORTWARDEN_BACKUP_KEEP", value_name = "N", help_heading = "Backups")]
     backup_keep: Option<usize>,
-    /// Allow addresses beyond loopback without TLS: everybody who reaches them can change the cluster
+    /// Allow non-loopback addresses without TLS: everybody who reaches them can change the cluster
     #[arg(
         long,
         env = "PORTWARDEN_INSECURE",
@@ -231,7 +231,7 @@ pub struct Args {
         help_heading = "Security"
     )]
     insecure: Option<bool>,
-    /// Let the web pages of this origin use the node, such as `https://console.example.com`; can be repeated
+    /// Allow cross-origin requests from this origin, such as `https://console.example.com`; can be repeated
     #[arg(
         long,
         env = "PORTWARDEN_ALLOW_ORIGIN",
@@ -330,9 +330,9 @@ pub(super) struct UpNode<'a> {
     pub host: &'a str,
     /// Required unless `host` is a loopback address.
     pub tls: Option<TlsFiles>,
-    /// A host of the cluster that the node joins. `None`: the node begins a cluster.
+    /// A host of the cluster that the node joins. `None`: the node bootstraps a cluster.
     pub join: Option<&'a str>,
-    /// The size that a new cluster keeps.
+    /// The size that a new cluster maintains.
     pub sizing: Sizing,
 }
 
@@ -341,17 +341,20 @@ impl UpNode<'_> {
     pub async fn start(self) -> anyhow::Result<Option<Server>> {
         let UpNode { data_dir, host, tls, join, sizing } = self;
         let [clients, peers, http] = UP_PORTS.map(|port| Some(parse::with_port(host, port)));
-        let begins = join.is_none() && !DataDir::has_cluster(data_dir);
+        let bootstraps = join.is_none() && !DataDir::has_cluster(data_dir);
         let (ca, cert, key) = match tls {
             Some(TlsFiles { ca, cert, key }) => (Some(ca), Some(cert), Some(key)),
             None => (None, None, None),
         };
         let args = Args {
-            id: begins.then_some(1),
+            id: bootstraps.then_some(1),
             data_dir: Some(data_dir.into()),
-            initial_cluster: peers.as_ref().filter(|_| begins).map(|peers| format!("1={peers}")),
+            initial_cluster: peers
+                .as_ref()
+                .filter(|_| bootstraps)
+                .map(|peers| format!("1={peers}")),
             join: join.map(|host| parse::with_port(host, UP_PORTS[1])),
-            // The node never begins a cluster, because the list does not have its own address.
+            // The node never bootstraps a cluster, because the list does not have its own address.
             expect: join.map(|_| 1),
             advertise: clients.clone(),
             advertise_peer: peers.clone(),
@@ -415,7 +418,7 @@ pub(super) async fn until_stopped(
         why = entered => anyhow::bail!(why),
         (why, _, _) = failed => anyhow::bail!(why),
         (why, at, _) = removed => {
-            // The node refuses requests in this time, so that its clients switch to another node.
+            // The node refuses requests in this time, so that its clients fail over to another node.
             warn!("{why}; this node stops in {} s", REMOVED_GRACE.as_secs());
             tokio::time::sleep(REMOVED_GRACE).await;
             if !servers[at].node.had_contact_with_leader() {
@@ -596,7 +599,7 @@ impl Args {
         })
     }
 
-    /// Checks `--voters` and `--replace-after`, which a new cluster stores when it begins.
+    /// Checks `--voters` and `--replace-after`, which a new cluster stores when it is bootstrapped.
     fn check_sizing(&self) -> anyhow::Result<Option<Sizing>> {
         let Some(expected) = self.expect else {
             return match (self.voters, &self.replace_after) {
@@ -748,7 +751,7 @@ fn check_own(
     Ok(own.clone())
 }
 
-/// Least value of `--snapshot-every-bytes`: with less, the node would write snapshots all the time.
+/// Minimum of `--snapshot-every-bytes`: with less, the node would write snapshots all the time.
 const SNAPSHOT_EVERY_BYTES_MIN: u64 = 1 << 20;
 
 fn check_upkeep(

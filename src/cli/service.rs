@@ -15,8 +15,8 @@ pub fn notify_ready() {
     }
 }
 
-/// Returns a future that resolves once this process has received `count` signals of the kinds SIGTERM and SIGINT. As soon
-/// as this function has returned, they no longer end the process by themselves. Signals also count while nobody waits.
+/// Returns a future that resolves once this process has received `count` signals of the kinds SIGTERM and SIGINT. As
+/// soon as this function has returned, they no longer terminate the process. Signals also count while nobody waits.
 pub fn stop_signals(count: usize) -> anyhow::Result<impl Future<Output = ()>> {
     static RECEIVED: LazyLock<io::Result<Sender<usize>>> = LazyLock::new(|| {
         let mut terminate = signal(SignalKind::terminate())?;

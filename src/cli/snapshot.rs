@@ -82,7 +82,7 @@ is UNVERIFIED at first: it keeps its allocations, but gets no new ones until its
 agent has reported, or until `portwarden worker verify`.
 
 The new cluster refuses the fencing tokens of the old one. To get its new token,
-an instance repeats its allocate request with the same uid. Access tokens are not
+an instance retries its allocate request with the same uid. Access tokens are not
 restored either: begin with `portwarden token bootstrap`.
 
 Stop the old cluster first. Its nodes cannot join the new one.";

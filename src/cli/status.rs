@@ -15,7 +15,7 @@ use super::output;
   # Before the restart of the next node: only check the nodes
   portwarden status --check --members
 
-Notes are no problems: --check ignores them.
+Notes are not problems: --check ignores them.
 
 The status comes from the first node in --endpoints that responds.")]
 pub struct Args {

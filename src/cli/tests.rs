@@ -195,7 +195,7 @@ fn config_file_errors_name_the_file_the_key_the_value_and_the_limit() {
         ("serve", "data-dir = true", "data-dir: true must be a string"),
         ("serve", "insecure = \"no\"", "insecure: \"no\" must be true or false"),
         ("serve", "log-format = \"xml\"", "\"xml\": must be one of text, json"),
-        ("agent", "range = [\"a=9-1\"]", "range: invalid value \"a=9-1\": must be rising"),
+        ("agent", "range = [\"a=9-1\"]", "range: invalid value \"a=9-1\": must be ascending"),
         ("agent --interval 1s", "interval = \"1ms\"", "\"1ms\": must be 1s to 24h"),
         ("agent", "gpu = [\"memory=17TiB\"]", "16 TiB"),
         ("agent", "label = [\"k\"]", "key=value"),
@@ -229,7 +229,7 @@ async fn broken_client_toml_stops_only_commands_that_need_the_cluster() {
 /// Without `--timeout`, a command does not wait for a node that nobody has started.
 #[tokio::test]
 async fn unreachable_endpoints_end_a_command_at_once() {
-    // The resolver refuses this name by itself, without a request to a name server.
+    // The resolver rejects this name locally, without a request to a name server.
     let too_long = format!("{}:7601", "a".repeat(64));
     for (endpoints, says) in [
         ("127.0.0.1:1,127.0.0.2:1", "connection refused"),
@@ -424,7 +424,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("list --port 0", "1..=65535"),
         ("list --min-revision 3", "--stale"),
         ("worker register w --range s=1-2", "--address"),
-        ("worker register w --address h --range s=2-1", "rising"),
+        ("worker register w --address h --range s=2-1", "ascending"),
         ("worker register w --address h --range s=0-1", "1 to 65535"),
         ("worker register w --address h --gpu model=x", "memory"),
         ("worker register w --address h --gpu memory=1GiB,index=256", "255"),
@@ -527,7 +527,7 @@ fn error_texts_have_a_summary_details_and_a_hint() {
         assert!(text.contains("what happened") && text.contains(advice), "{text}");
     }
 
-    for (overloaded, advice) in [(true, "try again later"), (false, "have a majority")] {
+    for (overloaded, advice) in [(true, "try again later"), (false, "have a quorum")] {
         let error = ClientError::Unavailable { why: "w".into(), overloaded };
         let (_, text) = describe(&error.into());
         assert!(text.contains("nothing was changed") && text.contains(advice), "{text}");
@@ -921,7 +921,7 @@ async fn tls_mismatch_is_not_reported_as_an_outage() {
         let (code, text) = describe(&error.into());
         assert_eq!(code, 6, "{text}");
         assert!(text.contains(mismatch) && text.contains("PORTWARDEN_CA"), "{text}");
-        assert!(!text.contains("majority"), "{text}");
+        assert!(!text.contains("quorum"), "{text}");
     }
 }
 

@@ -1,9 +1,9 @@
 //! `portwarden token`: manages access tokens.
 //!
-//! A token identifies a client that has no certificate. It is a secret text, and the cluster stores only its SHA-256.
+//! A token authenticates a client that has no certificate. It is a secret, and the cluster stores only its SHA-256.
 //! So this command chooses the text, and the user sees it once.
 //!
-//! The first token of a cluster needs `token bootstrap`, because nobody has a token yet. It identifies itself with a
+//! The first token of a cluster needs `token bootstrap`, because nobody has a token yet. It authenticates with a
 //! secret from the data directory of a node, so only somebody who can read that directory can run it.
 
 use std::io::Write as _;
@@ -40,7 +40,7 @@ const FIRST_TOKEN: &str = "admin";
   portwarden token list
   portwarden token revoke team-a
 
-A client without a certificate identifies itself with a token. It needs the
+A client without a certificate authenticates with a token. It needs the
 token in a file, and the certificate of the CA:
   portwarden list --ca ca.crt --token-file a.token
 
@@ -54,12 +54,12 @@ pub struct Args {
 enum Command {
     /// Create a token, and print it or write it to a file
     Create(Create),
-    /// List all tokens, without their secret texts
+    /// List all tokens, without their secrets
     #[command(after_long_help = "Examples:
   portwarden token list
   portwarden token list -o json")]
     List,
-    /// End a token: within a second, all nodes refuse it
+    /// Revoke a token: within a second, all nodes refuse it
     #[command(after_long_help = "Examples:
   portwarden token revoke team-a
 

@@ -3,7 +3,7 @@
 //! The process contains a node and the agent of this host. They are the same as those of `serve` and `agent`. The command
 //! also writes `client.toml`, so that other commands need no flags either.
 //!
-//! The first machine begins a cluster. It listens on loopback, or with `--address` on a real address with TLS
+//! The first machine bootstraps a cluster. It listens on loopback, or with `--address` on a real address with TLS
 //! (`src/server/credentials.rs`). Further machines join it with a join token (`join_token.rs`). Later starts need no flags,
 //! because the data directory has their settings (`up/machine.rs`).
 //!
@@ -152,7 +152,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let agent = agent.map_err(agent::to_cli_error)?.run(stop_signals(1)?);
     let announce = async {
         let worker = wait_until_ready(&client, &worker, machine.address(), &host.identity()?).await;
-        // Without space on the disk, the machine must go on.
+        // A full disk must not stop the machine.
         if let Err(error) = machine.keep_worker(&worker.name) {
             warn!("cannot store the name of the worker for later starts: {error:#}");
         }
@@ -229,7 +229,7 @@ async fn agent_failure(agent: impl Future<Output = Result<(), AgentError>>) -> a
     match agent.await {
         Ok(()) => {}
         Err(why @ (AgentError::Removed { .. } | AgentError::Taken { .. })) => {
-            error!("this host is no worker any more, and only the node continues: {why}");
+            error!("this host is no longer a worker, and only the node continues: {why}");
         }
         Err(why @ AgentError::OtherMachine { .. }) => {
             return machine::name_taken(&why);

@@ -37,7 +37,7 @@ fn errors_name_the_invalid_value_or_its_limit() {
     for (flags, message) in [
         (["--range", "s=0-10"], "65535"),
         (["--range", "s=40000-65536"], "65535"),
-        (["--range", "s=40010-40000"], "rising"),
+        (["--range", "s=40010-40000"], "ascending"),
         (["--range", "s"], "range"),
         (["--gpu", "memory=0"], "memory"),
         (["--gpu", "memory=-5GiB"], "memory"),

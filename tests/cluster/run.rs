@@ -241,7 +241,7 @@ fn daemon_is_stopped_before_its_port_is_released() {
     let daemon: u32 = daemon.trim().parse().expect("a pid");
     std::fs::write(&go, "").expect("the directory is there");
     assert_eq!(run.ended(), 9, "{}", run.stderr());
-    run.wait_for_stderr("stopping the processes that it left behind");
+    run.wait_for_stderr("stopping its orphaned child processes");
     assert!(!is_running(daemon));
     assert!(is_free(at), "run released the port, so it must be free");
     assert_nothing_left(&cluster);

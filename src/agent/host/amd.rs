@@ -10,7 +10,7 @@
 //! | `kfd/kfd/proc/PID/vram_ID` | bytes that a ROCm process uses on the GPU `ID` | `amd/amdkfd/kfd_process.c` |
 //! | `drm/renderDM/device/mem_info_vram_total`, `…_used` | memory in bytes | `amd/amdgpu/amdgpu_vram_mgr.c` |
 //! | `drm/renderDM/device/product_name` | the model, on some server GPUs | `amd/amdgpu/amdgpu_fru_eeprom.c` |
-//! | `drm/renderDM/device/current_compute_partition` | whether the GPU is divided | `amd/amdgpu/amdgpu_gfx.c` |
+//! | `drm/renderDM/device/current_compute_partition` | whether the GPU is partitioned | `amd/amdgpu/amdgpu_gfx.c` |
 //! | `drm/renderDM/device/config`, `device` | PCI configuration and device id | `Documentation/PCI/sysfs-pci.rst` |
 //!
 //! The UUID consists of `GPU-` and the `unique_id` in 16 hexadecimal digits. `ROCR_VISIBLE_DEVICES` accepts this form

@@ -18,7 +18,7 @@ use crate::processes::names_container;
 /// `CGROUP_NS_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial cgroup namespace. In other
 /// namespaces, paths are relative to another root.
 const INIT_CGROUP_NAMESPACE: u64 = 0xEFFF_FFFB;
-/// Most cgroups that one search for a container visits.
+/// Maximum number of cgroups that one search for a container visits.
 const CGROUPS_MAX: usize = 20_000;
 
 /// The mount points of all cgroup hierarchies that are mounted completely. There is at least one.

@@ -3,7 +3,7 @@
 //! - The child does not outlive its supervisor: the kernel kills it when the thread that started it ends
 //!   (`PR_SET_PDEATHSIG`). Therefore a dedicated thread starts it, which lives as long as the [`Child`].
 //! - The child leads its own process group. So a signal from a terminal reaches it only once, through the supervisor,
-//!   and the processes that it leaves behind can be found and ended.
+//!   and its orphaned child processes can be found and ended.
 //! - Descendants that leave the process group, such as daemons, are found by their parent. When their own parent has
 //!   ended, the supervisor becomes their parent ([`adopt_orphans`]).
 
@@ -35,7 +35,7 @@ const REAP_PAUSE: Duration = Duration::from_secs(1);
 /// Signals that request the termination of a program.
 pub const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
-/// Makes this process the parent of descendants whose own parent has ended, so that none of them gets lost. Returns
+/// Makes this process a child subreaper: it becomes the parent of its orphaned descendants. Returns
 /// an error if that is not possible. It is also an error if this process already has children, for example after a
 /// shell's `exec`, because their orphans could not be distinguished from the program's.
 pub fn adopt_orphans() -> Result<(), String> {
@@ -86,7 +86,7 @@ pub async fn start(program: Program) -> io::Result<Child> {
     let gone = || io::Error::other("the started process has no pid");
     let number = process.id().ok_or_else(gone)?;
     let pid = i32::try_from(number).ok().and_then(Pid::from_raw).ok_or_else(gone)?;
-    // The entry in /proc exists until the process has been waited for.
+    // The entry in /proc exists until the process has been reaped.
     let start_ticks = processes::start_ticks(number).map_err(io::Error::other)?;
     let handle = v1::Process { pid: number, start_ticks };
     let adopts = child_subreaper().is_ok_and(|reaper| reaper.is_some());
@@ -145,7 +145,7 @@ impl Child {
     /// Sends a signal once to each remaining process of the program.
     ///
     /// The kernel does not reuse the number of a process group while the group has members. If the group is empty, a
-    /// new group could only have the number if the pid was reused in the short time since the child was waited for.
+    /// new group could only have the number if the pid was reused in the short time since the child was reaped.
     pub async fn signal_all(&self, signal: Signal) {
         let elsewhere = self.left().await.unwrap_or_default();
         let elsewhere = elsewhere.into_iter().filter(|process| process.group != self.handle.pid);
@@ -180,7 +180,7 @@ impl Child {
         Ok(all.iter().filter(is_left).cloned().collect())
     }
 
-    /// Whether the child has ended and has been waited for.
+    /// Whether the child has ended and has been reaped.
     pub fn has_ended(&self) -> bool {
         self.process.id().is_none()
     }

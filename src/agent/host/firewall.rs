@@ -54,7 +54,7 @@ pub struct Published {
     pub to: Option<IpAddr>,
 }
 
-/// The published ports of this network namespace, as of the last look.
+/// The published ports of this network namespace, as of the last sample.
 #[derive(Default)]
 pub struct Firewall {
     generation: Option<u32>,

@@ -5,7 +5,7 @@
 //!
 //! A driver may be loaded after the agent, be replaced, fail for a single GPU, or hang. Therefore:
 //!
-//! - Each sample asks every GPU on a thread of its own, so that one that hangs does not hide the others.
+//! - Each sample queries every GPU on a thread of its own, so that one that hangs does not hide the others.
 //! - A sample waits for [`ANSWER_MAX`] at most. It lists for each GPU whether it responded, failed or is still
 //!   pending.
 //! - A GPU that is pending for [`HANG_MAX`] counts as failed. The limit is that long because waking a GPU takes
@@ -31,7 +31,7 @@ use portwarden_runtime::guard;
 
 use super::amd::Amd;
 
-/// How long one look waits for the driver.
+/// How long one sample waits for the driver.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// How long a GPU may take to answer before it counts as failed.
 pub(super) const HANG_MAX: Duration = Duration::from_secs(60);
@@ -56,7 +56,7 @@ pub trait Gpus: Send + Sync {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Look {
     pub gpus: Vec<GpuSeen>,
-    /// Why GPUs failed, by the driver's index.
+    /// The errors of failed GPUs, by the driver's index.
     pub failed: BTreeMap<u32, String>,
     /// GPUs that have not answered yet, by the driver's index.
     pub pending: BTreeSet<u32>,
@@ -113,7 +113,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// `library`: the file of NVIDIA's management library, where the loader does not find it by itself.
+    /// `library`: the file of NVIDIA's management library, if it is not on the loader's search path.
     pub fn new(library: Option<OsString>) -> Self {
         Driver { nvidia: Nvidia::new(library), amd: Amd::new("/sys".into()) }
     }
@@ -202,8 +202,8 @@ impl Gpus for Nvidia {
     }
 }
 
-/// Waits for the GPUs that were asked, until `answer_max` after the start of each call. A GPU whose call is pending for
-/// `hang_max` counts as failed.
+/// Waits for the GPUs that were queried, until `answer_max` after the start of each call. A GPU whose call is pending
+/// for `hang_max` counts as failed.
 pub(super) fn collect<E: Display + Send + 'static>(
     calls: &mut GpuCalls<E>,
     answer_max: Duration,
@@ -243,7 +243,7 @@ fn slice_index(gpu: u32, slice: u32) -> u32 {
 /// The GPU with this index, or its slices.
 fn seen(nvml: &Nvml, index: u32) -> Result<Vec<GpuSeen>, NvmlError> {
     let device = nvml.device_by_index(index)?;
-    // GPUs that cannot be divided do not support the question.
+    // GPUs without MIG do not support the query.
     if !device.mig_mode().is_ok_and(|mode| mode.current == MIG_ENABLED) {
         return Ok(vec![seen_one(&device, index)?]);
     }
@@ -288,7 +288,7 @@ fn seen_one(device: &Device<'_>, index: u32) -> Result<GpuSeen, NvmlError> {
     Ok(GpuSeen { vendor, index, uuid, model, memory_bytes, used_bytes, processes, slice_of: None })
 }
 
-/// The calls that ask the GPUs of one driver, by the driver's index.
+/// The calls that query the GPUs of one driver, by the driver's index.
 pub(super) type GpuCalls<E> = BTreeMap<u32, Call<Result<Vec<GpuSeen>, E>>>;
 
 /// A call of a driver that may never return. It runs on a thread of its own, and is not repeated before that

@@ -1,7 +1,7 @@
 //! Access to the host: its sockets, processes, cgroups, GPUs and firewall rules.
 //!
 //! The agent and `run` read the host only through the trait [`Host`]. The rest of the agent consists of rules over a
-//! sample ([`Seen`]), so tests can run the rules over an invented host. [`Linux`] is the real implementation.
+//! sample ([`Seen`]), so tests can run the rules over a fake host. [`Linux`] is the real implementation.
 //!
 //! All functions here block, because they read `/proc` and wait for the kernel. Asynchronous callers use
 //! `portwarden_runtime::spawn_blocking`.
@@ -61,11 +61,11 @@ pub struct SampleRequest {
 /// A sample of the host.
 #[derive(Debug, Clone, Default)]
 pub struct Seen {
-    /// The sockets on the wanted ports, each with the processes that have it open, as far as they are known. A port
+    /// The sockets on the requested ports, each with the processes that have it open, as far as they are known. A port
     /// that a firewall rule publishes appears as a listening socket, with the processes of the container that the
     /// rule leads to.
     pub sockets: Vec<(Socket, BTreeSet<u32>)>,
-    /// For each wanted handle, whether it is alive; `None` if that cannot be determined on this host.
+    /// For each requested handle, whether it is alive; `None` if that cannot be determined on this host.
     pub alive: Vec<Option<bool>>,
     pub processes: Processes,
     /// `None` if the host has no GPU driver, or if the GPUs cannot be read.
@@ -85,7 +85,7 @@ pub trait Host: Send + Sync + 'static {
 }
 
 /// The owners of sockets are looked up again after this many samples. The lookup scans the file descriptors of all
-/// processes, so it is avoided while every wanted socket is known and has a living owner. But a socket can get
+/// processes, so it is avoided while every requested socket is known and has a living owner. But a socket can get
 /// additional owners.
 const OWNERS_RESCAN_SAMPLES: u32 = 12;
 
@@ -136,7 +136,7 @@ impl Linux {
         Ok(found.into_iter().map(owned).collect())
     }
 
-    /// The wanted ports that a firewall rule publishes, each with the address that the rule sends connections to, if
+    /// The requested ports that a firewall rule publishes, each with the address that the rule sends connections to, if
     /// it is known.
     fn published(&self, wanted: &[RangeInclusive<u16>]) -> Vec<(u16, Option<IpAddr>)> {
         let mut firewall = guard(&self.firewall);

@@ -5,7 +5,7 @@
 //! with it, a port would appear free while another server with that option has bound it and does not listen yet.
 //!
 //! Without SO_REUSEADDR, a port also appears in use for a minute after a server there has closed its connections
-//! (TIME_WAIT). Servers usually set the option and can bind such a port. So if only such remains are on the port, and
+//! (TIME_WAIT). Servers usually set the option and can bind such a port. So if only such sockets are on the port, and
 //! a socket with SO_REUSEADDR can be bound, the result is [`Probe::Closing`].
 //!
 //! A port that a firewall rule redirects can be bound, but its connections never reach the socket. It counts as in
@@ -26,7 +26,7 @@ use super::sockets::{State, sockets};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Probe {
     Free,
-    /// Free for servers that set SO_REUSEADDR. Only remains of closed connections are on the port.
+    /// Free for servers that set SO_REUSEADDR. The port only has closed connections, such as in TIME_WAIT.
     Closing,
     /// In use. The text has the error and, if it is known, the process.
     InUse(String),
@@ -84,7 +84,7 @@ fn try_bind(kind: SocketType, family: AddressFamily, port: u16, reuse: bool) -> 
     bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
 }
 
-/// Whether the port has more than remains of closed connections.
+/// Whether the port has other sockets than closed connections.
 fn has_owner(port: u16) -> bool {
     let Ok(sockets) = sockets() else { return true };
     let mut on_it = sockets.iter().filter(|socket| socket.port == port).peekable();

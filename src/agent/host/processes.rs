@@ -86,7 +86,7 @@ fn inner_pids(pid: i32) -> ProcResult<Vec<u32>> {
     Ok(inner_pids_of(&status.map_err(|error| ProcError::Io(error, None))?))
 }
 
-/// Parses `/proc/<pid>/status` as bytes, because the kernel may cut a program's name in the middle of a character.
+/// Parses `/proc/<pid>/status` as bytes, because the kernel may truncate a program's name in the middle of a character.
 fn inner_pids_of(status: &[u8]) -> Vec<u32> {
     let line = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"NSpid:"));
     let text = line.and_then(|line| std::str::from_utf8(line).ok()).unwrap_or_default();

@@ -6,7 +6,7 @@
 //!   is why `run` probes a port before it starts a program ([`super::probe`]).
 //!
 //! A closed connection remains in the kernel for a while without an owner, for example in the state TIME_WAIT. A port
-//! with only such remains is not in use. A server that binds such a port at once needs SO_REUSEADDR, which servers
+//! with only such sockets is not in use. A server that binds such a port at once needs SO_REUSEADDR, which servers
 //! usually set.
 
 use std::io;
@@ -24,7 +24,7 @@ use procfs::net::{TcpNetEntry, TcpState, UdpNetEntry};
 const BOUND_INACTIVE: u32 = 1 << 13;
 /// Size of the buffer for one datagram. The kernel sends no larger ones.
 pub(super) const DATAGRAM_MAX_BYTES: usize = 32 << 10;
-/// Most datagrams in one response of the kernel; no host has sockets or firewall rules for so many.
+/// Maximum number of datagrams in one response of the kernel; no host has sockets or firewall rules for so many.
 pub(super) const DATAGRAMS_MAX: usize = 1 << 16;
 
 /// A socket that has a local port.

@@ -1,7 +1,7 @@
 //! Keeps an allocation while its program runs.
 //!
-//! Normally, [`Keeper`] renews the lease in the background, and this module only waits. If the cluster cannot be
-//! reached, the lease expires. The reaction depends on [`OnLeaseLost`]:
+//! Normally, [`Keeper`] renews the lease in the background, and this module only waits. If the cluster is
+//! unreachable, the lease expires. The reaction depends on [`OnLeaseLost`]:
 //!
 //! - `Keep`, for a worker with an agent: the allocation lingers, and the cluster does not reuse its ports while the
 //!   agent sees the program. So the program continues. As soon as the cluster responds, `run` grants a new lease and
@@ -51,7 +51,7 @@ pub enum OnLeaseLost {
 /// The reasons for which a program must stop.
 #[derive(Debug)]
 pub enum StopReason {
-    /// The lease, or the time for the confirmation, is about to end, and the cluster does not respond.
+    /// The lease, or the time for the confirmation, is about to end, and the cluster is unreachable.
     LeaseEnds,
     /// The allocation was released or changed, or belongs to another instance; the text has the details.
     Gone(String),
@@ -249,7 +249,7 @@ impl Hold {
 }
 
 /// Releases an allocation, and reports whether its ports are closed: if so, the cluster can grant them again at once.
-/// A restored cluster may have another token for the allocation; then the release is repeated with that one.
+/// A restored cluster may have another token for the allocation; then the release is retried with that one.
 pub async fn release_allocation(client: &Client, held: &v1::Allocation) -> Result<(), ClientError> {
     let probed = probe_ports(&port_numbers(held)).await;
     let closed = probed.is_ok_and(|probed| probed.in_use.is_none() && !probed.unknown);
@@ -278,7 +278,7 @@ pub async fn release_with_lease(client: &Client, lease: &Holding, held: &v1::All
         }
     }
     if let Err(error) = client.lease_revoke(lease.id()).await {
-        debug!(%error, "cannot revoke the lease; it expires by itself");
+        debug!(%error, "cannot revoke the lease; it will expire");
     }
 }
 
@@ -411,7 +411,7 @@ mod tests {
         hold.wait_until_ending().await;
         assert!(hold.is_ending());
         hold.on_lease_lost = OnLeaseLost::Keep;
-        assert!(!hold.is_ending(), "what an agent watches lingers");
+        assert!(!hold.is_ending(), "with an agent, the allocation lingers");
     }
 
     /// The cluster reuses the ports at that deadline, however long the lease is.

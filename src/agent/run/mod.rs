@@ -11,7 +11,7 @@
 //!
 //! Exceptions:
 //!
-//! - The cluster refuses the allocation for a reason that passes by itself: `run` retries ([`reserve`](mod@reserve)).
+//! - The allocation fails with a transient error: `run` retries ([`reserve`](mod@reserve)).
 //! - A port is in use. Either the probe finds that, or the program exits before it listens and a second probe finds
 //!   it. `run` reports the conflict, and tries the next port.
 //! - The program exits before it listens, while connections of the port's previous user are still closing. `run`
@@ -69,7 +69,7 @@ const CHECK_PAUSE_MAX: Duration = Duration::from_secs(1);
 const FOREIGN_CHECKS_MIN: u32 = 2;
 /// Pause between two checks for connections that are closing.
 const CLOSING_CHECK_PAUSE: Duration = Duration::from_secs(1);
-/// Time between SIGTERM and SIGKILL for processes that the program has left behind.
+/// Time between SIGTERM and SIGKILL for orphaned child processes of the program.
 const LEFTOVERS_GRACE: Duration = Duration::from_secs(5);
 
 /// The release is tried for at least this long, even if signals arrive that ask `run` to stop.
@@ -85,7 +85,7 @@ pub struct Job {
     pub command: Vec<OsString>,
     /// How to find the container that the command starts, if it starts one.
     pub contained: Option<ContainerSource>,
-    /// How long to retry a refusal that passes by itself.
+    /// How long to retry after transient errors.
     pub wait: Duration,
     /// How many port conflicts to report before giving up. After each one, the cluster grants another port.
     pub retries: u32,
@@ -113,7 +113,7 @@ pub enum RunError {
     /// The worker's agent has not registered the current boot of this host yet.
     #[error("{0}")]
     AgentBehind(String),
-    /// Another `run` on this host holds the name, or processes that it has left behind do.
+    /// Another `run` on this host holds the name, or its orphaned processes do.
     #[error("{0}")]
     Held(String),
     #[error("cannot start {program}: {error}")]
@@ -130,7 +130,7 @@ pub enum RunError {
     )]
     LeaseEnds,
     #[error(
-        "the program was stopped because the cluster has taken back its allocation or its ports: {0}"
+        "the program was stopped because the cluster has reclaimed its allocation or its ports: {0}"
     )]
     Gone(String),
     #[error("cannot use this host: {0}")]
@@ -160,7 +160,7 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
         warn!("cannot track processes that leave the program's process group: {why}");
     }
     let keeper = Keeper::start_with(client.clone(), boot_clock());
-    // `reserve` retries by itself, and logs why.
+    // `reserve` has its own retry loop, and logs why.
     let impatient = client.failing_fast();
     let reserved = tokio::select! {
         reserved = reserve(&impatient, &host, &keeper, &job) => reserved?,
@@ -242,7 +242,7 @@ fn compare_identities(
     Ok(())
 }
 
-/// Starts the program of a job, forwards signals to it, and ends everything that it leaves behind.
+/// Starts the program of a job, forwards signals to it, and ends its orphaned child processes.
 struct Supervisor<'a> {
     host: Arc<dyn Host>,
     job: &'a Job,
@@ -325,7 +325,7 @@ impl Supervisor<'_> {
                 StartFailure::InUse(port, why) => return Ok(in_use(port, why)),
                 StartFailure::Ended(code) => code,
             };
-            // The processes that the program left behind have ended, so these are the ports of another program.
+            // The program's orphaned processes have ended, so these are the ports of another program.
             if let Some((port, why)) = probe_ports(&ports).await?.in_use {
                 return Ok(in_use(port, format!("the program ended with {code}; {why}")));
             }
@@ -456,7 +456,7 @@ impl Supervisor<'_> {
             false => self.job.stop_grace,
         };
         if child.has_ended() && child.has_left().await {
-            warn!("the program has ended; stopping the processes that it left behind");
+            warn!("the program has ended; stopping its orphaned child processes");
         }
         child.signal_all(Signal::TERM).await;
         if timeout(grace.min(at_most), wait_until_all_ended(child)).await.is_ok() {
@@ -473,7 +473,7 @@ fn in_use(port: u32, why: String) -> StartAttempt<Running> {
     StartAttempt::InUse { port, why }
 }
 
-/// Waits until the program and all processes that it has left behind have ended.
+/// Waits until the program and all its descendants have ended.
 async fn wait_until_all_ended(child: &mut Running) {
     let _ = child.ended().await; // the caller already has the status, or does not need it
     let mut pause = Duration::from_millis(1);
@@ -502,7 +502,7 @@ async fn confirm_and_keep(hold: &mut Hold, liveness: Option<v1::Liveness>) -> St
     hold.keep(liveness).await
 }
 
-/// Checks repeatedly, with growing pauses, whether a starting program listens.
+/// Polls, with exponential backoff, whether a starting program listens.
 struct ReadinessCheck {
     ports: Vec<u16>,
     pause: Duration,

@@ -1,4 +1,4 @@
-//! Finds out whether a `run` that was killed has left any processes behind.
+//! Detects orphaned processes of a `run` that was killed.
 //!
 //! A `run` that is killed cannot release its allocation. The cluster reclaims it only after the lease has expired and
 //! the worker's agent has sent a few more reports. A successor on the same host does not have to wait for that. `run`
@@ -17,7 +17,7 @@ use crate::host::{
     start_ticks,
 };
 
-/// The process of a `run`. Pids and start times tell processes apart only on one boot and in one PID
+/// The process of a `run`. Pids and start times identify a process only on one boot and in one PID
 /// namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Supervisor {

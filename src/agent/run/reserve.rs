@@ -1,12 +1,12 @@
-//! Allocates the ports and GPUs of a program, and retries while the reason for a refusal can pass by itself.
+//! Allocates the ports and GPUs of a program, and retries after transient errors.
 //!
-//! | reason for the refusal | passes when |
+//! | transient error | ends when |
 //! |---|---|
 //! | the worker's agent has not registered this boot yet, or the worker is LOST or UNVERIFIED | the agent reports |
 //! | the remaining ports were just released | the agent has seen them closed |
 //! | a `run` that was killed holds the name, a port or a GPU | its last process has ended |
 //! | the holder lingers, or is on a lease that may expire | the cluster has reclaimed the allocation |
-//! | no node responds, or the cluster is low on disk space | the cluster has recovered |
+//! | no node is reachable, or the cluster is low on disk space | the cluster has recovered |
 //!
 //! A supervisor such as systemd restarts a service after 100 ms, and gives up after five attempts. All conditions in
 //! the table last longer. So `run` itself retries, for as long as [`Job::wait`] allows.
@@ -40,11 +40,11 @@ pub struct Reserved {
 
 /// The reaction to a refusal.
 enum AfterRefusal {
-    /// The cause has passed: retry at once.
+    /// The cause is resolved: retry at once.
     Again,
-    /// The cause may pass: retry after a pause.
+    /// The error is transient: retry after a delay.
     Wait(RunError),
-    /// The cause does not pass by itself.
+    /// The error is permanent.
     GiveUp(RunError),
 }
 
@@ -102,7 +102,7 @@ async fn attempt(
         Err(error) => {
             // If the outcome is unknown, the allocation may exist. The next attempt then finds it under its name.
             if let Err(error) = client.lease_revoke(lease.id()).await {
-                debug!(%error, "cannot revoke the lease; it expires by itself");
+                debug!(%error, "cannot revoke the lease; it will expire");
             }
             return Err(error.into());
         }
@@ -129,7 +129,7 @@ async fn after_refusal(
             _ => AfterRefusal::GiveUp(refused),
         };
     };
-    let may_pass = match (error, error.reason()) {
+    let is_transient = match (error, error.reason()) {
         (ClientError::Unavailable { .. } | ClientError::OutcomeUnknown { .. }, _) => true,
         (_, Some(Reason::PortsClosing | Reason::LowSpace)) => true,
         (ClientError::Refused(why), Some(Reason::UidExpired)) => {
@@ -148,7 +148,7 @@ async fn after_refusal(
         }
         _ => false,
     };
-    match may_pass {
+    match is_transient {
         true => AfterRefusal::Wait(refused),
         false => AfterRefusal::GiveUp(refused),
     }

@@ -99,7 +99,7 @@ impl Caller for Batches {
     }
 }
 
-/// Reads one allocation again and again.
+/// Reads one allocation repeatedly.
 pub struct Reads {
     pub client: Client,
     pub name: String,
@@ -115,7 +115,7 @@ impl Caller for Reads {
     }
 }
 
-/// Reads one allocation again and again, in requests that it shares with other callers.
+/// Reads one allocation repeatedly, in requests that it shares with other callers.
 pub struct BatchReads {
     pub batcher: Batcher,
     pub name: String,

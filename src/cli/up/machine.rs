@@ -30,7 +30,7 @@ use crate::{join_token, parse};
 
 /// The address of a machine without `--address`.
 const LOOPBACK: &str = "127.0.0.1";
-/// The ports that instances get. They lie below the range that the kernel uses for outgoing connections.
+/// The ports that instances get. They lie below the kernel's ephemeral port range.
 const RANGE: (u32, u32) = (20_000, 23_999);
 
 /// The file in the data directory with the settings that later starts keep.
@@ -41,7 +41,7 @@ const SETTINGS: &str = "up.toml";
 struct Settings {
     /// Without an address, the machine listens on loopback, and does not use TLS.
     address: Option<String>,
-    /// The machine through which this one joins its cluster. `None`: this machine has begun the cluster.
+    /// The machine through which this one joins its cluster. `None`: this machine has bootstrapped the cluster.
     join: Option<String>,
     worker: Option<String>,
 }
@@ -114,8 +114,8 @@ impl Machine {
         let shown = data_dir.display();
         if has_cluster && stored.join.is_none() && args.join.is_some() {
             return Err(CliError::Precondition(format!(
-                "this machine has begun a cluster of its own, with its data in {shown}: to join another one, delete this \
-                 directory with all allocations in it, or pass another --data-dir"
+                "this machine has bootstrapped a cluster of its own, with its data in {shown}: to join another one, \
+                 delete this directory with all allocations in it, or pass another --data-dir"
             ))
             .into());
         }
@@ -155,8 +155,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Fails if this machine was in a cluster with others, according to `client.toml`, and has lost its data. It must not
-    /// begin a second cluster, because programs on this machine may still have allocations of the first one.
+    /// Fails if this machine was in a cluster with others, according to `client.toml`, and has lost its data. It must
+    /// not bootstrap a second cluster, because programs on this machine may still have allocations of the first one.
     pub fn check_earlier_cluster(&self, client_config: &Path) -> anyhow::Result<()> {
         if self.settings.join.is_some() || DataDir::has_cluster(&self.data_dir) {
             return Ok(());
@@ -172,7 +172,7 @@ impl Machine {
         Err(CliError::Precondition(format!(
             "{data} has no data, but this machine was in a cluster with {other}, according to {config}. To join it again, \
              create a token there with `portwarden join-token create`, and pass --address, --join {other} and \
-             --join-token-file. To begin a new cluster, first delete {config}"
+             --join-token-file. To bootstrap a new cluster, first delete {config}"
         ))
         .into())
     }
@@ -303,7 +303,7 @@ fn check_address(host: &str) -> anyhow::Result<()> {
     }
     TcpListener::bind((ip, 0)).map(drop).map_err(|error| match error.kind() {
         io::ErrorKind::AddrNotAvailable => {
-            bad("is no address of this machine; `ip address` lists them".into())
+            bad("is not an address of this machine; `ip address` lists them".into())
         }
         _ => bad(format!("cannot be used: {error}")),
     })
@@ -351,7 +351,7 @@ mod tests {
         for (host, says) in [
             ("0.0.0.0", "at which other machines reach this one"),
             ("localhost", "which others cannot reach"),
-            ("192.0.2.1", "is no address of this machine"),
+            ("192.0.2.1", "is not an address of this machine"),
         ] {
             let why = machine(&format!("--address {host}"), dir.path()).err().unwrap().to_string();
             assert!(why.contains("--address") && why.contains(says), "{why}");
