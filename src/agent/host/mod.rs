@@ -6,11 +6,8 @@
 //! All functions here block, because they read `/proc` and wait for the kernel. Asynchronous callers use
 //! `portwarden_runtime::spawn_blocking`.
 
-#![expect(
-    clippy::disallowed_types,
-    clippy::disallowed_methods,
-    reason = "this module is the adapter to the host"
-)]
+#![expect(clippy::disallowed_types, reason = "this module is the adapter to the host")]
+#![cfg_attr(test, expect(clippy::disallowed_methods, reason = "a test polls the GPU driver"))]
 
 mod amd;
 mod cgroups;
