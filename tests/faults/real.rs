@@ -54,6 +54,8 @@ pub struct Site {
     flags: Vec<String>,
     dir: PathBuf,
     recorder: Arc<Recorder>,
+    /// Set when the first instance listens on its port.
+    listened: Arc<AtomicBool>,
     stop: Arc<AtomicBool>,
     slots: Vec<JoinHandle<()>>,
 }
@@ -81,9 +83,11 @@ impl Site {
         }
         let socket = std::path::absolute(dir.join("socket")).map_err(|e| e.to_string())?;
         let listener = UnixListener::bind(&socket).map_err(|e| e.to_string())?;
-        let for_sockets = recorder.clone();
+        let listened = Arc::new(AtomicBool::new(false));
+        let (for_sockets, connected) = (recorder.clone(), listened.clone());
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
+                connected.store(true, Ordering::Release);
                 let recorder = for_sockets.clone();
                 std::thread::spawn(move || record_socket(stream, &recorder));
             }
@@ -95,6 +99,7 @@ impl Site {
             flags: certificates.flags(SCHEDULER),
             dir: dir.into(),
             recorder,
+            listened,
             stop: Arc::default(),
             slots: Vec::new(),
         })
@@ -151,6 +156,18 @@ impl Site {
                 self.slots.push(std::thread::spawn(move || slot.run()));
             }
         }
+    }
+
+    /// Waits until an instance listens. Otherwise a run whose instances cannot start would pass without testing them.
+    pub async fn wait_for_first_instance(&self, limit: Duration) -> Result<(), String> {
+        let began = Instant::now();
+        while !self.listened.load(Ordering::Acquire) {
+            if began.elapsed() > limit {
+                return Err(format!("no instance listened on its port within {limit:?}"));
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
     }
 
     /// Stops all instances, and waits until they have ended.
@@ -217,7 +234,7 @@ impl Slot {
         command
             .args(["run", &name, "--endpoints", &self.endpoints, "--worker", &self.worker])
             .args(&self.flags)
-            .args(["--ports", "1", "--lease-ttl", lease, "--start-timeout", "20s"])
+            .args(["--ports", "1", "--lease-ttl", lease, "--start-timeout", "15s"])
             .args(["--confirm-within", "15s", "--timeout", "8s", "--stop-timeout", "2s", "--"])
             .arg(program)
             .args(["runs_have_no_violations", "--exact", "--ignored", "--nocapture"])

@@ -251,6 +251,7 @@ impl Run {
         }
         if let Some(site) = &mut self.rig.site {
             site.start_instances(seed);
+            site.wait_for_first_instance(AVAILABLE_WITHIN).await?;
         }
         Ok(())
     }
