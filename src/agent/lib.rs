@@ -22,8 +22,6 @@
 
 mod drift;
 mod error;
-#[cfg(test)]
-mod fake;
 mod gpu_record;
 pub mod host;
 mod processes;
@@ -31,6 +29,8 @@ mod ranges;
 mod register;
 pub mod run;
 mod sample;
+#[cfg(test)]
+mod testing;
 mod warning;
 mod worker_view;
 

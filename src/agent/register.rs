@@ -185,11 +185,11 @@ fn differs(field: &str, record: &v1::WorkerSpec, spec: &v1::WorkerSpec) -> bool 
 
 #[cfg(test)]
 mod tests {
-    use portwarden_grpc::fake;
+    use portwarden_grpc::testing;
     use portwarden_table as table;
 
     use super::*;
-    use crate::fake::start_node;
+    use crate::testing::start_node;
 
     fn identity(machine: &str, boot: &str) -> v1::Identity {
         v1::Identity { machine_id: machine.into(), boot_id: boot.into(), namespace: 1, cookie: 0 }
@@ -254,9 +254,9 @@ mod tests {
     async fn new_boot_is_registered_even_if_the_other_fields_are_refused() {
         let (node, client) = start_node().await;
         let (old, new) = (identity("m", "b1"), identity("m", "b2"));
-        let watched = v1::WorkerSpec { identity: Some(old.clone()), ..fake::spec() };
+        let watched = v1::WorkerSpec { identity: Some(old.clone()), ..testing::spec() };
         client.worker_register("w", watched.clone()).await.unwrap();
-        client.allocate(vec![fake::claim("b")]).await.unwrap();
+        client.allocate(vec![testing::claim("b")]).await.unwrap();
         let options = options("h", &["ranges"]);
         let elsewhere = identity("other", "b");
         let with_take_over = WorkerOptions { take_over: true, ..options.clone() };
@@ -270,11 +270,9 @@ mod tests {
             refused.details.retry_info().unwrap().retry_delay,
             Some(std::time::Duration::from_secs(30))
         );
-        let (phase, by) =
-            (table::WorkerPhase::Lost, table::Actor::Leader(table::Leader::default()));
+        let (phase, by) = (table::WorkerPhase::Lost, table::Actor::Leader(node.leader()));
         let lost = table::Command::SetWorkerPhase { name: "w".parse().unwrap(), phase, by };
-        let origin = table::Origin::default();
-        table::apply(&mut node.state.lock().unwrap(), &origin, &lost).0.outcome.unwrap();
+        node.apply(lost).await;
         attempt(&client, "w", &options, &new).await.unwrap();
         let spec = client.worker_get("w", None).await.unwrap().worker.unwrap().spec.unwrap();
         assert_eq!((spec.identity, spec.ranges), (Some(new), watched.ranges));

@@ -164,13 +164,13 @@ async fn release_as_listed(client: &Client, held: &v1::Allocation) -> Result<boo
 #[cfg(test)]
 mod tests {
     use portwarden_client::Options;
-    use portwarden_grpc::fake::{claim, fake, listen};
+    use portwarden_grpc::testing::{TestNode, claim};
 
     use super::*;
 
     #[tokio::test]
     async fn release_by_selection_keeps_newer_grants() {
-        let address = listen(fake().1, std::future::pending()).await;
+        let address = TestNode::start().await.listen().await;
         let client = Client::connect(vec![address], Options::default()).unwrap();
         let listed = client.list(v1::ListRequest::default()).await.unwrap().items;
         let [held] = listed.as_slice() else { panic!("{listed:?}") };

@@ -7,6 +7,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
 use futures::future::join;
 use portwarden_client::{ClientError, Refused, read_token};
+use portwarden_grpc::testing::TestNode;
 use portwarden_identity::{Principal, Role, Scope};
 use portwarden_net::tls::{ClientTls, ServerTls, TlsFiles};
 use portwarden_proto::{DOMAIN, Reason, v1};
@@ -767,27 +768,14 @@ async fn certificates_connect_a_client_to_a_node() {
 }
 
 /// Serves an in-memory node over TCP until the test ends. Returns the node and its address.
-async fn node() -> (std::sync::Arc<portwarden_grpc::fake::Fake>, String) {
+async fn node() -> (TestNode, String) {
     node_with(None).await
 }
 
-async fn node_with(
-    tls: Option<ServerTls>,
-) -> (std::sync::Arc<portwarden_grpc::fake::Fake>, String) {
-    use portwarden_grpc::{Readiness, serve};
-    use portwarden_net::connections::{Kind, tcp_incoming};
-    let (fake, api) = portwarden_grpc::fake::fake();
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let incoming = tcp_incoming(listener, Kind::Client, tls);
-    tokio::spawn(serve(
-        api,
-        Default::default(),
-        Readiness::new().await,
-        incoming,
-        std::future::pending(),
-    ));
-    (fake, address)
+async fn node_with(tls: Option<ServerTls>) -> (TestNode, String) {
+    let node = TestNode::start().await;
+    let address = node.listen_with(tls, std::future::pending()).await;
+    (node, address)
 }
 
 #[tokio::test]
@@ -860,7 +848,7 @@ async fn new_token_is_written_to_a_private_file() {
         assert_eq!(super::run(cli).await, 0.into(), "{line}");
     }
     let files = TlsFiles { ca: path("ca.crt"), cert: path("n1.crt"), key: path("n1.key") };
-    let (fake, address) = node_with(Some(ServerTls::load(files).unwrap())).await;
+    let (node, address) = node_with(Some(ServerTls::load(files).unwrap())).await;
     let [ca, cert, key, file] = ["ca.crt", "admin.crt", "admin.key", "token"].map(path);
     let flags = format!("--ca {} --cert {} --key {}", ca.display(), cert.display(), key.display());
     let to_file = format!("--role agent --ttl 90d --file {}", file.display());
@@ -885,7 +873,7 @@ async fn new_token_is_written_to_a_private_file() {
     let token = read_token(&file).unwrap();
     assert!(token.starts_with("pwt_") && token.len() == 68, "{} characters", token.len());
 
-    let state = fake.state.lock().unwrap();
+    let state = node.state();
     let created = state.access_tokens().with_hash(&Sha256::digest(token).into()).unwrap();
     assert_eq!(&*created.principal.scope.worker, "gpu1");
     assert_eq!(created.created_by.as_deref(), Some("admin"));
@@ -927,11 +915,11 @@ async fn tls_mismatch_is_not_reported_as_an_outage() {
 
 #[tokio::test]
 async fn benchmark_removes_its_workers_and_allocations() {
-    let (fake, address) = node().await;
+    let (node, address) = node().await;
     for mode in ["--hot", "--workers 2"] {
         let line = format!("--endpoints {address} bench --clients 4 --seconds 1 {mode}");
         assert_eq!(super::run(parse(&line).unwrap()).await, 0.into());
     }
-    let state = fake.state.lock().unwrap();
+    let state = node.state();
     assert_eq!((state.worker_count(), state.allocation_count()), (1, 1));
 }

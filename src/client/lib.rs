@@ -87,6 +87,8 @@ mod leases;
 mod rotation;
 mod saved_members;
 #[cfg(test)]
+mod test_proxy;
+#[cfg(test)]
 mod tests;
 mod tokens;
 mod watch;

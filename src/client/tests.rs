@@ -8,12 +8,10 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::HeaderMap;
 use futures::future::{join, join_all, pending};
-use portwarden_grpc::fake::{Fake, allocate, claim, fake, listen, spec, table};
-use portwarden_grpc::{REQUEST_MAX_BYTES, Readiness, serve};
-use portwarden_net::connections::{Kind, tcp_incoming};
+use portwarden_grpc::REQUEST_MAX_BYTES;
+use portwarden_grpc::testing::{TestNode, allocate, claim, spec};
 use portwarden_proto::v1;
-use portwarden_raft::ApplyObserver as _;
-use portwarden_server::{CallError, MemberReport};
+use portwarden_server::CallError;
 use portwarden_table as table;
 use portwarden_transport::reloaded::CHECK_INTERVAL;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
@@ -26,6 +24,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::batch::{Answer, Command};
+use super::test_proxy::Proxy;
 use super::{
     Batcher, Client, ClientError, ClientTls, Filter, Follow, FollowUpdate, Keeper, LeaseStatus,
     Options, StartAttempt, StartError, TokenFile,
@@ -34,19 +33,30 @@ use super::{
 const PATIENT: Duration = Duration::from_secs(60);
 
 /// Starts a node and returns its address. It ends with the runtime of the test.
-async fn node() -> (Arc<Fake>, String) {
-    let (fake, api) = fake();
-    (fake, listen(api, pending()).await)
+async fn node() -> (TestNode, String) {
+    let node = TestNode::start().await;
+    let address = node.listen().await;
+    (node, address)
+}
+
+/// Starts a node behind a proxy, and returns the address of the proxy.
+async fn proxied() -> (Arc<Proxy>, String) {
+    let proxy = Proxy::start().await;
+    let address = proxy.listen(pending()).await;
+    (proxy, address)
 }
 
 /// Starts a node on a listener that has been accepting connections already.
-async fn serve_on(listener: TcpListener) -> Arc<Fake> {
-    let (fake, api) = fake();
-    let readiness = Readiness::new().await;
-    readiness.set(true).await;
-    let incoming = tcp_incoming(listener, Kind::Client, None);
-    tokio::spawn(serve(api, Default::default(), readiness, incoming, pending()));
-    fake
+async fn serve_on(listener: TcpListener) {
+    TestNode::start().await.serve(listener, None, pending()).await;
+}
+
+/// The response to `ListMembers` of a cluster with these endpoints.
+fn members(cluster_id: &str, endpoints: &[String]) -> v1::ListMembersResponse {
+    let member =
+        |endpoint: &String| v1::Member { endpoint: endpoint.clone(), ..Default::default() };
+    let members = endpoints.iter().map(member).collect();
+    v1::ListMembersResponse { members, cluster_id: cluster_id.into(), sizing: None }
 }
 
 /// A client whose attempts do not time out, for tests that count the requests of a node.
@@ -56,16 +66,15 @@ fn patient(address: &str) -> Client {
 }
 
 /// Applies the command that the leader proposes after a missed confirm deadline.
-fn miss_deadline(fake: &Fake, held: &v1::Allocation) {
+async fn miss_deadline(node: &TestNode, held: &v1::Allocation) {
     let missed = table::Command::Reclaim {
         name: held.name.parse().unwrap(),
         token: table::Token(held.token),
         version: table::Revision(held.version),
         ground: table::ReclaimReason::Unconfirmed,
-        under: table::Leader::default(),
+        under: node.leader(),
     };
-    let origin = table::Origin::default();
-    table::apply(&mut fake.state.lock().unwrap(), &origin, &missed).0.outcome.unwrap();
+    node.apply(missed).await;
 }
 
 /// An address without a listener.
@@ -89,10 +98,10 @@ async fn silent_address() -> String {
 
 /// Starts a node that returns its members, but answers no other request in time, as if it were cut off
 /// from the other nodes.
-async fn cut_off_node() -> (Arc<Fake>, String) {
-    let (fake, address) = node().await;
-    *fake.delay.lock().unwrap() = PATIENT;
-    (fake, address)
+async fn cut_off_node() -> (Arc<Proxy>, String) {
+    let (proxy, address) = proxied().await;
+    *proxy.delay.lock().unwrap() = PATIENT;
+    (proxy, address)
 }
 
 /// Forwards connections to a node until the returned sender is set to true. From then on, it accepts
@@ -137,7 +146,7 @@ fn client(endpoints: &[&String]) -> Client {
 #[tokio::test]
 async fn calls_reach_the_node() {
     let (_, address) = node().await;
-    let client = client(&[&address]);
+    let client = patient(&address);
     let mut unnamed = claim("b");
     unnamed.uid.clear();
     let granted = client.allocate(vec![unnamed]).await.unwrap();
@@ -152,7 +161,7 @@ async fn calls_reach_the_node() {
     assert!(client.release("b", held.token).await.unwrap().released);
     assert!(!client.release("b", held.token).await.unwrap().released);
     assert_eq!(client.worker_list(Default::default()).await.unwrap().items.len(), 1);
-    assert_eq!(client.status().await.unwrap().leader, 0);
+    assert_eq!(client.status().await.unwrap().leader, 1);
 
     let error = client.get("nope", None).await.unwrap_err();
     assert_eq!(error.code(), Some(Code::NotFound));
@@ -183,7 +192,7 @@ async fn node_that_is_cut_off_leaves_time_for_others() {
 /// Limits are per node, so the other node still accepts the request.
 #[tokio::test]
 async fn overloaded_node_is_replaced_by_another() {
-    let ((full, first), (_, second)) = (node().await, node().await);
+    let ((full, first), (_, second)) = (proxied().await, node().await);
     let overloaded = || CallError::Overloaded { retry_after: Duration::from_millis(1) };
     full.failures.lock().unwrap().extend(std::iter::repeat_with(overloaded).take(1_000));
     let client = client(&[&first, &second]);
@@ -195,16 +204,16 @@ async fn overloaded_node_is_replaced_by_another() {
 #[tokio::test]
 async fn added_members_are_found() {
     let (_, stays) = node().await;
-    let (fake, goes) = node().await;
-    let member = |endpoint: &str| MemberReport { endpoint: endpoint.into(), ..Default::default() };
-    *fake.members.lock().unwrap() = vec![member(&goes), member(&stays)];
+    let (proxy, goes) = proxied().await;
+    let cluster_id = patient(&stays).status().await.unwrap().cluster_id;
+    *proxy.members.lock().unwrap() = members(&cluster_id, &[goes.clone(), stays.clone()]);
     let options = Options { refresh_members_every: Duration::ZERO, ..options() };
     let client = Client::connect(vec![goes.clone()], options).unwrap();
     client.get("a", None).await.unwrap();
     while client.endpoints().len() < 2 {
         tokio::task::yield_now().await;
     }
-    fake.failures.lock().unwrap().extend(vec![CallError::NotReady("removed".into()); 9]);
+    proxy.failures.lock().unwrap().extend(vec![CallError::NotReady("removed".into()); 9]);
     client.get("a", None).await.unwrap();
     assert_eq!(client.last_endpoint(), stays);
 }
@@ -212,14 +221,11 @@ async fn added_members_are_found() {
 /// Starts two members of a cluster that share a table. Returns their addresses, and a sender that stops
 /// the first one.
 async fn two_members(cluster_id: &str) -> ([String; 2], oneshot::Sender<()>) {
-    let (fake, api) = fake();
+    let proxy = Proxy::start().await;
     let (stop, stopped) = oneshot::channel();
-    let first = listen(api.clone(), async move { drop(stopped.await) }).await;
-    let both = [first, listen(api, pending()).await];
-    let member =
-        |endpoint: &String| MemberReport { endpoint: endpoint.clone(), ..Default::default() };
-    *fake.members.lock().unwrap() = both.iter().map(member).collect();
-    *fake.cluster_id.lock().unwrap() = cluster_id.into();
+    let first = proxy.listen(async move { drop(stopped.await) }).await;
+    let both = [first, proxy.listen(pending()).await];
+    *proxy.members.lock().unwrap() = members(cluster_id, &both);
     (both, stop)
 }
 
@@ -295,9 +301,9 @@ async fn silent_node_costs_no_attempt() {
 
 #[tokio::test]
 async fn node_that_becomes_silent_is_replaced() {
-    let (_, api) = fake();
-    let (first, freeze) = freezable(listen(api.clone(), pending()).await).await;
-    let second = listen(api, pending()).await;
+    let node = TestNode::start().await;
+    let (first, freeze) = freezable(node.listen().await).await;
+    let second = node.listen().await;
     let patient = Options { timeout: PATIENT, attempt_timeout: PATIENT, ..options() };
     let client = Client::connect(vec![first.clone(), second.clone()], patient).unwrap();
     client.allocate(vec![claim("b")]).await.unwrap();
@@ -311,9 +317,9 @@ async fn node_that_becomes_silent_is_replaced() {
 /// The client checks the node again, because its last response is more than a second old.
 #[tokio::test]
 async fn unrepeatable_call_does_not_go_to_a_node_that_has_become_silent() {
-    let (_, api) = fake();
-    let (first, freeze) = freezable(listen(api.clone(), pending()).await).await;
-    let second = listen(api, pending()).await;
+    let node = TestNode::start().await;
+    let (first, freeze) = freezable(node.listen().await).await;
+    let second = node.listen().await;
     let patient = Options { timeout: PATIENT, attempt_timeout: PATIENT, ..options() };
     let client = Client::connect(vec![first, second], patient).unwrap();
     client.get("a", None).await.unwrap();
@@ -325,17 +331,17 @@ async fn unrepeatable_call_does_not_go_to_a_node_that_has_become_silent() {
 
 #[tokio::test]
 async fn unrepeatable_call_is_not_repeated() {
-    let ((_, cut_off), (fake, address)) = (cut_off_node().await, node().await);
+    let ((_, cut_off), (proxy, address)) = (cut_off_node().await, proxied().await);
     let client = client(&[&cut_off, &address]);
     let error = client.force_release("a", "").await.unwrap_err();
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error}");
-    assert_eq!(*fake.proposed.lock().unwrap(), 0);
+    assert_eq!(*proxy.writes.lock().unwrap(), 0);
 }
 
 #[tokio::test]
 async fn unrepeatable_call_gets_the_whole_timeout() {
-    let (fake, address) = node().await;
-    *fake.delay.lock().unwrap() = 2 * options().attempt_timeout;
+    let (proxy, address) = proxied().await;
+    *proxy.delay.lock().unwrap() = 2 * options().attempt_timeout;
     assert!(client(&[&address]).force_release("a", "").await.unwrap().released);
 }
 
@@ -377,7 +383,7 @@ async fn refused_repeat_is_final_only_with_a_token() {
 #[tokio::test]
 async fn wrong_version_of_a_repeat_is_not_final() {
     let ((_, cut_off), (_, address)) = (cut_off_node().await, node().await);
-    let sure = client(&[&address]);
+    let sure = patient(&address);
     let held = sure.allocate(vec![claim("b")]).await.unwrap().allocations.remove(0);
     sure.confirm(&held).await.unwrap();
     let lease = sure.lease_grant(Duration::from_secs(60)).await.unwrap().lease.unwrap().id;
@@ -402,8 +408,8 @@ async fn wrong_version_of_a_repeat_is_not_final() {
 
 #[tokio::test]
 async fn client_waits_for_an_overloaded_or_starting_node() {
-    let (fake, address) = node().await;
-    *fake.failures.lock().unwrap() = [
+    let (proxy, address) = proxied().await;
+    *proxy.failures.lock().unwrap() = [
         CallError::Overloaded { retry_after: Duration::from_millis(20) },
         CallError::NotReady("starting".into()),
         CallError::Expired,
@@ -414,13 +420,13 @@ async fn client_waits_for_an_overloaded_or_starting_node() {
 
 #[tokio::test]
 async fn overload_is_distinguished_from_an_unready_node() {
-    let (fake, address) = node().await;
+    let (proxy, address) = proxied().await;
     let asked = CallError::Overloaded { retry_after: Duration::from_millis(100) };
     let client = patient(&address).with_timeout(Duration::from_secs(2));
     for (then, expected) in [(asked.clone(), true), (CallError::NotReady("starting".into()), false)]
     {
-        *fake.failures.lock().unwrap() = vec![then; 1000].into();
-        fake.failures.lock().unwrap().push_front(asked.clone());
+        *proxy.failures.lock().unwrap() = vec![then; 1000].into();
+        proxy.failures.lock().unwrap().push_front(asked.clone());
         match client.get("a", None).await {
             Err(ClientError::Unavailable { overloaded, .. }) => assert_eq!(overloaded, expected),
             other => panic!("{other:?}"),
@@ -430,10 +436,9 @@ async fn overload_is_distinguished_from_an_unready_node() {
 
 #[tokio::test]
 async fn backup_waits_for_the_requested_pause() {
-    let (fake, address) = node().await;
-    fake.hub.installed(&fake.state.lock().unwrap());
+    let (proxy, address) = proxied().await;
     let retry_after = Duration::from_millis(600);
-    fake.failures.lock().unwrap().push_back(CallError::Overloaded { retry_after });
+    proxy.failures.lock().unwrap().push_back(CallError::Overloaded { retry_after });
     let began = Instant::now();
     client(&[&address]).backup(|| Ok(Vec::new()), |_| ()).await.unwrap();
     assert!(began.elapsed() >= retry_after / 2, "{:?}", began.elapsed());
@@ -442,10 +447,10 @@ async fn backup_waits_for_the_requested_pause() {
 /// An attempt that cannot be answered in time would turn "not done" into "outcome unknown".
 #[tokio::test]
 async fn no_attempt_starts_without_time_for_its_response() {
-    let (fake, address) = node().await;
+    let (proxy, address) = proxied().await;
     let client = patient(&address);
     let longer = CallError::Overloaded { retry_after: 2 * PATIENT };
-    *fake.failures.lock().unwrap() = vec![longer].into();
+    *proxy.failures.lock().unwrap() = vec![longer].into();
     let asked = timeout(PATIENT / 2, client.allocate(vec![claim("b")]));
     let refused = asked.await.unwrap().unwrap_err();
     assert!(matches!(refused, ClientError::Unavailable { overloaded: true, .. }), "{refused}");
@@ -454,14 +459,14 @@ async fn no_attempt_starts_without_time_for_its_response() {
 /// Sixty commands wait for the end of an overload together, not one after the other.
 #[tokio::test]
 async fn overloaded_commands_are_sent_again_together() {
-    let (fake, address) = node().await;
+    let (proxy, address) = proxied().await;
     let batcher = patient(&address).batcher();
     let overloaded = CallError::Overloaded { retry_after: Duration::from_millis(500) };
     let asked = |i: usize| {
         let claims = vec![claim(&format!("b{i}"))];
         Command::Allocate(v1::AllocateRequest { claims, dry_run: false })
     };
-    *fake.failures.lock().unwrap() = vec![overloaded.clone(); 50].into();
+    *proxy.failures.lock().unwrap() = vec![overloaded.clone(); 50].into();
     let all = batcher.run((0..60).map(asked).collect());
     let answers = timeout(PATIENT / 4, all).await.unwrap();
     let name = |answer| match answer {
@@ -470,16 +475,16 @@ async fn overloaded_commands_are_sent_again_together() {
     };
     let names: Vec<_> = answers.into_iter().map(name).collect();
     assert_eq!(names, (0..60).map(|i| format!("b{i}")).collect::<Vec<_>>());
-    assert_eq!(*fake.proposed.lock().unwrap(), 110);
+    assert_eq!(*proxy.writes.lock().unwrap(), 110);
 
     let longer = CallError::Overloaded { retry_after: PATIENT };
-    *fake.failures.lock().unwrap() = [vec![overloaded; 10], vec![longer; 10]].concat().into();
+    *proxy.failures.lock().unwrap() = [vec![overloaded; 10], vec![longer; 10]].concat().into();
     let all = batcher.run((100..110).map(asked).collect());
     for answer in timeout(PATIENT, all).await.unwrap() {
         let overloaded = matches!(answer, Err(ClientError::Unavailable { overloaded: true, .. }));
         assert!(overloaded, "{answer:?}");
     }
-    assert_eq!(*fake.proposed.lock().unwrap(), 130);
+    assert_eq!(*proxy.writes.lock().unwrap(), 130);
 }
 
 /// The node would refuse an oversized request as a whole.
@@ -500,27 +505,23 @@ async fn large_batches_are_split_into_several_requests() {
     }
 }
 
-/// The node waits for a leader for longer than the caller waits for the node.
+/// The node would wait for longer than the caller waits for the node.
 #[tokio::test]
 async fn command_in_a_batch_expires_with_its_caller() {
-    let (fake, address) = node().await;
-    *fake.failures.lock().unwrap() = vec![CallError::NotLeader { leader: None }; 10_000].into();
+    let (proxy, address) = cut_off_node().await;
     let options = Options { attempt_timeout: Duration::from_secs(30), ..options() };
     let client = Client::connect(vec![address], options).unwrap();
     let batcher = client.with_timeout(Duration::from_millis(500)).batcher();
     batcher.allocate(vec![claim("b")]).await.unwrap_err();
-    // Wait for requests that are still on their way.
-    sleep(Duration::from_millis(100)).await;
-    let proposed = *fake.proposed.lock().unwrap();
-    sleep(Duration::from_millis(700)).await;
-    assert_eq!(*fake.proposed.lock().unwrap(), proposed);
+    let cancelled = timeout(Duration::from_secs(15), proxy.in_flight.closed()).await;
+    cancelled.expect("the request must not last as long as an attempt can");
+    assert_eq!(*proxy.writes.lock().unwrap(), 0);
 }
 
-/// Each task waits for its answer before it sends the next command. The node reads the table once
-/// for each request.
+/// Each task waits for its answer before it sends the next command.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_callers_share_requests() {
-    let (fake, address) = node().await;
+    let (proxy, address) = proxied().await;
     let batcher = patient(&address).batcher();
     let ask = |batcher: Batcher| async move {
         for _ in 0..20 {
@@ -530,7 +531,7 @@ async fn concurrent_callers_share_requests() {
     };
     let all: JoinSet<()> = (0..32).map(|_| ask(batcher.clone())).collect();
     timeout(Duration::from_secs(20), all.join_all()).await.unwrap();
-    let requests = *fake.reads.lock().unwrap();
+    let requests = *proxy.reads.lock().unwrap();
     assert!((20..32 * 20 / 2).contains(&requests), "{requests}");
 }
 
@@ -569,10 +570,10 @@ fn until(status: LeaseStatus) -> Duration {
 
 #[tokio::test]
 async fn lease_survives_the_loss_of_a_node() {
-    let (_, api) = fake();
+    let node = TestNode::start().await;
     let (stop, stopped) = oneshot::channel::<()>();
-    let first = listen(api.clone(), async move { drop(stopped.await) }).await;
-    let second = listen(api, pending()).await;
+    let first = node.listen_with(None, async move { drop(stopped.await) }).await;
+    let second = node.listen().await;
     let keeper = Keeper::start(client(&[&first, &second]));
     let ttl = Duration::from_secs(5);
     let mut lease = keeper.grant(ttl).await.unwrap();
@@ -608,9 +609,9 @@ async fn revoked_lease_is_gone_and_others_are_renewed() {
 
 #[tokio::test]
 async fn unacknowledged_lease_becomes_unproven() {
-    let (_, api) = fake();
+    let node = TestNode::start().await;
     let (stop, stopped) = oneshot::channel::<()>();
-    let address = listen(api, async move { drop(stopped.await) }).await;
+    let address = node.listen_with(None, async move { drop(stopped.await) }).await;
     let keeper = Keeper::start(client(&[&address]));
     let mut lease = keeper.grant(Duration::from_secs(1)).await.unwrap();
     stop.send(()).unwrap();
@@ -624,52 +625,41 @@ async fn unacknowledged_lease_becomes_unproven() {
 
 #[tokio::test]
 async fn copy_follows_changes_and_is_listed_again_after_a_restore() {
-    let (fake, address) = node().await;
-    fake.hub.installed(&fake.state.lock().unwrap());
-    let telling = fake.clone();
-    tokio::spawn(async move { telling.hub.run().await });
-    let client = client(&[&address]);
+    let (proxy, address) = proxied().await;
+    let client = patient(&address);
     let mut copy = client.follow(Filter { worker: "w".into(), ..Filter::default() });
     let names = |copy: &Follow| copy.allocations().keys().cloned().collect::<Vec<_>>();
     assert_eq!(copy.next().await.unwrap(), FollowUpdate::Listed);
     assert_eq!(names(&copy), ["a"]);
 
-    let change = |command: table::Command| {
-        let mut state = fake.state.lock().unwrap();
-        let (applied, events) = table::apply(&mut state, &table::Origin::default(), &command);
-        applied.outcome.as_ref().unwrap();
-        fake.hub.applied(&table::Origin::default(), &command, &applied, &events);
-        fake.hub.published(&state);
-    };
     let release = |name: &str| table::Command::Release {
         name: name.parse().unwrap(),
         authority: table::Authority::Operator { reason: "test".into() },
     };
-    change(allocate("b"));
-    change(release("a"));
+    proxy.node().apply(allocate("b")).await;
+    proxy.node().apply(release("a")).await;
     while names(&copy) != ["b"] {
         assert!(matches!(copy.next().await.unwrap(), FollowUpdate::WatchUpdate(_)));
     }
-    let revision = fake.state.lock().unwrap().revision.0;
+    let revision = proxy.node().state().revision.0;
     assert_eq!(copy.revision(), revision);
 
     // Restore the table, which continues at a revision that no watcher has seen.
-    let restored = fake.state.lock().unwrap().restored(table::Millis(0));
-    *fake.state.lock().unwrap() = restored.clone();
-    fake.hub.installed(&restored);
+    proxy.switch_to(TestNode::restored(&proxy.node().state()).await).await;
+    let restored = proxy.node().state();
     while copy.next().await.unwrap() != FollowUpdate::Listed {}
     assert_eq!((names(&copy), copy.revision()), (vec!["b".to_string()], restored.revision.0));
     // Restore an older table, at a revision that the copy has already passed.
-    *fake.state.lock().unwrap() = table();
-    fake.hub.installed(&table());
+    proxy.switch_to(TestNode::start().await).await;
+    let older = proxy.node().state();
     while copy.next().await.unwrap() != FollowUpdate::Listed {}
-    assert_eq!((names(&copy), copy.revision()), (vec!["a".to_string()], table().revision.0));
+    assert_eq!((names(&copy), copy.revision()), (vec!["a".to_string()], older.revision.0));
 }
 
 #[tokio::test]
 async fn start_replaces_ports_in_use() {
     let (_, address) = node().await;
-    let client = client(&[&address]);
+    let client = patient(&address);
     let held = client.get("a", None).await.unwrap().allocation.unwrap();
     let in_use = |port| Ok::<_, ()>(StartAttempt::InUse { port, why: "address in use".into() });
     let (held, started) = client
@@ -690,7 +680,7 @@ async fn start_replaces_ports_in_use() {
 #[tokio::test]
 async fn failed_start_lists_the_tried_ports() {
     let (_, address) = node().await;
-    let client = client(&[&address]);
+    let client = patient(&address);
     let mut only = claim("b");
     only.ports[0].ports = Some(v1::port_request::Ports::Specific(40010));
     let held = client.allocate(vec![only]).await.unwrap().allocations.remove(0);
@@ -710,10 +700,10 @@ async fn failed_start_lists_the_tried_ports() {
 /// The start took longer than the confirm deadline, so the allocation lingers without its lease.
 #[tokio::test]
 async fn late_confirmation_returns_to_the_same_lease() {
-    let (fake, address) = node().await;
+    let (node, address) = node().await;
     let client = patient(&address);
     let held = allocate_with_agent(&client).await;
-    miss_deadline(&fake, &held);
+    miss_deadline(&node, &held).await;
     let lingering = client.get("b", None).await.unwrap().allocation.unwrap();
     assert_eq!((lingering.phase(), lingering.lease), (v1::Phase::Lingering, 0));
 
@@ -722,7 +712,7 @@ async fn late_confirmation_returns_to_the_same_lease() {
     assert_eq!(revived.token, held.token);
     // The client does not confirm again if the ports have changed.
     let swapped = client.report_conflict("b", held.token, 0, held.ports[0].number).await.unwrap();
-    miss_deadline(&fake, &swapped.allocation.unwrap());
+    miss_deadline(&node, &swapped.allocation.unwrap()).await;
     let refused = client.confirm(&held).await.unwrap_err();
     assert_eq!(refused.code(), Some(Code::FailedPrecondition));
 }
@@ -742,19 +732,19 @@ async fn allocate_with_agent(client: &Client) -> v1::Allocation {
 /// accepts the second.
 #[tokio::test]
 async fn uncertain_confirmation_stays_unknown() {
-    let (fake, address) = node().await;
+    let (proxy, address) = proxied().await;
     let client = client(&[&address]);
     let held = allocate_with_agent(&client).await;
     let moved = client.attach("b", held.token, 0, 0).await.unwrap().allocation.unwrap();
-    miss_deadline(&fake, &moved);
-    let reads = *fake.reads.lock().unwrap();
-    fake.failures.lock().unwrap().push_back(CallError::Unknown("lost".into()));
+    miss_deadline(&proxy.node(), &moved).await;
+    let reads = *proxy.reads.lock().unwrap();
+    proxy.failures.lock().unwrap().push_back(CallError::Unknown("lost".into()));
     let once_seen = async {
-        while *fake.reads.lock().unwrap() == reads {
+        while *proxy.reads.lock().unwrap() == reads {
             yield_now().await;
         }
         let not_served = vec![CallError::NotReady("starting".into()); 1000];
-        fake.failures.lock().unwrap().extend(not_served);
+        proxy.failures.lock().unwrap().extend(not_served);
     };
     let both = join(client.confirm(&held), once_seen);
     let (confirmed, ()) = timeout(Duration::from_secs(20), both).await.unwrap();
@@ -783,42 +773,41 @@ async fn cancelled_calls_do_not_break_others() {
 
 #[tokio::test]
 async fn dry_run_and_explain_change_nothing() {
-    let (fake, address) = node().await;
-    let client = client(&[&address]);
+    let (node, address) = node().await;
+    let (client, before) = (patient(&address), node.state().revision);
     let shown = client.allocate_dry_run(vec![claim("b")]).await.unwrap();
     assert_eq!(shown.allocations[0].ports[0].number, 40001);
     let explained = client.explain(vec![claim("b")], None).await.unwrap();
     assert!(explained.refusal.is_empty() && explained.claims[0].workers[0].fits);
-    assert_eq!(*fake.proposed.lock().unwrap(), 0);
+    assert_eq!(node.state().revision, before);
 }
 
 /// Restores the table, so that the cluster refuses all uids chosen before.
-fn expire_uids(fake: &Fake) {
-    let mut state = fake.state.lock().unwrap();
-    *state = state.restored(table::Millis(0));
+async fn expire_uids(proxy: &Proxy) {
+    let restored = TestNode::restored(&proxy.node().state()).await;
     let (name, by) = ("w".parse().unwrap(), table::Actor::Operator);
-    let verify = table::Command::VerifyWorker { name, by };
-    table::apply(&mut state, &table::Origin::default(), &verify).0.outcome.unwrap();
+    restored.apply(table::Command::VerifyWorker { name, by }).await;
+    proxy.switch_to(restored).await;
 }
 
 #[tokio::test]
 async fn client_replaces_only_its_own_expired_uids() {
-    let (fake, address) = node().await;
+    let (proxy, address) = proxied().await;
     let (client, unnamed) =
-        (client(&[&address]), |name: &str| v1::Claim { uid: "".into(), ..claim(name) });
+        (patient(&address), |name: &str| v1::Claim { uid: "".into(), ..claim(name) });
     let known = client.known_revision().await.unwrap();
     assert_eq!(
         known,
-        fake.state.lock().unwrap().revision.0,
+        proxy.node().state().revision.0,
         "the client reads the revision before the first response"
     );
 
-    expire_uids(&fake);
+    expire_uids(&proxy).await;
     let granted = client.allocate(vec![unnamed("b"), unnamed("c")]).await.unwrap();
     assert_eq!(granted.allocations.len(), 2);
     assert_eq!(client.known_revision().await.unwrap(), granted.revision);
 
-    expire_uids(&fake);
+    expire_uids(&proxy).await;
     assert_eq!(client.batcher().allocate(vec![unnamed("d")]).await.unwrap().allocations.len(), 1);
 
     let own = v1::Claim { known_revision: known, ..claim("e") };

@@ -1,26 +1,14 @@
 //! The state that all calls of one node share.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
-use std::time::Duration;
 
 use portwarden_identity::{Principal, Role};
 use portwarden_net::connections::Caller;
-use portwarden_net::tls::{MachineCertificates, MachineRequest};
 use portwarden_proto::v1;
 use portwarden_runtime::guard;
-use portwarden_server::backups::Pieces;
-use portwarden_server::leader::membership::{MemberChange, NotChanged};
-use portwarden_server::leader::sweeper::{ReportAck, ReportError, Sample};
-use portwarden_server::watch::Hub;
-use portwarden_server::{
-    CallError, CertifyError, Deadline, ForwardError, Node, NodeId, StatusReport, Written,
-};
-use portwarden_table::{
-    Allocation, Command, LeaseId, Millis, Revision, Specs, State, TokenHash, WorkerName,
-};
-use prost::bytes::Bytes;
+use portwarden_server::{Deadline, Node};
+use portwarden_table::{Allocation, State, TokenHash};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -31,121 +19,6 @@ use super::large_responses::Builders;
 use super::limits::{CALLS_IN_FLIGHT_MAX, URGENT_CALLS_MAX};
 use super::pagination::{PageToken, VIEWS_EXPIRE_EVERY, Views};
 use super::telemetry::DenialLog;
-
-/// The first message of a backup, and the stream of the remaining data.
-pub type Backup = (v1::SnapshotChunk, Pieces);
-
-/// The methods of a [`Node`] that the services use. Each one calls the method of the same name on
-/// the node. Tests override them to produce failures that a real node rarely shows.
-#[tonic::async_trait]
-pub trait Backend: Send + Sync + 'static {
-    /// Returns the node that the other methods call.
-    fn node(&self) -> &Node;
-
-    fn id(&self) -> NodeId {
-        self.node().id()
-    }
-    fn check_member(&self) -> Result<(), CallError> {
-        self.node().check_member()
-    }
-    fn mark_urgent_refused(&self) {
-        self.node().mark_urgent_refused();
-    }
-    async fn propose_all(
-        &self,
-        commands: Vec<Command>,
-        caller: Option<&Arc<Principal>>,
-        deadline: Deadline,
-    ) -> Vec<Result<Written, CallError>> {
-        self.node().propose_all(commands, caller, deadline).await
-    }
-    fn token_caller(&self, token: &TokenHash) -> Option<Arc<Principal>> {
-        self.node().token_caller(token)
-    }
-    async fn read(&self, deadline: Deadline) -> Result<State, CallError> {
-        self.node().read(deadline).await
-    }
-    async fn read_urgently(&self, deadline: Deadline) -> Result<State, CallError> {
-        self.node().read_urgently(deadline).await
-    }
-    async fn read_stale(&self, min: Revision, deadline: Deadline) -> Result<State, CallError> {
-        self.node().read_stale(min, deadline).await
-    }
-    fn specs_of(&self, workers: &BTreeSet<&WorkerName>) -> Specs {
-        self.node().specs_of(workers)
-    }
-    async fn route(&self, deadline: Deadline) -> Result<Option<NodeId>, CallError> {
-        self.node().route(deadline).await
-    }
-    async fn led_by_another(&self, than: NodeId) {
-        self.node().led_by_another(than).await;
-    }
-    async fn forward(
-        &self,
-        to: NodeId,
-        method: &str,
-        request: Bytes,
-        context: &Context,
-    ) -> Result<Result<Bytes, Status>, ForwardError> {
-        let Context { caller, deadline } = context;
-        self.node().forward(to, method, request, caller.principal(), *deadline).await
-    }
-    async fn status(&self, deadline: Deadline) -> StatusReport {
-        self.node().status(deadline).await
-    }
-    fn membership(&self) -> StatusReport {
-        self.node().membership()
-    }
-    fn hub(&self) -> &Hub {
-        self.node().hub()
-    }
-    fn confirm_within(&self) -> Millis {
-        self.node().confirm_within()
-    }
-    fn worker_lost_after(&self) -> Duration {
-        self.node().worker_lost_after()
-    }
-    async fn keep_alive(
-        &self,
-        ids: &[LeaseId],
-        caller: Option<&Arc<Principal>>,
-        deadline: Deadline,
-    ) -> Result<Vec<Option<Millis>>, CallError> {
-        self.node().keep_alive(ids, caller.map(|caller| &**caller), deadline).await
-    }
-    fn backup(&self) -> Result<Backup, CallError> {
-        let (table, pieces) = self.node().backup()?;
-        let head = v1::SnapshotChunk {
-            data: Vec::new(),
-            revision: table.state.revision.0,
-            allocations: table.state.allocation_count() as u64,
-            workers: table.state.worker_count() as u64,
-        };
-        Ok((head, pieces))
-    }
-    async fn change_members(
-        &self,
-        change: MemberChange,
-        deadline: Deadline,
-    ) -> Result<(), NotChanged> {
-        self.node().change_members(change, deadline).await
-    }
-    async fn certify(
-        &self,
-        machine: Option<(String, MachineRequest)>,
-    ) -> Result<MachineCertificates, CertifyError> {
-        self.node().certify(machine).await
-    }
-    async fn report(&self, sample: Sample, deadline: Deadline) -> Result<ReportAck, ReportError> {
-        self.node().report(sample, deadline).await
-    }
-}
-
-impl Backend for Node {
-    fn node(&self) -> &Node {
-        self
-    }
-}
 
 /// The gRPC API of one node.
 ///
@@ -158,7 +31,7 @@ pub struct Api {
 
 /// State shared by all clones of an [`Api`].
 pub(super) struct Inner {
-    pub node: Arc<dyn Backend>,
+    pub node: Node,
     pub in_flight: Semaphore,
     pub urgent_in_flight: Semaphore,
     pub builders: Builders,
@@ -182,11 +55,6 @@ pub(super) struct TokenCheck {
 impl Api {
     /// Creates the API of a node.
     pub fn new(node: Node) -> Self {
-        Self::over(Arc::new(node))
-    }
-
-    /// Creates the API for any [`Backend`].
-    pub fn over(node: Arc<dyn Backend>) -> Self {
         Api {
             inner: Arc::new(Inner {
                 node,

@@ -198,7 +198,7 @@ mod tests {
 
     #[tokio::test]
     async fn too_long_request_id_is_replaced() {
-        let (_, api) = crate::fake::fake();
+        let api = crate::testing::TestNode::without_leader().await.api;
         let is_accepted = |id: String| api.request_id(Some(&id.parse().unwrap())) == id;
         assert!(is_accepted("a".repeat(REQUEST_ID_MAX_BYTES)));
         assert!(!is_accepted("a".repeat(REQUEST_ID_MAX_BYTES + 1)));

@@ -322,7 +322,13 @@ impl Api {
         deadline: Deadline,
     ) -> Result<Chunks, tonic::Status> {
         self.latest_revision(deadline).await?;
-        let (head, pieces) = self.inner.node.backup().map_err(errors::call)?;
+        let (table, pieces) = self.inner.node.backup().map_err(errors::call)?;
+        let head = v1::SnapshotChunk {
+            data: Vec::new(),
+            revision: table.state.revision.0,
+            allocations: table.state.allocation_count() as u64,
+            workers: table.state.worker_count() as u64,
+        };
         let pieces = ReceiverStream::new(pieces).map(|piece| match piece {
             Ok(data) => Ok(v1::SnapshotChunk { data, ..Default::default() }),
             Err(error) => Err(errors::not_ready(&format!("the backup failed: {error}"))),

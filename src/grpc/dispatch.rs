@@ -90,7 +90,8 @@ impl Api {
         match node.route(context.deadline).await {
             Ok(None) => Attempt::local(method, node.id(), call.run(self, context).await),
             Ok(Some(peer)) => {
-                let sent = node.forward(peer, method.path, request.clone(), context);
+                let (caller, deadline) = (context.caller.principal(), context.deadline);
+                let sent = node.forward(peer, method.path, request.clone(), caller, deadline);
                 Attempt::forwarded(method, peer, sent.await)
             }
             Err(error) => Attempt::Done(Err(errors::call(error))),

@@ -68,8 +68,8 @@ impl Method for KeepAlive {
         ids: &Vec<LeaseId>,
         context: &Context,
     ) -> Result<Encoded<v1::KeepAliveResponse>, Failure> {
-        let ttls =
-            api.inner.node.keep_alive(ids, context.caller.principal(), context.deadline).await;
+        let caller = context.caller.principal().map(|caller| &**caller);
+        let ttls = api.inner.node.keep_alive(ids, caller, context.deadline).await;
         let ttls = ttls.map_err(Failure::Call)?;
         let renewals = ids.iter().zip(ttls).map(|(id, ttl)| renewal(*id, ttl)).collect();
         Ok(Encoded::new(&v1::KeepAliveResponse { renewals }))

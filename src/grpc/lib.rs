@@ -34,8 +34,6 @@ mod convert;
 mod deadline;
 mod dispatch;
 mod errors;
-#[cfg(any(test, feature = "testing"))]
-pub mod fake;
 mod filter;
 mod json;
 mod large_responses;
@@ -51,6 +49,8 @@ mod server;
 mod services;
 pub mod startup;
 mod telemetry;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -58,8 +58,6 @@ mod watch;
 mod workers;
 
 pub use address::check_host_port;
-pub use api::{Api, Backend};
 pub use convert::worker_spec;
 pub use json::{WebAccess, error_json};
 pub use limits::REQUEST_MAX_BYTES;
-pub use server::{Readiness, serve};

@@ -13,13 +13,13 @@ use portwarden_identity::{Principal, Role};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::methods::{self, MethodInfo};
 use portwarden_proto::v1;
-use portwarden_server::{CallError, Deadline, Written};
+use portwarden_server::{CallError, Deadline, Node, Written};
 use portwarden_table::{Authority, Command, Invalid, Outcome, Revision, Specs, State};
 use prost::Message;
 use prost::bytes::Bytes;
 use tonic::Status;
 
-use super::api::{Api, Backend, Context};
+use super::api::{Api, Context};
 use super::convert::FindSpec;
 use super::errors;
 use super::large_responses::Turn;
@@ -296,7 +296,7 @@ impl Freshness {
     }
 
     /// Returns a view of the table that is as fresh as required.
-    pub async fn view(self, node: &dyn Backend, deadline: Deadline) -> Result<State, Failure> {
+    pub async fn view(self, node: &Node, deadline: Deadline) -> Result<State, Failure> {
         let view = match self {
             Freshness::Linearizable => node.read(deadline).await,
             Freshness::Stale { min } => node.read_stale(min, deadline).await,
@@ -351,7 +351,7 @@ impl<R: Read> Method for ReadMethod<R> {
         (freshness, query): &Self::Parsed,
         context: &Context,
     ) -> Result<Encoded<R::Response>, Failure> {
-        let view = freshness.view(&*api.inner.node, context.deadline).await?;
+        let view = freshness.view(&api.inner.node, context.deadline).await?;
         R::answer(api, &view, query, context).map(|m| Encoded::new(&m)).map_err(Failure::Status)
     }
 }
@@ -403,7 +403,7 @@ impl Api {
         deadline: Deadline,
     ) -> Result<(State, Turn), Failure> {
         let node = &self.inner.node;
-        let required = freshness.view(&**node, deadline).await?.revision;
+        let required = freshness.view(node, deadline).await?.revision;
         let turn = self.inner.builders.turn(deadline).await.map_err(Failure::Call)?;
         let view = node.read_stale(required, deadline).await.map_err(Failure::Call)?;
         Ok((view, turn))

@@ -1,34 +1,37 @@
 //! Tests of the conversions at their limits, the status of every refusal, and the rules of the
 //! dispatcher.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::{FutureExt as _, StreamExt as _};
+use futures::{FutureExt as _, TryStreamExt as _};
 use portwarden_identity::{Principal, Role, Scope};
+use portwarden_proto::methods::{Method, MethodInfo};
 use portwarden_proto::v1::batch_command::Command as BatchCommand;
 use portwarden_proto::v1::batch_result::Answer;
 use portwarden_proto::v1::name_taken::Difference;
 use portwarden_proto::{KEEP_ALIVE_LEASES_MAX, Reason, methods, v1};
-use portwarden_raft::ApplyObserver as _;
 use portwarden_server::{CallError, ForwardError, LocalCalls as _};
 use portwarden_table::{
     self as table, Command, Invalid, LeaseId, Millis, Origin, Refusal, Revision, apply, limits,
 };
-use prost::Message as _;
+use prost::Message;
 use prost::bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
+use super::api::{Api, Context};
 use super::authentication::Identity;
-use super::fake::{call, claim, count, fake, request, spec, table};
+use super::call::Call;
+use super::dispatch::Attempt;
 use super::limits::{ANSWER_MAX_BYTES, CALLS_IN_FLIGHT_MAX, URGENT_CALLS_MAX};
-use super::method::Method as _;
+use super::method::{Failure, Method as _, ParsedCall};
 use super::pagination::{PAGE_SIZE_MAX, PAGE_SOFT_BYTES, SCAN_MAX, fill, page_size};
+use super::testing::{TestNode, claim, count, first_commands, request, spec};
 use super::workers::Report;
-use super::{convert, errors};
+use super::{convert, errors, services};
 
 // Conversions.
 
@@ -234,6 +237,15 @@ fn liveness_requires_a_handle() {
 
 // Errors.
 
+/// A table with the worker `w`, and the allocation `a` on it.
+fn table() -> table::State {
+    let mut state = table::State::default();
+    for command in first_commands() {
+        apply(&mut state, &Origin::default(), &command).0.outcome.unwrap();
+    }
+    state
+}
+
 #[test]
 fn every_refusal_has_a_code_and_details() {
     let name: table::InstanceName = "a".parse().unwrap();
@@ -372,6 +384,93 @@ fn each_difference_has_the_name_of_its_enum_value() {
 
 // The dispatcher.
 
+/// The timeout of calls. Tests that reach it run in simulated time.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+async fn api() -> Api {
+    TestNode::start().await.api
+}
+
+/// Calls a unary method like a client.
+async fn call<Req: Message, Res: Message + Default>(
+    api: &Api,
+    method: Method<Req, Res>,
+    request: Req,
+) -> Result<Res, Status> {
+    let arrived = Instant::now();
+    let call = Call {
+        identity: Identity::UNCHECKED,
+        address: None,
+        request_id: None,
+        arrived,
+        deadline: arrived + TIMEOUT,
+        large_response: None,
+    };
+    let handler = services::handler(method.info.path).expect("a unary method");
+    let response = api.serve_unary(handler, &call, request.encode_to_vec().into()).await?;
+    Ok(Res::decode(response).expect("a response of the method"))
+}
+
+/// A request whose attempts on this node fail with the listed errors, and then succeed.
+#[derive(Default)]
+struct Scripted {
+    errors: Mutex<VecDeque<CallError>>,
+    attempts: Mutex<usize>,
+}
+
+impl Scripted {
+    fn failing(errors: impl Into<VecDeque<CallError>>) -> Scripted {
+        Scripted { errors: Mutex::new(errors.into()), ..Scripted::default() }
+    }
+
+    async fn dispatch(&self, api: &Api, method: MethodInfo) -> Result<Bytes, Status> {
+        let context = Context::unchecked(Instant::now() + TIMEOUT);
+        api.dispatch(method, Bytes::new(), self, &context).await
+    }
+
+    fn attempts(&self) -> usize {
+        *self.attempts.lock().unwrap()
+    }
+}
+
+#[tonic::async_trait]
+impl ParsedCall for Scripted {
+    fn runs_anywhere(&self) -> bool {
+        false
+    }
+
+    fn is_urgent(&self) -> bool {
+        false
+    }
+
+    fn denial(&self, _: &Principal) -> Option<&'static str> {
+        None
+    }
+
+    async fn run(&self, _: &Api, _: &Context) -> Result<Bytes, Failure> {
+        *self.attempts.lock().unwrap() += 1;
+        self.errors.lock().unwrap().pop_front().map_or(Ok(Bytes::new()), |e| Err(Failure::Call(e)))
+    }
+}
+
+type Forwarded = Result<Result<Bytes, Status>, ForwardError>;
+
+/// Dispatches a request whose attempts at `peer` have these results. Returns its result, and the number of attempts.
+async fn forward(
+    api: &Api,
+    method: MethodInfo,
+    peer: u64,
+    results: Vec<Forwarded>,
+) -> (Result<Bytes, Status>, usize) {
+    let (mut results, mut attempts) = (results.into_iter(), 0);
+    let attempt = || {
+        attempts += 1;
+        let result = results.next().unwrap_or(Ok(Ok(Bytes::new())));
+        std::future::ready(Attempt::forwarded(method, peer, result))
+    };
+    (api.retry(method, Instant::now() + TIMEOUT, attempt).await, attempts)
+}
+
 fn allocate(name: &str) -> v1::AllocateRequest {
     v1::AllocateRequest { claims: vec![claim(name)], dry_run: false }
 }
@@ -391,7 +490,7 @@ fn reason_of(status: &Status) -> Option<Reason> {
 
 #[tokio::test]
 async fn allocation_has_address_and_revision() {
-    let (_, api) = fake();
+    let api = api().await;
     let response = call(&api, methods::ALLOCATE, allocate("b")).await.unwrap();
     assert_eq!(response.allocations[0].address, "10.0.0.1");
     assert_eq!(response.allocations[0].token, response.revision);
@@ -403,8 +502,9 @@ async fn allocation_has_address_and_revision() {
 
 #[tokio::test]
 async fn dry_run_and_explain_have_no_token_for_new_allocations() {
-    let (fake, api) = fake();
-    let held = fake.state.lock().unwrap().allocation(&"a".parse().unwrap()).unwrap().token.0;
+    let node = TestNode::start().await;
+    let (api, before) = (node.api.clone(), node.state());
+    let held = before.allocation(&"a".parse().unwrap()).unwrap().token.0;
     let dry_run = async |name: &str| {
         let mut request = allocate(name);
         request.dry_run = true;
@@ -423,32 +523,28 @@ async fn dry_run_and_explain_have_no_token_for_new_allocations() {
     let repeated = dry_run("a").await;
     assert!(repeated.repeated_request);
     assert_eq!([repeated.allocations[0].token, explain("a").await.token], [held; 2]);
-    assert_eq!(*fake.proposed.lock().unwrap(), 0);
+    assert_eq!(node.state().revision, before.revision);
 }
 
 /// Uses the maximum number of claims and workers, with names of maximum length.
 #[tokio::test]
 async fn explanation_size_is_limited() {
     use v1::port_request::Ports;
-    let (fake, api) = fake();
+    let node = TestNode::start().await;
     let long = |prefix: &str, i: usize| {
         format!("{prefix}{i:0>width$}", width = limits::NAME_MAX_BYTES - prefix.len())
-    };
-    let done = |command: Command| {
-        let (applied, _) = apply(&mut fake.state.lock().unwrap(), &Origin::default(), &command);
-        applied.outcome.unwrap();
     };
     for i in 0..limits::EXPLAINED_WORKERS_MAX {
         let spec = v1::WorkerSpec { address: format!("h{i}"), ..spec() };
         let spec = convert::worker_spec(Some(&spec)).unwrap();
-        done(Command::RegisterWorker { name: long("w", i).parse().unwrap(), spec });
+        node.apply(Command::RegisterWorker { name: long("w", i).parse().unwrap(), spec }).await;
         let holder = v1::Claim {
             placement: Some(v1::claim::Placement::Worker(long("w", i))),
             ports: vec![request(Ports::Specific(40_000))],
             ..claim(&long("a", i))
         };
         let holder = v1::Claim { uid: "u".into(), ..holder };
-        done(allocate_command(convert::claims(&[holder]).unwrap()));
+        node.apply(allocate_command(convert::claims(&[holder]).unwrap())).await;
     }
     let anywhere = |i: usize| v1::Claim {
         uid: "u".into(),
@@ -458,7 +554,7 @@ async fn explanation_size_is_limited() {
     };
     let claims: Vec<_> = (0..limits::CLAIMS_MAX).map(anywhere).collect();
     let request = v1::ExplainRequest { claims, read: None };
-    let answer = call(&api, methods::EXPLAIN, request).await.unwrap();
+    let answer = call(&node.api, methods::EXPLAIN, request).await.unwrap();
     let bytes = answer.encoded_len();
     assert!(bytes < ANSWER_MAX_BYTES, "{bytes}");
     assert_eq!(answer.claims.len(), limits::CLAIMS_MAX);
@@ -472,86 +568,87 @@ async fn explanation_size_is_limited() {
 
 #[tokio::test]
 async fn requests_that_were_not_executed_are_retried() {
-    let (fake, api) = fake();
-    fake.failures.lock().unwrap().push_back(CallError::NotLeader { leader: Some(2) });
-    *fake.forwards.lock().unwrap() = [
+    let (api, write) = (api().await, methods::ALLOCATE.info);
+    let local = Scripted::failing([CallError::NotLeader { leader: Some(2) }]);
+    local.dispatch(&api, write).await.unwrap();
+    assert_eq!(local.attempts(), 2);
+
+    let results = vec![
         Err(ForwardError::NotSent("refused".into())),
         Ok(Err(errors::call(CallError::NotLeader { leader: None }))),
-    ]
-    .into();
-    let response = call(&api, methods::ALLOCATE, allocate("b")).await.unwrap();
-    assert_eq!(response.allocations.len(), 1);
-    assert_eq!(*fake.proposed.lock().unwrap(), 2);
+    ];
+    let (result, attempts) = forward(&api, write, 2, results).await;
+    assert_eq!((result.is_ok(), attempts), (true, 3));
 }
 
+/// Node 1 leads. So a call that has tried node 2 sees a new leader, and one that has tried node 1 does not.
 #[tokio::test(start_paused = true)]
 async fn waiting_call_continues_after_an_election() {
-    let (fake, api) = fake();
-    for (elected, waits) in [(true, Duration::ZERO), (false, Duration::from_millis(5))] {
-        fake.failures.lock().unwrap().push_back(CallError::NotLeader { leader: None });
-        if elected {
-            fake.elections.notify_one();
-        }
+    let api = api().await;
+    for (tried, waits) in [(2, Duration::ZERO), (1, Duration::from_millis(5))] {
         let began = Instant::now();
-        call(&api, methods::ALLOCATE, allocate("b")).await.unwrap();
+        let results = vec![Ok(Err(errors::call(CallError::NotLeader { leader: None })))];
+        forward(&api, methods::ALLOCATE.info, tried, results).await.0.unwrap();
         assert_eq!(began.elapsed(), waits);
     }
 }
 
 #[tokio::test]
 async fn abandoned_write_is_not_proposed() {
-    let (fake, api) = fake();
-    assert!(
-        call(&api, methods::ALLOCATE, allocate("b")).now_or_never().is_none(),
-        "the call yields before it proposes"
-    );
-    let batch = batch(vec![BatchCommand::Allocate(allocate("b"))]);
-    assert!(call(&api, methods::BATCH, batch).now_or_never().is_none());
-    assert_eq!(*fake.proposed.lock().unwrap(), 0);
-    call(&api, methods::ALLOCATE, allocate("b")).await.unwrap();
-    assert_eq!(*fake.proposed.lock().unwrap(), 1);
+    let api = api().await;
+    for method in [methods::ALLOCATE.info, methods::BATCH.info] {
+        let write = Scripted::default();
+        let abandoned = write.dispatch(&api, method).now_or_never();
+        assert!(abandoned.is_none(), "the call yields before it proposes");
+        assert_eq!(write.attempts(), 0);
+        write.dispatch(&api, method).await.unwrap();
+        assert_eq!(write.attempts(), 1);
+    }
 }
 
 #[tokio::test]
 async fn uncertain_write_is_not_retried() {
-    let (fake, api) = fake();
-    fake.failures.lock().unwrap().push_back(CallError::Unknown("discarded".into()));
-    let status = call(&api, methods::ALLOCATE, allocate("b")).await.unwrap_err();
+    let (api, write) = (api().await, methods::ALLOCATE.info);
+    let local = Scripted::failing([CallError::Unknown("discarded".into())]);
+    let status = local.dispatch(&api, write).await.unwrap_err();
     assert_eq!(status.code(), Code::Unknown);
-    assert_eq!(reason_of(&status), Some(Reason::OutcomeUnknown));
-    assert_eq!(*fake.proposed.lock().unwrap(), 1);
+    assert_eq!((reason_of(&status), local.attempts()), (Some(Reason::OutcomeUnknown), 1));
 
-    fake.forwards.lock().unwrap().push_back(Err(ForwardError::Broken("reset".into())));
-    let status = call(&api, methods::ALLOCATE, allocate("b")).await.unwrap_err();
-    assert_eq!(reason_of(&status), Some(Reason::OutcomeUnknown));
-    assert_eq!(*fake.proposed.lock().unwrap(), 1);
+    for lost in
+        [Err(ForwardError::Broken("reset".into())), Ok(Err(errors::outcome_unknown("lost")))]
+    {
+        let (result, attempts) = forward(&api, write, 2, vec![lost]).await;
+        assert_eq!((reason_of(&result.unwrap_err()), attempts), (Some(Reason::OutcomeUnknown), 1));
+    }
 }
 
 #[tokio::test]
 async fn uncertain_read_is_retried() {
-    let (fake, api) = fake();
-    fake.failures.lock().unwrap().push_back(CallError::Unknown("lost".into()));
-    *fake.forwards.lock().unwrap() =
-        [Err(ForwardError::Broken("reset".into())), Ok(Err(errors::outcome_unknown("lost")))]
-            .into();
-    let response = call(&api, methods::GET, get("a")).await.unwrap();
-    assert_eq!(response.allocation.unwrap().name, "a");
+    let (api, read) = (api().await, methods::GET.info);
+    let local = Scripted::failing([CallError::Unknown("lost".into())]);
+    local.dispatch(&api, read).await.unwrap();
+    assert_eq!(local.attempts(), 2);
+
+    let results =
+        vec![Err(ForwardError::Broken("reset".into())), Ok(Err(errors::outcome_unknown("lost")))];
+    let (result, attempts) = forward(&api, read, 2, results).await;
+    assert_eq!((result.is_ok(), attempts), (true, 3));
 }
 
 #[tokio::test(start_paused = true)]
 async fn call_without_a_leader_fails_before_its_deadline() {
-    let (fake, api) = fake();
-    *fake.failures.lock().unwrap() = vec![CallError::NotLeader { leader: None }; 1000].into();
+    let api = api().await;
+    let write = Scripted::failing(vec![CallError::NotLeader { leader: None }; 1000]);
     let started = Instant::now();
-    let status = call(&api, methods::ALLOCATE, allocate("b")).await.unwrap_err();
-    assert!(started.elapsed() < Duration::from_secs(1));
+    let status = write.dispatch(&api, methods::ALLOCATE.info).await.unwrap_err();
+    assert!(started.elapsed() < TIMEOUT);
     assert_eq!(status.code(), Code::Unavailable);
     assert_eq!(reason_of(&status), Some(Reason::NotReady));
 }
 
 #[tokio::test]
 async fn node_errors_have_codes_and_reasons() {
-    let retry_after = Duration::from_millis(70);
+    let (api, retry_after) = (api().await, Duration::from_millis(70));
     for (error, code, expected_reason) in [
         (CallError::NotReady("starting".into()), Code::Unavailable, Reason::NotReady),
         (CallError::Overloaded { retry_after }, Code::ResourceExhausted, Reason::Overloaded),
@@ -562,9 +659,8 @@ async fn node_errors_have_codes_and_reasons() {
         ),
         (CallError::Expired, Code::DeadlineExceeded, Reason::NotExecuted),
     ] {
-        let (fake, api) = fake();
-        fake.failures.lock().unwrap().push_back(error.clone());
-        let status = call(&api, methods::ALLOCATE, allocate("b")).await.unwrap_err();
+        let write = Scripted::failing([error.clone()]);
+        let status = write.dispatch(&api, methods::ALLOCATE.info).await.unwrap_err();
         assert_eq!(status.code(), code, "{error:?}");
         assert_eq!(reason_of(&status), Some(expected_reason));
         let retry = status.get_details_retry_info().and_then(|info| info.retry_delay);
@@ -575,16 +671,16 @@ async fn node_errors_have_codes_and_reasons() {
 
 #[tokio::test]
 async fn forwarded_call_is_not_forwarded_again() {
-    let (fake, api) = fake();
-    let deadline = Instant::now() + Duration::from_secs(1);
+    let api = api().await;
+    let deadline = Instant::now() + TIMEOUT;
     let path = methods::GET.info.path;
     let request = Bytes::from(get("a").encode_to_vec());
     let answer = api.call(path, request.clone(), "id", None, deadline).await.unwrap();
     let response = v1::GetResponse::decode(answer).unwrap();
     assert_eq!(response.allocation.unwrap().name, "a");
 
-    fake.failures.lock().unwrap().push_back(CallError::NotLeader { leader: Some(3) });
-    let status = api.call(path, request, "id", None, deadline).await.unwrap_err();
+    let follower = TestNode::without_leader().await.api;
+    let status = follower.call(path, request, "id", None, deadline).await.unwrap_err();
     assert!(errors::is_not_leader(&status));
     let invalid = Bytes::from_static(b"\xff");
     let status = api.call(path, invalid, "id", None, deadline).await.unwrap_err();
@@ -594,7 +690,7 @@ async fn forwarded_call_is_not_forwarded_again() {
 /// Clients cannot call a method that is missing in the list of [`super::services`].
 #[tokio::test]
 async fn each_unary_method_has_a_handler() {
-    let (_, api) = fake();
+    let api = api().await;
     let deadline = Instant::now() + Duration::from_secs(10);
     let streams = [methods::WATCH.info, methods::SNAPSHOT.info];
     for method in methods::ALL {
@@ -610,7 +706,7 @@ fn list(page_token: &str) -> v1::ListRequest {
 
 #[tokio::test]
 async fn listing_keeps_its_revision_until_the_view_expires() {
-    let (_, api) = fake();
+    let api = api().await;
     for name in ["b", "c", "d"] {
         call(&api, methods::ALLOCATE, allocate(name)).await.unwrap();
     }
@@ -640,7 +736,7 @@ async fn listing_keeps_its_revision_until_the_view_expires() {
 #[tokio::test(start_paused = true)]
 async fn views_of_finished_and_abandoned_listings_expire() {
     use super::pagination::{VIEW_ENDED_MAX, VIEW_IDLE_MAX, VIEWS_EXPIRE_EVERY};
-    let (_, api) = fake();
+    let api = api().await;
     for name in ["b", "c", "d"] {
         call(&api, methods::ALLOCATE, allocate(name)).await.unwrap();
     }
@@ -676,7 +772,7 @@ async fn views_of_finished_and_abandoned_listings_expire() {
 
 #[tokio::test]
 async fn all_filters_must_match() {
-    let (_, api) = fake();
+    let api = api().await;
     for name in ["qwen-0", "qwen-1", "qwen", "r", "qwen_0"] {
         let mut request = allocate(name);
         let number = name.len().to_string();
@@ -707,7 +803,7 @@ async fn all_filters_must_match() {
 
 #[tokio::test]
 async fn worker_methods_work() {
-    let (_, api) = fake();
+    let api = api().await;
     let phase = v1::SetPhaseRequest { name: "w".into(), phase: v1::WorkerPhase::Cordoned.into() };
     let response = call(&api, methods::WORKER_SET_PHASE, phase).await.unwrap();
     let worker = response.worker.unwrap();
@@ -731,7 +827,7 @@ async fn worker_methods_work() {
 
 #[tokio::test]
 async fn keep_alive_renews_leases_in_the_order_of_the_request() {
-    let (_, api) = fake();
+    let api = api().await;
     let grant = v1::GrantRequest { ttl_ms: 5_000 };
     let lease = call(&api, methods::LEASE_GRANT, grant).await.unwrap().lease.unwrap().id;
     let renew = async |ids: Vec<u64>| {
@@ -749,7 +845,7 @@ async fn keep_alive_renews_leases_in_the_order_of_the_request() {
 
 #[tokio::test]
 async fn batch_limits_are_exact() {
-    let (_, api) = fake();
+    let api = api().await;
     let run = async |commands| call(&api, methods::BATCH, batch(commands)).await;
     let read = BatchCommand::Get(get("a"));
     let gang = |claims: usize, ports: u32| {
@@ -867,31 +963,28 @@ fn worker_response_size_is_limited() {
 /// Without an error at the end, the client would take a partial backup for a complete one.
 #[tokio::test]
 async fn backup_ends_with_an_error_if_the_node_stops() {
-    let (fake, api) = fake();
-    fake.hub.installed(&fake.state.lock().unwrap());
+    let api = api().await;
     let read = async || {
-        let deadline = Instant::now() + Duration::from_secs(1);
-        api.start_backup(Identity::UNCHECKED, deadline).await.unwrap().collect::<Vec<_>>().await
+        let chunks = api.start_backup(Identity::UNCHECKED, Instant::now() + TIMEOUT).await;
+        chunks.unwrap().try_collect::<Vec<_>>().await
     };
-    let whole = read().await;
-    assert!(!whole.is_empty() && whole.iter().all(Result::is_ok), "{whole:?}");
+    let whole = read().await.unwrap();
+    assert!(whole.iter().any(|chunk| !chunk.data.is_empty()), "{whole:?}");
     api.end_streams();
-    let cut_off = read().await;
-    let end = cut_off.last().expect("the stream ends with an error").as_ref().unwrap_err();
+    let end = read().await.expect_err("the stream ends with an error");
     assert_eq!(end.code(), Code::Unavailable);
 }
 
 #[tokio::test]
 async fn calls_beyond_the_limit_are_refused() {
-    let (fake, api) = fake();
+    let api = api().await;
     let others = api.inner.in_flight.try_acquire_many(CALLS_IN_FLIGHT_MAX as u32 - 1).unwrap();
     call(&api, methods::GET, get("a")).await.unwrap();
     let last = api.inner.in_flight.try_acquire().unwrap();
     let refused = call(&api, methods::GET, get("a")).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
     assert_eq!(reason_of(&refused), Some(Reason::Overloaded));
-    // Urgent calls have separate capacity. If that is used up too, the node postpones its
-    // deadlines.
+    // Urgent calls have separate capacity.
     let release = v1::ReleaseRequest {
         name: "a".into(),
         authority: Some(v1::release_request::Authority::Token(99)),
@@ -909,11 +1002,39 @@ async fn calls_beyond_the_limit_are_refused() {
     let Some(Answer::Error(refused)) = &results[1].answer else { panic!("{results:?}") };
     assert_eq!(Code::from(refused.code), Code::FailedPrecondition, "it came to the table");
     let urgent = api.inner.urgent_in_flight.try_acquire_many(URGENT_CALLS_MAX as u32).unwrap();
-    assert_eq!(*fake.turned_away.lock().unwrap(), 0);
     let refused = call(&api, methods::RELEASE, release).await.unwrap_err();
     assert_eq!(reason_of(&refused), Some(Reason::Overloaded));
-    assert_eq!(*fake.turned_away.lock().unwrap(), 1);
     drop((last, urgent));
     call(&api, methods::GET, get("a")).await.unwrap();
     drop(others);
+}
+
+/// The holder of a lease cannot renew it while the node refuses urgent calls.
+#[tokio::test(start_paused = true)]
+async fn only_refused_urgent_calls_postpone_the_expiry_of_leases() {
+    let node = TestNode::start().await;
+    let (api, ttl) = (&node.api, Duration::from_secs(1));
+    let grant = v1::GrantRequest { ttl_ms: ttl.as_millis() as u64 };
+    let id = call(api, methods::LEASE_GRANT, grant).await.unwrap().lease.unwrap().id;
+    let _calls = api.inner.in_flight.try_acquire_many(CALLS_IN_FLIGHT_MAX as u32).unwrap();
+    let mut urgent = api.inner.urgent_in_flight.try_acquire_many(URGENT_CALLS_MAX as u32).ok();
+    for survives in [true, false] {
+        let began = Instant::now();
+        while began.elapsed() < 5 * ttl {
+            call(api, methods::GET, get("a")).await.expect_err("the node is overloaded");
+            let other = v1::KeepAliveRequest { ids: vec![id + 1] };
+            assert_eq!(call(api, methods::LEASE_KEEP_ALIVE, other).await.is_err(), survives);
+            sleep(Duration::from_millis(20)).await;
+        }
+        assert_eq!(node.state().lease(LeaseId(id)).is_some(), survives);
+        drop(urgent.take());
+    }
+}
+
+/// Only peers can request the newest revision, because it uses the capacity for urgent reads.
+#[tokio::test]
+async fn newest_revision_is_no_method_for_clients() {
+    let path = methods::NEWEST_REVISION.info.path;
+    assert!(services::handler(path).is_none());
+    api().await.call(path, Bytes::new(), "id", None, Instant::now() + TIMEOUT).await.unwrap();
 }

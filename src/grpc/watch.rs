@@ -14,7 +14,7 @@ use portwarden_net::connections::Caller;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::{methods, v1};
 use portwarden_server::watch::{
-    EventBatch, Group, SubscribeError, Subscription, WatchEnd, WatchMessage,
+    EventBatch, Group, Hub, SubscribeError, Subscription, WatchEnd, WatchMessage,
 };
 use portwarden_server::{Deadline, RETRY_AFTER};
 use portwarden_table::{Allocation, ChangeKind, Event, ReleaseReason, Revision, Specs, WorkerName};
@@ -299,32 +299,38 @@ fn slow() -> Status {
     errors::slow_watcher()
 }
 
+/// Sends a progress message to all watches at an interval, with the revision that `newest` returns. Ends the watches if it
+/// keeps failing.
+async fn send_progress<F: Future<Output = Result<Revision, Status>>>(
+    hub: &Hub,
+    mut newest: impl FnMut(Deadline) -> F,
+) {
+    loop {
+        sleep(PROGRESS_EVERY).await;
+        if hub.watchers() == 0 {
+            continue;
+        }
+        let deadline = Instant::now() + UNPROVEN_MAX;
+        let proven = loop {
+            match newest(deadline).await {
+                Err(_) if Instant::now() < deadline => sleep(PROOF_PAUSE).await,
+                proven => break proven,
+            }
+        };
+        match proven {
+            Ok(revision) => hub.prove(revision),
+            Err(error) => {
+                tracing::warn!(%error, "all watches end: the newest revision is unknown");
+                hub.end_all(WatchEnd::Unproven);
+            }
+        }
+    }
+}
+
 impl Api {
     /// Sends progress messages to all watches until this node stops.
     pub(super) async fn prove_freshness(self) {
-        let hub = self.inner.node.hub();
-        let prove = async {
-            loop {
-                sleep(PROGRESS_EVERY).await;
-                if hub.watchers() == 0 {
-                    continue;
-                }
-                let deadline = Instant::now() + UNPROVEN_MAX;
-                let proven = loop {
-                    match self.latest_revision(deadline).await {
-                        Err(_) if Instant::now() < deadline => sleep(PROOF_PAUSE).await,
-                        proven => break proven,
-                    }
-                };
-                match proven {
-                    Ok(revision) => hub.prove(revision),
-                    Err(error) => {
-                        tracing::warn!(%error, "all watches end: the newest revision is unknown");
-                        hub.end_all(WatchEnd::Unproven);
-                    }
-                }
-            }
-        };
+        let prove = send_progress(self.inner.node.hub(), |deadline| self.latest_revision(deadline));
         tokio::select! {
             () = prove => {}
             () = self.stopping() => {}
@@ -377,12 +383,13 @@ impl Api {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_raft::ApplyObserver as _;
+    use std::sync::Mutex;
+
     use portwarden_server::CallError;
     use portwarden_table::Millis;
 
     use super::*;
-    use crate::fake::fake;
+    use crate::testing::TestNode;
 
     #[test]
     fn only_large_revisions_are_split_over_several_messages() {
@@ -411,15 +418,25 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn watches_get_progress_and_end_without_a_leader() {
-        let (fake, api) = fake();
-        let table = fake.state.lock().unwrap().clone();
-        fake.hub.installed(&table);
-        let mut watcher = fake.hub.subscribe(Revision(table.revision.0 + 1), None).unwrap();
-        let proving = tokio::spawn(api.prove_freshness());
-        let fail = |times| {
-            let refused = || CallError::NotReady("it is to fail".into());
-            fake.failures.lock().unwrap().extend(std::iter::repeat_with(refused).take(times));
-        };
+        let node = TestNode::start().await;
+        let table = node.state();
+        node.node.hub().reached(table.revision).await;
+        let mut watcher = node.node.hub().subscribe(Revision(table.revision.0 + 1), None).unwrap();
+        let failures = Arc::new(Mutex::new(0..0));
+        let fail = |times| *failures.lock().unwrap() = 0..times;
+        let (api, failures) = (node.api, failures.clone());
+        let proving = tokio::spawn(async move {
+            let newest = |deadline| {
+                let (api, fails) = (api.clone(), failures.lock().unwrap().next().is_some());
+                async move {
+                    match fails {
+                        true => Err(errors::call(CallError::NotReady("no leader".into()))),
+                        false => api.latest_revision(deadline).await,
+                    }
+                }
+            };
+            send_progress(api.inner.node.hub(), newest).await;
+        });
         for failed in [0, 0, 2] {
             fail(failed);
             let word = watcher.next().await;

@@ -326,11 +326,10 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use portwarden_grpc::fake::Fake;
     use portwarden_table as table;
 
     use super::*;
-    use crate::fake::{allocate_on_lease, start_node_with_worker};
+    use crate::testing::{allocate_on_lease, start_node_with_worker};
 
     fn hold_with_keep(
         client: &Client,
@@ -342,15 +341,10 @@ mod tests {
         Hold::new(client.clone(), keeper, lease, OnLeaseLost::Keep, requested_at, held)
     }
 
-    fn apply(fake: &Fake, command: table::Command) {
-        let origin = table::Origin::default();
-        table::apply(&mut fake.state.lock().unwrap(), &origin, &command).0.outcome.unwrap();
-    }
-
     /// A cluster that was restored from a backup has other tokens.
     #[tokio::test]
     async fn allocation_with_a_new_token_after_a_restore_is_kept() {
-        let (fake, client) = start_node_with_worker().await;
+        let (node, client) = start_node_with_worker().await;
         let (keeper, lease, held) = allocate_on_lease(&client, Duration::from_secs(3)).await;
         let mut hold = hold_with_keep(&client, keeper, lease, held.clone());
         hold.confirm(None).await.unwrap();
@@ -360,13 +354,11 @@ mod tests {
         assert!(timeout(Duration::from_millis(1_500), &mut gone).await.is_err());
         hold.confirm(None).await.unwrap();
         assert_eq!(hold.held.token, held.token);
-        apply(
-            &fake,
-            table::Command::Release {
-                name: "b".parse().unwrap(),
-                authority: table::Authority::Operator { reason: "test".into() },
-            },
-        );
+        node.apply(table::Command::Release {
+            name: "b".parse().unwrap(),
+            authority: table::Authority::Operator { reason: "test".into() },
+        })
+        .await;
         assert!(matches!(gone.await, StopReason::Gone(_)));
     }
 
@@ -443,19 +435,17 @@ mod tests {
 
     #[tokio::test]
     async fn confirmation_revives_an_allocation_that_lingers() {
-        let (fake, client) = start_node_with_worker().await;
+        let (node, client) = start_node_with_worker().await;
         let (keeper, lease, held) = allocate_on_lease(&client, Duration::from_secs(60)).await;
         let id = lease.id();
-        apply(
-            &fake,
-            table::Command::Reclaim {
-                name: held.name.parse().unwrap(),
-                token: table::Token(held.token),
-                version: table::Revision(held.version),
-                ground: table::ReclaimReason::Unconfirmed,
-                under: table::Leader::default(),
-            },
-        );
+        node.apply(table::Command::Reclaim {
+            name: held.name.parse().unwrap(),
+            token: table::Token(held.token),
+            version: table::Revision(held.version),
+            ground: table::ReclaimReason::Unconfirmed,
+            under: node.leader(),
+        })
+        .await;
         let mut hold = hold_with_keep(&client, keeper, lease, held);
         hold.confirm(None).await.unwrap();
         let found = client.get("b", None).await.unwrap().allocation.unwrap();

@@ -550,7 +550,7 @@ mod tests {
     use super::super::host::Linux;
     use super::super::host::gpus::NoGpus;
     use super::*;
-    use crate::fake::{allocate_on_lease, start_node_with_worker};
+    use crate::testing::{allocate_on_lease, start_node_with_worker};
 
     /// Another program may already use the ports and the GPU memory.
     #[tokio::test]

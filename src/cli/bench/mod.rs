@@ -178,6 +178,7 @@ pub async fn leader_first(
 ) -> Result<Vec<String>, ClientError> {
     let status = client.status().await?;
     let leader = status.members.into_iter().find(|member| member.id == status.leader);
+    let leader = leader.filter(|member| !member.endpoint.is_empty());
     let mut all: Vec<String> = leader.map(|member| member.endpoint).into_iter().collect();
     all.extend(
         endpoints

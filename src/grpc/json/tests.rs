@@ -1,29 +1,30 @@
 //! Tests of the JSON interface, with a node in memory and real connections.
 
-use std::future::pending;
-use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_proto::{methods, v1};
-use portwarden_raft::ApplyObserver as _;
-use portwarden_server::CallError;
-use portwarden_table::{self as table, Origin};
+use portwarden_server::RETRY_AFTER;
+use portwarden_server::watch::WatchEnd;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::WebAccess;
 use super::events::last_complete;
-use crate::fake::{Fake, allocate, fake, listen};
-use crate::limits::REQUEST_MAX_BYTES;
+use crate::limits::{CALLS_IN_FLIGHT_MAX, REQUEST_MAX_BYTES};
 use crate::services;
+use crate::testing::{TestNode, allocate};
 
 const JSON: &str = "Content-Type: application/json\r\n";
 
-/// The address of a node in memory, and the node.
-async fn node() -> (Arc<Fake>, String) {
-    let (fake, api) = fake();
-    (fake, listen(api, pending()).await)
+/// Starts a node, and returns it with its address.
+async fn node() -> (TestNode, String) {
+    let origins = vec!["https://console.example.com".into()];
+    let web = WebAccess { origins, hosts: vec!["node1".into()] };
+    let node = TestNode { web, ..TestNode::start().await };
+    let address = node.listen().await;
+    (node, address)
 }
 
 /// Sends a request with HTTP/1.1. `headers` are complete lines, and replace the header `Host` if they have one.
@@ -109,7 +110,7 @@ async fn messages_have_the_canonical_json() {
 
 #[tokio::test]
 async fn errors_have_readable_details() {
-    let (fake, address) = node().await;
+    let (node, address) = node().await;
     let rival = json!({"name": "a", "uid": "rival", "worker": "w", "ports": [{"count": 1}]});
     let allocate = json!({ "claims": [rival] }).to_string();
     let taken = post(&address, methods::ALLOCATE.info.path, &allocate).await;
@@ -124,11 +125,11 @@ async fn errors_have_readable_details() {
     let violations = &detail(&invalid.body, "BadRequest")["fieldViolations"];
     assert_eq!(violations[0]["field"], "claims");
 
-    let retry_after = Duration::from_millis(70);
-    fake.failures.lock().unwrap().push_back(CallError::Overloaded { retry_after });
+    let _others = node.api.inner.in_flight.try_acquire_many(CALLS_IN_FLIGHT_MAX as u32).unwrap();
     let refused = post(&address, methods::GET.info.path, r#"{"name": "a"}"#).await;
     assert_eq!(refused.status, 429);
-    assert_eq!(detail(&refused.body, "RetryInfo")["retryDelay"], "0.070s");
+    let delay = format!("{:.3}s", RETRY_AFTER.as_secs_f64());
+    assert_eq!(detail(&refused.body, "RetryInfo")["retryDelay"], delay);
 }
 
 #[tokio::test]
@@ -172,9 +173,7 @@ async fn wrong_requests_say_what_to_send() {
 
 #[tokio::test]
 async fn timeout_of_the_client_counts() {
-    let (fake, address) = node().await;
-    let not_leader = || CallError::NotLeader { leader: None };
-    fake.failures.lock().unwrap().extend(std::iter::repeat_with(not_leader).take(100_000));
+    let address = TestNode::without_leader().await.listen().await;
     let headers = format!("{JSON}Connect-Timeout-Ms: 50\r\n");
     let start = format!("POST {}", methods::GET.info.path);
     let received = request(&address, &start, &headers, r#"{"name": "a"}"#);
@@ -230,15 +229,6 @@ async fn unknown_web_pages_and_hosts_are_refused() {
     assert_eq!(request(&address, &start, "", "").await.status, 405, "no web page has sent it");
 }
 
-/// Applies a command, and sends its events to all watches.
-fn change(fake: &Fake, command: &table::Command) {
-    let mut state = fake.state.lock().unwrap();
-    let (applied, events) = table::apply(&mut state, &Origin::default(), command);
-    assert!(applied.outcome.is_ok());
-    fake.hub.applied(&Origin::default(), command, &applied, &events);
-    fake.hub.published(&state);
-}
-
 /// A watch that is being read.
 struct Watch(BufReader<TcpStream>);
 
@@ -267,15 +257,11 @@ impl Watch {
 
 #[tokio::test]
 async fn watch_resumes_after_the_last_event() {
-    let (fake, address) = node().await;
-    fake.hub.installed(&fake.state.lock().unwrap());
-    let sending = fake.clone();
-    tokio::spawn(async move { sending.hub.run().await });
-
+    let (node, address) = node().await;
     let mut first = Watch::start(&address, "?namePrefix=b&worker=w", "").await;
     assert_eq!(first.next().await, ("2".into(), "progress".into(), json!({"revision": "2"})));
     for name in ["b1", "c", "b2"] {
-        change(&fake, &allocate(name));
+        node.apply(allocate(name)).await;
     }
     let (id, kind, data) = first.next().await;
     assert_eq!((id.as_str(), kind.as_str()), ("3", "allocated"));
@@ -288,8 +274,8 @@ async fn watch_resumes_after_the_last_event() {
     let (id, _, data) = second.next().await;
     assert_eq!((id.as_str(), &data["allocation"]["name"]), ("5", &json!("b2")));
 
-    // A table that replaces this one ends the watch.
-    fake.hub.installed(&fake.state.lock().unwrap());
+    // The node does this when it installs a snapshot.
+    node.node.hub().end_all(WatchEnd::Gap);
     let (id, kind, error) = second.next().await;
     assert_eq!((id.as_str(), kind.as_str()), ("", "end"));
     assert_eq!(detail(&error, "ErrorInfo")["reason"], "COMPACTED");

@@ -1,28 +1,26 @@
 //! Test helpers: a node in memory that listens on a socket, and a client that is connected to it.
 
-use std::future::pending;
-use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_client::{Client, Holding, Keeper, Options};
-use portwarden_grpc::fake::{Fake, claim, fake, listen, spec};
+use portwarden_grpc::testing::{TestNode, claim, spec};
 use portwarden_proto::v1;
 
 /// Starts a node.
-pub async fn start_node() -> (Arc<Fake>, Client) {
-    let (fake, api) = fake();
-    let address = listen(api, pending()).await;
-    (fake, Client::connect(vec![address], Options::default()).unwrap())
+pub async fn start_node() -> (TestNode, Client) {
+    let node = TestNode::start().await;
+    let address = node.listen().await;
+    (node, Client::connect(vec![address], Options::default()).unwrap())
 }
 
 /// Starts a node with a worker `w` that has an agent.
-pub async fn start_node_with_worker() -> (Arc<Fake>, Client) {
-    let (fake, client) = start_node().await;
+pub async fn start_node_with_worker() -> (TestNode, Client) {
+    let (node, client) = start_node().await;
     let identity =
         v1::Identity { machine_id: "m".into(), boot_id: "b".into(), namespace: 7, cookie: 0 };
     let watched = v1::WorkerSpec { identity: Some(identity), ..spec() };
     client.worker_register("w", watched).await.unwrap();
-    (fake, client)
+    (node, client)
 }
 
 /// Allocates `b` on a new lease with this TTL.
