@@ -509,7 +509,7 @@ impl Batch {
     async fn send(self, client: Client, mut rotation: EndpointRotation) -> Sent {
         let first = rotation.endpoint().clone();
         let request = v1::BatchRequest { commands: self.commands };
-        let response = match rotation.find(Effect::Repeatable, self.earliest).await {
+        let response = match rotation.find(Effect::Idempotent, self.earliest).await {
             Ok(()) => {
                 let time_limit = self.earliest.saturating_duration_since(Instant::now());
                 let endpoint = rotation.endpoint();
@@ -545,7 +545,7 @@ struct Sent {
     rotation: EndpointRotation,
     /// The number of its jobs.
     jobs: usize,
-    /// The endpoint has returned a response, or has refused the request for good.
+    /// The endpoint has returned a response, or has refused the request permanently.
     is_served: bool,
 }
 

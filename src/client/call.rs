@@ -1,8 +1,8 @@
 //! Runs one call: attempts at one endpoint after the other, until a response, a refusal or the
 //! timeout.
 //!
-//! Each method has an [`Effect`], which decides whether the client may repeat an attempt whose
-//! outcome is uncertain, and what a refused repeat proves. The table of all methods is in
+//! Each method has an [`Effect`], which decides whether the client may retry an attempt whose
+//! outcome is uncertain, and what a refused retry proves. The table of all methods is in
 //! [`methods`](portwarden_proto::methods).
 
 use std::time::Duration;
@@ -29,7 +29,7 @@ use super::rotation::EndpointRotation;
 
 /// Minimum time for another attempt, or a twentieth of the timeout if that is less. An attempt that
 /// times out before the response can arrive would turn "not done" into "outcome unknown".
-const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
+const SHORTEST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum size of a response. Nodes send smaller ones.
 const RESPONSE_MAX_BYTES: usize = 32 << 20;
 
@@ -122,7 +122,7 @@ impl Client {
                         match effect {
                             Effect::Read => {}
                             Effect::Once => return Err(ClientError::OutcomeUnknown { why }),
-                            Effect::Fenced | Effect::Expiring | Effect::Repeatable => {
+                            Effect::Fenced | Effect::Expiring | Effect::Idempotent => {
                                 uncertain = Some(why);
                             }
                         }
@@ -168,7 +168,7 @@ impl Client {
         if effect == Effect::Once {
             return self.attempt(path, rotation.endpoint(), request, left).await;
         }
-        // A repeatable call divides its time among the endpoints of a round, since one of them may
+        // An idempotent call divides its time among the endpoints of a round, since one of them may
         // be cut off from the others.
         let time_limit = (left / rotation.untried()).min(self.shared.attempt_timeout);
         let attempt = self.attempt(path, rotation.endpoint(), request, time_limit);
@@ -235,11 +235,11 @@ impl Client {
     /// Returns true if another attempt after `pause` has enough time before the deadline.
     pub(super) fn has_time(&self, pause: Duration, deadline: Instant) -> bool {
         let left = deadline.saturating_duration_since(Instant::now());
-        left >= pause + ATTEMPT_TIME_MIN.min(self.timeout / 20)
+        left >= pause + SHORTEST_ATTEMPT_TIMEOUT.min(self.timeout / 20)
     }
 
-    /// Returns a random duration between 0.5 and 1.5 times `pause`, so that clients do not retry in
-    /// step.
+    /// Returns a random duration between 0.5 and 1.5 times `pause`, so that the retries of clients are not
+    /// synchronised.
     pub(super) fn jitter(&self, pause: Duration) -> Duration {
         let mut rng = guard(&self.shared.rng);
         pause * rng.random_range(50..150) / 100
@@ -308,7 +308,7 @@ fn resolve_refusal(
     // After `UID_EXPIRED` the cluster does not grant the earlier request either.
     let is_final = is_final || refused.uid_expired_at().is_some();
     let is_inconclusive = match effect {
-        Effect::Repeatable => !is_final,
+        Effect::Idempotent => !is_final,
         // A missing name and a wrong token are final. Any other refusal may be the result of the
         // earlier attempt, or may no longer apply when that attempt arrives.
         Effect::Fenced => {

@@ -1,9 +1,9 @@
 //! Finds an endpoint that answers, and the members of the cluster.
 //!
-//! The client asks its endpoints for the member list, which every node returns by itself, also
+//! The client asks its endpoints for the member list, which every node returns locally, also
 //! without a leader. It asks the next endpoint as soon as one fails, or has not answered after
-//! [`NEXT_AFTER`]. The first response wins. A node that accepts connections and never answers
-//! therefore costs a call little time, and a request that cannot be repeated never goes to it.
+//! [`HEDGE_DELAY`]. The first response wins. A node that accepts connections and never answers
+//! therefore costs a call little time, and a non-idempotent request never goes to it.
 //!
 //! There are further candidates if no known endpoint answers:
 //!
@@ -26,7 +26,7 @@ use super::endpoints::NamedChannel;
 use super::error::AttemptError;
 
 /// After this time without a response, the client also asks the next endpoint.
-pub(super) const NEXT_AFTER: Duration = Duration::from_millis(200);
+pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// Time limit for all known endpoints. Then the client asks again, because one that refused the
 /// connection may have started.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,11 +40,11 @@ type Asked = Result<Arc<NamedChannel>, (String, String)>;
 
 impl Client {
     /// Returns the first endpoint that answers. Asks the next one when one fails, or after
-    /// `next_after`. Returns the error of each endpoint if there is none before the deadline.
+    /// `hedge_delay`. Returns the error of each endpoint if there is none before the deadline.
     pub(super) async fn first_to_answer(
         &self,
         endpoints: &[Arc<NamedChannel>],
-        next_after: Duration,
+        hedge_delay: Duration,
         deadline: Instant,
     ) -> Result<Arc<NamedChannel>, BTreeMap<String, String>> {
         let deadline = deadline.min(Instant::now() + ROUND_TIMEOUT);
@@ -55,7 +55,7 @@ impl Client {
         let mut errors = BTreeMap::new();
         loop {
             asked.extend(next.next());
-            match timeout(next_after, asked.next()).await {
+            match timeout(hedge_delay, asked.next()).await {
                 Ok(Some(Ok(found))) => return Ok(found),
                 Ok(Some(Err((name, why)))) => drop(errors.insert(name, why)),
                 Ok(None) => break,

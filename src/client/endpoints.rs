@@ -218,7 +218,7 @@ mod tests {
     use super::super::Client;
     use super::*;
 
-    const REFRESH_EVERY: Duration = Duration::from_secs(10);
+    const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
     fn connect(name: &str, _: Option<SocketAddr>) -> Result<Channel, ClientError> {
         Ok(Client::endpoint(name)?.connect_lazy())
@@ -227,7 +227,13 @@ mod tests {
     fn endpoints(configured: &[&str], connects: bool) -> Endpoints {
         let channel = |name: &&str| (name.to_string(), connect(name, None).unwrap());
         let connect = connects.then(|| Box::new(connect) as Connect);
-        Endpoints::new(configured.iter().map(channel).collect(), connect, REFRESH_EVERY, None, None)
+        Endpoints::new(
+            configured.iter().map(channel).collect(),
+            connect,
+            REFRESH_INTERVAL,
+            None,
+            None,
+        )
     }
 
     fn names(endpoints: &Endpoints) -> Vec<String> {
@@ -296,11 +302,11 @@ mod tests {
     async fn one_caller_per_interval_refreshes_members() {
         let found = endpoints(&["a:1"], true);
         assert!(!found.is_due());
-        tokio::time::advance(REFRESH_EVERY).await;
+        tokio::time::advance(REFRESH_INTERVAL).await;
         assert!(found.is_due());
         assert!(!found.is_due());
         let fixed = endpoints(&["a:1"], false);
-        tokio::time::advance(REFRESH_EVERY).await;
+        tokio::time::advance(REFRESH_INTERVAL).await;
         assert!(!fixed.is_due() && !fixed.has_choice());
     }
 }

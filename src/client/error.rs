@@ -20,13 +20,13 @@ pub enum ClientError {
     #[error("{}", .0.status.message())]
     Refused(Box<Refused>),
     /// No endpoint served the request within the timeout. The cluster has changed nothing, so a
-    /// repeat is safe.
+    /// retry is safe.
     ///
     /// `overloaded` is true if every endpoint that answered was overloaded. `why` has the last
     /// error of each endpoint.
     #[error("{}: {why}", summarize(why))]
     Unavailable { why: String, overloaded: bool },
-    /// The change may or may not be done. Repeat the call with the same uid or token to find out.
+    /// The change may or may not be done. Retry the call with the same uid or token to find out.
     #[error("outcome unknown: {why}")]
     OutcomeUnknown { why: String },
 }

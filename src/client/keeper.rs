@@ -37,10 +37,10 @@ use super::{Client, ClientError};
 const RENEWALS_PER_TTL: u32 = 3;
 /// Minimum timeout for a response. It doubles after each overdue response, up to the attempt
 /// timeout of the client.
-const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum sleep of the task. The clock of the keeper may jump after a suspension, and timers do
 /// not notice that.
-const WAKE_EVERY: Duration = Duration::from_secs(1);
+const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the time since a fixed start.
 ///
@@ -57,7 +57,7 @@ pub enum LeaseStatus {
     /// No renewal was acknowledged in time, or none was sent yet. The cluster may have ended the
     /// lease.
     Unproven,
-    /// The lease has ended for good, or belongs to another caller.
+    /// The lease has ended permanently, or belongs to another caller.
     Gone,
 }
 
@@ -400,7 +400,8 @@ impl KeeperTask {
     async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Command>) {
         loop {
             let now = (self.lease_queue.clock)();
-            let wake = self.lease_queue.next_wake().map_or(WAKE_EVERY, |at| at.saturating_sub(now));
+            let wake =
+                self.lease_queue.next_wake().map_or(WAKE_INTERVAL, |at| at.saturating_sub(now));
             tokio::select! {
                 command = commands.recv() => match command {
                     Some(command) => self.lease_queue.handle_command(command),
@@ -412,7 +413,7 @@ impl KeeperTask {
                         self.on_response(sent);
                     }
                 }
-                () = sleep(wake.min(WAKE_EVERY)), if !self.lease_queue.leases.is_empty() => {}
+                () = sleep(wake.min(WAKE_INTERVAL)), if !self.lease_queue.leases.is_empty() => {}
             }
             self.renew();
         }
@@ -460,7 +461,7 @@ impl KeeperTask {
         let shortest = self.lease_queue.leases.values().map(|lease| lease.ttl).min();
         let shortest = shortest.unwrap_or_default();
         let time_limit = (shortest / RENEWALS_PER_TTL)
-            .max(RESPONSE_TIMEOUT_MIN)
+            .max(FIRST_RESPONSE_TIMEOUT)
             .saturating_mul(1 << self.overdue.min(8))
             .min(self.client.shared.attempt_timeout);
         let sent = (self.lease_queue.clock)();

@@ -9,7 +9,7 @@ use super::{Client, ClientError, Listing};
 impl Client {
     /// Creates a lease with this TTL (1 s to 24 h), counted in whole milliseconds.
     ///
-    /// The client repeats the call after a lost response: the extra lease expires by itself. A
+    /// The client retries the call after a lost response: the extra lease expires unused. A
     /// holder must count the TTL from before the call, as [`Keeper::grant`](super::Keeper::grant)
     /// does.
     pub async fn lease_grant(&self, ttl: Duration) -> Result<v1::GrantResponse, ClientError> {

@@ -41,14 +41,14 @@
 //! members for its next run ([`Options::members_dir`]).
 //!
 //! The client stays with the endpoint that last answered. When that endpoint fails, the client tries
-//! the others in turn. After each round over all endpoints it pauses, longer each time and with
+//! the others in turn. After each round over all endpoints it waits, with exponential backoff and
 //! jitter, until the timeout of the call.
 //!
 //! A node may accept connections and never answer. So the client first asks an endpoint for the
 //! members, and after 200 ms also the next one. It sends the request to the first that answers. If an
 //! endpoint sends nothing for 300 ms during a request, the client checks whether it still answers. If
-//! only another one does, the client repeats the request there, if that is safe. A call that must not
-//! be repeated has a single attempt, which gets all the remaining time.
+//! only another one does, the client retries the request there, if that is safe. A call that is not
+//! idempotent has a single attempt, which gets all the remaining time.
 //!
 //! # Outcomes
 //!
@@ -57,12 +57,12 @@
 //! - *Not done*: there was no connection, or the node returned a status whose `ErrorInfo` excludes
 //!   any change. The client tries the next endpoint.
 //! - *Uncertain*: the stream broke, the attempt timed out, or the node returned `OUTCOME_UNKNOWN`.
-//!   The client repeats the call if a uid or token makes the repeat safe. Otherwise it returns
+//!   The client retries the call if a uid or token makes the retry safe. Otherwise it returns
 //!   [`ClientError::OutcomeUnknown`] at once.
 //!
 //! After an uncertain attempt, a later failure does not prove that nothing was changed: the first
 //! request may still be on its way. The call then ends with [`ClientError::OutcomeUnknown`], also
-//! if the cluster refuses the repeat of an `allocate`. A refused repeat is conclusive if the token
+//! if the cluster refuses the retry of an `allocate`. A refused retry is conclusive if the token
 //! is wrong, because a wrong token never becomes valid again. A wrong version is not conclusive,
 //! because the uncertain attempt may itself have changed the version.
 //!
@@ -125,7 +125,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// With less time left than this, the client does not ask again whether a member has caught up.
-const CATCH_UP_TRY_MIN: Duration = Duration::from_millis(500);
+const SHORTEST_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a listing starts over because the node no longer keeps its revision.
 const LIST_RESTARTS_MAX: usize = 8;
 
@@ -134,7 +134,7 @@ const LIST_RESTARTS_MAX: usize = 8;
 pub struct Options {
     /// Limit for one call, including all attempts. For a listing it applies to each page.
     pub timeout: Duration,
-    /// Limit for one attempt of a call that may be repeated.
+    /// Limit for one attempt of an idempotent call.
     pub attempt_timeout: Duration,
     /// Minimum time between two requests for the member list, which is how the client finds new
     /// nodes. With [`Duration::MAX`], the client uses only the given endpoints.
@@ -516,7 +516,7 @@ impl Client {
     /// Releases an allocation without its token, as an operator's override. The cluster logs the
     /// reason.
     ///
-    /// The client never repeats this call, because the name may have a new holder by then. After a
+    /// The client never retries this call, because the name may have a new holder by then. After a
     /// lost response it returns [`ClientError::OutcomeUnknown`].
     pub async fn force_release(
         &self,
@@ -620,7 +620,7 @@ impl Client {
 
     /// Removes a worker and releases all its allocations, as an operator's override.
     ///
-    /// The client never repeats this call: after a lost response it returns
+    /// The client never retries this call: after a lost response it returns
     /// [`ClientError::OutcomeUnknown`].
     pub async fn worker_force_remove(
         &self,
@@ -675,7 +675,7 @@ impl Client {
         self.call(methods::WORKER_QUARANTINE, request).await
     }
 
-    /// Excludes GPUs of a worker, given by index, from new allocations. Their present holders keep
+    /// Excludes GPUs of a worker, given by index, from new allocations. Their current holders keep
     /// them.
     pub async fn worker_quarantine_gpus(
         &self,
@@ -719,7 +719,7 @@ impl Client {
         Ok(self.members_and_sizing().await?.members)
     }
 
-    /// Returns the members, and the number of voters that the cluster keeps by itself.
+    /// Returns the members, and the number of voters that the cluster maintains automatically.
     pub async fn members_and_sizing(&self) -> Result<v1::ListMembersResponse, ClientError> {
         self.call(methods::MEMBERS, v1::ListMembersRequest::default()).await
     }
@@ -756,7 +756,7 @@ impl Client {
         .await
     }
 
-    /// Repeats a membership change within the timeout while the leader refuses it because a member
+    /// Retries a membership change within the timeout while the leader refuses it because a member
     /// lags.
     async fn while_lagging(
         &self,
@@ -765,10 +765,10 @@ impl Client {
         let deadline = Instant::now() + self.timeout;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match change(self.with_timeout(left.max(CATCH_UP_TRY_MIN))).await {
+            match change(self.with_timeout(left.max(SHORTEST_CATCH_UP_TIMEOUT))).await {
                 Err(error)
                     if error.reason() == Some(Reason::Lagging)
-                        && Instant::now() + CATCH_UP_TRY_MIN < deadline => {}
+                        && Instant::now() + SHORTEST_CATCH_UP_TIMEOUT < deadline => {}
                 answer => return Ok(answer?.members),
             }
         }
@@ -803,8 +803,8 @@ impl Client {
         Ok(self.call(methods::SET_FEATURE_LEVEL, request).await?.feature_level)
     }
 
-    /// Sets the number of voters that the cluster keeps by itself, and after which time a spare
-    /// replaces a voter that is gone. A value that is `None` stays. Returns both values.
+    /// Sets the number of voters that the cluster maintains automatically, and after which time a spare
+    /// replaces an unreachable voter. A value that is `None` stays. Returns both values.
     pub async fn set_sizing(
         &self,
         voters: Option<u32>,

@@ -12,26 +12,26 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Client;
 use super::call::with_endpoint;
-use super::discovery::{NEXT_AFTER, refresh_members};
+use super::discovery::{HEDGE_DELAY, refresh_members};
 use super::endpoints::{Endpoints, NamedChannel};
 use super::error::AttemptError;
 
-/// Pause after the first round over all endpoints. It doubles after each further round, up to
-/// [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A request that cannot be repeated needs an endpoint that has answered within this time.
-const RECENT: Duration = Duration::from_secs(1);
+/// Backoff after the first round over all endpoints. It doubles after each further round, up to
+/// [`LONGEST_RETRY_DELAY`].
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
+const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A request that is not idempotent needs an endpoint that has answered within this time.
+const LIVENESS_TTL: Duration = Duration::from_secs(1);
 /// When an endpoint has sent no response for this time, the client checks whether it still answers.
-const SILENCE_MAX: Duration = Duration::from_millis(300);
+const PROBE_DELAY: Duration = Duration::from_millis(300);
 /// If the endpoint does not answer the check within this time, the client also asks the others.
 /// Leaving too early could make the outcome of a write unknown.
-const LEAVE_AFTER: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Selects the endpoint for the next attempt.
 ///
 /// A rotation stays with an endpoint as long as it answers. After a failure it moves to the next
-/// one, and after each round over all endpoints it pauses, twice as long as before.
+/// one, and after each round over all endpoints it backs off, twice as long as before.
 ///
 /// A node can stop without closing its connections, for example if its machine fails. A request to
 /// it would wait for its timeout, and the outcome of a write would be unknown. So the client first
@@ -112,9 +112,9 @@ impl EndpointRotation {
         // A live node may already have failed in this round. Silent ones must not delay its next attempt for long.
         let find_until = match self.in_round {
             0 => deadline,
-            _ => deadline.min(Instant::now() + LEAVE_AFTER),
+            _ => deadline.min(Instant::now() + PROBE_TIMEOUT),
         };
-        match self.client.first_to_answer(&untried, NEXT_AFTER, find_until).await {
+        match self.client.first_to_answer(&untried, HEDGE_DELAY, find_until).await {
             Ok(found) => {
                 self.list.prefer(&found);
                 self.reload();
@@ -145,11 +145,12 @@ impl EndpointRotation {
 
     /// Whether a request with this effect can go to the current endpoint without a check.
     fn is_known(&self, effect: Effect) -> bool {
-        let recent = |answered: Instant| effect != Effect::Once || answered.elapsed() <= RECENT;
+        let recent =
+            |answered: Instant| effect != Effect::Once || answered.elapsed() <= LIVENESS_TTL;
         self.endpoint().answered().is_some_and(recent)
     }
 
-    /// Continues with the present list of endpoints, at the one that last answered.
+    /// Continues with the current list of endpoints, at the one that last answered.
     fn reload(&mut self) {
         self.list = self.client.endpoint_list();
         (self.endpoints, self.at) = (self.list.endpoints(), 0);
@@ -177,20 +178,20 @@ impl EndpointRotation {
         let began = Instant::now();
         loop {
             let answered = self.endpoint().answered().map_or(began, |answered| answered.max(began));
-            if answered.elapsed() < SILENCE_MAX {
-                sleep_until(answered + SILENCE_MAX).await;
+            if answered.elapsed() < PROBE_DELAY {
+                sleep_until(answered + PROBE_DELAY).await;
                 continue;
             }
             let all = self.next_endpoints(self.len());
             let deadline = Instant::now() + self.client.shared.attempt_timeout;
-            match self.client.first_to_answer(&all, LEAVE_AFTER, deadline).await {
+            match self.client.first_to_answer(&all, PROBE_TIMEOUT, deadline).await {
                 Ok(found) if !Arc::ptr_eq(&found, self.endpoint()) => {
                     self.endpoint().record(false);
                     let silent = answered.elapsed().as_millis();
                     return format!("no response for {silent} ms, while {} answers", found.name);
                 }
                 Ok(_) => {}
-                Err(_) => sleep(SILENCE_MAX).await,
+                Err(_) => sleep(PROBE_DELAY).await,
             }
         }
     }
@@ -240,7 +241,7 @@ impl EndpointRotation {
             return Duration::ZERO;
         }
         let doublings = self.rounds.saturating_sub(1).min(10);
-        let backoff = PAUSE_MIN.saturating_mul(1 << doublings).min(PAUSE_MAX);
+        let backoff = FIRST_RETRY_DELAY.saturating_mul(1 << doublings).min(LONGEST_RETRY_DELAY);
         self.client.jitter(backoff.max(requested_pause.unwrap_or_default()))
     }
 }

@@ -293,7 +293,7 @@ async fn silent_node_costs_no_attempt() {
     let client = Client::connect(endpoints.clone(), patient.clone()).unwrap();
     let allocated = timeout(PATIENT / 2, client.allocate(vec![claim("b")])).await;
     allocated.expect("the silent node must not use up the timeout").unwrap();
-    // The first call of this client cannot be repeated.
+    // The first call of this client is not idempotent.
     let client = Client::connect(endpoints, patient).unwrap();
     let released = timeout(PATIENT / 2, client.force_release("b", "")).await;
     assert!(released.expect("the silent node must not use up the timeout").unwrap().released);
@@ -316,7 +316,7 @@ async fn node_that_becomes_silent_is_replaced() {
 
 /// The client checks the node again, because its last response is more than a second old.
 #[tokio::test]
-async fn unrepeatable_call_does_not_go_to_a_node_that_has_become_silent() {
+async fn non_idempotent_call_avoids_a_node_that_has_become_silent() {
     let node = TestNode::start().await;
     let (first, freeze) = freezable(node.listen().await).await;
     let second = node.listen().await;
@@ -330,7 +330,7 @@ async fn unrepeatable_call_does_not_go_to_a_node_that_has_become_silent() {
 }
 
 #[tokio::test]
-async fn unrepeatable_call_is_not_repeated() {
+async fn non_idempotent_call_is_not_retried() {
     let ((_, cut_off), (proxy, address)) = (cut_off_node().await, proxied().await);
     let client = client(&[&cut_off, &address]);
     let error = client.force_release("a", "").await.unwrap_err();
@@ -339,7 +339,7 @@ async fn unrepeatable_call_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn unrepeatable_call_gets_the_whole_timeout() {
+async fn non_idempotent_call_gets_the_whole_timeout() {
     let (proxy, address) = proxied().await;
     *proxy.delay.lock().unwrap() = 2 * options().attempt_timeout;
     assert!(client(&[&address]).force_release("a", "").await.unwrap().released);

@@ -12,7 +12,7 @@
 //!   a new watch from there, as [`Follow`](super::Follow) does.
 //!
 //! A node sends a progress message every 5 s at least. The watch leaves a node that has been silent
-//! for [`SILENCE_MAX`].
+//! for [`IDLE_TIMEOUT`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,10 +28,10 @@ use super::rotation::EndpointRotation;
 use super::{Client, ClientError, Refused};
 
 /// Maximum time without a message from the node, which is three progress intervals.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum pause before the next stream, with 50 % jitter. A node that shuts down disconnects all
 /// its watchers at once, and they must not all reconnect together.
-const RETURN_PAUSE: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Changes of the table up to a revision.
 #[derive(Debug, Clone, PartialEq)]
@@ -139,7 +139,7 @@ impl Watch {
             let gives_up = self.rotation.failed(&why);
             let (why, overloaded) = (with_endpoint(self.rotation.endpoint(), why), pause.is_some());
             tracing::debug!(why, seen = self.seen, "the watch moves to the next endpoint");
-            let pause = self.rotation.move_on(pause).max(self.client.jitter(RETURN_PAUSE));
+            let pause = self.rotation.move_on(pause).max(self.client.jitter(RECONNECT_DELAY));
             let left = deadline.saturating_duration_since(Instant::now());
             if gives_up || left.is_zero() {
                 return Err(ClientError::Unavailable { why, overloaded });
@@ -198,10 +198,10 @@ impl Watch {
                 self.stream.insert(stream)
             }
         };
-        let message = timeout(SILENCE_MAX, stream.message()).await;
+        let message = timeout(IDLE_TIMEOUT, stream.message()).await;
         let ended = |why: String| AttemptError::Uncertain { why };
         match message {
-            Err(_) => Err(ended(format!("no message for {} s", SILENCE_MAX.as_secs()))),
+            Err(_) => Err(ended(format!("no message for {} s", IDLE_TIMEOUT.as_secs()))),
             // The access token of the stream was revoked or has expired. The client may have a new one, and otherwise
             // the next stream is refused.
             Ok(Err(status)) if status.code() == Code::Unauthenticated => {

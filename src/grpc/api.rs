@@ -17,7 +17,7 @@ use super::convert::{self, FindSpec};
 use super::errors;
 use super::large_responses::Builders;
 use super::limits::{CALLS_IN_FLIGHT_MAX, URGENT_CALLS_MAX};
-use super::pagination::{PageToken, VIEWS_EXPIRE_EVERY, Views};
+use super::pagination::{PageToken, VIEW_EXPIRY_INTERVAL, Views};
 use super::telemetry::DenialLog;
 
 /// The gRPC API of one node.
@@ -123,7 +123,7 @@ impl Api {
 /// Removes expired views until none is left.
 async fn expire_views(api: Weak<Inner>) {
     while api.upgrade().is_some_and(|api| guard(&api.views).expire()) {
-        sleep(VIEWS_EXPIRE_EVERY).await;
+        sleep(VIEW_EXPIRY_INTERVAL).await;
     }
 }
 

@@ -8,10 +8,10 @@
 //! - **The token is unknown here.** It may be new. So the node first asks the leader for the newest revision, and waits
 //!   until its own copy has reached it. If it cannot reach the leader, the call fails with `UNAVAILABLE`.
 //! - **The token is known here, but may be revoked.** For calls that need the leader anyway, the node has asked it within
-//!   the last [`CONFIRMED_MAX`]. For other calls, such as stale reads, no check is necessary: the node has no data
+//!   the last [`TOKEN_CHECK_TTL`]. For other calls, such as stale reads, no check is necessary: the node has no data
 //!   that is newer than the revocation.
 //!
-//! Concurrent calls share one request to the leader. Streams check their token again every [`STREAM_CHECK_EVERY`].
+//! Concurrent calls share one request to the leader. Streams check their token again every [`STREAM_CHECK_INTERVAL`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +31,9 @@ use super::api::Api;
 use super::errors;
 
 /// How long ago the node may have asked the leader about revoked tokens.
-const CONFIRMED_MAX: Duration = Duration::from_millis(500);
+const TOKEN_CHECK_TTL: Duration = Duration::from_millis(500);
 /// How often a stream checks whether its token is still valid.
-const STREAM_CHECK_EVERY: Duration = Duration::from_millis(300);
+const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The caller of a request, and the access token that it has shown.
 #[derive(Debug, Clone)]
@@ -103,7 +103,7 @@ impl Api {
         if self.inner.bootstrap_secret.get() == Some(&token) {
             return Ok(());
         }
-        let recently = Instant::now().checked_sub(CONFIRMED_MAX).unwrap_or_else(Instant::now);
+        let recently = Instant::now().checked_sub(TOKEN_CHECK_TTL).unwrap_or_else(Instant::now);
         self.confirm_tokens(recently, deadline).await?;
         match self.is_valid(identity) {
             true => Ok(()),
@@ -140,10 +140,10 @@ impl Api {
 
     /// Waits until a stream must end although its client still reads it, and returns the reason: this node stops, or
     /// the token of the client has expired or was revoked.
-    pub(super) async fn stream_ended(self, identity: Identity) -> Status {
+    pub(super) async fn wait_for_stream_end(self, identity: Identity) -> Status {
         let token_ended = async {
             while identity.token.is_none() || self.is_valid(&identity) {
-                sleep(STREAM_CHECK_EVERY).await;
+                sleep(STREAM_CHECK_INTERVAL).await;
             }
         };
         tokio::select! {

@@ -3,7 +3,7 @@
 //! The module `net::budget` lists all limits, and explains what happens above them.
 //!
 //! - The bytes of a request count from their arrival until the call has ended. A request that does not arrive completely
-//!   within [`REQUEST_TIME_MAX`] fails.
+//!   within [`REQUEST_TIMEOUT`] fails.
 //! - The bytes of a response count until they have been sent. If its client does not read them, the HTTP library keeps
 //!   them in its buffers, also after it has dropped the body. So the permits of a response belong to its bytes.
 
@@ -27,9 +27,9 @@ use super::errors;
 use super::large_responses::acquire_before;
 
 /// How long a request can take to arrive completely.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The connection is closed if its client has not read a large response after this time.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The budget of a call. Without a TCP connection, for example in a simulation, there are no limits.
 pub(super) struct CallBudget(Option<Arc<ConnectionBudget>>);
@@ -85,7 +85,7 @@ impl CallBudget {
         let (unread, read) = oneshot::channel();
         let _ = permits.0.unread.set(unread); // fails if the response has a limit already
         tokio::spawn(async move {
-            if timeout(RESPONSE_TIME_MAX, read).await.is_err() {
+            if timeout(RESPONSE_TIMEOUT, read).await.is_err() {
                 budget.close();
             }
         });
@@ -158,7 +158,7 @@ impl http_body::Body for RequestBody {
         let RequestBody { body, bytes, time_limit } = self.get_mut();
         let frame = match Pin::new(body).poll_frame(cx) {
             Poll::Pending if bytes.is_some() => {
-                let limit = time_limit.get_or_insert_with(|| Box::pin(sleep(REQUEST_TIME_MAX)));
+                let limit = time_limit.get_or_insert_with(|| Box::pin(sleep(REQUEST_TIMEOUT)));
                 let late = || errors::call(CallError::Expired);
                 return limit.as_mut().poll(cx).map(|()| Some(Err(late())));
             }
@@ -301,7 +301,7 @@ mod tests {
         let mut slow = budget.limit(endless(vec!["abc".into()]));
         assert_eq!(next(&mut slow).await.unwrap(), "abc");
         assert_eq!(next(&mut slow).await.unwrap_err().code(), Code::DeadlineExceeded);
-        assert!(began.elapsed() >= REQUEST_TIME_MAX);
+        assert!(began.elapsed() >= REQUEST_TIMEOUT);
 
         let part = Bytes::from(vec![0; REQUESTS_PER_CONNECTION_MAX_BYTES / 2]);
         let mut large = budget.limit(endless(vec![part.clone(); 3]));
@@ -337,7 +337,7 @@ mod tests {
         assert!(free.is_ok());
         let closed = || poll_fn(|cx| place.closing().poll_closed(cx)).now_or_never().is_some();
         assert!(!closed());
-        sleep(RESPONSE_TIME_MAX).await;
+        sleep(RESPONSE_TIMEOUT).await;
         assert!(closed(), "the client has not read the responses");
     }
 }

@@ -336,7 +336,8 @@ impl Api {
         let chunks = stream::once(ready(Ok(head))).chain(pieces);
         let all_chunks = chunks.map(Some).chain(stream::once(ready(None)));
         // Without this error, the client would take a backup that was cut off for a complete one.
-        let cut_off = stream::once(self.clone().stream_ended(identity)).map(|why| Some(Err(why)));
+        let cut_off =
+            stream::once(self.clone().wait_for_stream_end(identity)).map(|why| Some(Err(why)));
         let chunks = stream::select(all_chunks, cut_off);
         let chunks = chunks.take_while(|chunk| ready(chunk.is_some())).filter_map(ready);
         Ok(Box::pin(chunks))

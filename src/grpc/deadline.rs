@@ -5,12 +5,12 @@ use std::time::Duration;
 use tonic::codegen::http::HeaderMap;
 
 /// The timeout of calls without a `grpc-timeout` header.
-pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest timeout that a caller can get.
-pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+pub const LONGEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The node stops a tenth of the timeout before the caller does, at most this long, so that the
 /// response arrives in time.
-const MARGIN_MAX: Duration = Duration::from_millis(100);
+const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 
 /// The time that this node can use for a request with these headers.
 pub(super) fn timeout_of(headers: &HeaderMap) -> Duration {
@@ -20,13 +20,13 @@ pub(super) fn timeout_of(headers: &HeaderMap) -> Duration {
 /// The timeout that the caller requested.
 fn requested_timeout(headers: &HeaderMap) -> Duration {
     let header = headers.get("grpc-timeout").and_then(|value| value.to_str().ok());
-    header.and_then(parse_timeout).unwrap_or(TIMEOUT_DEFAULT)
+    header.and_then(parse_timeout).unwrap_or(DEFAULT_TIMEOUT)
 }
 
 /// The time that this node may use, which is the timeout less a margin for the response.
 fn less_response_margin(time: Duration) -> Duration {
-    let time = time.min(TIMEOUT_MAX);
-    time - (time / 10).min(MARGIN_MAX)
+    let time = time.min(LONGEST_TIMEOUT);
+    time - (time / 10).min(RESPONSE_MARGIN)
 }
 
 /// Parses a `grpc-timeout` header: at most 8 digits and a unit, see
@@ -61,9 +61,9 @@ mod tests {
             }
             timeout_of(&headers)
         };
-        assert_eq!(given(None), TIMEOUT_DEFAULT - MARGIN_MAX);
+        assert_eq!(given(None), DEFAULT_TIMEOUT - RESPONSE_MARGIN);
         assert_eq!(given(Some("500m")), Duration::from_millis(450));
-        assert_eq!(given(Some("99999999H")), TIMEOUT_MAX - MARGIN_MAX);
+        assert_eq!(given(Some("99999999H")), LONGEST_TIMEOUT - RESPONSE_MARGIN);
         for bad in ["", "S", "1", "1x", "-1S", "123456789S", "ä"] {
             assert_eq!(parse_timeout(bad), None, "{bad}");
         }

@@ -26,9 +26,9 @@ use super::api::{Api, Context};
 use super::errors;
 use super::method::{Failure, ParsedCall};
 
-/// The backoff between attempts while no leader is known. It doubles each time, up to [`BACKOFF_MAX`].
-const BACKOFF_MIN: Duration = Duration::from_millis(5);
-const BACKOFF_MAX: Duration = Duration::from_millis(200);
+/// The backoff between attempts while no leader is known. It doubles each time, up to [`LONGEST_RETRY_DELAY`].
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(5);
+const LONGEST_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Api {
     /// Runs a parsed request on the leader, with retries within the deadline. `request` is the same
@@ -52,14 +52,14 @@ impl Api {
         self.retry(method, context.deadline, || self.attempt(method, &request, call, context)).await
     }
 
-    /// Repeats an attempt until it has a result. The backoff ends early if another node becomes the leader.
+    /// Retries an attempt until it has a result. The backoff ends early if another node becomes the leader.
     pub(super) async fn retry<F: Future<Output = Attempt>>(
         &self,
         method: MethodInfo,
         deadline: Deadline,
         mut attempt: impl FnMut() -> F,
     ) -> Result<Bytes, Status> {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = FIRST_RETRY_DELAY;
         loop {
             let (tried, why) = match attempt().await {
                 Attempt::Done(result) => return result,
@@ -72,8 +72,8 @@ impl Api {
             }
             tracing::debug!(method = method.path, tried, why, "waiting for a leader");
             tokio::select! {
-                () = sleep(backoff) => backoff = (backoff * 2).min(BACKOFF_MAX),
-                () = self.inner.node.led_by_another(tried) => backoff = BACKOFF_MIN,
+                () = sleep(backoff) => backoff = (backoff * 2).min(LONGEST_RETRY_DELAY),
+                () = self.inner.node.led_by_another(tried) => backoff = FIRST_RETRY_DELAY,
             }
         }
     }

@@ -140,7 +140,7 @@ pub fn timed_refusal(refused: Refusal, lost_after: Duration) -> Status {
     Status::with_error_details(status.code(), status.message(), details)
 }
 
-/// `ALREADY_EXISTS` with the present holder of the name, and the first field in which the requests
+/// `ALREADY_EXISTS` with the current holder of the name, and the first field in which the requests
 /// differ.
 fn name_taken(text: &str, holder: &Allocation, difference: &str) -> Status {
     let mut details = ErrorDetails::with_resource_info(
@@ -187,13 +187,13 @@ fn capacity(text: String, facts: HashMap<String, String>) -> Status {
 
 /// Retry delay while ports close. An agent reports every few seconds, so a caller gets a port soon
 /// after the report.
-const PORTS_CLOSING_RETRY: Duration = Duration::from_secs(1);
+const PORTS_CLOSING_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// `UNAVAILABLE` with reason `PORTS_CLOSING`: the request fits once an agent has reported released
 /// ports as closed.
 fn ports_closing(text: String, facts: HashMap<String, String>) -> Status {
     let mut details = ErrorDetails::with_error_info(Reason::PortsClosing, DOMAIN, facts);
-    details.set_retry_info(Some(PORTS_CLOSING_RETRY));
+    details.set_retry_info(Some(PORTS_CLOSING_RETRY_DELAY));
     Status::with_error_details(Code::Unavailable, text, details)
 }
 
@@ -301,7 +301,7 @@ pub fn not_ready(why: &str) -> Status {
 /// `UNKNOWN` with reason `OUTCOME_UNKNOWN`.
 pub fn outcome_unknown(why: &str) -> Status {
     let text = format!(
-        "outcome unknown: {why}; the change may or may not have been made. Repeat the call with the \
+        "outcome unknown: {why}; the change may or may not have been made. Retry the call with the \
          same uid or token to find out. If it has neither, check the present state first"
     );
     reasoned(Code::Unknown, text, Reason::OutcomeUnknown)

@@ -80,7 +80,7 @@ mod tests {
 
     use super::*;
 
-    /// The only thread of this runtime must go on while a response is built.
+    /// The only thread of this runtime must keep running while a response is built.
     #[tokio::test]
     async fn responses_are_built_outside_the_runtime() {
         let limit = Duration::from_secs(60);

@@ -45,7 +45,7 @@ impl Write for Revoke {
     }
 }
 
-/// Renews leases. A renewal changes nothing in the table, so it may be repeated.
+/// Renews leases. A renewal changes nothing in the table, so it is idempotent.
 pub(super) struct KeepAlive;
 
 impl Method for KeepAlive {

@@ -11,10 +11,10 @@ pub const REQUEST_MAX_BYTES: usize = 1 << 20;
 /// Maximum size of a request for a health check or for reflection.
 pub const QUERY_MAX_BYTES: usize = 4 << 10;
 /// Maximum size of a response. It is the default limit of gRPC clients.
-pub const ANSWER_MAX_BYTES: usize = 4 << 20;
+pub const RESPONSE_MAX_BYTES: usize = 4 << 20;
 /// Maximum size of the response to a batch. The largest possible one has about 25 MB: 1024 new allocations with 64 GPUs
 /// each, and 240 existing ones with as many ports and labels as possible.
-pub const BATCH_ANSWER_MAX_BYTES: usize = 32 << 20;
+pub const BATCH_RESPONSE_MAX_BYTES: usize = 32 << 20;
 /// Maximum number of concurrent calls on a node. Further calls are refused with `OVERLOADED`.
 pub const CALLS_IN_FLIGHT_MAX: usize = 16_384;
 /// Additional capacity for calls with [`Priority::Urgent`](portwarden_proto::methods::Priority).

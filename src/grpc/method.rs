@@ -196,7 +196,7 @@ impl<W: Write> Method for WriteMethod<W> {
     type Response = W::Response;
     type Parsed = Command;
     const METHOD: methods::Method<W::Request, W::Response> = {
-        assert!(W::METHOD.info.writes(), "the dispatcher would repeat this write");
+        assert!(W::METHOD.info.writes(), "the dispatcher would retry this write");
         W::METHOD
     };
 

@@ -4,8 +4,8 @@
 //! this view under its revision, and the later pages come from it. A view is dropped in three
 //! cases, and the next page then fails with `PAGE_EXPIRED`:
 //!
-//! - nothing has used it for [`VIEW_IDLE_MAX`]
-//! - its listing had its last page [`VIEW_ENDED_MAX`] ago
+//! - nothing has used it for [`VIEW_IDLE_TTL`]
+//! - its listing had its last page [`VIEW_ENDED_TTL`] ago
 //! - more than [`VIEWS_MAX`] views would be cached, and its caller has the most of them
 //!
 //! Views must be dropped because they keep all data in memory that changes after them.
@@ -35,11 +35,11 @@ pub const SCAN_MAX: usize = 20_000;
 /// Maximum number of cached views.
 pub const VIEWS_MAX: usize = 64;
 /// How long an unfinished listing may pause between two pages.
-pub const VIEW_IDLE_MAX: Duration = Duration::from_secs(120);
+pub const VIEW_IDLE_TTL: Duration = Duration::from_secs(120);
 /// How long a view is kept after the last page, for a client that requests this page again.
-pub const VIEW_ENDED_MAX: Duration = Duration::from_secs(10);
+pub const VIEW_ENDED_TTL: Duration = Duration::from_secs(10);
 /// How often expired views are removed.
-pub const VIEWS_EXPIRE_EVERY: Duration = Duration::from_secs(5);
+pub const VIEW_EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The cached views: first those of finished listings, then the others, most recently used last.
 #[derive(Default)]
@@ -76,14 +76,14 @@ impl Views {
             let oldest = self.cached.iter().position(is_of_largest);
             drop(BackgroundDrop::from(oldest.and_then(|at| self.cached.remove(at))));
         }
-        self.cached.push_back(CachedView::new(view.clone(), caller, VIEW_IDLE_MAX));
+        self.cached.push_back(CachedView::new(view.clone(), caller, VIEW_IDLE_TTL));
         !mem::replace(&mut self.is_expiry_running, true)
     }
 
     /// Returns the view of a revision and extends its time.
     pub fn find(&mut self, revision: Revision, caller: Option<&str>) -> Option<State> {
         let CachedView { view, .. } = self.cached.remove(self.position(revision, caller)?)?;
-        self.cached.push_back(CachedView::new(view.clone(), caller, VIEW_IDLE_MAX));
+        self.cached.push_back(CachedView::new(view.clone(), caller, VIEW_IDLE_TTL));
         Some(view)
     }
 
@@ -92,7 +92,7 @@ impl Views {
     pub fn end(&mut self, revision: Revision, caller: Option<&str>) {
         let ended = self.position(revision, caller).and_then(|at| self.cached.remove(at));
         if let Some(CachedView { view, .. }) = ended {
-            self.cached.push_front(CachedView::new(view, caller, VIEW_ENDED_MAX));
+            self.cached.push_front(CachedView::new(view, caller, VIEW_ENDED_TTL));
         }
     }
 

@@ -31,7 +31,7 @@ use super::bodies::{CallBudget, EndingBody};
 use super::call::Call;
 use super::deadline::timeout_of;
 use super::json::{self, WebAccess};
-use super::limits::{ANSWER_MAX_BYTES, BATCH_ANSWER_MAX_BYTES, REQUEST_MAX_BYTES};
+use super::limits::{BATCH_RESPONSE_MAX_BYTES, REQUEST_MAX_BYTES, RESPONSE_MAX_BYTES};
 use super::method::Handler;
 use super::services;
 
@@ -117,7 +117,8 @@ impl Services {
         let request = request.map(|body| budget.limit(body));
         let response = match protocol {
             Protocol::Grpc => {
-                let max_bytes = if is_batch { BATCH_ANSWER_MAX_BYTES } else { ANSWER_MAX_BYTES };
+                let max_bytes =
+                    if is_batch { BATCH_RESPONSE_MAX_BYTES } else { RESPONSE_MAX_BYTES };
                 let serve = service_fn(|request: tonic::Request<Bytes>| {
                     serve(request.into_inner()).map_ok(tonic::Response::new)
                 });
@@ -157,17 +158,17 @@ impl Services {
                 let serve = service_fn(|request: tonic::Request<Bytes>| {
                     api.serve_watch(call, request.into_inner()).map_ok(tonic::Response::new)
                 });
-                grpc(BytesCodec, ANSWER_MAX_BYTES).server_streaming(serve, limited(request)).await
+                grpc(BytesCodec, RESPONSE_MAX_BYTES).server_streaming(serve, limited(request)).await
             }
             path if path == methods::SNAPSHOT.info.path => {
                 let codec = ProstCodec::<v1::SnapshotChunk, v1::SnapshotRequest>::default();
                 let serve =
                     service_fn(async |_| api.serve_backup(call).await.map(tonic::Response::new));
-                grpc(codec, ANSWER_MAX_BYTES).server_streaming(serve, limited(request)).await
+                grpc(codec, RESPONSE_MAX_BYTES).server_streaming(serve, limited(request)).await
             }
             path if path.starts_with("/grpc.") => {
                 let Ok(response) = self.standard.clone().oneshot(request).await;
-                let ended = api.clone().stream_ended(call.identity.clone());
+                let ended = api.clone().wait_for_stream_end(call.identity.clone());
                 response.map(|body| Body::new(EndingBody::new(body, ended)))
             }
             path => return Err(Status::unimplemented(format!("there is no method {path}"))),
@@ -176,8 +177,8 @@ impl Services {
     }
 }
 
-fn grpc<C: Codec>(codec: C, answer_max_bytes: usize) -> Grpc<C> {
+fn grpc<C: Codec>(codec: C, response_max_bytes: usize) -> Grpc<C> {
     Grpc::new(codec)
         .max_decoding_message_size(REQUEST_MAX_BYTES)
-        .max_encoding_message_size(answer_max_bytes)
+        .max_encoding_message_size(response_max_bytes)
 }

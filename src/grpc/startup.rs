@@ -45,19 +45,19 @@ use tracing::{error, info, warn};
 use super::api::{Api, Context};
 use super::authentication::token_of;
 use super::bodies::{CallBudget, ResponsePermits};
-use super::deadline::TIMEOUT_DEFAULT;
+use super::deadline::DEFAULT_TIMEOUT;
 use super::json::WebAccess;
 use super::server::{Readiness, serve};
 use super::services;
 use super::telemetry::describe_metrics;
 
 /// How long a stopping server waits for its open calls.
-const DRAIN_MAX: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the readiness of the node is checked.
-const READINESS_EVERY: Duration = Duration::from_millis(200);
+const READINESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Pause between two attempts to create the first access token.
-const BOOTSTRAP_PAUSE: Duration = Duration::from_secs(5);
+/// Delay between two attempts to create the first access token.
+const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Maximum number of client connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
@@ -66,7 +66,7 @@ const BACKLOG: u32 = 1024;
 ///
 /// The socket for clients does not listen until the server can serve them. Otherwise the kernel
 /// would accept connections and buffer requests. The server would then execute a request seconds
-/// after its client repeated it at another node, possibly even after the client released the
+/// after its client retried it at another node, possibly even after the client released the
 /// result.
 pub struct Listeners {
     pub clients: TcpSocket,
@@ -219,7 +219,7 @@ impl Server {
         });
         let readiness_task =
             tokio::spawn(publish_readiness(node.clone(), readiness, stopped(stopping)));
-        let progress_task = tokio::spawn(api.clone().prove_freshness());
+        let progress_task = tokio::spawn(api.clone().send_watch_progress());
         Server { node, api, stop, tasks: vec![served, readiness_task, progress_task] }
     }
 
@@ -242,7 +242,7 @@ impl Server {
         let path = methods::TOKEN_BOOTSTRAP.info.path;
         let Some(handler) = services::handler(path) else { return };
         loop {
-            let context = Context::unchecked(Instant::now() + TIMEOUT_DEFAULT);
+            let context = Context::unchecked(Instant::now() + DEFAULT_TIMEOUT);
             let answer = match handler.parse(request.clone()) {
                 Ok(call) => {
                     self.api.dispatch(handler.method, request.clone(), &*call, &context).await
@@ -259,7 +259,7 @@ impl Server {
                     warn!(why = status.message(), "cannot create the first access token yet");
                 }
             }
-            sleep(BOOTSTRAP_PAUSE).await;
+            sleep(BOOTSTRAP_RETRY_DELAY).await;
         }
     }
 
@@ -268,7 +268,7 @@ impl Server {
         self.node.hand_over().await;
         let _ = self.stop.send(true);
         self.api.end_streams();
-        let deadline = Instant::now() + DRAIN_MAX;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         for mut task in self.tasks {
             if timeout_at(deadline, &mut task).await.is_err() {
                 task.abort();
@@ -287,7 +287,7 @@ impl Server {
     }
 }
 
-/// Waits until a node has found or begun its cluster, and returns the settings for [`Server::start`]. See [`formation`].
+/// Waits until a node has found or bootstrapped its cluster, and returns the settings for [`Server::start`]. See [`formation`].
 /// In the meantime, only the listeners for other nodes and for HTTP respond.
 pub async fn find_cluster(
     config: NodeConfig,
@@ -312,7 +312,7 @@ pub async fn find_cluster(
     let found = formation::find_cluster(config, seeds, peers, client_port, tls.clone()).await;
     let _ = stop.send(true);
     if let Some(health) = health {
-        let _ = timeout_at(Instant::now() + DRAIN_MAX, health).await;
+        let _ = timeout_at(Instant::now() + DRAIN_TIMEOUT, health).await;
     }
     found
 }
@@ -333,7 +333,7 @@ async fn stopped(mut stopping: watch::Receiver<bool>) {
 /// when the server stops.
 async fn publish_readiness(node: Node, readiness: Readiness, stopped: impl Future<Output = ()>) {
     let follow = async {
-        let mut every = interval(READINESS_EVERY);
+        let mut every = interval(READINESS_INTERVAL);
         loop {
             every.tick().await;
             readiness.set(node.is_ready()).await;

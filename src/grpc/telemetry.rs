@@ -56,13 +56,13 @@ struct Denials {
 
 /// Maximum number of messages about denied calls in one period.
 const DENIALS_LOGGED_MAX: u32 = 20;
-const DENIALS_PERIOD: Duration = Duration::from_secs(10);
+const DENIALS_INTERVAL: Duration = Duration::from_secs(10);
 
 impl DenialLog {
     /// Counts a denied call. If it may be logged, returns the number of calls before it that were not.
     fn count(&self, now: Instant) -> Option<u64> {
         let mut denials = guard(&self.0);
-        if denials.period_began.is_none_or(|began| now - began >= DENIALS_PERIOD) {
+        if denials.period_began.is_none_or(|began| now - began >= DENIALS_INTERVAL) {
             denials.period_began = Some(now);
             denials.logged = 0;
         }

@@ -26,7 +26,7 @@ use super::api::{Api, Context};
 use super::authentication::Identity;
 use super::call::Call;
 use super::dispatch::Attempt;
-use super::limits::{ANSWER_MAX_BYTES, CALLS_IN_FLIGHT_MAX, URGENT_CALLS_MAX};
+use super::limits::{CALLS_IN_FLIGHT_MAX, RESPONSE_MAX_BYTES, URGENT_CALLS_MAX};
 use super::method::{Failure, Method as _, ParsedCall};
 use super::pagination::{PAGE_SIZE_MAX, PAGE_SOFT_BYTES, SCAN_MAX, fill, page_size};
 use super::testing::{TestNode, claim, count, first_commands, request, spec};
@@ -556,7 +556,7 @@ async fn explanation_size_is_limited() {
     let request = v1::ExplainRequest { claims, read: None };
     let answer = call(&node.api, methods::EXPLAIN, request).await.unwrap();
     let bytes = answer.encoded_len();
-    assert!(bytes < ANSWER_MAX_BYTES, "{bytes}");
+    assert!(bytes < RESPONSE_MAX_BYTES, "{bytes}");
     assert_eq!(answer.claims.len(), limits::CLAIMS_MAX);
     assert_eq!(answer.claims[0].workers.len(), limits::EXPLAINED_WORKERS_MAX);
     assert_eq!(
@@ -735,7 +735,7 @@ async fn listing_keeps_its_revision_until_the_view_expires() {
 /// A cached view keeps old data in memory, so it must expire even if no other listing follows.
 #[tokio::test(start_paused = true)]
 async fn views_of_finished_and_abandoned_listings_expire() {
-    use super::pagination::{VIEW_ENDED_MAX, VIEW_IDLE_MAX, VIEWS_EXPIRE_EVERY};
+    use super::pagination::{VIEW_ENDED_TTL, VIEW_EXPIRY_INTERVAL, VIEW_IDLE_TTL};
     let api = api().await;
     for name in ["b", "c", "d"] {
         call(&api, methods::ALLOCATE, allocate(name)).await.unwrap();
@@ -746,27 +746,27 @@ async fn views_of_finished_and_abandoned_listings_expire() {
     let kept = || api.views().count();
 
     let token = begin().await;
-    sleep(VIEW_IDLE_MAX - little).await;
+    sleep(VIEW_IDLE_TTL - little).await;
     assert_eq!(kept(), 1);
-    sleep(VIEWS_EXPIRE_EVERY + little).await;
+    sleep(VIEW_EXPIRY_INTERVAL + little).await;
     assert_eq!(kept(), 0, "the listing was abandoned");
     assert_eq!(ask(&token).await.unwrap_err().code(), Code::Aborted);
 
     let token = begin().await;
     ask(&token).await.unwrap();
-    sleep(VIEW_ENDED_MAX - little).await;
+    sleep(VIEW_ENDED_TTL - little).await;
     ask(&token).await.expect("the last page can be requested again");
-    sleep(VIEW_ENDED_MAX + VIEWS_EXPIRE_EVERY).await;
+    sleep(VIEW_ENDED_TTL + VIEW_EXPIRY_INTERVAL).await;
     assert_eq!(kept(), 0, "the listing has ended");
 
     let (one, other) = (begin().await, begin().await);
     ask(&one).await.unwrap();
-    sleep(VIEW_ENDED_MAX / 2).await;
+    sleep(VIEW_ENDED_TTL / 2).await;
     ask(&other).await.expect("another listing uses the same view");
     let later = begin().await;
-    sleep(VIEW_ENDED_MAX + VIEWS_EXPIRE_EVERY).await;
+    sleep(VIEW_ENDED_TTL + VIEW_EXPIRY_INTERVAL).await;
     ask(&later).await.expect("a new listing extends the time of the view");
-    sleep(VIEW_ENDED_MAX + VIEWS_EXPIRE_EVERY).await;
+    sleep(VIEW_ENDED_TTL + VIEW_EXPIRY_INTERVAL).await;
     assert_eq!(kept(), 0);
 }
 

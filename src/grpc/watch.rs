@@ -3,7 +3,7 @@
 //! A node serves watches from its local view of the table. To prove that the view is current, the
 //! node asks the leader for the newest revision when a watch starts, and every few seconds for all
 //! watches. It waits until its view has reached this revision, and then sends it in a progress
-//! message. If a node cannot do this for [`UNPROVEN_MAX`], it ends its watches, and each client
+//! message. If a node cannot do this for [`PROOF_TIMEOUT`], it ends its watches, and each client
 //! continues at another node after the last revision that it received.
 
 use std::convert::Infallible;
@@ -33,13 +33,13 @@ use super::filter::Filter;
 use super::{convert, errors};
 
 /// Time between two progress messages.
-const PROGRESS_EVERY: Duration = Duration::from_secs(3);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// A node ends its watches if it cannot reach the leader for this long.
-const UNPROVEN_MAX: Duration = Duration::from_secs(10);
-/// Pause after a failed request for the newest revision.
-const PROOF_PAUSE: Duration = Duration::from_millis(100);
+const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay after a failed request for the newest revision.
+const PROOF_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A watch ends if its client reads nothing for this long.
-const SEND_MAX: Duration = Duration::from_secs(30);
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// A message ends once it is this large. An event has at most about 1.6 MiB, and a response 4 MiB.
 const MESSAGE_SOFT_BYTES: usize = 256 << 10;
 /// Size of the tag and the length in front of an event.
@@ -145,11 +145,11 @@ impl Watcher {
         metrics::gauge!("portwarden_watchers").increment(1);
         let end = tokio::select! {
             end = self.follow() => end.err(),
-            why = api.stream_ended(identity) => Some(why),
+            why = api.wait_for_stream_end(identity) => Some(why),
             () = out.closed() => None,
         };
         if let Some(status) = end {
-            let _ = timeout(SEND_MAX, out.send(Err(status))).await; // the client may have disconnected
+            let _ = timeout(SEND_TIMEOUT, out.send(Err(status))).await; // the client may have disconnected
         }
         metrics::gauge!("portwarden_watchers").decrement(1);
     }
@@ -201,7 +201,7 @@ impl Watcher {
             let (message, next) = match is_large {
                 false => make(),
                 true => {
-                    let turn = self.api.inner.builders.turn(Instant::now() + SEND_MAX).await;
+                    let turn = self.api.inner.builders.turn(Instant::now() + SEND_TIMEOUT).await;
                     turn.map_err(errors::call)?.run(make).await.map_err(errors::call)?
                 }
             };
@@ -214,7 +214,7 @@ impl Watcher {
     }
 
     async fn send(&self, message: Bytes) -> Result<(), Status> {
-        match timeout(SEND_MAX, self.out.send(Ok(message))).await {
+        match timeout(SEND_TIMEOUT, self.out.send(Ok(message))).await {
             Ok(_) => Ok(()), // `run` notices a disconnected client
             Err(_) => Err(slow()),
         }
@@ -306,14 +306,14 @@ async fn send_progress<F: Future<Output = Result<Revision, Status>>>(
     mut newest: impl FnMut(Deadline) -> F,
 ) {
     loop {
-        sleep(PROGRESS_EVERY).await;
+        sleep(PROGRESS_INTERVAL).await;
         if hub.watchers() == 0 {
             continue;
         }
-        let deadline = Instant::now() + UNPROVEN_MAX;
+        let deadline = Instant::now() + PROOF_TIMEOUT;
         let proven = loop {
             match newest(deadline).await {
-                Err(_) if Instant::now() < deadline => sleep(PROOF_PAUSE).await,
+                Err(_) if Instant::now() < deadline => sleep(PROOF_RETRY_DELAY).await,
                 proven => break proven,
             }
         };
@@ -329,7 +329,7 @@ async fn send_progress<F: Future<Output = Result<Revision, Status>>>(
 
 impl Api {
     /// Sends progress messages to all watches until this node stops.
-    pub(super) async fn prove_freshness(self) {
+    pub(super) async fn send_watch_progress(self) {
         let prove = send_progress(self.inner.node.hub(), |deadline| self.latest_revision(deadline));
         tokio::select! {
             () = prove => {}
@@ -449,7 +449,10 @@ mod tests {
         fail(100_000);
         assert_eq!(watcher.next().await.map(drop), Err(WatchEnd::Unproven));
         let after = before.elapsed();
-        assert!((UNPROVEN_MAX..UNPROVEN_MAX + 2 * PROGRESS_EVERY).contains(&after), "{after:?}");
+        assert!(
+            (PROOF_TIMEOUT..PROOF_TIMEOUT + 2 * PROGRESS_INTERVAL).contains(&after),
+            "{after:?}"
+        );
         proving.abort();
     }
 }

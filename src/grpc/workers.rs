@@ -108,8 +108,8 @@ fn is_about_ports(ports: &[u32], gpus: &[u32]) -> Result<bool, Status> {
     Ok(gpus.is_empty())
 }
 
-/// Reports a sample of an agent. The sample itself does not change the table, so it may be
-/// repeated.
+/// Reports a sample of an agent. The sample itself does not change the table, so the method is
+/// idempotent.
 pub(super) struct Report;
 
 impl Method for Report {

@@ -14,23 +14,23 @@ use portwarden_identity::Role;
 use super::v1::batch_command::Command;
 use super::v1::*;
 
-/// The effect of a repeated request, which decides how clients and nodes treat an attempt with an
+/// The effect of a retry, which decides how clients and nodes treat an attempt with an
 /// uncertain outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// The method changes nothing, or a repeat has no second effect.
+    /// The method changes nothing, or a retry has no second effect.
     Read,
-    /// A change guarded by a token or id that is never reused, so a repeat is safe. If the cluster
-    /// refuses the repeat because of the token or the name, nothing can still happen. Other
+    /// A change guarded by a token or id that is never reused, so a retry is safe. If the cluster
+    /// refuses the retry because of the token or the name, nothing can still happen. Other
     /// refusals prove nothing.
     Fenced,
     /// A change that expires if its caller never receives the response, as a lease does. The client
-    /// repeats it, and a refusal is final: the caller then holds nothing.
+    /// retries it, and a refusal is final: the caller then holds nothing.
     Expiring,
-    /// A change that is safe to repeat. A refused repeat does not show whether an earlier attempt
+    /// An idempotent change. A refused retry does not show whether an earlier attempt
     /// succeeded.
-    Repeatable,
-    /// A change that must not be repeated.
+    Idempotent,
+    /// A change that is not idempotent, and so is never retried.
     Once,
 }
 
@@ -55,7 +55,7 @@ pub struct MethodInfo {
 }
 
 impl MethodInfo {
-    /// Returns true if an attempt can change the table. Nodes never repeat such an attempt after an
+    /// Returns true if an attempt can change the table. Nodes never retry such an attempt after an
     /// uncertain outcome.
     pub const fn writes(self) -> bool {
         !matches!(self.effect, Effect::Read)
@@ -98,30 +98,30 @@ macro_rules! methods {
 }
 
 methods! {
-    ALLOCATE: Repeatable, Normal, Scheduler, "Allocator/Allocate", AllocateRequest => AllocateResponse;
+    ALLOCATE: Idempotent, Normal, Scheduler, "Allocator/Allocate", AllocateRequest => AllocateResponse;
     CONFIRM: Fenced, Urgent, Scheduler, "Allocator/Confirm", ConfirmRequest => ConfirmResponse;
     ATTACH: Fenced, Urgent, Scheduler, "Allocator/Attach", AttachRequest => AttachResponse;
     RELEASE: Fenced, Urgent, Scheduler, "Allocator/Release", ReleaseRequest => ReleaseResponse;
-    // The first attempt may have reclaimed the allocation, so that the repeat finds none.
-    REPORT_CONFLICT: Repeatable, Urgent, Scheduler, "Allocator/ReportConflict",
+    // The first attempt may have reclaimed the allocation, so that the retry finds none.
+    REPORT_CONFLICT: Idempotent, Urgent, Scheduler, "Allocator/ReportConflict",
         ReportConflictRequest => ReportConflictResponse;
     GET: Read, Normal, Reader, "Allocator/Get", GetRequest => GetResponse;
     LIST: Read, Normal, Reader, "Allocator/List", ListRequest => ListResponse;
     WATCH: Read, Normal, Reader, "Allocator/Watch", WatchRequest => WatchResponse;
     EXPLAIN: Read, Normal, Reader, "Allocator/Explain", ExplainRequest => ExplainResponse;
-    // A batch is urgent if one of its commands is. The client repeats commands, not batches.
+    // A batch is urgent if one of its commands is. The client retries commands, not batches.
     BATCH: Once, Normal, Scheduler, "Allocator/Batch", BatchRequest => BatchResponse;
 
-    WORKER_REGISTER: Repeatable, Normal, Agent, "Workers/Register", RegisterRequest => WorkerResponse;
-    WORKER_UPDATE: Repeatable, Normal, Agent, "Workers/Update", UpdateRequest => WorkerResponse;
-    WORKER_SET_PHASE: Repeatable, Normal, Operator, "Workers/SetPhase", SetPhaseRequest => WorkerResponse;
-    WORKER_VERIFY: Repeatable, Normal, Operator, "Workers/Verify", VerifyRequest => WorkerResponse;
-    WORKER_REMOVE: Repeatable, Normal, Operator, "Workers/Remove", RemoveRequest => RemoveResponse;
+    WORKER_REGISTER: Idempotent, Normal, Agent, "Workers/Register", RegisterRequest => WorkerResponse;
+    WORKER_UPDATE: Idempotent, Normal, Agent, "Workers/Update", UpdateRequest => WorkerResponse;
+    WORKER_SET_PHASE: Idempotent, Normal, Operator, "Workers/SetPhase", SetPhaseRequest => WorkerResponse;
+    WORKER_VERIFY: Idempotent, Normal, Operator, "Workers/Verify", VerifyRequest => WorkerResponse;
+    WORKER_REMOVE: Idempotent, Normal, Operator, "Workers/Remove", RemoveRequest => RemoveResponse;
     WORKER_GET: Read, Normal, Reader, "Workers/Get", GetWorkerRequest => WorkerResponse;
     WORKER_LIST: Read, Normal, Reader, "Workers/List", ListWorkersRequest => ListWorkersResponse;
-    WORKER_QUARANTINE: Repeatable, Normal, Operator, "Workers/Quarantine",
+    WORKER_QUARANTINE: Idempotent, Normal, Operator, "Workers/Quarantine",
         QuarantineRequest => WorkerResponse;
-    WORKER_LIFT_QUARANTINE: Repeatable, Normal, Operator, "Workers/LiftQuarantine",
+    WORKER_LIFT_QUARANTINE: Idempotent, Normal, Operator, "Workers/LiftQuarantine",
         LiftQuarantineRequest => WorkerResponse;
     // Samples are not stored in the table, and the leader counts each one once. A worker whose
     // agent does not report in time becomes `LOST`.
@@ -136,25 +136,25 @@ methods! {
 
     STATUS: Read, Normal, Reader, "Cluster/Status", StatusRequest => StatusResponse;
     MEMBERS: Read, Normal, Reader, "Cluster/ListMembers", ListMembersRequest => ListMembersResponse;
-    MEMBER_ADD: Repeatable, Normal, Admin, "Cluster/AddMember", AddMemberRequest => ListMembersResponse;
-    MEMBER_PROMOTE: Repeatable, Normal, Admin, "Cluster/PromoteMember",
+    MEMBER_ADD: Idempotent, Normal, Admin, "Cluster/AddMember", AddMemberRequest => ListMembersResponse;
+    MEMBER_PROMOTE: Idempotent, Normal, Admin, "Cluster/PromoteMember",
         MemberRequest => ListMembersResponse;
-    MEMBER_REMOVE: Repeatable, Normal, Admin, "Cluster/RemoveMember",
+    MEMBER_REMOVE: Idempotent, Normal, Admin, "Cluster/RemoveMember",
         RemoveMemberRequest => ListMembersResponse;
-    TRANSFER_LEADER: Repeatable, Normal, Admin, "Cluster/TransferLeader",
+    TRANSFER_LEADER: Idempotent, Normal, Admin, "Cluster/TransferLeader",
         MemberRequest => ListMembersResponse;
-    SET_FEATURE_LEVEL: Repeatable, Normal, Admin, "Cluster/SetFeatureLevel",
+    SET_FEATURE_LEVEL: Idempotent, Normal, Admin, "Cluster/SetFeatureLevel",
         SetFeatureLevelRequest => SetFeatureLevelResponse;
-    SET_SIZING: Repeatable, Normal, Admin, "Cluster/SetSizing", SetSizingRequest => Sizing;
+    SET_SIZING: Idempotent, Normal, Admin, "Cluster/SetSizing", SetSizingRequest => Sizing;
     SNAPSHOT: Read, Normal, Admin, "Cluster/Snapshot", SnapshotRequest => SnapshotChunk;
-    // The cluster stores no certificates, so a repeat has no second effect.
+    // The cluster stores no certificates, so a retry has no second effect.
     ISSUE_CERTIFICATES: Read, Normal, Join, "Cluster/IssueCertificates",
         IssueCertificatesRequest => IssueCertificatesResponse;
 
-    TOKEN_CREATE: Repeatable, Normal, Admin, "Tokens/Create", CreateTokenRequest => CreateTokenResponse;
-    TOKEN_BOOTSTRAP: Repeatable, Normal, Bootstrap, "Tokens/Bootstrap",
+    TOKEN_CREATE: Idempotent, Normal, Admin, "Tokens/Create", CreateTokenRequest => CreateTokenResponse;
+    TOKEN_BOOTSTRAP: Idempotent, Normal, Bootstrap, "Tokens/Bootstrap",
         BootstrapTokenRequest => CreateTokenResponse;
-    TOKEN_REVOKE: Repeatable, Urgent, Admin, "Tokens/Revoke", RevokeTokenRequest => RevokeTokenResponse;
+    TOKEN_REVOKE: Idempotent, Urgent, Admin, "Tokens/Revoke", RevokeTokenRequest => RevokeTokenResponse;
     TOKEN_LIST: Read, Normal, Admin, "Tokens/List", ListTokensRequest => ListTokensResponse;
 }
 
@@ -173,10 +173,10 @@ pub const NEWEST_REVISION: Method<super::peer::RevisionRequest, super::peer::Rev
 /// [`ALLOCATE`] with `dry_run`.
 pub const DRY_RUN: Method<AllocateRequest, AllocateResponse> = ALLOCATE.variant(Effect::Read);
 
-/// [`RELEASE`] with `force`. By the time of a repeat, the name may have a new holder.
+/// [`RELEASE`] with `force`. By the time of a retry, the name may have a new holder.
 pub const FORCE_RELEASE: Method<ReleaseRequest, ReleaseResponse> = RELEASE.variant(Effect::Once);
 
-/// [`WORKER_REMOVE`] with `force`. By the time of a repeat, a new worker with this name may have
+/// [`WORKER_REMOVE`] with `force`. By the time of a retry, a new worker with this name may have
 /// allocations.
 pub const FORCE_WORKER_REMOVE: Method<RemoveRequest, RemoveResponse> =
     WORKER_REMOVE.variant(Effect::Once);

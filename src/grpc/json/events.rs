@@ -26,11 +26,11 @@ use super::error_response::error_json;
 use super::messages::{self, convert};
 use crate::api::Api;
 use crate::call::Call;
-use crate::deadline::TIMEOUT_MAX;
+use crate::deadline::LONGEST_TIMEOUT;
 use crate::errors;
 
 /// The node sends a comment after this time without an event, so that proxies do not close the connection.
-const COMMENT_AFTER: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves a watch. The query has the fields of the request.
 pub async fn watch(
@@ -44,7 +44,7 @@ pub async fn watch(
         let api = api.clone();
         async move {
             let response = response?;
-            let (bytes, deadline) = (response.len(), Instant::now() + TIMEOUT_MAX);
+            let (bytes, deadline) = (response.len(), Instant::now() + LONGEST_TIMEOUT);
             let events = convert(&api, bytes, deadline, move || events_of(response));
             events.await.map_err(errors::call)?
         }
@@ -56,7 +56,7 @@ pub async fn watch(
         let events = events.unwrap_or_else(|status| vec![end(&status)]);
         stream::iter(events.into_iter().map(Ok::<_, Infallible>))
     });
-    let events = Sse::new(events).keep_alive(KeepAlive::new().interval(COMMENT_AFTER));
+    let events = Sse::new(events).keep_alive(KeepAlive::new().interval(KEEPALIVE_INTERVAL));
     Ok(events.into_response().map(Body::new))
 }
 

@@ -39,7 +39,7 @@ use self::messages::{JSON, convert};
 use super::api::Api;
 use super::bodies::RequestBody;
 use super::call::Call;
-use super::deadline::TIMEOUT_MAX;
+use super::deadline::LONGEST_TIMEOUT;
 use super::limits::REQUEST_MAX_BYTES;
 use super::{errors, services};
 
@@ -133,7 +133,7 @@ fn convert_timeout(headers: &mut HeaderMap) -> Result<(), Status> {
         return Err(Status::invalid_argument(why));
     };
     // gRPC allows fewer digits. The node shortens longer timeouts anyway.
-    let ms = ms.min(TIMEOUT_MAX.as_millis());
+    let ms = ms.min(LONGEST_TIMEOUT.as_millis());
     if let Ok(timeout) = HeaderValue::try_from(format!("{ms}m")) {
         headers.insert(GRPC_TIMEOUT, timeout);
     }
@@ -151,7 +151,7 @@ pub(super) async fn unary<F: Future<Output = Result<Bytes, Status>>>(
     let response = serve(read_request(api, path, call, body).await?).await?;
     // The request is done, so an error must not suggest that it had no effect.
     let failed = || errors::outcome_unknown("the response was not converted to JSON in time");
-    let (bytes, deadline) = (response.len(), Instant::now() + TIMEOUT_MAX);
+    let (bytes, deadline) = (response.len(), Instant::now() + LONGEST_TIMEOUT);
     let json = convert(api, bytes, deadline, move || messages::decode_response(path, &response));
     let json = json.await.ok().flatten().ok_or_else(failed)?;
     let mut response = http::Response::new(Body::new(axum::body::Body::from(json)));
