@@ -1,13 +1,12 @@
 //! The settings with which a node starts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use portwarden_raft::NodeId;
 use portwarden_table::Sizing;
-
-use super::formation::Seeds;
 
 /// The settings of one node.
 #[derive(Debug, Clone)]
@@ -51,6 +50,21 @@ impl ClusterStart {
             ClusterStart::Create(nodes) => nodes.clone(),
             ClusterStart::Join(_) | ClusterStart::Find(_) | ClusterStart::Resume => BTreeMap::new(),
         }
+    }
+}
+
+/// The flags `--join` and `--expect`, which are the same on all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Seeds {
+    /// The peer addresses of the first nodes.
+    pub addresses: BTreeSet<String>,
+    /// The number of nodes that bootstrap a cluster together.
+    pub expected: usize,
+}
+
+impl std::fmt::Display for Seeds {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "--join {} --expect {}", self.addresses.iter().join(","), self.expected)
     }
 }
 

@@ -1,25 +1,12 @@
 //! The rules by which a node without an id finds or bootstraps its cluster. They have no I/O, so the tests can explore
 //! many orders of events. [`super`] explains why the rules are safe.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
 use portwarden_storage::Proposal;
 
-/// The flags `--join` and `--expect`, which are the same on all nodes.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Seeds {
-    /// The peer addresses of the first nodes.
-    pub addresses: BTreeSet<String>,
-    /// The number of nodes that bootstrap a cluster together.
-    pub expected: usize,
-}
-
-impl std::fmt::Display for Seeds {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "--join {} --expect {}", self.addresses.iter().join(","), self.expected)
-    }
-}
+use crate::config::Seeds;
 
 /// The state of a node, as it reports it to the others.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

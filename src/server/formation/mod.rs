@@ -52,10 +52,10 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info, warn};
 
-pub use self::decision::Seeds;
 use self::decision::{NodeState, Report, Reports, Step, after_accepting, before_accepting};
 use self::peer_service::WaitingNode;
 use super::bootstrap::{Joined, try_to_join};
+pub use super::config::Seeds;
 use super::{ClusterStart, NodeConfig, NodeId, StartError};
 
 /// Delay between two rounds of probes.

@@ -10,8 +10,8 @@ use portwarden_storage::Proposal;
 use portwarden_table::FEATURE_LEVEL;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::decision::Seeds;
 use crate::bootstrap::listed;
+use crate::config::Seeds;
 
 /// The state that the node reports. Clones share the proposal.
 #[derive(Debug, Clone)]

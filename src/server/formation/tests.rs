@@ -7,7 +7,8 @@ use portwarden_storage::Proposal;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::decision::{NodeState, Report, Reports, Seeds, Step, after_accepting, before_accepting};
+use super::decision::{NodeState, Report, Reports, Step, after_accepting, before_accepting};
+use crate::config::Seeds;
 
 const ADDRESSES: [&str; 3] = ["a:1", "b:1", "c:1"];
 
