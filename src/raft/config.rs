@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use openraft::{Config, SnapshotPolicy};
 
-/// Maximum size of a message between members, in bytes: the largest log entry, with 8 MiB foreverything around it.
+/// Maximum size of a message between members, in bytes: the largest log entry, with 8 MiB for everything around it.
 pub const PEER_MESSAGE_MAX_BYTES: usize = portwarden_storage::ENTRY_MAX_BYTES + (8 << 20);
 /// Maximum size of a request without log entries, in bytes. The request of a client, which a node can forward, has at
 /// most 1 MiB.

@@ -1,7 +1,7 @@
 //! The watch hub of a node. It sends the changes that the node applies to all watchers, and keeps recent changes.
 //!
 //! After each applied command, the hub receives the events. Once the table with these events is visible to readers, the
-//! hub puts them into one [`Batch`] and queues it forevery watcher. The first batch after a quiet time is sent at once.
+//! hub puts them into one [`Batch`] and queues it for every watcher. The first batch after a quiet time is sent at once.
 //! After that there is at most one batch per [`BATCH_INTERVAL`], because a message costs more than the events in it.
 //!
 //! A watcher [subscribes](Hub::subscribe) with a first revision. It receives the retained events from that revision on,

@@ -13,7 +13,7 @@
 //!   cluster begins to use TLS, its first leader reads these names.
 //! - Leadership is transferred only to a live voter that has the whole log. From the start of the transfer until
 //!   another node leads, openraft's leader refuses writes.
-//! - If a change may or may not be in the log, the result is [`CallError::Unknown`], as forevery write. Each change is
+//! - If a change may or may not be in the log, the result is [`CallError::Unknown`], as for every write. Each change is
 //!   idempotent: a change that is already done succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -270,7 +270,7 @@ impl TimerQueue {
         *self = TimerQueue { leader_term, lifecycle, workers_seen, ..TimerQueue::default() };
     }
 
-    /// Starts the timers foreverything in the table for which no event has arrived in this term.
+    /// Starts the timers for everything in the table for which no event has arrived in this term.
     pub fn catch_up(&mut self, state: &State) {
         for lease in state.leases_after(None) {
             if !self.deadlines.contains_key(&Key::Lease(lease.id)) {

@@ -363,7 +363,7 @@ impl WorkerHistory {
         self.gpus.clear();
     }
 
-    /// Compares a sample with the table, and returns the commands foreverything that it completes the proof for.
+    /// Compares a sample with the table, and returns the commands for everything that it completes the proof for.
     fn count(&mut self, context: SampleContext<'_>) -> Vec<Command> {
         let SampleContext { worker, sample, under, .. } = context;
         let mut commands = self.count_gone(context);
