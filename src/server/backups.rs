@@ -202,7 +202,10 @@ mod tests {
             .unwrap();
         std::fs::write(dir.path().join("notes"), "").unwrap();
         for revision in 1..=4 {
-            let restore = portwarden_table::StateBuilder::new(1, Revision(revision));
+            let restore = portwarden_table::StateBuilder::new(
+                portwarden_table::FEATURE_LEVEL,
+                Revision(revision),
+            );
             table.state = restore.finish().unwrap();
             let path = write_one(dir.path(), &table, "c").unwrap();
             let read = portwarden_raft::Backup::read(&path).unwrap();

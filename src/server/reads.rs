@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     fn at(revision: u64) -> State {
-        StateBuilder::new(1, Revision(revision)).finish().unwrap()
+        StateBuilder::new(portwarden_table::FEATURE_LEVEL, Revision(revision)).finish().unwrap()
     }
 
     #[tokio::test]

@@ -500,7 +500,9 @@ mod tests {
     }
 
     fn at(revision: u64) -> State {
-        portwarden_table::StateBuilder::new(1, Revision(revision)).finish().unwrap()
+        portwarden_table::StateBuilder::new(portwarden_table::FEATURE_LEVEL, Revision(revision))
+            .finish()
+            .unwrap()
     }
 
     /// Publishes a revision, and sends the events at once.

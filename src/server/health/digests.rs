@@ -263,7 +263,9 @@ mod tests {
     use super::*;
 
     fn state(revision: u64) -> State {
-        portwarden_table::StateBuilder::new(1, Revision(revision)).finish().unwrap()
+        portwarden_table::StateBuilder::new(portwarden_table::FEATURE_LEVEL, Revision(revision))
+            .finish()
+            .unwrap()
     }
 
     fn taken(entry: u64, revision: u64) -> Taken {
