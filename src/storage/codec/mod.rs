@@ -41,6 +41,7 @@ use portwarden_identity::Principal;
 use portwarden_table::{Command, Millis};
 
 pub use self::metadata::{Ballot, Member, MembershipRecord, Position, SnapshotHead};
+pub use self::mirror::Callers;
 pub use self::state::{StateDecoder, encode_state};
 pub use self::value::CodecError;
 use self::value::{Kind, decode, encode, encode_at_least};
@@ -67,10 +68,6 @@ struct BatchParts {
     callers: Callers,
     payload: Bytes,
 }
-
-/// The callers of the commands in a batch, in the same order: each with the number of its commands. `None` stands for the
-/// leader itself, or for a caller without an identity. Commands beyond the list have no caller.
-pub type Callers = Vec<(u32, Option<Arc<Principal>>)>;
 
 impl Batch {
     /// Encodes commands without callers. `at` is the wall-clock time of the leader when it proposed the

@@ -160,10 +160,12 @@ impl<'a> From<&'a portwarden_identity::Principal> for Principal<'a> {
     }
 }
 
+/// The callers of the commands in a batch, in the same order: each with the number of its commands. `None` stands for the
+/// leader itself, or for a caller without an identity. Commands beyond the list have no caller.
+pub type Callers = Vec<(u32, Option<Arc<portwarden_identity::Principal>>)>;
+
 /// Restores the callers of a batch.
-pub fn restore_callers(
-    callers: Vec<(u32, Option<Principal<'_>>)>,
-) -> Result<Vec<(u32, Option<Arc<portwarden_identity::Principal>>)>, String> {
+pub fn restore_callers(callers: Vec<(u32, Option<Principal<'_>>)>) -> Result<Callers, String> {
     let restored =
         each(callers, |(count, caller)| Ok((count, optional(caller, Principal::restore)?)));
     restored.map_err(String::from)

@@ -14,7 +14,7 @@ mod log;
 mod snapshot;
 mod worker;
 
-pub use self::command::restore_callers;
+pub use self::command::{Callers, restore_callers};
 pub use self::log::{Commands, Payload};
 pub use self::snapshot::{
     PartialState, Record, SnapshotHead, records_after, records_before, records_of, take_record,
