@@ -23,6 +23,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command as Program;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context as TaskContext, Poll};
 use std::time::Duration;
@@ -31,6 +32,7 @@ use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt as _};
+use portwarden_cli::bench::callers::Turns;
 use portwarden_cli::bench::claim;
 use portwarden_cli::bench::load::{Caller, Done};
 use portwarden_client::batch::{Answer, Command as CommandKind, release};
@@ -179,7 +181,9 @@ impl Table {
                 ..WorkerSpec::default()
             };
             let name = worker(number).parse()?;
-            apply(&mut state, &Origin::default(), &Command::RegisterWorker { name, spec });
+            let register = Command::RegisterWorker { name, spec };
+            let (applied, _) = apply(&mut state, &Origin::default(), &register);
+            anyhow::ensure!(applied.outcome.is_ok(), "{:?}", applied.outcome);
         }
         Ok(Table(Arc::new(Mutex::new(state))))
     }
@@ -300,8 +304,8 @@ fn log(queues: Vec<WriteQueue>) -> WriteQueue {
     log
 }
 
-#[derive(Clone)]
 /// The gRPC service of one program.
+#[derive(Clone)]
 struct Bare {
     /// The queue for writes that the first program forwards to this one.
     disk: WriteQueue,
@@ -435,6 +439,7 @@ impl StreamingService<Write> for Follower {
 /// The three running programs.
 pub struct BareCluster {
     leader: String,
+    rounds: AtomicU32,
     _nodes: Vec<Process>,
 }
 
@@ -453,7 +458,7 @@ impl BareCluster {
             let log = dir.join(format!("bare-{at}.log"));
             nodes.push(Process::start(end_with_parent(&mut command, Signal::KILL), &log)?);
         }
-        let three = BareCluster { leader: address(0), _nodes: nodes };
+        let three = BareCluster { leader: address(0), rounds: AtomicU32::new(0), _nodes: nodes };
         for _ in 0..100 {
             if three.callers("call", 1)?.remove(0).call().await.is_ok() {
                 return Ok(three);
@@ -473,9 +478,13 @@ impl BareCluster {
             _ => (2, (clients / 2).min(BATCH_COMMANDS_MAX as u32)),
         };
         let channels: Vec<Channel> = (0..connections).map(|_| channel(&endpoint, None)).collect();
+        // Callers of an earlier round may still hold their names.
+        let round = self.rounds.fetch_add(1, Ordering::Relaxed);
         let caller = |i: u32| -> Box<dyn Caller> {
             let channel = channels[i as usize % channels.len()].clone();
-            Box::new(Calls { channel, path, commands: commands(i, each).into() })
+            let claim = |j| claim(&format!("bench-{round:08}-{i}-{j}"), &worker(j % WORKERS), 1);
+            let (claims, turns) = ((0..each).map(claim).collect(), Turns::new([].into(), 0));
+            Box::new(Calls { channel, path, claims, turns, is_holding: false })
         };
         Ok((0..clients / each).map(caller).collect())
     }
@@ -485,32 +494,35 @@ fn worker(number: u32) -> String {
     format!("bench-01234567-w{number}")
 }
 
-/// The allocations of a caller and their releases, which are the same commands that portwarden's callers send.
-fn commands(caller: u32, count: u32) -> [Vec<BatchCommand>; 2] {
-    let name = |i| format!("bench-01234567-{caller}-{i}");
-    let allocate = |i| {
-        let claims = vec![claim(&name(i), &worker(i % WORKERS), 1)];
-        let request = v1::AllocateRequest { claims, dry_run: false };
-        BatchCommand { command: Some(CommandKind::Allocate(request)) }
-    };
-    let release = |i| BatchCommand { command: Some(release(&name(i), TOKEN)) };
-    [(0..count).map(allocate).collect(), (0..count).map(release).collect()]
-}
-
+/// Allocates its claims with one request, and releases them with the next. portwarden's callers send the same commands.
 struct Calls {
     channel: Channel,
     path: &'static str,
-    /// The commands of the requests, which are sent in turns.
-    commands: VecDeque<Vec<BatchCommand>>,
+    claims: Vec<v1::Claim>,
+    turns: Turns,
+    is_holding: bool,
 }
 
 #[tonic::async_trait]
 impl Caller for Calls {
     async fn call(&mut self) -> Result<Done, String> {
-        self.commands.rotate_left(1);
-        let request = BatchRequest { commands: self.commands[0].clone() };
+        let command = |claim: &v1::Claim| {
+            let command = match self.is_holding {
+                true => release(&claim.name, TOKEN),
+                false => CommandKind::Allocate(v1::AllocateRequest {
+                    claims: vec![claim.clone()],
+                    dry_run: false,
+                }),
+            };
+            BatchCommand { command: Some(command) }
+        };
+        let request = BatchRequest { commands: self.claims.iter().map(command).collect() };
         let response = call::<_, BatchResponse>(&self.channel, self.path, request).await;
         let operations = response.map_err(|status| status.to_string())?.results.len() as u64;
+        self.is_holding = !self.is_holding;
+        if self.is_holding {
+            self.turns.place(&mut self.claims);
+        }
         Ok(Done { kind: "call", operations, ports: 0 })
     }
 }

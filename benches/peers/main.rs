@@ -20,12 +20,15 @@ mod runner;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Parser;
-use portwarden_cli::bench::load::{self, Caller, Report};
+use portwarden_cli::bench::load::{self, Caller, Done, Report};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
 
 use self::bare::BareCluster;
 use self::etcd::Etcd;
@@ -40,11 +43,14 @@ struct Args {
     /// Run 3 rounds of 3 s instead of 5 rounds of 10 s
     #[arg(long)]
     quick: bool,
+    /// Only check that every workload works, with a few calls of each; the figures mean nothing
+    #[arg(long, conflicts_with_all = ["quick", "growth"])]
+    check: bool,
     /// Output format of the result on stdout
     #[arg(short, long, default_value = "table", value_parser = ["table", "json"])]
     output: String,
     /// The portwarden binary to measure
-    #[arg(long, default_value = "target/shipped/portwarden")]
+    #[arg(long, default_value = "target/release/portwarden")]
     binary: PathBuf,
     /// Parent of the new directory for data and logs, which are then kept [default: /var/tmp, and data and logs are
     /// removed unless the run fails]
@@ -67,6 +73,16 @@ struct Args {
 }
 
 impl Args {
+    fn effort(&self) -> Effort {
+        let (rounds, seconds, workers, failovers) = match (self.check, self.quick) {
+            // The second round and failover find names and uids that cannot be used again.
+            (true, _) => (2, None, 100, 2),
+            (_, true) => (3, Some(3), 1000, 5),
+            _ => (5, Some(10), 1000, 15),
+        };
+        Effort { rounds, seconds, workers, failovers }
+    }
+
     fn wants(&self, name: &str) -> bool {
         self.only.as_ref().is_none_or(|only| name.contains(only))
     }
@@ -84,6 +100,18 @@ impl Args {
     }
 }
 
+/// The size of a run.
+struct Effort {
+    rounds: u32,
+    /// The duration of each workload in a round. `None`: [`CHECK_CALLS`] calls for each caller.
+    seconds: Option<u64>,
+    workers: u32,
+    failovers: u32,
+}
+
+/// With three calls, a caller allocates, releases, and allocates again.
+const CHECK_CALLS: u32 = 3;
+const WARM_UP: Duration = Duration::from_secs(1);
 /// Pause after each workload, in which the disk writes the remaining data.
 const REST: Duration = Duration::from_millis(500);
 
@@ -245,16 +273,16 @@ async fn asked_to_end() -> anyhow::Result<&'static str> {
 }
 
 async fn measure(args: &Args, dir: &Path) -> anyhow::Result<()> {
-    let (rounds, seconds) = if args.quick { (3, 3) } else { (5, 10) };
     if args.growth {
         return grow(args, dir).await;
     }
+    let Effort { rounds, seconds, workers, failovers } = args.effort();
     let workloads = args.workloads();
-    let mut results = Results::begin(rounds, seconds);
+    let mut results = Results::begin(rounds, seconds.unwrap_or(0));
     for version in versions()? {
         results.machine += &format!(", {version}");
     }
-    let ours = Ours::start(&args.binary, dir).await?;
+    let ours = Ours::start(&args.binary, dir, workers).await?;
     let etcd = Etcd::start(dir).await?;
     let postgres = Postgres::start(dir).await?;
     let bare = BareCluster::start(dir).await?;
@@ -274,10 +302,17 @@ async fn measure(args: &Args, dir: &Path) -> anyhow::Result<()> {
                 "bare" => (bare.callers(name, *clients)?, None),
                 _ => postgres.callers(name, *clients).await?,
             };
-            let over = tokio::time::sleep(Duration::from_secs(seconds));
-            let report = load::drive(*name, callers, Duration::from_secs(1), over).await?;
+            let report = match seconds {
+                Some(seconds) => {
+                    let over = async { sleep(Duration::from_secs(seconds)).await };
+                    load::drive(*name, callers, WARM_UP, over).await?
+                }
+                None => check(name, callers).await?,
+            };
             ours.clean_up(label).await?;
-            tokio::time::sleep(REST).await;
+            if !args.check {
+                sleep(REST).await;
+            }
             eprintln!(
                 "round {}/{rounds} {system:>10} {name:<9} {clients:>4} clients {:>9.0}/s p50 {:.2} ms p99 {:.2} ms{}",
                 round + 1,
@@ -294,11 +329,12 @@ async fn measure(args: &Args, dir: &Path) -> anyhow::Result<()> {
         results.rows.push(Summary::of(system, name, *clients, what, &reports));
     }
     if args.only.is_none() {
-        let times = if args.quick { 5 } else { 15 };
         let mut etcd = etcd;
-        results.leader_move = failover::move_leader(&ours, times).await?;
-        results.failover_ms = failover::measure_both(&ours, &mut etcd, times, Loss::Killed).await?;
-        results.stopped_ms = failover::measure_both(&ours, &mut etcd, 3, Loss::Stopped).await?;
+        results.leader_move = failover::move_leader(&ours, failovers).await?;
+        results.failover_ms =
+            failover::measure_both(&ours, &mut etcd, failovers, Loss::Killed).await?;
+        results.stopped_ms =
+            failover::measure_both(&ours, &mut etcd, failovers.min(3), Loss::Stopped).await?;
     }
     results.finish();
     if let Some(plots) = &args.plots {
@@ -309,6 +345,29 @@ async fn measure(args: &Args, dir: &Path) -> anyhow::Result<()> {
         _ => println!("{}", results.text()),
     }
     valid(&results)
+}
+
+/// Runs the callers until they have made [`CHECK_CALLS`] calls on average, however long that takes.
+async fn check(name: &str, callers: Vec<Box<dyn Caller>>) -> anyhow::Result<Report> {
+    struct Counted(Box<dyn Caller>, Arc<Semaphore>);
+
+    #[tonic::async_trait]
+    impl Caller for Counted {
+        async fn call(&mut self) -> Result<Done, String> {
+            let done = self.0.call().await;
+            self.1.add_permits(1);
+            done
+        }
+    }
+
+    let (calls, wanted) = (Arc::new(Semaphore::new(0)), CHECK_CALLS * callers.len() as u32);
+    let counted = |caller| -> Box<dyn Caller> { Box::new(Counted(caller, calls.clone())) };
+    let over = async {
+        // Calls before the start of the measurement are not in the report.
+        calls.forget_permits(usize::MAX);
+        drop(calls.acquire_many(wanted).await);
+    };
+    load::drive(name, callers.into_iter().map(counted).collect(), Duration::ZERO, over).await
 }
 
 /// The versions of etcd and PostgreSQL. The kernel's version is part of `machine`.
@@ -337,7 +396,7 @@ const LEASES: usize = 10_000;
 const PARTS: [&str; 5] = ["stages", "leases", "watchers", "overload", "table"];
 
 async fn grow(args: &Args, dir: &Path) -> anyhow::Result<()> {
-    let ours = Ours::start(&args.binary, dir).await?;
+    let ours = Ours::start(&args.binary, dir, args.effort().workers).await?;
     let sizes = if args.quick { &SIZES[..2] } else { &SIZES[..] };
     let growth = growth::measure(&ours, LEASES, sizes, |part| args.wants(part)).await?;
     println!("{}", serde_json::to_string_pretty(&growth)?);

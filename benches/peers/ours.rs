@@ -18,6 +18,8 @@ use super::runner::{Node, PEER_PORT, http_get, loopback_addresses, metric};
 pub struct Ours {
     binary: PathBuf,
     dir: PathBuf,
+    /// The number of workers that a workload registers.
+    workers: u32,
     nodes: Mutex<Vec<Node>>,
 }
 
@@ -50,9 +52,9 @@ impl Leftovers {
 }
 
 impl Ours {
-    pub async fn start(binary: &Path, dir: &Path) -> anyhow::Result<Ours> {
+    pub async fn start(binary: &Path, dir: &Path, workers: u32) -> anyhow::Result<Ours> {
         let nodes = Mutex::new(Node::new_cluster(&loopback_addresses()[..3], PEER_PORT, dir));
-        let ours = Ours { binary: binary.to_path_buf(), dir: dir.to_path_buf(), nodes };
+        let ours = Ours { binary: binary.to_path_buf(), dir: dir.to_path_buf(), workers, nodes };
         (0..3).try_for_each(|at| ours.start_node(at))?;
         ours.healthy().await?;
         Ok(ours)
@@ -220,7 +222,7 @@ impl Ours {
             seconds: 0,
             hot: name.starts_with("hot"),
             spread: !name.starts_with("hot"),
-            workers: 1000,
+            workers: self.workers,
             by_label: name == "select",
             gang: match name {
                 "gang8" => 8,

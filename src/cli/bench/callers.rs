@@ -23,9 +23,10 @@ impl Turns {
         Turns { workers, next: first }
     }
 
-    fn place(&mut self, claims: &mut [v1::Claim]) {
+    pub fn place(&mut self, claims: &mut [v1::Claim]) {
         for claim in claims {
-            claim.uid = format!("{}/{}", claim.name, self.next);
+            let random = claim.uid.split_once('/').map_or(&*claim.uid, |(random, _)| random);
+            claim.uid = format!("{random}/{}", self.next);
             if let Some(worker) = self.workers.get(self.next % self.workers.len().max(1)) {
                 claim.placement = Some(v1::claim::Placement::Worker(worker.clone()));
             }

@@ -23,6 +23,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use portwarden_client::{Client, ClientError, Options, batch};
 use portwarden_proto::v1;
 use tokio::time::sleep;
+use uuid::Uuid;
 
 use self::callers::{BatchReads, Batches, Pairs, Reads, Turns};
 use self::load::{Caller, Report};
@@ -349,13 +350,13 @@ pub async fn register(
     Ok(stream::iter(names).map(register).buffer_unordered(AT_ONCE).try_collect().await?)
 }
 
-/// Creates a claim for `count` ports. Its uid stays the same until it is granted. So after a request with unknown
-/// outcome, the next one returns the existing allocation or makes it.
+/// Creates a claim for `count` ports. Its uid is random, because the table refuses the uid of an allocation that has
+/// ended.
 pub fn claim(name: &str, worker: &str, count: u32) -> v1::Claim {
     let ports = v1::port_request::Ports::Count(count);
     v1::Claim {
         name: name.into(),
-        uid: name.into(),
+        uid: format!("{:x}", Uuid::new_v4().as_u64_pair().1),
         placement: Some(v1::claim::Placement::Worker(worker.into())),
         ports: vec![v1::PortRequest { ports: Some(ports), ..Default::default() }],
         bound: true,
