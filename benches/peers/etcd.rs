@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use portwarden_cli::bench::load::{Caller, Done};
+use portwarden_bench::load::{Caller, Done};
 use portwarden_transport::coalesce;
 use prost::Message;
 use rustix::process::Signal;

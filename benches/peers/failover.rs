@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use portwarden_cli::bench::callers::{Pairs, Turns};
-use portwarden_cli::bench::load::Caller as _;
+use portwarden_bench::callers::{Pairs, Turns};
+use portwarden_bench::load::Caller as _;
 use portwarden_cli::bench::{self, spec};
 use portwarden_client::{Client, ClientError, Options};
 use portwarden_proto::v1;

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Parser;
-use portwarden_cli::bench::load::{self, Caller, Done, Report};
+use portwarden_bench::load::{self, Caller, Done, Report};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use portwarden_cli::bench::load::Caller;
+use portwarden_bench::load::Caller;
 use portwarden_cli::bench::{Args, Bench, Workload, leader_first};
 use portwarden_client::{Client, Options};
 use portwarden_proto::v1;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use portwarden_cli::bench::load::Report;
+use portwarden_bench::load::Report;
 use serde::Serialize;
 
 use super::failover::LeaderMove;

@@ -20,6 +20,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::routing::get;
 use axum::serve::{ListenerExt as _, TapIo};
+use futures::future::LocalBoxFuture;
 use futures::{Stream, StreamExt as _};
 use metrics::gauge;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
@@ -168,32 +169,39 @@ impl Server {
     ///
     /// The node may still be waiting for its cluster at this point. [`Server::enter_cluster`] waits
     /// for that.
-    pub async fn start(config: NodeConfig, listeners: Listeners) -> Result<Server, StartError> {
-        let metrics = recorder();
-        let Listeners { clients, peers, http: http_listener, tls, web } = listeners;
-        let server_tls = tls.as_ref().map(|tls| tls.server.clone());
-        let data_dir = config.data_dir.clone();
-        let node = Node::start(config, peers, tls).await?;
-        let clients = listen_for_clients(clients).map_err(StartError::Listen)?;
-        let clients = tcp_incoming(clients, Kind::Client, server_tls.clone());
-        let mut server = Server::of(node, web, clients).await;
-        if server_tls.is_some() {
-            let secret = bootstrap_secret(&data_dir)?;
-            let _ = server.api.inner.bootstrap_secret.set(Sha256::digest(secret).into());
-        }
-        if let Some(listener) = http_listener {
-            let app = http(server.node.clone(), metrics, server_tls.clone());
-            let app = app.into_make_service_with_connect_info::<connections::ConnectInfo>();
-            let stopped = stopped(server.stop.subscribe());
-            let listener = HttpListener::over(listener, server_tls);
-            let served = axum::serve(listener, app).with_graceful_shutdown(stopped);
-            server.tasks.push(tokio::spawn(async move {
-                if let Err(e) = served.await {
-                    error!("the HTTP listener failed: {e}");
-                }
-            }));
-        }
-        Ok(server)
+    ///
+    /// The future is boxed so that the services are compiled in this crate (docs/decisions/0020-workspace.md).
+    pub fn start(
+        config: NodeConfig,
+        listeners: Listeners,
+    ) -> LocalBoxFuture<'static, Result<Server, StartError>> {
+        Box::pin(async move {
+            let metrics = recorder();
+            let Listeners { clients, peers, http: http_listener, tls, web } = listeners;
+            let server_tls = tls.as_ref().map(|tls| tls.server.clone());
+            let data_dir = config.data_dir.clone();
+            let node = Node::start(config, peers, tls).await?;
+            let clients = listen_for_clients(clients).map_err(StartError::Listen)?;
+            let clients = tcp_incoming(clients, Kind::Client, server_tls.clone());
+            let mut server = Server::of(node, web, clients).await;
+            if server_tls.is_some() {
+                let secret = bootstrap_secret(&data_dir)?;
+                let _ = server.api.inner.bootstrap_secret.set(Sha256::digest(secret).into());
+            }
+            if let Some(listener) = http_listener {
+                let app = http(server.node.clone(), metrics, server_tls.clone());
+                let app = app.into_make_service_with_connect_info::<connections::ConnectInfo>();
+                let stopped = stopped(server.stop.subscribe());
+                let listener = HttpListener::over(listener, server_tls);
+                let served = axum::serve(listener, app).with_graceful_shutdown(stopped);
+                server.tasks.push(tokio::spawn(async move {
+                    if let Err(e) = served.await {
+                        error!("the HTTP listener failed: {e}");
+                    }
+                }));
+            }
+            Ok(server)
+        })
     }
 
     /// Like [`Server::start`], for a node that is already running and any stream of client

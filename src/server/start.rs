@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use futures::Stream;
+use futures::future::LocalBoxFuture;
 use openraft::Config;
 use openraft::async_runtime::watch::WatchReceiver;
 use portwarden_net::connections::{Kind, tcp_incoming};
@@ -38,19 +39,23 @@ use super::{backups, bootstrap, compaction, moves, observers, proposer, reads, t
 impl Node {
     /// Opens the data directory, serves peers on `listener`, and starts the background tasks. Call
     /// [`Node::enter_cluster`] next.
-    pub async fn start(
+    ///
+    /// The future is boxed so that the node's tasks are compiled in this crate (docs/decisions/0020-workspace.md).
+    pub fn start(
         config: NodeConfig,
         listener: TcpListener,
         tls: Option<NodeTls>,
-    ) -> Result<Node, StartError> {
-        let data = DataDir::open(&config.data_dir, config.id)?;
-        let server = tls.as_ref().map(|tls| tls.server.clone());
-        let incoming = tcp_incoming(listener, Kind::Peer, server.clone());
-        let node = Node::start_with(config, data, incoming, Dial::tcp(tls)).await?;
-        if let Some(tls) = server {
-            let _ = node.inner.tls.set(tls);
-        }
-        Ok(node)
+    ) -> LocalBoxFuture<'static, Result<Node, StartError>> {
+        Box::pin(async move {
+            let data = DataDir::open(&config.data_dir, config.id)?;
+            let server = tls.as_ref().map(|tls| tls.server.clone());
+            let incoming = tcp_incoming(listener, Kind::Peer, server.clone());
+            let node = Node::start_with(config, data, incoming, Dial::tcp(tls)).await?;
+            if let Some(tls) = server {
+                let _ = node.inner.tls.set(tls);
+            }
+            Ok(node)
+        })
     }
 
     /// Like [`Node::start`], but with an open data directory, any stream of incoming connections, and any way to

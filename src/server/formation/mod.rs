@@ -38,7 +38,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fail::fail_point;
-use futures::future::join_all;
+use futures::future::{LocalBoxFuture, join_all};
 use portwarden_net::connections::{Kind, tcp_incoming};
 use portwarden_net::tls::NodeTls;
 use portwarden_proto::peer::{self, peer_server::PeerServer};
@@ -71,34 +71,36 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the settings with which the node enters its cluster, in place of [`ClusterStart::Find`]. Waits until there
 /// is one. In the meantime, the other nodes can ask for the state of this node on `listener`. If the settings have no
 /// address for clients, it gets the host of the peer address and the port `client_port`.
-pub async fn find_cluster(
+pub fn find_cluster(
     config: NodeConfig,
     seeds: &Seeds,
     listener: TcpListener,
     client_port: u16,
     tls: Option<NodeTls>,
-) -> Result<NodeConfig, StartError> {
-    let data = DataDir::open(&config.data_dir, 0)?;
-    let has_taken_part = data.node_id() != 0 && !data.is_pristine()?;
-    let found = match data.proposal() {
-        // A node takes part in Raft only after all nodes have accepted the proposal.
-        Some(_) if has_taken_part => begin(&data),
-        _ => {
-            let search = Search::new(&config, seeds, &data, client_port, tls.clone());
-            let (stop, stopped) = oneshot::channel::<()>();
-            let server = tokio::spawn(serve(search.shown.clone(), listener, tls, stopped));
-            let found = search.run().await;
-            search.network.close();
-            search.joining.close();
-            let _ = stop.send(());
-            let _ = timeout(STOP_TIMEOUT, server).await;
-            found
-        }
-    };
-    data.close().await;
-    let Found { id, own_peer, entry } = found?;
-    let advertise = client_address(&config, &own_peer, client_port);
-    Ok(NodeConfig { id, entry, advertise_peer: own_peer, advertise, ..config })
+) -> LocalBoxFuture<'_, Result<NodeConfig, StartError>> {
+    Box::pin(async move {
+        let data = DataDir::open(&config.data_dir, 0)?;
+        let has_taken_part = data.node_id() != 0 && !data.is_pristine()?;
+        let found = match data.proposal() {
+            // A node takes part in Raft only after all nodes have accepted the proposal.
+            Some(_) if has_taken_part => begin(&data),
+            _ => {
+                let search = Search::new(&config, seeds, &data, client_port, tls.clone());
+                let (stop, stopped) = oneshot::channel::<()>();
+                let server = tokio::spawn(serve(search.shown.clone(), listener, tls, stopped));
+                let found = search.run().await;
+                search.network.close();
+                search.joining.close();
+                let _ = stop.send(());
+                let _ = timeout(STOP_TIMEOUT, server).await;
+                found
+            }
+        };
+        data.close().await;
+        let Found { id, own_peer, entry } = found?;
+        let advertise = client_address(&config, &own_peer, client_port);
+        Ok(NodeConfig { id, entry, advertise_peer: own_peer, advertise, ..config })
+    })
 }
 
 /// The cluster of this node, and the node's place in it.

@@ -10,9 +10,6 @@
 //! The latency is that of a call of the client library, including its retries. `benches/peers` uses this module to
 //! compare portwarden with other systems.
 
-pub mod callers;
-pub mod load;
-
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +17,13 @@ use std::time::Duration;
 use clap::ValueEnum;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use indicatif::{ProgressBar, ProgressStyle};
+use portwarden_bench::callers::{BatchReads, Batches, Pairs, Reads, Turns};
+use portwarden_bench::load::{self, Caller, Report};
 use portwarden_client::{Client, ClientError, Options, batch};
 use portwarden_proto::v1;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use self::callers::{BatchReads, Batches, Pairs, Reads, Turns};
-use self::load::{Caller, Report};
 use super::globals::Globals;
 use super::output;
 use super::service::stop_signals;

@@ -5,8 +5,7 @@
 use std::sync::Arc;
 
 use portwarden_client::batch::{Answer, Command, release};
-use portwarden_client::{Batcher, Client};
-use portwarden_proto::v1;
+use portwarden_client::{Batcher, Client, v1};
 
 use super::load::{Caller, Done};
 
