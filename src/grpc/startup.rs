@@ -9,7 +9,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -37,7 +37,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, interval, sleep, timeout_at};
+use tokio::time::{Instant, interval, sleep, timeout, timeout_at};
 use tonic::transport::server::Connected;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
@@ -56,6 +56,7 @@ use super::telemetry::describe_metrics;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the readiness of the node is checked.
 const READINESS_INTERVAL: Duration = Duration::from_millis(200);
+const HISTOGRAM_DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay between two attempts to create the first access token.
 const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -184,6 +185,8 @@ impl Server {
             let clients = listen_for_clients(clients).map_err(StartError::Listen)?;
             let clients = tcp_incoming(clients, Kind::Client, server_tls.clone());
             let mut server = Server::of(node, web, clients).await;
+            let (drained, stopping) = (metrics.clone(), stopped(server.stop.subscribe()));
+            server.tasks.push(tokio::spawn(drain_histograms(drained, stopping)));
             if server_tls.is_some() {
                 let secret = bootstrap_secret(&data_dir)?;
                 let _ = server.api.inner.bootstrap_secret.set(Sha256::digest(secret).into());
@@ -389,7 +392,6 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
                 });
                 gauge!("portwarden_certificate_expires_timestamp_seconds").set(expires_at);
                 metrics_process::Collector::default().collect();
-                metrics.run_upkeep();
                 (StatusCode::OK, metrics.render())
             }
             false => {
@@ -415,6 +417,15 @@ async fn count_http(
     let budget = CallBudget::of(Some(&connection));
     let count = |body: Body| Body::new(budget.count_response(body, ResponsePermits::default()));
     next.run(request).await.map(count)
+}
+
+/// Counts the recorded samples into the buckets of their histograms. The recorder keeps each sample until then, so a
+/// node that nobody scrapes would otherwise grow with every request.
+async fn drain_histograms(metrics: PrometheusHandle, stopped: impl Future<Output = ()>) {
+    let mut stopped = pin!(stopped);
+    while timeout(HISTOGRAM_DRAIN_INTERVAL, &mut stopped).await.is_err() {
+        metrics.run_upkeep();
+    }
 }
 
 /// Returns the recorder of metrics for this process. All nodes in the process share it.
