@@ -63,9 +63,8 @@ impl Method for Allocate {
             let revision = view.revision.0;
             let simulation = Simulation::new(claims.clone(), node.confirm_within(), context);
             let result = turn.run(move || simulation.run(&mut view)).await;
-            let (allocations, repeated_request) = result
-                .map_err(Failure::Call)?
-                .map_err(|refusal| Failure::Status(errors::refusal(refusal)))?;
+            let (allocations, repeated_request) =
+                result.map_err(Failure::Call)?.map_err(Failure::Status)?;
             let response = v1::AllocateResponse { allocations, repeated_request, revision };
             return Ok(Encoded::new(&response));
         }
@@ -343,13 +342,14 @@ impl Simulation {
     ///
     /// New allocations have neither token nor version, because the real ones would differ. A dry run
     /// also accepts uids that have expired.
-    fn run(&self, copy: &mut State) -> Result<(Vec<v1::Allocation>, bool), Refusal> {
+    fn run(&self, copy: &mut State) -> Result<(Vec<v1::Allocation>, bool), Status> {
         copy.clear_fence();
         let command = Command::allocate(self.claims.iter().cloned(), self.confirm_within);
         let origin =
             Origin { caller: self.context.caller.principal().cloned(), ..Origin::default() };
         let (applied, _) = table::apply(copy, &origin, &command);
-        let Outcome::Allocated { allocations, repeated } = applied.outcome? else {
+        let outcome = applied.outcome.map_err(errors::refusal)?;
+        let Outcome::Allocated { allocations, repeated } = outcome else {
             return Ok((Vec::new(), false));
         };
         let shown = allocations.iter().map(|allocation| match repeated {
