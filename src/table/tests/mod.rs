@@ -1,5 +1,6 @@
 //! Tests of the table.
 //!
+//! - [`scripts`] runs scripts with each command beside its result. New rules are tested there.
 //! - [`properties`] compares the table with a simple [`model`] over random commands.
 //! - [`golden`] compares it with the recorded behavior of each feature level.
 //! - The other files each test the rules of one subject. A test creates a [`Table`], applies commands to it, and
@@ -21,15 +22,13 @@ mod life;
 mod limits_hold;
 mod lingering;
 mod model;
-mod phases;
 mod placement;
 mod properties;
 mod quarantines;
 mod reclaim;
 mod restore;
-mod sizing;
+mod scripts;
 mod snapshots;
-mod tombstones;
 mod workers;
 
 use crate::make::*;
@@ -193,33 +192,20 @@ fn lack(refusal: Refusal) -> Lack {
 
 /// Describes the result of a command in one line. The model and the table must agree on it.
 fn answer(outcome: &Result<Outcome, Refusal>) -> String {
-    let granted = |a: &Allocation| {
-        let ports: Vec<_> = a.ports.iter().map(|p| p.number).collect();
-        let gpus: Vec<_> = a.gpus.iter().map(|g| g.index).collect();
-        let lease = a.lease.map_or(String::new(), |id| format!(" lease {id}"));
-        format!(
-            "{} on {} ports {ports:?} gpus {gpus:?} token {} version {} {}{lease}",
-            a.name(),
-            a.worker,
-            a.token,
-            a.version,
-            a.phase.name()
-        )
-    };
     match outcome {
         Ok(Outcome::Worker(w)) => format!("worker {} {}", w.name, w.phase.name()),
         Ok(Outcome::WorkerRemoved { removed }) => format!("removed {removed}"),
         Ok(Outcome::Allocated { allocations, repeated }) => {
-            let all: Vec<_> = allocations.iter().map(|a| granted(a)).collect();
+            let all: Vec<_> = allocations.iter().map(|a| describe_allocation(a)).collect();
             format!("{} {}", if *repeated { "repeated" } else { "granted" }, all.join("; "))
         }
-        Ok(Outcome::Confirmed(a)) => format!("confirmed {}", granted(a)),
-        Ok(Outcome::Attached(a)) => format!("attached {}", granted(a)),
-        Ok(Outcome::Lingers(a)) => format!("lingers {}", granted(a)),
+        Ok(Outcome::Confirmed(a)) => format!("confirmed {}", describe_allocation(a)),
+        Ok(Outcome::Attached(a)) => format!("attached {}", describe_allocation(a)),
+        Ok(Outcome::Lingers(a)) => format!("lingers {}", describe_allocation(a)),
         Ok(Outcome::Lease(lease)) => format!("lease {}", lease.id),
         Ok(Outcome::LeaseEnded(lease)) => format!("ended {}", lease.is_some()),
         Ok(Outcome::Released(a)) => format!("released {}", a.is_some()),
-        Ok(Outcome::Swapped(a)) => format!("swapped {}", granted(a)),
+        Ok(Outcome::Swapped(a)) => format!("swapped {}", describe_allocation(a)),
         Ok(Outcome::Reclaimed { allocation, .. }) => format!("reclaimed {}", allocation.name()),
         Ok(Outcome::CheckpointLogged) => "noted".into(),
         Ok(Outcome::FeatureLevel(level)) => format!("level {level}"),
@@ -232,4 +218,18 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
             format!("refused {}", variant.unwrap_or_default())
         }
     }
+}
+
+fn describe_allocation(a: &Allocation) -> String {
+    let ports: Vec<_> = a.ports.iter().map(|p| p.number).collect();
+    let gpus: Vec<_> = a.gpus.iter().map(|g| g.index).collect();
+    let lease = a.lease.map_or(String::new(), |id| format!(" lease {id}"));
+    format!(
+        "{} on {} ports {ports:?} gpus {gpus:?} token {} version {} {}{lease}",
+        a.name(),
+        a.worker,
+        a.token,
+        a.version,
+        a.phase.name()
+    )
 }

@@ -1,0 +1,225 @@
+//! Runs the scripts in `scripts/`, in which each input stands beside its output (see the crate `goldenscript`).
+//!
+//! Every file in that directory is a script, and starts with an empty table. To write one, leave the output after
+//! `---` empty, run `UPDATE_GOLDENFILES=1 cargo test -p portwarden-table scripts`, and review the result.
+//!
+//! [`Line`] is the syntax. In addition:
+//!
+//! - `!` marks a command that must be refused, and `(…)` hides the output of one that only prepares the table.
+//! - The prefix `leader:` sends a command as the leader instead of an operator.
+//! - The tag `[gang]` keeps the claim of an `allocate`, and sends it together with that of the next one.
+//!
+//! Each command passes the checks of [`Table`]. It prints its outcome, and below it the revision and the events.
+
+use std::error::Error;
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use goldenscript::Context;
+
+use super::*;
+
+/// A line of a script. A command has the name of its [`Command::kind`]. A missing `token` is the current one, and a
+/// missing `version` turns the check off.
+#[derive(goldenscript::Command)]
+enum Line {
+    /// The range `service` begins at port 40000. `boot` gives the worker an agent.
+    RegisterWorker {
+        name: String,
+        #[arg(key)]
+        ports: u16,
+        #[arg(key)]
+        gpu_gib: Option<u64>,
+        #[arg(key)]
+        boot: Option<String>,
+    },
+    SetWorkerPhase(String, String),
+    VerifyWorker(String),
+    /// Without `worker`, the claim selects among all workers. `port` requests a specific port.
+    Allocate {
+        name: String,
+        #[arg(key)]
+        worker: Option<String>,
+        #[arg(key)]
+        ports: Option<u32>,
+        #[arg(key)]
+        port: Option<u16>,
+        #[arg(key)]
+        gpu_gib: Option<u64>,
+        #[arg(key)]
+        lease: Option<u64>,
+        #[arg(key)]
+        uid: Option<String>,
+    },
+    Confirm(String, #[arg(key = "token")] Option<u64>),
+    Attach {
+        name: String,
+        #[arg(key)]
+        token: Option<u64>,
+        #[arg(key, optional)]
+        version: u64,
+        #[arg(key)]
+        lease: Option<u64>,
+    },
+    /// With `force`, an operator releases the allocation for this reason.
+    Release(String, #[arg(key = "force")] Option<String>),
+    ReportConflict(String, #[arg(key = "port")] u16),
+    /// Reclaims an allocation that was not confirmed in time.
+    Reclaim(String),
+    GrantLease(#[arg(key = "ttl_ms")] u64),
+    RevokeLease(u64),
+    ExpireLease(u64),
+    SetFeatureLevel(u32),
+    SetSizing {
+        voters: u32,
+        #[arg(key)]
+        replace_after_ms: u64,
+        #[arg(key, optional)]
+        initial: bool,
+    },
+    /// Starts again with an empty table, at this feature level or else at the highest one.
+    Reset(#[arg(key = "level")] Option<u32>),
+    /// Replaces the table with the one that a restore from its backup creates.
+    Restore,
+    /// Prints the table.
+    Show,
+}
+
+#[derive(Default)]
+struct Runner {
+    table: Table,
+    /// The claims of the lines with the tag `[gang]` since the last request.
+    gang: Vec<Claim>,
+}
+
+impl goldenscript::Runner for Runner {
+    type Command = Line;
+
+    fn run(&mut self, line: &Line, context: &Context) -> Result<String, Box<dyn Error>> {
+        let by = match context.prefix.as_deref() {
+            None => Actor::Operator,
+            Some("leader") => Actor::Leader(LEADER),
+            Some(other) => return Err(format!("unknown prefix {other}").into()),
+        };
+        let state = &self.table.state;
+        let held = |name: &str| state.allocation(&instance(name));
+        let token_of = |name: &str, given: Option<u64>| {
+            given.map(Token).or(held(name).map(|held| held.token)).unwrap_or_default()
+        };
+        let command = match line {
+            Line::RegisterWorker { name, ports, gpu_gib, boot } => {
+                let spec = spec(&[("service", 40000, 39999 + ports)], gpu_gib.as_slice());
+                register(name, WorkerSpec { identity: boot.as_deref().map(booted), ..spec })
+            }
+            Line::SetWorkerPhase(name, phase) => {
+                let phase = WorkerPhase::ALL.into_iter().find(|known| known.name() == phase);
+                Command::SetWorkerPhase { name: worker(name), phase: phase.ok_or("no phase")?, by }
+            }
+            Line::VerifyWorker(name) => Command::VerifyWorker { name: worker(name), by },
+            Line::Allocate { name, worker, ports, port, gpu_gib, lease, uid } => {
+                let mut asked = match worker {
+                    Some(worker) => claim(name, worker),
+                    None => claim(name, "any").select("", Policy::Binpack),
+                };
+                asked = ports.iter().fold(asked, |asked, count| asked.count(*count));
+                asked = port.iter().fold(asked, |asked, number| asked.specific(*number));
+                asked = gpu_gib.iter().fold(asked, |asked, gib| asked.gpu_gib(1, *gib));
+                asked = uid.iter().fold(asked, |asked, uid| asked.uid(uid));
+                self.gang.push(Claim { lease: lease.map(LeaseId), ..asked });
+                if context.tags.contains("gang") {
+                    return Ok(String::new());
+                }
+                allocate(&std::mem::take(&mut self.gang))
+            }
+            Line::Confirm(name, token) => confirm(name, token_of(name, *token), 0),
+            Line::Attach { name, token, version, lease } => {
+                attach(name, token_of(name, *token), *version, lease.map(LeaseId))
+            }
+            Line::Release(name, None) => release(name, token_of(name, None)),
+            Line::Release(name, Some(reason)) => force(name, reason),
+            Line::ReportConflict(name, port) => report(name, token_of(name, None), 0, *port),
+            Line::Reclaim(name) => Command::Reclaim {
+                name: instance(name),
+                token: token_of(name, None),
+                version: held(name).map(|held| held.version).unwrap_or_default(),
+                ground: ReclaimReason::Unconfirmed,
+                under: LEADER,
+            },
+            Line::GrantLease(ttl_ms) => grant_lease(*ttl_ms),
+            Line::RevokeLease(id) => revoke(LeaseId(*id)),
+            Line::ExpireLease(id) => expire(LeaseId(*id)),
+            Line::SetFeatureLevel(level) => Command::SetFeatureLevel { level: *level },
+            Line::SetSizing { voters, replace_after_ms, initial } => {
+                let sizing = Sizing { voters: *voters, replace_after: Millis(*replace_after_ms) };
+                Command::SetSizing { sizing, initial: *initial }
+            }
+            Line::Reset(level) => {
+                self.table.state = State::at_level(level.unwrap_or(FEATURE_LEVEL));
+                return Ok(String::new());
+            }
+            Line::Restore => {
+                self.table.state = state.restored(Millis(0));
+                return Ok(String::new());
+            }
+            Line::Show => return Ok(describe_table(state)?),
+        };
+        let outcome = answer(&Ok(self.table.apply(command)?));
+        let events: Vec<_> = self.table.events.iter().map(describe_event).collect();
+        Ok(match events.is_empty() {
+            true => format!("{outcome} (no change)"),
+            false => format!("{outcome}\n  @{} {}", self.table.state.revision, events.join("; ")),
+        })
+    }
+}
+
+fn describe_event(event: &Event) -> String {
+    match event {
+        Event::Worker(worker) => format!("worker {}", worker.name),
+        Event::Allocated(held) => format!("allocated {}", held.name()),
+        Event::Changed(held) => format!("changed {}", held.name()),
+        Event::Released { allocation, why } => format!("{} {why}", allocation.name()),
+        Event::LeaseGranted(lease) => format!("lease {} granted for {}", lease.id, lease.ttl),
+        Event::LeaseEnded { lease, expired: true } => format!("lease {} expired", lease.id),
+        Event::LeaseEnded { lease, expired: false } => format!("lease {} revoked", lease.id),
+        other => format!("{other:?}"),
+    }
+}
+
+fn describe_table(state: &State) -> Result<String, std::fmt::Error> {
+    let mut text = String::new();
+    for worker in state.workers_after(None) {
+        write!(text, "worker {} {}", worker.name, worker.phase.name())?;
+        if worker.phase_before != worker.phase {
+            write!(text, ", returns to {}", worker.phase_before.name())?;
+        }
+        writeln!(text, ", {} ports free", worker.free_ports())?;
+    }
+    for lease in state.leases_after(None) {
+        writeln!(text, "lease {} has {:?}", lease.id, Vec::from_iter(lease.allocations.keys()))?;
+    }
+    for held in state.allocations_after(None).map(Arc::as_ref) {
+        write!(text, "allocation {}", describe_allocation(held))?;
+        if let Some(reason) = &held.reason {
+            write!(text, " ({reason}), confirmed: {}", held.confirmed)?;
+        }
+        writeln!(text)?;
+    }
+    for (name, Tombstone { revision, at, worker, token, why, by }) in state.tombstones() {
+        assert_eq!((*at, by), (ORIGIN.at, &None));
+        writeln!(text, "tombstone {name} on {worker} token {token} revision {revision}: {why}")?;
+    }
+    if let Some(sizing) = state.sizing() {
+        writeln!(text, "sizing {sizing}")?;
+    }
+    Ok(text)
+}
+
+#[test]
+fn scripts_have_the_recorded_output() {
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts");
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        println!("{}", path.display());
+        goldenscript::run(&mut Runner::default(), &path).unwrap();
+    }
+}
