@@ -5,6 +5,7 @@
 //! outcome is uncertain, and what a refused retry proves. The table of all methods is in
 //! [`methods`](portwarden_proto::methods).
 
+use std::pin::pin;
 use std::time::Duration;
 
 use portwarden_proto::methods::{Effect, Method, MethodInfo};
@@ -171,7 +172,7 @@ impl Client {
         // An idempotent call divides its time among the endpoints of a round, since one of them may
         // be cut off from the others.
         let time_limit = (left / rotation.untried()).min(self.shared.attempt_timeout);
-        let attempt = self.attempt(path, rotation.endpoint(), request, time_limit);
+        let attempt = pin!(self.attempt(path, rotation.endpoint(), request, time_limit));
         rotation.abort_if_silent(attempt).await
     }
 

@@ -114,7 +114,8 @@ impl EndpointRotation {
             0 => deadline,
             _ => deadline.min(Instant::now() + PROBE_TIMEOUT),
         };
-        match self.client.first_to_answer(&untried, HEDGE_DELAY, find_until).await {
+        // Probes are rare and their future is large, so the box keeps it out of the future of each call.
+        match Box::pin(self.client.first_to_answer(&untried, HEDGE_DELAY, find_until)).await {
             Ok(found) => {
                 self.list.prefer(&found);
                 self.reload();
@@ -184,7 +185,7 @@ impl EndpointRotation {
             }
             let all = self.next_endpoints(self.len());
             let deadline = Instant::now() + self.client.shared.attempt_timeout;
-            match self.client.first_to_answer(&all, PROBE_TIMEOUT, deadline).await {
+            match Box::pin(self.client.first_to_answer(&all, PROBE_TIMEOUT, deadline)).await {
                 Ok(found) if !Arc::ptr_eq(&found, self.endpoint()) => {
                     self.endpoint().record(false);
                     let silent = answered.elapsed().as_millis();

@@ -92,7 +92,8 @@ impl Api {
             Ok(Some(peer)) => {
                 let (caller, deadline) = (context.caller.principal(), context.deadline);
                 let sent = node.forward(peer, method.path, request.clone(), caller, deadline);
-                Attempt::forwarded(method, peer, sent.await)
+                // The box keeps a whole gRPC client out of the future of the calls that run here.
+                Attempt::forwarded(method, peer, Box::pin(sent).await)
             }
             Err(error) => Attempt::Done(Err(errors::call(error))),
         }

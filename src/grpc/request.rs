@@ -119,8 +119,9 @@ impl Services {
             Protocol::Grpc => {
                 let max_bytes =
                     if is_batch { BATCH_RESPONSE_MAX_BYTES } else { RESPONSE_MAX_BYTES };
+                // Without the box, each future between here and the listener would copy that of the call.
                 let serve = service_fn(|request: tonic::Request<Bytes>| {
-                    serve(request.into_inner()).map_ok(tonic::Response::new)
+                    Box::pin(serve(request.into_inner())).map_ok(tonic::Response::new)
                 });
                 grpc(BytesCodec, max_bytes).unary(serve, request).await
             }
