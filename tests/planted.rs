@@ -1,4 +1,4 @@
-//! One replica computes a different result for the same command. These tests use a planted bug to cause that.
+//! These tests use a planted bug, with which one replica computes a different result for the same command.
 
 #[allow(dead_code)] // the tests in `cluster` use the rest
 #[path = "cluster/support.rs"]

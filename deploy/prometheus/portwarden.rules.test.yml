@@ -38,7 +38,7 @@ tests:
           - exp_labels: {severity: critical, node: "1"}
             exp_annotations:
               summary: The disk of node 1 takes nothing
-              description: What was appended to its log has waited for 60 s. The others go on while they are a majority.
+              description: Entries of its log have waited 60 s for the disk. The other nodes commit while they are a majority.
   - name: nobody leads
     interval: 15s
     input_series:
@@ -144,7 +144,7 @@ tests:
           - exp_labels: {severity: warning, instance: c, job: portwarden}
             exp_annotations:
               summary: The node at c does not answer
-              description: The cluster goes on while a majority is up; one more failure may stop it.
+              description: The cluster is available while a majority is up; one more failure may stop it.
   - name: a disk is slow, and one is full
     interval: 15s
     input_series:
@@ -180,7 +180,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: A voter is gone, and no spare can replace it
-              description: The cluster goes on while a majority is up; one more failure may stop it.
+              description: The cluster is available while a majority is up; one more failure may stop it.
       - {eval_time: 30m, alertname: PortwardenVotersOverdue}
   - name: a member lags, and a replica differs
     interval: 15s
@@ -202,7 +202,7 @@ tests:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations:
               summary: A replica's table differs from the others'
-              description: It has stopped by itself. Keep its data directory, and report this.
+              description: The node has shut itself down. Keep its data directory, and report this.
   - name: the table fills up, and hosts differ from it
     interval: 15s
     input_series:
@@ -279,7 +279,7 @@ tests:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations:
               summary: A replica's table differs from the others'
-              description: It has stopped by itself. Keep its data directory, and report this.
+              description: The node has shut itself down. Keep its data directory, and report this.
       - {eval_time: 15m, alertname: PortwardenReplicasDiffer}
   - name: a node applies too slowly
     interval: 15s

@@ -35,7 +35,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The node at {{ $labels.instance }} does not answer
-          description: The cluster goes on while a majority is up; one more failure may stop it.
+          description: The cluster is available while a majority is up; one more failure may stop it.
       - alert: PortwardenLeaderChanges
         # A node that is cut off counts terms alone: half of the nodes must have seen them.
         expr: quantile by (cluster) (0.5, changes(portwarden_term[15m])) > 3
@@ -69,7 +69,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A voter is gone, and no spare can replace it
-          description: The cluster goes on while a majority is up; one more failure may stop it.
+          description: The cluster is available while a majority is up; one more failure may stop it.
       - alert: PortwardenDiskSlow
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(portwarden_log_flush_seconds_bucket[5m]))) > 0.1
         for: 5m
@@ -83,7 +83,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The disk of node {{ $labels.node }} takes nothing
-          description: What was appended to its log has waited for {{ $value }} s. The others go on while they are a majority.
+          description: Entries of its log have waited {{ $value }} s for the disk. The other nodes commit while they are a majority.
       - alert: PortwardenDiskLow
         expr: max by (cluster, node) (portwarden_low_space) == 1
         for: 1m
@@ -97,7 +97,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A replica's table differs from the others'
-          description: It has stopped by itself. Keep its data directory, and report this.
+          description: The node has shut itself down. Keep its data directory, and report this.
       - alert: PortwardenOverloaded
         expr: rate(portwarden_overloaded_total[5m]) > 0
         for: 2m

@@ -603,7 +603,7 @@ fn is_bound(members: &Membership, id: NodeId, certificate: &str) -> Result<bool,
         let why = format!(
             "the certificate {certificate} belongs to member {owner}, and node {id} calls with it: create \
              another certificate for node {id} (portwarden certs node NAME HOST), or remove member {owner} \
-             first if it is gone for good (portwarden member remove {owner})"
+             first if it is permanently gone (portwarden member remove {owner})"
         );
         return refuse(RefusalKind::SenderCertificate, why);
     }

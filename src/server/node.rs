@@ -166,7 +166,7 @@ impl Node {
         Ok(written)
     }
 
-    /// Returns the refusal of a command whose feature level the cluster has not reached. Such a command must not
+    /// Returns the refusal of a command whose feature level the cluster has not reached. The command must not
     /// enter the log, because members with an older version could not decode it.
     fn refuse_above_level(&self, command: &Command) -> Option<Written> {
         // Most commands do not need the lock of the table.

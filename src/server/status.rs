@@ -297,7 +297,9 @@ fn problems(
         if member.state == "unreachable" {
             let hint = match member.spare {
                 true => {
-                    format!("; if it is gone for good, remove it (portwarden member remove {id})")
+                    format!(
+                        "; if it is permanently gone, remove it (portwarden member remove {id})"
+                    )
                 }
                 false => String::new(),
             };

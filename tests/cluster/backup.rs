@@ -214,7 +214,7 @@ fn backups_are_written_on_schedule() {
     assert_eq!(cluster.metric(0, "portwarden_backups_total{result=\"failed\"}"), Some(0.0));
 }
 
-/// A cluster lost two of three nodes for good. `recover` creates a new cluster from the data of the third
+/// A cluster lost two of three nodes permanently. `recover` creates a new cluster from the data of the third
 /// one. It refuses to do so while the other nodes may be alive.
 #[test]
 #[ignore = "slow"]

@@ -36,7 +36,7 @@ fn lose_disk(cluster: &mut Cluster, at: usize) {
     fs::remove_dir_all(cluster.data_dir(at)).expect("the removal");
 }
 
-/// A single node grows to three voters and a spare. Then a machine is lost for good, with its disk.
+/// A single node grows to three voters and a spare. Then a machine is permanently lost, with its disk.
 #[test]
 #[ignore = "slow"]
 fn spare_replaces_a_lost_voter() {

@@ -344,7 +344,7 @@ impl Drop for Writer {
     }
 }
 
-/// A single machine becomes a fleet of four. Then a voter is lost for good, and nobody types anything.
+/// A single machine becomes a fleet of four. Then a voter is permanently lost, and nobody types anything.
 #[test]
 #[ignore = "needs root and ip"]
 fn fleet_grows_from_one_machine_and_replaces_a_lost_one() {

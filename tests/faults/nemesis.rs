@@ -368,7 +368,7 @@ fn move_leader(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, 
     Some((format!("to node {to}"), Box::new(end)))
 }
 
-/// Removes a member for good. Another one joins under a new id on the same host, and becomes a voter later.
+/// Removes a member permanently. Another one joins under a new id on the same host, and becomes a voter later.
 fn replace(rig: &mut Rig, rng: &mut StdRng, _: &Clients) -> Option<(String, End)> {
     let at = rig.running().into_iter().choose(rng)?;
     let id = rig.nodes[at].server.id;

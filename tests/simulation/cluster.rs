@@ -42,7 +42,7 @@ pub struct Settings {
     pub checkpoint_every: u64,
     pub lifecycle: Lifecycle,
     pub disk_latency: Duration,
-    /// The number of voters that the cluster keeps by itself, if it does.
+    /// The number of voters that the cluster keeps automatically, if it does.
     pub sizing: Option<Sizing>,
 }
 
@@ -130,7 +130,7 @@ impl NodeSlot {
         self.lost.as_ref().unwrap_or(&self.disk).clone()
     }
 
-    /// Whether the data of the node is lost for good.
+    /// Whether the data of the node is permanently lost.
     pub fn is_lost(&self) -> bool {
         self.state == NodeState::Gone || self.lost.is_some()
     }

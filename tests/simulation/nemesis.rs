@@ -428,7 +428,7 @@ fn lost_disk(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     Some((what, Box::new(|_| ())))
 }
 
-/// Loses a voter for good. A spare must replace it without an operator. In half of the cases, the machine starts
+/// Permanently loses a voter. A spare must replace it without an operator. In half of the cases, the machine starts
 /// again with an empty disk, and joins as a new member.
 fn lose_node(sim: &mut Sim, rng: &mut StdRng) -> Option<(String, End)> {
     let at = sim.expendable(rng).filter(|_| sim.has_spare())?;

@@ -262,7 +262,7 @@ impl Sim {
             self.sites[at].kernel.end_all();
             self.start_agent(at);
         }
-        // The cluster must reclaim leased and unconfirmed allocations by itself, and those with a liveness
+        // The cluster must reclaim leased and unconfirmed allocations automatically, and those with a liveness
         // handle on evidence.
         let sites = self.sites.iter().map(|site| (site.worker.clone(), site.agent.is_some()));
         let sites: BTreeMap<_, _> = sites.collect();

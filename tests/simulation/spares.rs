@@ -142,7 +142,7 @@ impl Sim {
         self.cluster.nodes[at].state = NodeState::Gone;
     }
 
-    /// Loses a voter for good while nothing else disturbs the cluster. If there are enough voters, another one is
+    /// Permanently loses a voter while nothing else disturbs the cluster. If there are enough voters, another one is
     /// down for a while when the first one could be replaced.
     pub fn check_spares(&mut self) -> Result<(), Failure> {
         let lost = self.expendable(&mut StdRng::seed_from_u64(self.plan.seed));

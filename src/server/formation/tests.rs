@@ -176,7 +176,7 @@ fn three_nodes_begin_one_cluster_or_say_why_not() {
         assert!(waiting.is_empty() || model.losses > 0, "seed {seed}: {model:?}");
         for at in waiting {
             match model.next_step(at, after_accepting) {
-                // The node has lost its disk, and the cluster goes on without it.
+                // The node has lost its disk, and the cluster continues without it.
                 Step::Join(_) => assert_eq!(model.clusters().len(), 1),
                 Step::Wait(reasons) => {
                     let text = reasons.join("; ");

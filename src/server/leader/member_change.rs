@@ -43,7 +43,7 @@ pub enum NotChanged {
     )]
     OtherAddress { id: NodeId, what: &'static str, held: String, given: String },
     #[error(
-        "{address} is the address of member {id}: if that member is gone for good, remove it first (portwarden member remove {id}), then start this node again; otherwise use another address"
+        "{address} is the address of member {id}: if that member is permanently gone, remove it first (portwarden member remove {id}), then start this node again; otherwise use another address"
     )]
     AddressUsed { id: NodeId, address: String },
     #[error(

@@ -127,7 +127,7 @@ impl Host {
         File::open(path).expect("the namespace is there")
     }
 
-    /// Moves the calling thread into the namespace for good. All sockets that it opens from now on belong
+    /// Moves the calling thread into the namespace permanently. All sockets that it opens from now on belong
     /// to the host.
     pub fn enter(&self) {
         let file = self.file();

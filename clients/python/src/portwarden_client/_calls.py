@@ -247,7 +247,7 @@ class Caller(Generic[E]):
         """Moves to an endpoint that answers, unless the current one has just done so.
 
         A node may accept connections and never answer. So the client first asks for the members of
-        the cluster, which every node returns by itself. After a short time without a response, it
+        the cluster, which every node answers locally. After a short time without a response, it
         also asks the next endpoint. The first response wins.
 
         Raises `NotDone` if no endpoint answers, and adds the reasons to `failures`.

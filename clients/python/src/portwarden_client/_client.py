@@ -51,7 +51,7 @@ class Client:
     """A client of one cluster. Threads can share it, and it still works after a fork.
 
     - `endpoints`: one or more nodes, as `http://host:port`, `https://host:port` or `host:port`. The
-      client finds the other nodes of the cluster by itself.
+      client finds the other nodes of the cluster automatically.
     - `ca`: the file with the certificate of the CA, for TLS.
     - `token` or `token_file`: the access token.
     - `cert` and `key`: a client certificate, instead of a token.

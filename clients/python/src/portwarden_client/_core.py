@@ -332,7 +332,7 @@ class Core(Generic[E]):
                     await self.release(held.allocation)
             await self._caller.call(calls.LEASE_REVOKE, {"id": str(lease.id)})
         except errors.PortwardenError as error:
-            log.warning("cannot end lease %d, so it expires by itself: %s", lease.id, error)
+            log.warning("cannot end lease %d, so it expires after its TTL: %s", lease.id, error)
 
     def _reset(self) -> None:
         """Begins anew in a fork, without the connections and leases of the parent process."""

@@ -56,7 +56,7 @@ class Refused(PortwardenError):
     preconditions: frozenset[str]
     """Names of the violated `Precondition`s in `errors.proto`, such as `VERSION`."""
     retry_after: float | None
-    """The cause passes by itself: try again after this number of seconds."""
+    """The error is transient: retry after this number of seconds."""
 
     def __init__(
         self,
