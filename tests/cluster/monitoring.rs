@@ -19,6 +19,8 @@ const OPERATIONS: &str = include_str!("../../docs/operations.md");
 fn families(text: &str) -> BTreeSet<String> {
     let word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     text.match_indices("portwarden_")
+        // A log filter such as `portwarden_grpc=debug` names a crate.
+        .filter(|(at, _)| !text[*at..].trim_start_matches(word).starts_with('='))
         .map(|(at, _)| text[at..].chars().take_while(|c| word(*c)).collect::<String>())
         .map(|name| {
             let suffix = ["_bucket", "_count", "_sum"].iter().find(|s| name.ends_with(**s));
