@@ -155,7 +155,7 @@ pub(super) struct SpecFlags {
         help_heading = "Advanced"
     )]
     pub reserve: Vec<parse::PortSpan>,
-    /// A GPU, such as memory=24GiB,model=RTX4090; the form is memory=SIZE[,model=M][,uuid=U][,index=I]. May be
+    /// A GPU, such as memory=24GiB,model=RTX4090; the form is `memory=SIZE[,model=M][,uuid=U][,index=I]`. May be
     /// repeated; without an index, GPUs are numbered in this order
     #[arg(long, value_name = "SPEC", value_parser = parse::gpu)]
     pub gpu: Vec<parse::GpuFlag>,
