@@ -70,7 +70,7 @@ No data is lost.")]
     TransferLeader(Id),
     /// Enable new features, after all nodes were upgraded
     #[command(after_long_help = "Examples:
-  portwarden member set-feature-level 3
+  portwarden member set-feature-level 4
 
 `portwarden status` shows the current level. A level cannot be lowered again:
 nodes with an older version can then no longer start or join.")]

@@ -21,7 +21,7 @@ use super::sizing::Sizing;
 use super::worker::{Identity, RangeSpec, Specs, Worker, WorkerPhase, WorkerSpec};
 
 /// The highest feature level that this build supports, and the level of a new table.
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
 /// The lowest feature level that this build supports, which is that of the first release.
 pub const FEATURE_LEVEL_MIN: u32 = 2;
 
