@@ -176,7 +176,8 @@ pub async fn leader_first(
 ) -> Result<Vec<String>, ClientError> {
     let status = client.status().await?;
     let leader = status.members.into_iter().find(|member| member.id == status.leader);
-    let leader = leader.filter(|member| !member.endpoint.is_empty());
+    let uses_socket = client.last_endpoint().starts_with(portwarden_client::UNIX_SCHEME);
+    let leader = leader.filter(|member| !member.endpoint.is_empty() && !uses_socket);
     let mut all: Vec<String> = leader.map(|member| member.endpoint).into_iter().collect();
     all.extend(
         endpoints

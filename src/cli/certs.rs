@@ -125,6 +125,7 @@ impl ScopeFlags {
         let scope =
             Scope { names: self.names.as_str().into(), worker: self.worker.as_str().into() };
         Principal::new(name, role, scope)
+            .and_then(Principal::for_credential)
             .map_err(|(field, value, limit)| usage(format!("--{field}: {value:?} must be {limit}")))
     }
 }

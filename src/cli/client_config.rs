@@ -1,4 +1,4 @@
-//! `client.toml`: the endpoints, the credentials and the worker that commands use if neither a flag nor an environment
+//! `client.toml`: the socket, the endpoints, the credentials and the worker that commands use if neither a flag nor an environment
 //! variable sets them.
 //!
 //! `portwarden up` writes the file, and every command that calls the cluster reads it. Commands that need no cluster, and
@@ -25,6 +25,9 @@ const HEADER: &str = "\
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClientConfig {
+    /// The Unix socket of `portwarden up`. Commands prefer it to the endpoints and the credentials.
+    pub socket: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<String>,
     pub ca: Option<PathBuf>,
     pub cert: Option<PathBuf>,
@@ -55,6 +58,18 @@ impl ClientConfig {
         Ok(ClientConfig::default())
     }
 
+    /// Returns the settings with which the administrator of a machine reaches the other machines while its socket is down.
+    /// `None` if there is no socket, or if this user cannot read the key.
+    pub fn without_socket(&self) -> Option<ClientConfig> {
+        self.socket.as_ref()?;
+        fs::File::open(self.key.as_ref()?).ok()?;
+        Some(ClientConfig { socket: None, ..self.clone() })
+    }
+
+    pub fn is_socket_down(&self) -> bool {
+        self.socket.as_ref().is_some_and(|socket| !paths::is_listening(socket))
+    }
+
     /// Reads a file that `portwarden up` has written. `None`: there is none, or somebody else has written it.
     pub fn written_by_up(path: &Path) -> Option<ClientConfig> {
         let text = fs::read_to_string(path).ok().filter(|text| text.starts_with(HEADER))?;
@@ -76,9 +91,15 @@ impl ClientConfig {
         if config.ca.is_none() && (config.cert.is_some() || config.token_file.is_some()) {
             return Err("ca: is required for cert and token_file, because it turns TLS on".into());
         }
-        let files = [&mut config.ca, &mut config.cert, &mut config.key, &mut config.token_file];
+        let files = [
+            &mut config.socket,
+            &mut config.ca,
+            &mut config.cert,
+            &mut config.key,
+            &mut config.token_file,
+        ];
         for file in files.into_iter().flatten() {
-            *file = dir.join(&*file);
+            *file = std::path::absolute(dir.join(&*file)).map_err(|error| error.to_string())?;
         }
         Ok(config)
     }

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use super::embedded::{self, NodePorts};
 use super::globals::Globals;
 use super::logging::{LogFormat, log_to_stderr};
-use super::output;
 use super::serve::until_stopped;
+use super::{output, paths};
 
 const CLIENT_PORT: u16 = 7601;
 const PEER_PORT: u16 = 7701;
@@ -46,11 +46,18 @@ pub async fn run(args: Args, _: Globals) -> anyhow::Result<ExitCode> {
     let entered = servers.iter().map(|s| s.enter_cluster());
     futures::future::try_join_all(entered).await?;
     let leader = embedded::leader(&servers).await?;
+    let ignore_config = match paths::client_configs().iter().any(|file| file.exists()) {
+        true => {
+            "\n  export PORTWARDEN_CLIENT_CONFIG=/dev/null    # client.toml names another cluster"
+        }
+        false => "",
+    };
     let text = format!(
         "{nodes} nodes are running, and node {leader} is the leader
 clients connect to 127.0.0.1:{first} to {last}; the data is in {dir}
+every user of this host can change everything; `portwarden up` identifies them
 
-Try, in another terminal:
+Try, in another terminal:{ignore_config}
   portwarden worker register gpu1 --address 127.0.0.1 --range service=40000-40063 --gpu memory=24GiB,model=RTX4090
   portwarden allocate web-1 --worker gpu1 --ports 1
   portwarden allocate qwen-1 --selector '' --ports 1 --gpus 1 --gpu-memory 1GiB

@@ -289,6 +289,10 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
             "an admin creates access tokens with `portwarden token create`, and the owner of the CA creates \
              certificates with `portwarden certs client`"
         }
+        (Code::PermissionDenied, _) if refused.status.message().starts_with("unix:") => {
+            "users change their own allocations (`portwarden list --mine`), from feature level 4 on; root and the user \
+             of `portwarden up` administer, except on a machine that has joined as a worker"
+        }
         (Code::PermissionDenied, _) => {
             "use the token or the certificate of a client whose role and scope allow this; `portwarden token \
              create --help` and `portwarden certs client --help` describe them"

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use portwarden_client::{Client, ClientTls, Options, TokenFile};
+use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME};
 use portwarden_net::host_of;
 use tokio::time::sleep;
 use tracing::warn;
@@ -23,7 +23,7 @@ const CONFIG_CHECK_EVERY: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Args)]
 pub struct Globals {
     /// Client addresses of some nodes, or one DNS name for all, separated by commas. Commands discover the other nodes,
-    /// and save their addresses [default: 127.0.0.1:7601]
+    /// and save their addresses. unix:PATH is the socket of `portwarden up` [default: that socket, or 127.0.0.1:7601]
     #[arg(
         long,
         global = true,
@@ -111,13 +111,33 @@ impl Globals {
 
     /// Reads `client.toml`, and takes each option from it that is not set yet.
     pub fn with_config(self) -> anyhow::Result<Globals> {
-        let config = ClientConfig::load(self.client_config.as_deref())?;
+        let config = self.config()?;
         Ok(self.or(config))
     }
 
+    /// Reads `client.toml`, and decides whether to use the socket of `portwarden up`.
+    fn config(&self) -> anyhow::Result<ClientConfig> {
+        let mut config = ClientConfig::load(self.client_config.as_deref())?;
+        // Any user can create a socket that this finds, so it must not get an access token.
+        let has_settings = self.client_config.is_some() || config != ClientConfig::default();
+        if !has_settings && self.endpoints.is_empty() && self.token_file.is_none() {
+            config.socket = paths::find_socket();
+        }
+        Ok(config.without_socket().filter(|_| config.is_socket_down()).unwrap_or(config))
+    }
+
     pub fn or(self, config: ClientConfig) -> Globals {
-        let ClientConfig { endpoints, ca, cert, key, token_file, worker: _ } = config;
-        let mut globals = Globals { ca: self.ca.or(ca), ..self };
+        let ClientConfig { socket, endpoints, ca, cert, key, token_file, worker: _ } = config;
+        let mut globals = self;
+        let names_node =
+            !globals.endpoints.is_empty() || globals.ca.is_some() || globals.cert.is_some();
+        if let Some(socket) = socket.filter(|_| !names_node) {
+            globals.endpoints.push(format!("{UNIX_SCHEME}{}", socket.display()));
+        }
+        if globals.uses_socket() {
+            return globals;
+        }
+        globals.ca = globals.ca.or(ca);
         if globals.endpoints.is_empty() {
             globals.endpoints = endpoints;
         }
@@ -154,7 +174,7 @@ impl Globals {
             (true, false) => Err(usage("--cert needs --key, the private key of the certificate")),
             (false, true) => Err(usage("--key needs --cert, the certificate of the key")),
             (true, true) if !ca => Err(usage("--cert needs --ca, which turns TLS on")),
-            _ if self.token_file.is_some() && !ca => {
+            _ if self.token_file.is_some() && !ca && !self.uses_socket() => {
                 Err(usage("--ca is required, because access tokens are only sent over TLS"))
             }
             _ => Ok(()),
@@ -169,7 +189,11 @@ impl Globals {
 
     /// Creates a client for a command that runs for long, and so also waits for nodes that are not up yet.
     pub fn patient_client(&self) -> anyhow::Result<Client> {
-        let globals = self.clone().with_config()?;
+        self.client_for(self.config()?)
+    }
+
+    fn client_for(&self, config: ClientConfig) -> anyhow::Result<Client> {
+        let globals = self.clone().or(config);
         // An address of this host belongs to the cluster that runs here now, or to which a port is forwarded now. A
         // command must not go to the previous one.
         let members_dir = paths::members_dir().filter(|_| !globals.has_local_endpoint());
@@ -178,20 +202,32 @@ impl Globals {
 
     /// Makes a client use the endpoints and credentials in `client.toml` after each change of the file. `portwarden up`
     /// changes it when a machine gets another address, while programs continue to run.
+    ///
+    /// While the socket is down, the client of an administrator uses the other machines.
     pub async fn follow_config(self, client: Client) {
         let load = || ClientConfig::load(self.client_config.as_deref()).ok();
-        let mut used = load();
+        // This reads the key early, because a machine can lose its data directory together with its socket.
+        let remote_of = |config: &ClientConfig| self.client_for(config.without_socket()?).ok();
+        let mut used = load().unwrap_or_default();
+        let mut remote = remote_of(&used);
+        let mut was_remote = remote.is_some() && used.is_socket_down();
         let mut reported = String::new();
         loop {
             sleep(CONFIG_CHECK_EVERY).await;
-            let current = load();
-            if current.is_none() || current == used {
+            let Some(current) = load() else { continue };
+            if current != used {
+                remote = remote_of(&current);
+            }
+            let fallback = remote.clone().filter(|_| current.is_socket_down());
+            let is_remote = fallback.is_some();
+            if current == used && is_remote == was_remote {
                 continue;
             }
-            match self.patient_client().map_err(|error| format!("{error:#}")) {
+            let new = fallback.map_or_else(|| self.client_for(current.clone()), Ok);
+            match new.map_err(|error| format!("{error:#}")) {
                 Ok(new) => {
                     client.switch_to(&new);
-                    used = current;
+                    (used, was_remote) = (current, is_remote);
                 }
                 // The certificates may come later than the file that names them.
                 Err(error) if error == reported => {}
@@ -214,11 +250,16 @@ impl Globals {
         Ok(Client::connect(self.named_endpoints(), options)?)
     }
 
+    fn uses_socket(&self) -> bool {
+        self.named_endpoints().iter().any(|endpoint| endpoint.starts_with(UNIX_SCHEME))
+    }
+
     pub fn has_local_endpoint(&self) -> bool {
-        self.named_endpoints().iter().any(|endpoint| {
-            let host = host_of(endpoint.trim_start_matches("http://"));
-            ["127.0.0.1", "::1", "localhost"].contains(&host)
-        })
+        self.uses_socket()
+            || self.named_endpoints().iter().any(|endpoint| {
+                let host = host_of(endpoint.trim_start_matches("http://"));
+                ["127.0.0.1", "::1", "localhost"].contains(&host)
+            })
     }
 
     /// The endpoints without surrounding spaces and empty items, as in `a:1, b:1,`.

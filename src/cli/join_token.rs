@@ -30,7 +30,7 @@ use tonic::Code;
 
 use super::error::{CliError, usage};
 use super::globals::Globals;
-use super::serve::UP_PORTS;
+use super::serve::{LOOPBACK, UP_PORTS};
 use super::token::Secret;
 use super::{output, parse};
 
@@ -81,6 +81,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
 async fn create(Create { ttl, file }: Create, globals: &Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let ca = client.issue_certificates(Default::default()).await?.ca;
+    let host = reachable_host(&client).await?;
     revoke_expired(&client).await?;
     let shown = file.as_deref().unwrap_or(Path::new("join.token")).display().to_string();
     let secret = Secret::new(&prefix(&fingerprint(&parse_pem(&ca)?)), file)?;
@@ -92,14 +93,27 @@ async fn create(Create { ttl, file }: Create, globals: &Globals) -> anyhow::Resu
     };
     let created = client.create_token(token.clone(), secret.hash()).await;
     secret.deliver(token, created, globals.output)?;
-    let endpoint = client.last_endpoint();
-    let host = host_of(&endpoint);
     output::note(&format!(
         "within {}, run this on the new machine, with the token in the file {shown}:\n  \
          portwarden up --address ITS_ADDRESS --join {host} --join-token-file {shown}",
         humantime::format_duration(ttl)
     ));
     Ok(())
+}
+
+/// Returns the host of the node that answers. Fails if other machines cannot reach it.
+async fn reachable_host(client: &Client) -> anyhow::Result<String> {
+    let status = client.status().await?;
+    let node = status.members.iter().find(|member| member.id == status.node);
+    match node.map(|node| host_of(&node.endpoint)) {
+        Some(host) if host != LOOPBACK => Ok(host.into()),
+        _ => Err(CliError::Precondition(
+            "other machines cannot reach this one: first run `portwarden down`, and then `portwarden up --address \
+             IP_OF_THIS_MACHINE`"
+                .into(),
+        )
+        .into()),
+    }
 }
 
 /// Deletes old join tokens, because the cluster has a limit for all access tokens.

@@ -14,12 +14,13 @@ use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
+  portwarden list --mine
   portwarden list --worker w1 --phase BOUND
   # Find the instance that has this port, on any worker
   portwarden list --port 40001
   portwarden list --phase LINGERING          # with the time and the reason
   portwarden list --selector model=qwen -o json
-  portwarden list -o wide                    # also uids, leases, callers
+  portwarden list -o wide                    # also uids, leases, labels
   # Read from any replica, after it has reached revision 120
   portwarden list --stale --min-revision 120
 
@@ -27,6 +28,9 @@ Exit code 3: the worker that --worker names does not exist.")]
 pub struct Args {
     #[command(flatten)]
     selection: Selection,
+    /// Only your own allocations
+    #[arg(long)]
+    mine: bool,
     /// Read from any replica; the result may be stale
     #[arg(long)]
     stale: bool,
@@ -78,6 +82,7 @@ impl Selection {
         self,
         client: &Client,
         read: v1::ReadOptions,
+        mine: bool,
     ) -> Result<Vec<v1::Allocation>, ClientError> {
         let phase = match self.phase {
             None => v1::Phase::Unspecified,
@@ -91,6 +96,7 @@ impl Selection {
             phase: phase.into(),
             name_prefix: self.prefix.unwrap_or_default(),
             port: self.port.unwrap_or_default(),
+            mine,
             read: Some(read),
             ..Default::default()
         };
@@ -104,7 +110,7 @@ impl Selection {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let read = v1::ReadOptions { stale: args.stale, min_revision: args.min_revision };
-    let found = args.selection.list(&globals.client()?, read).await?;
+    let found = args.selection.list(&globals.client()?, read, args.mine).await?;
     let allocations: Vec<_> = found.iter().map(output::Allocation).collect();
     let wide = globals.output == Format::Wide;
     let table = || output::allocations_list(&found, wall_clock_ms(), wide);

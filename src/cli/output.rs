@@ -105,7 +105,9 @@ pub(super) use json_objects;
 
 json_objects! {
     Allocation(a: v1::Allocation) {
-        name, uid, worker, address,
+        name, uid,
+        owner: non_empty(&a.granted_by),
+        worker, address,
         ports: a.ports.iter().map(Port).collect_vec(),
         gpus: a.gpus.iter().map(Gpu).collect_vec(),
         token, version,
@@ -209,27 +211,28 @@ pub fn allocations_table<'a>(allocations: impl IntoIterator<Item = &'a v1::Alloc
     table(&ALLOCATION_HEADER, allocations.into_iter().map(allocation_row))
 }
 
-/// Formats a list of allocations, with the time since the last change of each. Lingering allocations also show
-/// their reason. `wide` adds the uid, the lease, the labels and the callers. `now_ms` is Unix time.
+/// Formats a list of allocations, with the owner and the time since the last change of each. Lingering allocations also show
+/// their reason. `wide` adds the uid, the lease, the labels and the caller of the last change. `now_ms` is Unix time.
 pub fn allocations_list(allocations: &[v1::Allocation], now_ms: u64, wide: bool) -> String {
     let mut header = ALLOCATION_HEADER.to_vec();
-    header.push("CHANGED");
+    header.extend(["OWNER", "CHANGED"]);
     let lingers = allocations.iter().any(|a| !a.reason.is_empty());
     if lingers {
         header.push("REASON");
     }
     if wide {
-        header.extend(["UID", "LEASE", "LABELS", "GRANTED BY", "CHANGED BY"]);
+        header.extend(["UID", "LEASE", "LABELS", "CHANGED BY"]);
     }
     let rows = allocations.iter().map(|a| {
         let mut row = allocation_row(a);
+        row.push(none_as_dash(a.granted_by.clone()));
         row.push(age(now_ms.saturating_sub(a.changed_at_ms)));
         if lingers {
             row.push(none_as_dash(a.reason.clone()));
         }
         if wide {
             row.extend([a.uid.clone(), number_or_dash(a.lease), labels_text(&a.labels)]);
-            row.extend([&a.granted_by, &a.changed_by].map(|by| none_as_dash(by.clone())));
+            row.push(none_as_dash(a.changed_by.clone()));
         }
         row
     });

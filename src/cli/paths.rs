@@ -1,14 +1,22 @@
-//! The default paths of `client.toml`, of the data that `portwarden up` keeps, and of the members that clients save:
-//! system-wide for root, and below the home directory for other users.
+//! The default paths of `client.toml`, of the data and the socket of `portwarden up`, and of the members that clients
+//! save: system-wide for root, and separate for each other user.
 
-use std::env;
 use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use itertools::Itertools as _;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
 use super::error::usage;
 
 const SYSTEM_DATA: &str = "/var/lib/portwarden";
 const SYSTEM_CLIENT_CONFIG: &str = "/etc/portwarden/client.toml";
 const SYSTEM_CACHE: &str = "/var/cache";
+const SYSTEM_SOCKET_DIR: &str = "/run/portwarden";
+/// The socket of another user is in this directory with the user id as a suffix. Other users cannot enter a home
+/// directory or `XDG_RUNTIME_DIR`.
+const USER_SOCKET_DIR: &str = "/tmp/portwarden-";
+const SOCKET: &str = "portwarden.sock";
 
 pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
@@ -28,6 +36,33 @@ pub fn client_configs() -> Vec<PathBuf> {
     let own = user_dir("XDG_CONFIG_HOME", ".config").filter(|_| !is_root());
     let own = own.map(|dir| dir.join("portwarden/client.toml"));
     own.into_iter().chain([SYSTEM_CLIENT_CONFIG.into()]).collect()
+}
+
+/// The socket on which `portwarden up` listens. With `--client-config`, it is beside that file.
+pub fn socket(client_config: Option<&Path>) -> PathBuf {
+    let dir: PathBuf = match client_config {
+        Some(file) => parent(file).into(),
+        None if is_root() => SYSTEM_SOCKET_DIR.into(),
+        None => format!("{USER_SOCKET_DIR}{}", rustix::process::geteuid().as_raw()).into(),
+    };
+    dir.join(SOCKET)
+}
+
+/// Finds the socket of a running `portwarden up` without a `client.toml`: that of root, or else that of any user.
+pub fn find_socket() -> Option<PathBuf> {
+    let entries = fs::read_dir(parent(Path::new(USER_SOCKET_DIR))).into_iter().flatten().flatten();
+    let of_users = entries.map(|entry| entry.path());
+    let of_users = of_users.filter(|dir| dir.to_string_lossy().starts_with(USER_SOCKET_DIR));
+    let dirs = [SYSTEM_SOCKET_DIR.into()].into_iter().chain(of_users.sorted());
+    dirs.map(|dir| dir.join(SOCKET)).find(|socket| is_listening(socket))
+}
+
+/// Returns true if a process accepts connections at the Unix socket. This never waits for the process.
+pub fn is_listening(socket: &Path) -> bool {
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    let client = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None);
+    let connected = client.and_then(|client| connect(client, &SocketAddrUnix::new(socket)?));
+    matches!(connected, Ok(()) | Err(rustix::io::Errno::AGAIN))
 }
 
 /// The directory in which clients save the members of their clusters. `XDG_CACHE_HOME` also applies to root, so that a

@@ -57,7 +57,7 @@ pub struct Args {
         value_parser = parse::FencingToken
     )]
     token: Option<u64>,
-    /// Release it without its token, as an operator
+    /// Release it without its token, as an operator or as its Unix user
     #[arg(long, requires = "name", conflicts_with_all = SELECTION)]
     force: bool,
     /// Reason for --force; the cluster records it
@@ -117,7 +117,7 @@ async fn release_selected(
     yes: bool,
     format: Format,
 ) -> anyhow::Result<ExitCode> {
-    let found = selection.list(client, v1::ReadOptions::default()).await?;
+    let found = selection.list(client, v1::ReadOptions::default(), false).await?;
     let table = || output::allocations_list(&found, wall_clock_ms(), format == Format::Wide);
     if dry_run {
         let shown: Vec<_> = found.iter().map(output::Allocation).collect();

@@ -38,6 +38,8 @@ use super::parse;
 use super::service::{notify_ready, stop_signals};
 
 const DEFAULT_LISTEN_PEER: &str = "127.0.0.1:7701";
+/// The host of `portwarden up` without `--address`.
+pub(super) const LOOPBACK: &str = "127.0.0.1";
 /// The ports on which the node of `portwarden up` listens: for clients, for other nodes, and for HTTP.
 pub(super) const UP_PORTS: [u16; 3] = [7601, 7701, 7801];
 /// Everything at `info`, but little from openraft.
@@ -328,8 +330,7 @@ pub(super) struct UpNode<'a> {
     pub data_dir: &'a Path,
     /// The host name or IP address at which the node listens.
     pub host: &'a str,
-    /// Required unless `host` is a loopback address.
-    pub tls: Option<TlsFiles>,
+    pub tls: TlsFiles,
     /// A host of the cluster that the node joins. `None`: the node bootstraps a cluster.
     pub join: Option<&'a str>,
     /// The size that a new cluster maintains.
@@ -342,10 +343,6 @@ impl UpNode<'_> {
         let UpNode { data_dir, host, tls, join, sizing } = self;
         let [clients, peers, http] = UP_PORTS.map(|port| Some(parse::with_port(host, port)));
         let bootstraps = join.is_none() && !DataDir::has_cluster(data_dir);
-        let (ca, cert, key) = match tls {
-            Some(TlsFiles { ca, cert, key }) => (Some(ca), Some(cert), Some(key)),
-            None => (None, None, None),
-        };
         let args = Args {
             id: bootstraps.then_some(1),
             data_dir: Some(data_dir.into()),
@@ -361,13 +358,13 @@ impl UpNode<'_> {
             listen: clients,
             listen_peer: peers,
             listen_http: http,
-            ca,
-            cert,
-            key,
+            ca: Some(tls.ca),
+            cert: Some(tls.cert),
+            key: Some(tls.key),
             ..Args::default()
         };
         let settings = args.check()?;
-        let listeners = listen(&settings).await?;
+        let listeners = Listeners { is_local: host == LOOPBACK, ..listen(&settings).await? };
         let node = NodeConfig { initial_sizing: Some(sizing), ..settings.node };
         start(node, listeners).await
     }
@@ -386,6 +383,11 @@ async fn listen(settings: &Settings) -> anyhow::Result<Listeners> {
         version = env!("CARGO_PKG_VERSION"),
         "starting"
     );
+    if settings.tls.is_none() {
+        warn!(
+            "this node has no TLS: everybody who reaches it can change everything, also every local user"
+        );
+    }
     Ok(listeners)
 }
 

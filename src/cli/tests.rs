@@ -155,6 +155,16 @@ fn options_come_from_flags_then_client_toml_then_defaults() {
     // The certificate in the file is not used beside an access token.
     let token = of("--token-file t", config);
     assert_eq!((token.ca, token.cert, token.key), (Some("f.ca".into()), None, None));
+
+    // The socket needs no credentials. The others in the file are for callers that name a node.
+    let config = format!("socket = \"/s\"\n{config}");
+    for line in ["", "--token-file t", "--endpoints unix:/s"] {
+        let local = of(line, &config);
+        assert_eq!(local.endpoints, ["unix:/s"], "{line}");
+        assert_eq!((local.ca, local.cert), (None, None), "{line}");
+    }
+    assert_eq!(of("--endpoints a:1", &config).cert, Some("f.crt".into()));
+    assert_eq!(of("--cert a.crt --key a.key", &config).endpoints, ["f:1"]);
 }
 
 /// Returns the arguments that a `--config` file with this text adds to a command line, or the error.
@@ -594,7 +604,7 @@ fn json_of_an_allocation_has_the_documented_fields() {
     };
     let shown = serde_json::to_value(output::Allocation(&allocation)).unwrap();
     let expected = json!({
-        "name": "qwen-0", "uid": "u", "worker": "w1", "address": "10.0.0.1",
+        "name": "qwen-0", "uid": "u", "owner": "alice", "worker": "w1", "address": "10.0.0.1",
         "ports": [
             {"name": "http", "range": "service", "number": 40001},
             {"name": null, "range": "service", "number": 40002},
@@ -725,7 +735,7 @@ fn allocation_list_shows_age_and_reason() {
     };
     let bound = allocation("a", 1_000, "");
     let text = output::allocations_list(std::slice::from_ref(&bound), 120_000, false);
-    assert!(text.lines().next().unwrap().ends_with("VERSION  CHANGED"), "{text}");
+    assert!(text.lines().next().unwrap().ends_with("VERSION  OWNER  CHANGED"), "{text}");
     assert!(text.ends_with("119s"), "{text}");
     let lingers = allocation("b", 0, "lease 7 expired");
     let text = output::allocations_list(&[bound, lingers], 2 * 86_400_000, false);

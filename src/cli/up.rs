@@ -3,14 +3,17 @@
 //! The process contains a node and the agent of this host. They are the same as those of `serve` and `agent`. The command
 //! also writes `client.toml`, so that other commands need no flags either.
 //!
-//! The first machine bootstraps a cluster. It listens on loopback, or with `--address` on a real address with TLS
-//! (`src/server/credentials.rs`). Further machines join it with a join token (`join_token.rs`). Later starts need no flags,
+//! The first machine bootstraps a cluster. It listens on loopback, or with `--address` on a real address, and always uses
+//! TLS (`src/server/credentials.rs`). Local users connect to a Unix socket instead (`up/socket.rs`).
+//!
+//! Further machines join it with a join token (`join_token.rs`). Later starts need no flags,
 //! because the data directory has their settings (`up/machine.rs`).
 //!
 //! The data directory is locked while the process runs. So a second `up` finds the first one, and `down` finds the
 //! process to stop. A start after a crash continues with the same data.
 
 mod machine;
+mod socket;
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -34,6 +37,7 @@ use tracing::{error, warn};
 
 use self::machine::Machine;
 pub(super) use self::machine::copy_settings;
+use self::socket::LocalSocket;
 use super::client_config::ClientConfig;
 use super::error::CliError;
 use super::globals::Globals;
@@ -73,11 +77,11 @@ Only the first start uses --voters and --replace-after. Later, use
 It also writes client.toml (see --client-config), from which all commands take
 their defaults. Later starts need no flags: they keep --address and --worker.
 
-Run it as root if the programs of several users get ports: the agent of another
-user cannot see whose processes use a port.")]
+All users of this machine can then allocate, and change their own allocations.
+Root and the user of this command administer. Run it as root on a shared
+machine: the agent of another user cannot see whose processes use a port.")]
 pub struct Args {
-    /// Address at which other machines reach this one; an IP address or a host name. Connections then use TLS
-    /// [default: 127.0.0.1, without TLS]
+    /// Address at which other machines reach this one; an IP address or a host name [default: 127.0.0.1]
     #[arg(long, value_name = "HOST", value_parser = parse::host)]
     address: Option<String>,
     /// Join the cluster of that machine; ignored once this machine has joined
@@ -130,6 +134,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         machine::check_unchanged(&args, &data_dir, pid)?;
         return already_runs(pid, &data_dir, globals.output);
     }
+    let socket_path = std::path::absolute(paths::socket(globals.client_config.as_deref()))?;
+    // Any user can create a socket that `find_socket` finds, and that must not keep root from starting.
+    let find_other = || globals.client_config.is_none().then(paths::find_socket).flatten();
+    let running = Some(socket_path.clone()).filter(|path| paths::is_listening(path));
+    if let Some(socket) = running.or_else(|| find_other().filter(|_| !paths::is_root())) {
+        return runs_for_another(&socket, &args, globals.output);
+    }
     let machine = Machine::new(&args, &data_dir)?;
     let config_path =
         globals.client_config.clone().or_else(|| paths::client_configs().into_iter().next());
@@ -140,12 +151,17 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let server = match machine.start(args.join_token_file.as_deref(), sizing).await {
         Ok(Some(server)) => server,
         Ok(None) => return Ok(ExitCode::SUCCESS),
-        Err(error) => match wait_for_holder(&machine.data_dir).await {
-            Some(pid) => return already_runs(pid, &machine.data_dir, globals.output),
-            None => return Err(name_port_owner(error, machine.host())),
-        },
+        Err(error) => {
+            let other = find_other().filter(|_| is_port_in_use(&error));
+            return match (wait_for_holder(&machine.data_dir).await, other) {
+                (Some(pid), _) => already_runs(pid, &machine.data_dir, globals.output),
+                (None, Some(socket)) => runs_for_another(&socket, &args, globals.output),
+                (None, None) => Err(name_port_owner(error, machine.host())),
+            };
+        }
     };
     let client = machine.client()?;
+    let socket = LocalSocket::bind(&socket_path)?.serve(client.clone(), machine.client_tls()?);
     let host = Arc::new(Linux::new(Box::new(Driver::new(None))));
     let (worker, options) = (machine.worker(), machine.worker_options());
     let agent = Agent::new(client.clone(), host.clone(), worker.clone(), agent::INTERVAL, options);
@@ -157,7 +173,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             warn!("cannot store the name of the worker for later starts: {error:#}");
         }
         let members = client.members().await.unwrap_or_default();
-        let config = machine.client_config(&worker.name, &members);
+        let (socket, name) = (Some(socket_path.clone()), Some(worker.name.clone()));
+        let local = ClientConfig { socket, worker: name, ..ClientConfig::default() };
+        let config = machine.client_config(local, &members);
         store(&config, &config_path);
         announce(&machine, &worker, &config, &config_path, globals.output)?;
         follow_members(&client, &machine, config, &config_path).await
@@ -166,6 +184,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         ended = until_stopped(vec![server], None) => ended,
         failed = agent_failure(agent) => Err(failed),
         Err(failed) = announce => Err(failed),
+        never = socket => match never {},
     }
 }
 
@@ -194,6 +213,30 @@ fn already_runs(pid: u32, data_dir: &Path, format: Format) -> anyhow::Result<Exi
     Ok(ExitCode::SUCCESS)
 }
 
+/// Reports an `up` with other data, which usually belongs to another user. A machine needs only one.
+fn runs_for_another(socket: &Path, args: &Args, format: Format) -> anyhow::Result<ExitCode> {
+    let runs = format!("portwarden is already running, with the socket {}", socket.display());
+    if args.address.is_some() || args.worker.is_some() {
+        let text =
+            format!("{runs}: to change its settings, its user must first run `portwarden down`");
+        return Err(CliError::Precondition(text).into());
+    }
+    // The file of an earlier `up` of this user would lead all commands to another socket.
+    let own = paths::client_configs().into_iter().next().unwrap_or_default();
+    let is_stale = ClientConfig::written_by_up(&own)
+        .is_some_and(|config| config.socket.is_none() || config.is_socket_down());
+    let first =
+        if is_stale { format!(", once you have deleted {}", own.display()) } else { String::new() };
+    output::print(format, &json!({ "already_running": true, "socket": socket }), || {
+        format!(
+            "{runs}\nAll users of this machine can use it{first}:\n  \
+             portwarden run web --ports 1 -- python3 -m http.server {{port}}\n  \
+             portwarden list"
+        )
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Returns the process that has the data directory open. Another `up` that has started at the same time opens its ports
 /// first, and the directory a moment later.
 async fn wait_for_holder(data_dir: &Path) -> Option<u32> {
@@ -206,10 +249,13 @@ async fn wait_for_holder(data_dir: &Path) -> Option<u32> {
     None
 }
 
+fn is_port_in_use(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+}
+
 /// Adds the program that uses a port of the node to the error of a failed start.
 fn name_port_owner(error: anyhow::Error, host: &str) -> anyhow::Error {
-    let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
-    if kind != Some(io::ErrorKind::AddrInUse) {
+    if !is_port_in_use(&error) {
         return error;
     }
     let owner = UP_PORTS.into_iter().map(describe_owner).find(|owner| !owner.is_empty());
@@ -282,7 +328,7 @@ async fn follow_members(
     loop {
         sleep(MEMBERS_CHECK_EVERY).await;
         let Ok(members) = client.members().await else { continue };
-        let config = machine.client_config(written.worker.as_deref().unwrap_or_default(), &members);
+        let config = machine.client_config(written.clone(), &members);
         if config != written && ClientConfig::load(Some(path)).is_ok_and(|found| found == written) {
             store(&config, path);
             written = config;
@@ -313,7 +359,7 @@ fn announce(
 ) -> anyhow::Result<()> {
     let data_dir = machine.data_dir.display().to_string();
     let json = json!({
-        "worker": worker.name, "endpoints": config.endpoints, "data_dir": data_dir,
+        "worker": worker.name, "socket": config.socket, "endpoints": config.endpoints, "data_dir": data_dir,
         "client_config": path.display().to_string(),
     });
     output::print(format, &json, || {
@@ -327,7 +373,8 @@ fn announce(
             false => "portwarden down; portwarden up --address IP_OF_THIS_MACHINE",
         };
         format!(
-            "portwarden is running at {}, with its data in {data_dir}\n\n{}\n\n\
+            "portwarden is running at {}, with its data in {data_dir}\n\
+             All users of this machine can use it, at the socket {}\n\n{}\n\n\
              Try, in another terminal:\n  \
              portwarden run web --ports 1 -- python3 -m http.server {{port}}{gpus}\n  \
              portwarden list\n\n\
@@ -335,6 +382,7 @@ fn announce(
              {more}\n\n\
              Ctrl-C or `portwarden down` stops portwarden. Programs continue, and keep their ports.",
             machine.host(),
+            config.socket.clone().unwrap_or_default().display(),
             output::workers_table([worker]),
         )
     })

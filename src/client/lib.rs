@@ -102,7 +102,7 @@ use std::time::Duration;
 use portwarden_proto::methods;
 pub use portwarden_proto::{Reason, v1};
 use portwarden_runtime::guard;
-use portwarden_transport::coalesce::channel_to;
+use portwarden_transport::coalesce::{channel_to, unix_channel};
 pub use portwarden_transport::tls::{ClientTls, TlsError};
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
@@ -120,6 +120,9 @@ pub use self::keeper::{Clock, Holding, Keeper, LeaseStatus};
 use self::saved_members::SavedMembers;
 pub use self::tokens::{TOKEN_PREFIX, TokenFile, TokenFileError, read_token};
 pub use self::watch::{Watch, WatchUpdate};
+
+/// An endpoint that begins with this is the path of the Unix socket of `portwarden up`.
+pub const UNIX_SCHEME: &str = "unix:";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -147,8 +150,8 @@ pub struct Options {
     pub seed: Option<u64>,
     /// Connects with TLS. `None` connects without it.
     pub tls: Option<ClientTls>,
-    /// The file with the client's access token. It needs `tls`, because others could read the token
-    /// from an unencrypted connection.
+    /// The file with the client's access token. It needs `tls` or a Unix socket, because others could
+    /// read the token from an unencrypted TCP connection.
     pub token: Option<TokenFile>,
 }
 
@@ -212,7 +215,10 @@ impl Client {
         self.endpoint_list().endpoints().iter().map(|endpoint| endpoint.name.clone()).collect()
     }
 
-    /// Creates a client for endpoints of the form `host:port` or `http://host:port`.
+    /// Creates a client for endpoints of the form `host:port`, `http://host:port` or `unix:PATH`.
+    ///
+    /// At the Unix socket of `portwarden up`, the client has the identity of its user, and needs no TLS. The socket finds
+    /// a node itself, so such a client uses no other members.
     ///
     /// The function opens no connection; the first call does. The client asks the cluster for its
     /// members then, and again at the interval in [`Options`]. So it uses nodes that were added and
@@ -222,8 +228,17 @@ impl Client {
     /// token without TLS.
     pub fn connect(endpoints: Vec<String>, options: Options) -> Result<Self, ClientError> {
         let tls = options.tls.clone();
+        let is_local = endpoints.iter().any(|endpoint| endpoint.starts_with(UNIX_SCHEME));
         let connect = move |name: &str, address: Option<SocketAddr>| {
-            Ok(channel_to(&Self::endpoint(name)?, address, tls.as_ref()))
+            let endpoint = Self::endpoint(name)?;
+            match name.strip_prefix(UNIX_SCHEME) {
+                Some(path) => Ok(unix_channel(&endpoint, path.into())),
+                None if is_local => {
+                    let why = "cannot be used together with a Unix socket".into();
+                    Err(ClientError::Endpoint { endpoint: name.into(), why })
+                }
+                None => Ok(channel_to(&endpoint, address, tls.as_ref())),
+            }
         };
         let mut channels = Vec::with_capacity(endpoints.len());
         for endpoint in endpoints {
@@ -252,7 +267,7 @@ impl Client {
             let why = "is missing: give at least one endpoint".into();
             return Err(ClientError::Endpoint { endpoint: String::new(), why });
         };
-        if options.token.is_some() && options.tls.is_none() {
+        if options.token.is_some() && options.tls.is_none() && !first.starts_with(UNIX_SCHEME) {
             let why = "must use TLS, because the client sends an access token".into();
             return Err(ClientError::Endpoint { endpoint: first.clone(), why });
         }
@@ -281,12 +296,17 @@ impl Client {
         *guard(&self.shared.endpoints) = other.endpoint_list();
     }
 
-    /// Parses `host:port` or `http://host:port` and sets the timeouts of the connection.
+    /// Parses `host:port`, `http://host:port` or `unix:PATH` and sets the timeouts of the connection.
     ///
     /// Returns [`ClientError::Endpoint`] for another scheme, or a port outside 1 to 65535.
     pub fn endpoint(endpoint: &str) -> Result<Endpoint, ClientError> {
         let bad = |why: &str| ClientError::Endpoint { endpoint: endpoint.into(), why: why.into() };
-        let (scheme, authority) = endpoint.split_once("://").unwrap_or(("http", endpoint));
+        let (scheme, authority) = match endpoint.strip_prefix(UNIX_SCHEME) {
+            // HTTP needs an authority, although the connection does not use it.
+            Some(path) if path.starts_with('/') => ("http", "localhost:80"),
+            Some(_) => return Err(bad("must have an absolute path after unix:")),
+            None => endpoint.split_once("://").unwrap_or(("http", endpoint)),
+        };
         if scheme != "http" {
             return Err(bad("must be host:port or http://host:port"));
         }

@@ -375,6 +375,7 @@ pub(super) struct ListQuery {
     filter: Filter,
     phase: v1::Phase,
     port: Option<Port>,
+    mine: bool,
     size: usize,
     token: Option<PageToken>,
 }
@@ -410,6 +411,7 @@ impl Read for List {
                 0 => None,
                 port => Some(convert::port("port", port)?),
             },
+            mine: request.mine,
             size: page_size(request.page_size)?,
             token: PageToken::parse(&request.page_token)?,
         };
@@ -428,8 +430,10 @@ impl Read for List {
     ) -> Result<v1::ListResponse, Status> {
         let after = query.token.as_ref().map(|token| token.position(InstanceName::parse));
         let after = after.transpose()?;
+        let caller = context.caller.principal().map(|caller| &caller.name);
         let shown = |allocation: &table::Allocation| {
-            query.matches(allocation).then(|| context.shown(allocation, view))
+            let owner_fits = !query.mine || allocation.granted_by.as_ref() == caller;
+            (owner_fits && query.matches(allocation)).then(|| context.shown(allocation, view))
         };
         let page = match &query.filter.worker {
             Some(name) => {

@@ -1,6 +1,6 @@
 //! The state that all calls of one node share.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 
 use portwarden_identity::{Principal, Role};
@@ -40,6 +40,8 @@ pub(super) struct Inner {
     pub token_check: TokenCheck,
     /// The SHA-256 of the secret with which the first access token of a cluster can be created.
     pub bootstrap_secret: OnceLock<TokenHash>,
+    /// Whether only the users of this machine reach the node. Below feature level 4, they need no identity.
+    pub is_local: AtomicBool,
     stop: watch::Sender<bool>,
     views: Mutex<Views>,
 }
@@ -65,6 +67,7 @@ impl Api {
                 denials: DenialLog::default(),
                 token_check: TokenCheck::default(),
                 bootstrap_secret: OnceLock::new(),
+                is_local: AtomicBool::new(false),
                 stop: watch::Sender::new(false),
                 views: Mutex::new(Views::default()),
             }),
@@ -157,5 +160,6 @@ pub(super) fn sees_token(caller: &Caller, allocation: &Allocation) -> bool {
         role.allows(Role::Scheduler)
             && scope.has_name(allocation.name().as_str())
             && scope.has_worker(allocation.worker.as_str())
+            && (!caller.is_limited_to_own() || allocation.is_owned_by(caller))
     })
 }

@@ -1,7 +1,8 @@
 //! Identifies the caller of each request, before the request is read.
 //!
 //! A caller shows a certificate when it connects, or an access token in the header `authorization` of each request. If it
-//! does both, the token counts. Without TLS, nobody is identified, and every caller can use all methods.
+//! does both, the token counts. A connection that a machine relays has the identity of its Unix user instead of that in the
+//! certificate. On a node without TLS, nobody is identified, and every caller can use all methods.
 //!
 //! Each node looks tokens up in its own copy of the table, which can be behind the leader's:
 //!
@@ -13,19 +14,21 @@
 //!
 //! Concurrent calls share one request to the leader. Streams check their token again every [`STREAM_CHECK_INTERVAL`].
 
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use portwarden_identity::{Principal, Role};
 use portwarden_net::connections::Caller;
 use portwarden_runtime::guard;
 use portwarden_server::Deadline;
-use portwarden_table::TokenHash;
+use portwarden_table::{OWNERS_LEVEL, TokenHash};
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::header::AUTHORIZATION;
+use tracing::warn;
 
 use super::api::Api;
 use super::errors;
@@ -55,10 +58,12 @@ pub(super) fn token_of(headers: &HeaderMap) -> Option<TokenHash> {
 }
 
 impl Api {
-    /// Identifies the caller of a request. `shown` is the identity in the certificate of its connection.
+    /// Identifies the caller of a request. `shown` is the identity in the certificate of its connection, and `user`
+    /// the Unix user of a relayed one.
     pub(super) async fn identify(
         &self,
         shown: &Caller,
+        user: Option<&Arc<Principal>>,
         headers: &HeaderMap,
         deadline: Deadline,
     ) -> Result<Identity, Status> {
@@ -68,12 +73,55 @@ impl Api {
                 let caller = Caller::Known(self.find_token(&token, deadline).await?);
                 Ok(Identity { caller, token: Some(token) })
             }
+            (Caller::Anonymous, None) if self.is_local() => self.admit_anonymous(deadline).await,
             (Caller::Anonymous, None) => Err(Status::unauthenticated(
                 "this cluster needs a client certificate or an access token: use --ca with --cert and --key, \
                  or with --token-file",
             )),
-            (Caller::Known(_), None) => Ok(Identity { caller: shown.clone(), token: None }),
+            (Caller::Known(certified), None) => {
+                let caller = user.map_or_else(|| certified.clone(), |user| self.limit_user(user));
+                Ok(Identity { caller: Caller::Known(caller), token: None })
+            }
         }
+    }
+
+    fn is_local(&self) -> bool {
+        self.inner.is_local.load(Ordering::Relaxed)
+    }
+
+    /// Admits a client that has used `portwarden up` without an identity before an upgrade, until the feature level is
+    /// raised.
+    async fn admit_anonymous(&self, deadline: Deadline) -> Result<Identity, Status> {
+        static WARNING: Once = Once::new();
+        let level = || self.inner.node.feature_level();
+        if level() < OWNERS_LEVEL {
+            // After a restart, the node may not have applied the entry that raises the level yet.
+            Box::pin(self.reach_newest_revision(true, deadline)).await?;
+        }
+        if level() >= OWNERS_LEVEL {
+            return Err(Status::unauthenticated(
+                "`portwarden up` identifies its users at its Unix socket, which it prints at its start: omit \
+                 --endpoints, or connect to unix:PATH_OF_THE_SOCKET",
+            ));
+        }
+        WARNING.call_once(|| {
+            warn!(
+                "admitted a client without an identity, so every local user can change everything; move all clients to \
+                 the socket, and then run `portwarden member set-feature-level {OWNERS_LEVEL}`"
+            );
+        });
+        Ok(Identity::UNCHECKED)
+    }
+
+    /// Makes a user a reader while the table does not protect the allocations of others. A node that admits anonymous
+    /// clients gains nothing from that.
+    fn limit_user(&self, user: &Arc<Principal>) -> Arc<Principal> {
+        let is_safe = self.is_local() || self.inner.node.feature_level() >= OWNERS_LEVEL;
+        if is_safe || !user.is_limited_to_own() {
+            return user.clone();
+        }
+        let (name, scope) = (user.name.clone(), Default::default());
+        Arc::new(Principal { name, role: Role::Reader, scope })
     }
 
     /// Returns the caller with this token. Asks the leader before it refuses an unknown token.

@@ -60,7 +60,7 @@ impl Method for Batch {
 
     fn denial(batch: &ParsedBatch, caller: &Principal) -> Option<&'static str> {
         batch.commands.iter().find_map(|command| match command {
-            ParsedCommand::Write(command) => denial_of(command, caller.role),
+            ParsedCommand::Write(command) => denial_of(command, caller),
             ParsedCommand::Read(_) | ParsedCommand::Rejected(_) => None,
         })
     }

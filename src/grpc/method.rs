@@ -207,7 +207,7 @@ impl<W: Write> Method for WriteMethod<W> {
     }
 
     fn denial(command: &Command, caller: &Principal) -> Option<&'static str> {
-        denial_of(command, caller.role)
+        denial_of(command, caller)
     }
 
     async fn run(
@@ -220,11 +220,12 @@ impl<W: Write> Method for WriteMethod<W> {
     }
 }
 
-/// Returns why a caller with this role cannot propose the command, although it can use the method.
-pub(super) fn denial_of(command: &Command, role: Role) -> Option<&'static str> {
+/// Returns why a caller cannot propose the command, although it can use the method. A Unix user can force a release,
+/// because the table limits it to its own allocations.
+pub(super) fn denial_of(command: &Command, caller: &Principal) -> Option<&'static str> {
     let is_forced =
         matches!(command, Command::Release { authority: Authority::Operator { .. }, .. });
-    (is_forced && !role.allows(Role::Operator)).then_some(
+    (is_forced && !caller.role.allows(Role::Operator) && !caller.is_user()).then_some(
         "a forced release needs the role operator; without force, send the token of the allocation",
     )
 }

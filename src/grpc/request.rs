@@ -70,12 +70,14 @@ impl Services {
         // The simulation has no TCP connections, and so neither identities nor budgets.
         let connection = request.extensions().get::<ConnectInfo>();
         let shown = connection.map_or(&Caller::Unchecked, |connection| &connection.caller);
+        let user = connection.and_then(|connection| connection.user.as_ref());
         let address = connection.and_then(|connection| connection.tcp.remote_addr());
         let (path, headers) = (request.uri().path(), request.headers());
         let arrived = Instant::now();
         let deadline = arrived + timeout_of(headers);
 
-        let identity = self.api.identify(shown, headers, deadline).await.inspect_err(|status| {
+        let identity = self.api.identify(shown, user, headers, deadline).await;
+        let identity = identity.inspect_err(|status| {
             self.api.inner.denials.record(path, &Caller::Anonymous, address, status);
         })?;
         if let Some(connection) = connection {

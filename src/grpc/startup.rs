@@ -10,6 +10,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -78,6 +79,9 @@ pub struct Listeners {
     pub tls: Option<NodeTls>,
     /// The web pages that can use the listener for clients.
     pub web: WebAccess,
+    /// Set for `portwarden up` without an address. Its HTTP listener has no TLS. Its listener for clients also accepts
+    /// connections without TLS: it serves them below feature level 4, and later refers them to the Unix socket.
+    pub is_local: bool,
 }
 
 impl Listeners {
@@ -99,6 +103,7 @@ impl Listeners {
             },
             tls: None,
             web: WebAccess::default(),
+            is_local: false,
         })
     }
 }
@@ -178,13 +183,16 @@ impl Server {
     ) -> LocalBoxFuture<'static, Result<Server, StartError>> {
         Box::pin(async move {
             let metrics = recorder();
-            let Listeners { clients, peers, http: http_listener, tls, web } = listeners;
+            let Listeners { clients, peers, http: http_listener, tls, web, is_local } = listeners;
             let server_tls = tls.as_ref().map(|tls| tls.server.clone());
             let data_dir = config.data_dir.clone();
             let node = Node::start(config, peers, tls).await?;
             let clients = listen_for_clients(clients).map_err(StartError::Listen)?;
-            let clients = tcp_incoming(clients, Kind::Client, server_tls.clone());
+            let for_clients =
+                server_tls.clone().map(|tls| if is_local { tls.optional() } else { tls });
+            let clients = tcp_incoming(clients, Kind::Client, for_clients);
             let mut server = Server::of(node, web, clients).await;
+            server.api.inner.is_local.store(is_local, Ordering::Relaxed);
             let (drained, stopping) = (metrics.clone(), stopped(server.stop.subscribe()));
             server.tasks.push(tokio::spawn(drain_histograms(drained, stopping)));
             if server_tls.is_some() {
@@ -195,7 +203,7 @@ impl Server {
                 let app = http(server.node.clone(), metrics, server_tls.clone());
                 let app = app.into_make_service_with_connect_info::<connections::ConnectInfo>();
                 let stopped = stopped(server.stop.subscribe());
-                let listener = HttpListener::over(listener, server_tls);
+                let listener = HttpListener::over(listener, server_tls.filter(|_| !is_local));
                 let served = axum::serve(listener, app).with_graceful_shutdown(stopped);
                 server.tasks.push(tokio::spawn(async move {
                     if let Err(e) = served.await {

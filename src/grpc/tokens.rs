@@ -45,7 +45,8 @@ fn command(token: &v1::AccessToken, hash: TokenHash, bootstrap: bool) -> Result<
         invalid(("role", token.role.clone(), limit.into()))
     })?;
     let (names, worker) = (token.name_prefix.as_str().into(), token.worker.as_str().into());
-    let principal = Principal::new(&token.name, role, Scope { names, worker }).map_err(invalid)?;
+    let principal = Principal::new(&token.name, role, Scope { names, worker });
+    let principal = principal.and_then(Principal::for_credential).map_err(invalid)?;
     let expires_at = (token.expires_at_ms != 0).then_some(Millis(token.expires_at_ms));
     Ok(Command::CreateAccessToken { principal: Arc::new(principal), hash, expires_at, bootstrap })
 }

@@ -5,6 +5,8 @@
 
 mod machine;
 mod principal;
+mod user;
 
 pub use machine::Identity;
 pub use principal::{InvalidPrincipal, PRINCIPAL_TEXT_MAX_BYTES, Principal, Role, Scope};
+pub use user::user_name;

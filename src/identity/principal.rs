@@ -93,7 +93,7 @@ impl Scope {
     }
 }
 
-/// A caller that a node has identified by a certificate or an access token.
+/// A caller that a node has identified by a certificate or an access token, or a Unix user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Principal {
     pub name: Arc<str>,

@@ -48,7 +48,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use tracing::{debug, warn};
 
 use super::budget::{ConnectionBudget, NodeBudget};
-use super::handshakes::{HANDSHAKES_MAX, Handshakes};
+use super::handshakes::{Accepted, HANDSHAKES_MAX, Handshakes};
 use super::pool::{Pool, Slot};
 use super::tls::{ServerTls, Socket};
 
@@ -185,9 +185,11 @@ struct Limits {
 async fn admit(limits: Arc<Limits>, tcp: TcpStream) -> Option<io::Result<Connection>> {
     let (kind, from) = (limits.kind, tcp.peer_addr().ok());
     match limits.secure(tcp).await {
-        Ok((socket, caller)) => {
+        Ok((socket, caller, user)) => {
             let open = limits.enter(&caller)?;
-            Some(Ok(Connection::new(socket, caller, open)))
+            let mut connection = Connection::new(socket, caller, open);
+            connection.info.user = user.map(Arc::new);
+            Some(Ok(connection))
         }
         Err(refusal) => {
             counter!("portwarden_handshakes_failed_total", "kind" => kind.name()).increment(1);
@@ -210,15 +212,15 @@ impl Limits {
         }
     }
 
-    /// Performs the TLS handshake, if the listener uses TLS.
-    async fn secure(&self, tcp: TcpStream) -> io::Result<(Socket, Caller)> {
-        let Some(tls) = &self.tls else { return Ok((Socket::Plain(tcp), Caller::Unchecked)) };
-        let (stream, principal) = self.handshakes.perform(tls, tcp).await?;
+    /// Performs the TLS handshake, if the listener uses TLS. Also returns the user of a relayed connection.
+    async fn secure(&self, tcp: TcpStream) -> io::Result<(Socket, Caller, Option<Principal>)> {
+        let Some(tls) = &self.tls else { return Ok((Socket::Plain(tcp), Caller::Unchecked, None)) };
+        let Accepted { socket, principal, user } = self.handshakes.perform(tls, tcp).await?;
         if self.kind == Kind::Peer && !principal.as_ref().is_some_and(is_node) {
             return Err(io::Error::other("the caller has no certificate of a node"));
         }
         let caller = principal.map_or(Caller::Anonymous, |known| Caller::Known(Arc::new(known)));
-        Ok((Socket::Tls(Box::new(stream.into())), caller))
+        Ok((socket, caller, user))
     }
 
     /// Takes a slot for a connection. If none is free, this closes an older connection, or refuses the new one.
@@ -360,6 +362,9 @@ pub struct ConnectInfo {
     pub tcp: TcpConnectInfo,
     /// The identity in the certificate of the client.
     pub caller: Caller,
+    /// The Unix user for whom the client [relays](super::relay) this connection. The requests have its identity.
+    pub user: Option<Arc<Principal>>,
+    pub has_tls: bool,
     /// Whether both sides have agreed on HTTP/2 in the TLS handshake.
     pub has_agreed_on_http2: bool,
     open: Arc<OpenConnection>,
@@ -368,8 +373,17 @@ pub struct ConnectInfo {
 impl ConnectInfo {
     /// Records that a request of this connection was identified, or did not need it. From then on, the connection keeps
     /// its slot, unless its caller has more than half of the slots. On the HTTP listener, it can still be evicted.
+    ///
+    /// A machine can invent users. So all users of a machine count as one caller, unless the machine is an admin.
     pub fn set_proven(&self, caller: &Caller) {
-        self.open.set_proven(caller);
+        match (&self.user, self.caller.principal()) {
+            (Some(user), Some(machine)) if machine.role != Role::Admin => {
+                let name = format!("the users of {}", machine.name).into();
+                self.open
+                    .set_proven(&Caller::Known(Arc::new(Principal { name, ..(**user).clone() })));
+            }
+            _ => self.open.set_proven(caller),
+        }
     }
 
     pub fn budget(&self) -> &Arc<ConnectionBudget> {
@@ -406,7 +420,8 @@ impl Connection {
         let until = Instant::now() + limit;
         let (tcp, has_agreed_on_http2) =
             (socket.tcp().connect_info(), socket.has_agreed_on_http2());
-        let info = ConnectInfo { tcp, caller, has_agreed_on_http2, open: Arc::new(open) };
+        let (has_tls, open) = (matches!(socket, Socket::Tls(_)), Arc::new(open));
+        let info = ConnectInfo { tcp, caller, user: None, has_tls, has_agreed_on_http2, open };
         Connection {
             socket: Coalesced::new(socket),
             info,

@@ -15,9 +15,9 @@ use portwarden_identity::Principal;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::server::TlsStream;
 
-use super::tls::ServerTls;
+use super::relay::read_user;
+use super::tls::{ServerTls, Socket};
 
 /// Maximum number of concurrent TLS handshakes on one listener. If the process can open fewer than 32 times as many
 /// files, the limit is a 32nd of those.
@@ -26,6 +26,18 @@ pub const HANDSHAKES_MAX: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a handshake that has begun cannot be evicted.
 const EVICTION_DELAY: Duration = Duration::from_millis(250);
+
+/// The first byte of every TLS connection: the type of a handshake record.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// A connection after its handshake.
+pub struct Accepted {
+    pub socket: Socket,
+    /// The identity in the certificate of the client, if it has one.
+    pub principal: Option<Principal>,
+    /// The Unix user for whom the client relays the connection.
+    pub user: Option<Principal>,
+}
 
 /// The slots for handshakes on one listener.
 pub struct Handshakes {
@@ -39,13 +51,8 @@ impl Handshakes {
         Handshakes { free: Semaphore::new(max), newcomers: Semaphore::new(0) }
     }
 
-    /// Waits for a slot, and performs the handshake on a new connection. Returns the identity of the client, if it has
-    /// a certificate.
-    pub async fn perform(
-        &self,
-        tls: &ServerTls,
-        tcp: TcpStream,
-    ) -> io::Result<(TlsStream<TcpStream>, Option<Principal>)> {
+    /// Waits for a slot, and performs the handshake on a new connection.
+    pub async fn perform(&self, tls: &ServerTls, tcp: TcpStream) -> io::Result<Accepted> {
         let _slot = self.enter().await;
         let handshake = async {
             // A new socket counts as readable until the first attempt to read from it.
@@ -57,7 +64,7 @@ impl Handshakes {
             }
             tokio::select! {
                 biased;
-                accepted = tls.accept(tcp) => accepted,
+                accepted = accept(tls, tcp, first[0]) => accepted,
                 () = self.evicted(EVICTION_DELAY) => Err(overtaken()),
             }
         };
@@ -89,6 +96,15 @@ impl Handshakes {
         let newcomer = self.newcomers.acquire().await;
         newcomer.expect("the semaphore is never closed").forget();
     }
+}
+
+async fn accept(tls: &ServerTls, tcp: TcpStream, first_byte: u8) -> io::Result<Accepted> {
+    if tls.is_optional && first_byte != TLS_HANDSHAKE {
+        return Ok(Accepted { socket: Socket::Plain(tcp), principal: None, user: None });
+    }
+    let (mut stream, principal) = tls.accept(tcp).await?;
+    let user = read_user(&mut stream, principal.as_ref()).await?;
+    Ok(Accepted { socket: Socket::Tls(Box::new(stream.into())), principal, user })
 }
 
 fn overtaken() -> io::Error {

@@ -10,6 +10,7 @@ pub mod budget;
 pub mod connections;
 mod handshakes;
 pub mod pool;
+pub mod relay;
 pub mod request_id;
 pub mod tls;
 

@@ -28,8 +28,7 @@ const CERTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum CertifyError {
     #[error(
-        "this cluster has no CA of its own. On a machine of `portwarden up`, first run `portwarden down`, and then \
-         `portwarden up --address IP_OF_THIS_MACHINE`. For other clusters, create the certificate of the new node with \
+        "this cluster has no CA of its own, because `portwarden up` has not started it: create the certificate of the new node with \
          `portwarden certs node NAME HOST`"
     )]
     NoCa,

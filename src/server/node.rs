@@ -189,7 +189,8 @@ impl Node {
         let find = |table: &raft::Table| table.state.access_tokens().with_hash(token).cloned();
         let found = self.inner.view.with_table(find)?;
         let valid = found.expires_at.is_none_or(|expires_at| wall_clock() < expires_at);
-        valid.then(|| found.caller())
+        // An older version could create a token with the name of a Unix user.
+        (valid && !found.principal.is_user()).then(|| found.caller())
     }
 
     /// Proposes many commands of one caller. Returns one result for each, in the same order; urgent commands may be applied first.

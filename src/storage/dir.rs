@@ -21,7 +21,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, Write as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -101,7 +101,7 @@ impl DataDir {
         node_id: u64,
         lock: fn(&Path) -> Result<File, StoreError>,
     ) -> Result<DataDir, StoreError> {
-        fs::create_dir_all(path).map_err(StoreError::io(path, "cannot be created"))?;
+        create_private(path).map_err(StoreError::io(path, "cannot be created"))?;
         let absolute = path.canonicalize().map_err(StoreError::io(path, "cannot be found"))?;
         sync_dir(absolute.parent().unwrap_or(&absolute))?;
         let lock = Arc::new(DirLock::new(lock(&path.join(LOCK))?));
@@ -287,6 +287,13 @@ impl DataDir {
         opened.snapshots = Some(snapshots.clone());
         Ok(snapshots)
     }
+}
+
+/// Creates a directory that only its owner can enter, unless it exists. Other users could otherwise read the table, or
+/// take the lock.
+fn create_private(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Locks the directory and writes the process id into the lock file, for messages. The kernel releases

@@ -72,7 +72,7 @@ pub struct Allocation {
     pub granted_at: Millis,
     /// The leader's wall clock at the last change, for display only.
     pub changed_at: Millis,
-    /// The caller that requested the allocation.
+    /// The caller that requested the allocation, and is its owner.
     pub granted_by: Option<Arc<str>>,
     /// The caller that made the last change. `None` after a change by the cluster itself.
     pub changed_by: Option<Arc<str>>,

@@ -36,6 +36,7 @@
 //! Callers:
 //!
 //! - A caller with a scope changes only what is in its scope, and only its own leases.
+//! - A Unix user that is no operator changes only its own allocations.
 //! - Each allocation, lease and tombstone has the name of the caller that created or ended it. It is missing if the
 //!   cluster itself did it, or if the node did not identify its callers.
 //!
@@ -96,7 +97,7 @@ pub use place::{Explanation, explain};
 pub use ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 pub use refusal::Refusal;
 pub use restore::RESTORE_GAP;
-pub use rules::access::Target;
+pub use rules::access::{OWNERS_LEVEL, Target};
 pub use rules::change::{Actor, Origin};
 pub use rules::cluster::Checkpoint;
 pub use rules::quarantines::SuspectGpu;

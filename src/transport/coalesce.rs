@@ -10,6 +10,7 @@
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufWriter, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tonic::codegen::http::Uri;
 use tonic::transport::server::Connected;
@@ -134,6 +135,22 @@ pub fn channel_to(
     });
     // tonic's own timeout has no error that shows that there was no connection. So the connector has the timeout.
     endpoint.clone().connect_timeout(Duration::MAX).connect_with_connector_lazy(connector)
+}
+
+/// Creates a gRPC channel over the Unix socket at `path`. It connects at the first call.
+pub fn unix_channel(endpoint: &Endpoint, path: PathBuf) -> Channel {
+    let connector = service_fn(move |_: Uri| {
+        let path = path.clone();
+        async move {
+            let stream = UnixStream::connect(path).await.map_err(|error| match error.kind() {
+                // Both mean that no process listens there.
+                io::ErrorKind::NotFound => io::ErrorKind::ConnectionRefused.into(),
+                _ => error,
+            })?;
+            Ok::<_, io::Error>(TokioIo::new(Coalesced::new(stream)))
+        }
+    });
+    endpoint.connect_with_connector_lazy(connector)
 }
 
 /// Performs the TLS handshake, and waits for the first bytes of the server, which HTTP/2 servers send at once.

@@ -25,6 +25,9 @@ use tracing::warn;
 
 use super::reloaded::Reloaded;
 
+/// The application protocol (ALPN) of a connection that a machine relays for one of its users.
+pub const RELAY_PROTOCOL: &[u8] = b"portwarden-user";
+
 /// A PEM file that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
@@ -80,14 +83,27 @@ impl ClientTls {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        // In a URI, an IPv6 address has brackets.
-        let name = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        let name = ServerName::try_from(name.to_string()).map_err(|_| {
-            let problem = format!("{host:?} must be a host name or an IP address");
-            io::Error::new(io::ErrorKind::InvalidInput, problem)
-        })?;
-        self.0.current().connect(name, io).await
+        self.0.current().connect(server_name(host)?, io).await
     }
+
+    /// Like [`ClientTls::connect`], with [`RELAY_PROTOCOL`] instead of HTTP/2.
+    pub async fn connect_as_relay(
+        &self,
+        host: &str,
+        tcp: TcpStream,
+    ) -> io::Result<client::TlsStream<TcpStream>> {
+        let connector = self.0.current();
+        connector.with_alpn(vec![RELAY_PROTOCOL.to_vec()]).connect(server_name(host)?, tcp).await
+    }
+}
+
+fn server_name(host: &str) -> io::Result<ServerName<'static>> {
+    // In a URI, an IPv6 address has brackets.
+    let name = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    ServerName::try_from(name.to_string()).map_err(|_| {
+        let problem = format!("{host:?} must be a host name or an IP address");
+        io::Error::new(io::ErrorKind::InvalidInput, problem)
+    })
 }
 
 fn connector(

@@ -61,7 +61,7 @@ fn allocation() -> Value {
         }],
         "token": "number", "version": "number", "phase": "string", "lease": "number?",
         "labels": "map", "reason": "string?", "liveness": "string?", "granted_at_ms": "number",
-        "granted_by": "string?", "changed_at_ms": "number", "changed_by": "string?",
+        "owner": "string?", "granted_by": "string?", "changed_at_ms": "number", "changed_by": "string?",
         "confirm_within_ms": "number", "swaps": "number", "memory_bytes": "number",
     })
 }

@@ -48,5 +48,6 @@ mod tls;
 mod tokens;
 mod up;
 mod upgrade;
+mod users;
 mod watch;
 mod wire;

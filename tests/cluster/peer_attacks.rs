@@ -155,6 +155,8 @@ fn certificate_that_belongs_to_no_member_only_permits_joining() {
                 client: "127.0.0.1:1".into(),
                 feature_level_max: FEATURE_LEVEL,
             };
+            let clears_screen = peer::JoinRequest { client: "\x1b[2J:1".into(), ..join.clone() };
+            assert_eq!(peer.0.join(clears_screen).await.unwrap_err().code(), Code::InvalidArgument);
             match peer.0.join(join).await {
                 Ok(answer) => assert_ne!(answer.into_inner().leader_peer, "", "it has joined"),
                 Err(status) => assert_eq!(status.code(), Code::FailedPrecondition, "{status:?}"),

@@ -20,7 +20,7 @@ fn ip(line: &str) {
 }
 
 /// A network namespace. Dropping it deletes it.
-struct Namespace(String);
+pub struct Namespace(pub String);
 
 impl Namespace {
     fn new() -> Namespace {
@@ -40,19 +40,19 @@ impl Drop for Namespace {
 }
 
 /// A host with its own data directory and `client.toml`.
-struct Host {
-    namespace: Namespace,
+pub struct Host {
+    pub namespace: Namespace,
     /// No node of it is started. It has the directory for the files of the test.
-    files: Cluster,
+    pub files: Cluster,
 }
 
 impl Host {
-    fn new() -> Host {
+    pub fn new() -> Host {
         Host { namespace: Namespace::new(), files: Cluster::prepare(1) }
     }
 
     /// Creates hosts on one network. They have the addresses 10.65.0.1, 10.65.0.2 and so on.
-    fn network(count: usize) -> (Namespace, Vec<Host>) {
+    pub fn network(count: usize) -> (Namespace, Vec<Host>) {
         let switch = Namespace::new();
         ip(&format!("-n {} link add name br0 type bridge", switch.0));
         ip(&format!("-n {} link set br0 up", switch.0));

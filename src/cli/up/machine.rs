@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::net::{IpAddr, TcpListener, ToSocketAddrs as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -13,7 +14,7 @@ use portwarden_agent::{AgentError, WorkerOptions, check_owner};
 use portwarden_client::{Client, Options};
 use portwarden_grpc::startup::Server;
 use portwarden_net::host_of;
-use portwarden_net::tls::TlsFiles;
+use portwarden_net::tls::{ClientTls, TlsFiles};
 use portwarden_proto::v1;
 use portwarden_server::Credentials;
 use portwarden_storage::DataDir;
@@ -25,11 +26,9 @@ use crate::agent::to_cli_error;
 use crate::certs::write;
 use crate::client_config::ClientConfig;
 use crate::error::{CliError, usage};
-use crate::serve::{UP_PORTS, UpNode};
+use crate::serve::{LOOPBACK, UP_PORTS, UpNode};
 use crate::{join_token, parse};
 
-/// The address of a machine without `--address`.
-const LOOPBACK: &str = "127.0.0.1";
 /// The ports that instances get. They lie below the kernel's ephemeral port range.
 const RANGE: (u32, u32) = (20_000, 23_999);
 
@@ -39,7 +38,7 @@ const SETTINGS: &str = "up.toml";
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Settings {
-    /// Without an address, the machine listens on loopback, and does not use TLS.
+    /// Without an address, the machine listens on loopback.
     address: Option<String>,
     /// The machine through which this one joins its cluster. `None`: this machine has bootstrapped the cluster.
     join: Option<String>,
@@ -99,8 +98,7 @@ pub fn name_taken(why: &AgentError) -> anyhow::Error {
 pub struct Machine {
     pub data_dir: PathBuf,
     settings: Settings,
-    /// `None`: the machine does not use TLS.
-    credentials: Option<Credentials>,
+    credentials: Credentials,
     /// The machine has no certificates of the cluster that it joins.
     needs_token: bool,
 }
@@ -130,9 +128,9 @@ impl Machine {
             )));
         }
         address.as_deref().map_or(Ok(()), check_address)?;
-        let credentials = address.as_ref().map(|_| Credentials::new(&data_dir));
-        let has_certificates = credentials.as_ref().is_some_and(Credentials::has_certificates);
-        let needs_token = join.is_some() && !(has_certificates && stored.join == join);
+        let credentials = Credentials::new(&data_dir);
+        let needs_token =
+            join.is_some() && !(credentials.has_certificates() && stored.join == join);
         let settings = Settings { address, join, worker };
         let machine = Machine { data_dir, settings, credentials, needs_token };
         if let Some(file) = args.join_token_file.as_deref().filter(|_| !needs_token) {
@@ -143,8 +141,7 @@ impl Machine {
 
     /// Fails if this machine has joined another cluster than the one that has created the token.
     fn check_token(&self, file: &Path) -> anyhow::Result<()> {
-        let Some(credentials) = &self.credentials else { return Ok(()) };
-        if join_token::is_of_other_cluster(file, &credentials.of_node().ca) {
+        if join_token::is_of_other_cluster(file, &self.credentials.of_node().ca) {
             let shown = self.data_dir.display();
             return Err(CliError::Precondition(format!(
                 "this machine belongs to another cluster than the one that has created the join token: to join that one, \
@@ -199,20 +196,21 @@ impl Machine {
         sizing: Sizing,
     ) -> anyhow::Result<Option<Server>> {
         let data = DataDir::open(&self.data_dir, 0)?;
+        // The directory may come from an older version, or from the user.
+        fs::set_permissions(&self.data_dir, fs::Permissions::from_mode(0o700))
+            .with_context(|| format!("cannot make {} private", self.data_dir.display()))?;
         self.prepare(join_token_file).await?;
         data.close().await;
-        let tls = self.credentials.as_ref().map(Credentials::of_node);
+        let tls = self.credentials.of_node();
         let (host, join) = (self.host(), self.settings.join.as_deref());
         UpNode { data_dir: &self.data_dir, host, tls, join, sizing }.start().await
     }
 
     /// Stores the settings, and gets the certificates that this machine needs.
     async fn prepare(&self, join_token_file: Option<&Path>) -> anyhow::Result<()> {
-        let (host, worker) = (self.host(), self.worker());
+        let (host, worker, credentials) = (self.host(), self.worker(), &self.credentials);
         let mut issued = None;
-        if let (Some(credentials), Some(member), true) =
-            (&self.credentials, &self.settings.join, self.needs_token)
-        {
+        if let Some(member) = self.settings.join.as_ref().filter(|_| self.needs_token) {
             let file = join_token_file.ok_or_else(|| {
                 usage(
                     "--join and --join-token-file are required, because this machine has not joined its cluster yet; \
@@ -226,7 +224,6 @@ impl Machine {
         // `keep_worker` stores the name once the cluster has accepted it.
         let stored = Settings::load(&self.data_dir)?.worker;
         Settings { worker: stored, ..self.settings.clone() }.store(&self.data_dir)?;
-        let Some(credentials) = &self.credentials else { return Ok(()) };
         match (issued, &self.settings.join) {
             (Some(issued), _) => credentials.store_first(&issued)?,
             (None, Some(_)) => {}
@@ -257,10 +254,15 @@ impl Machine {
     /// Creates a client for the node of this machine. While the node is a learner, it forwards no changes. So the client
     /// also has the machine through which this one has joined.
     pub fn client(&self) -> anyhow::Result<Client> {
-        let tls = self.credentials.as_ref().map(Credentials::load_admin).transpose()?;
+        let tls = Some(self.client_tls()?);
         let hosts = [Some(self.host()), self.settings.join.as_deref()].into_iter().flatten();
         let endpoints = hosts.map(|host| parse::with_port(host, UP_PORTS[0])).collect();
         Ok(Client::connect(endpoints, Options { tls, ..Options::default() })?)
+    }
+
+    /// Loads the certificate with which the agent and the socket of this machine connect.
+    pub fn client_tls(&self) -> anyhow::Result<ClientTls> {
+        Ok(self.credentials.load_admin()?)
     }
 
     /// The settings of a new worker. An existing worker keeps its own, except that its address follows `--address`.
@@ -272,19 +274,17 @@ impl Machine {
         WorkerOptions { spec, fields, ..WorkerOptions::default() }
     }
 
-    /// The content of `client.toml`. The node of this machine comes first, and then all other members.
-    pub fn client_config(&self, worker: &str, members: &[v1::Member]) -> ClientConfig {
+    /// The content of `client.toml`. With an address, it also has the members, beginning with the node of this machine.
+    pub fn client_config(&self, local: ClientConfig, members: &[v1::Member]) -> ClientConfig {
+        if self.address().is_none() {
+            return local;
+        }
         let own = parse::with_port(self.host(), UP_PORTS[0]);
         let others = members.iter().map(|member| member.endpoint.clone());
         let known = [own].into_iter().chain(others).filter(|endpoint| !endpoint.is_empty());
         let endpoints = known.unique().collect();
-        let config = ClientConfig { endpoints, worker: Some(worker.into()), ..Default::default() };
-        match self.credentials.as_ref().map(Credentials::of_admin) {
-            Some(TlsFiles { ca, cert, key }) => {
-                ClientConfig { ca: Some(ca), cert: Some(cert), key: Some(key), ..config }
-            }
-            None => config,
-        }
+        let TlsFiles { ca, cert, key } = self.credentials.of_admin();
+        ClientConfig { endpoints, ca: Some(ca), cert: Some(cert), key: Some(key), ..local }
     }
 }
 
@@ -330,7 +330,7 @@ mod tests {
         let again = machine("", dir.path()).unwrap();
         assert_eq!((again.host(), &*again.worker()), ("127.65.0.1", "gpu1"));
         let chain = |machine: &Machine| {
-            let files = machine.credentials.as_ref().unwrap().of_node();
+            let files = machine.credentials.of_node();
             let tls = portwarden_net::tls::ServerTls::load(files.clone()).unwrap();
             (tls.name(), fs::read_to_string(files.cert).unwrap())
         };

@@ -17,7 +17,7 @@ use axum::http::header::{
 use axum::http::uri::Authority;
 use axum::http::{HeaderValue, Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
-use portwarden_net::connections::{Caller, ConnectInfo};
+use portwarden_net::connections::ConnectInfo;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -38,7 +38,7 @@ impl WebAccess {
     /// Checks the headers of a request, and returns its origin if a web page has sent it.
     pub(super) fn check(&self, request: &Request<Body>) -> Result<Option<HeaderValue>, Status> {
         let connection = request.extensions().get::<ConnectInfo>();
-        let has_tls = connection.is_some_and(|connection| connection.caller != Caller::Unchecked);
+        let has_tls = connection.is_some_and(|connection| connection.has_tls);
         if !has_tls {
             self.check_host(request, connection)?;
         }

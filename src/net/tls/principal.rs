@@ -61,7 +61,7 @@ pub fn principal_of(certificate: &CertificateDer<'_>) -> Result<Principal, Princ
         let limit = format!("one of {}", Role::ALL.map(Role::name).iter().join(", "));
         invalid((ORGANIZATION, role.chars().take(ROLE_SHOWN_CHARS).collect(), limit))
     })?;
-    Principal::new(name, role, scope).map_err(invalid)
+    Principal::new(name, role, scope).and_then(Principal::for_credential).map_err(invalid)
 }
 
 /// The number of characters of an unknown role that the error shows.
@@ -141,6 +141,7 @@ mod tests {
             (vec![name("a"), role("admin")], vec![], "one Organization"),
             (vec![name("a"), role("portwarden:root")], vec![], "\"root\" must be one of node"),
             (vec![name("a b"), admin.clone()], vec![], "\"a b\" must be 1 to 253"),
+            (vec![name("unix:a"), admin.clone()], vec![], "which is for Unix users"),
             (vec![name(&long), admin.clone()], vec![], "must be 1 to 253"),
             (vec![name("a"), admin], vec!["portwarden:names:b"], "must be scheduler or agent"),
             (

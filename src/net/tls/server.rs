@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use portwarden_identity::{Principal, Role};
 use portwarden_transport::reloaded::Reloaded;
 use portwarden_transport::tls::{
-    ClientTls, TlsError, invalid, provider, read_own, read_roots, tls13,
+    ClientTls, RELAY_PROTOCOL, TlsError, invalid, provider, read_own, read_roots, tls13,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -67,7 +67,11 @@ impl NodeTls {
 
 /// The server side of TLS, for all listeners of a node.
 #[derive(Debug, Clone)]
-pub struct ServerTls(Arc<Reloaded<Acceptor>>);
+pub struct ServerTls {
+    acceptor: Arc<Reloaded<Acceptor>>,
+    /// Whether the listener also accepts connections without TLS. Their callers are anonymous.
+    pub is_optional: bool,
+}
 
 #[derive(Clone)]
 struct Acceptor {
@@ -79,7 +83,15 @@ struct Acceptor {
 impl ServerTls {
     pub fn load(files: TlsFiles) -> Result<ServerTls, TlsError> {
         let watched = vec![files.ca.clone(), files.cert.clone(), files.key.clone()];
-        Reloaded::new(watched, move || acceptor(&files)).map(ServerTls)
+        Ok(ServerTls {
+            acceptor: Reloaded::new(watched, move || acceptor(&files))?,
+            is_optional: false,
+        })
+    }
+
+    /// Returns the same settings for a listener that also accepts connections without TLS.
+    pub fn optional(self) -> ServerTls {
+        ServerTls { is_optional: true, ..self }
     }
 
     /// Performs the handshake with a client, and returns its identity. The caller must set a timeout.
@@ -89,7 +101,7 @@ impl ServerTls {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = self.0.current().tls.accept(io).await?;
+        let stream = self.acceptor.current().tls.accept(io).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let principal = certificate.map(principal_of).transpose();
         let principal =
@@ -99,12 +111,12 @@ impl ServerTls {
 
     /// Returns the name in the certificate of the node.
     pub fn name(&self) -> Arc<str> {
-        self.0.current().name
+        self.acceptor.current().name
     }
 
     /// Returns when the certificate of the node expires.
     pub fn expires_at(&self) -> SystemTime {
-        self.0.current().expires_at
+        self.acceptor.current().expires_at
     }
 }
 
@@ -123,7 +135,7 @@ fn acceptor(files: &TlsFiles) -> Result<Acceptor, TlsError> {
     let mut config = tls13(ServerConfig::builder_with_provider(provider()))
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), RELAY_PROTOCOL.to_vec()];
     // A client could resume its session after its certificate has expired. So it gets no tickets for that.
     config.send_tls13_tickets = 0;
     Ok(Acceptor { tls: TlsAcceptor::from(Arc::new(config)), name, expires_at })

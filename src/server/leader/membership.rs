@@ -489,6 +489,13 @@ impl Node {
             let limit = format!("an address has more than {ADDRESS_MAX_BYTES} bytes");
             return Err(Status::invalid_argument(limit));
         }
+        // The addresses reach terminals and configuration files.
+        if let Some(address) =
+            [&peer, &client].into_iter().find(|a| !a.bytes().all(|byte| byte.is_ascii_graphic()))
+        {
+            let why = format!("the address {address:?} must have only printable ASCII characters");
+            return Err(Status::invalid_argument(why));
+        }
         let deadline = Instant::now() + JOIN_REQUEST_TIMEOUT;
         let not_now = |why: &dyn std::fmt::Display| Status::unavailable(why.to_string());
         if let Some(leader) = self.route(deadline).await.map_err(|error| not_now(&error))? {

@@ -60,7 +60,7 @@ impl Node {
         // For the caller, the lease of another caller does not exist.
         let find = |id: &LeaseId| {
             let lease = state.lease(*id);
-            lease.filter(|lease| caller.is_none_or(|caller| lease.belongs_to(caller)))
+            lease.filter(|lease| caller.is_none_or(|caller| state.may_use(caller, lease)))
         };
         // Renew all leases before the first wait below, so that one lease cannot delay the others.
         for lease in ids.iter().filter_map(find) {

@@ -7,6 +7,8 @@
 //! - A caller with a prefix of names can change only instances whose names begin with it.
 //! - A caller with a worker can change only this worker, and allocations on it.
 //! - A lease belongs to the caller that created it. Operators can use all leases.
+//! - From feature level 4 on, a Unix user can change only the allocations and leases that it has created, unless it is
+//!   an operator. Its name is the same on all machines, so its scope also limits the leases that it can revoke.
 //!
 //! [`Origin::caller`]: crate::Origin
 
@@ -16,13 +18,16 @@ use portwarden_identity::{Principal, Role};
 
 use super::change::{Change, check_room};
 use crate::access::{AccessToken, TokenHash};
-use crate::allocation::Lease;
+use crate::allocation::{Allocation, Lease};
 use crate::claim::{Claim, Placement};
 use crate::limits::ACCESS_TOKENS_MAX;
 use crate::name::{InstanceName, LeaseId, Millis, WorkerName};
 use crate::outcome::{Event, Outcome};
 use crate::refusal::Refusal;
 use crate::state::State;
+
+/// The feature level from which Unix users can change only what they own.
+pub const OWNERS_LEVEL: u32 = 4;
 
 /// The objects that a command changes, as far as the scope of its caller restricts them.
 #[derive(Debug, Clone, Copy)]
@@ -46,9 +51,13 @@ pub(crate) fn check_access(
     let access = Access { state, caller };
     match target {
         Target::Claims(claims) => claims.iter().try_for_each(|claim| access.claim(claim)),
-        Target::Instance(name, lease) => access.instance(name).and_then(|()| access.lease(lease)),
+        Target::Instance(name, lease) => {
+            access.instance(name)?;
+            access.owner(name)?;
+            access.lease(lease)
+        }
         Target::Worker(worker) => access.worker(worker.as_str()),
-        Target::Lease(id) => access.lease(Some(id)),
+        Target::Lease(id) => access.lease(Some(id)).and_then(|()| access.allocations_on(id)),
         Target::Cluster => Ok(()),
     }
 }
@@ -94,6 +103,24 @@ impl Access<'_> {
         }
     }
 
+    /// Checks the owner of an allocation, if there is one with this name.
+    fn owner(&self, name: &InstanceName) -> Result<(), Refusal> {
+        match self.state.allocation(name) {
+            Some(held) if !self.state.may_change(self.caller, held) => {
+                let owner = held.granted_by.as_deref().unwrap_or("the administrators");
+                Err(self.denied(format!("cannot change {name}, which belongs to {owner}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a user of one machine does not end the allocations that the same user has on another one.
+    fn allocations_on(&self, id: LeaseId) -> Result<(), Refusal> {
+        let lease = self.state.lease(id).filter(|_| self.state.limits_to_own(self.caller));
+        let mut names = lease.into_iter().flat_map(|lease| lease.allocations.keys());
+        names.try_for_each(|name| self.instance(name))
+    }
+
     fn worker(&self, worker: &str) -> Result<(), Refusal> {
         let scope = &self.caller.scope;
         match scope.has_worker(worker) {
@@ -106,7 +133,7 @@ impl Access<'_> {
 
     fn lease(&self, id: Option<LeaseId>) -> Result<(), Refusal> {
         match id.and_then(|id| self.state.lease(id)) {
-            Some(lease) if !lease.belongs_to(self.caller) => {
+            Some(lease) if !self.state.may_use(self.caller, lease) => {
                 Err(self
                     .denied(format!("cannot use lease {}, which another caller owns", lease.id)))
             }
@@ -115,12 +142,29 @@ impl Access<'_> {
     }
 }
 
-impl Lease {
+impl State {
+    fn limits_to_own(&self, caller: &Principal) -> bool {
+        self.feature_level >= OWNERS_LEVEL && caller.is_limited_to_own()
+    }
+
+    /// Returns true unless the owner of the allocation prevents the caller from changing it.
+    pub(super) fn may_change(&self, caller: &Principal, held: &Allocation) -> bool {
+        !self.limits_to_own(caller) || held.is_owned_by(caller)
+    }
+
     /// Returns true if the caller can use this lease. A lease without an owner was granted without authentication, and
-    /// every caller can use it.
-    pub fn belongs_to(&self, caller: &Principal) -> bool {
-        self.owner.as_ref().is_none_or(|owner| *owner == caller.name)
-            || caller.role.allows(Role::Operator)
+    /// every token and certificate can use it.
+    pub fn may_use(&self, caller: &Principal, lease: &Lease) -> bool {
+        match &lease.owner {
+            Some(owner) => *owner == caller.name || caller.role.allows(Role::Operator),
+            None => !self.limits_to_own(caller),
+        }
+    }
+}
+
+impl Allocation {
+    pub fn is_owned_by(&self, caller: &Principal) -> bool {
+        self.granted_by.as_ref() == Some(&caller.name)
     }
 }
 

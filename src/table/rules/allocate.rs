@@ -96,7 +96,9 @@ impl Change<'_> {
         for claim in claims {
             let Some(held) = self.state.allocation(&claim.name) else { continue };
             let is_other_grant = found.first().is_some_and(|first| first.token != held.token);
+            let is_foreign = self.caller.is_some_and(|caller| !self.state.may_change(caller, held));
             let difference = match claim.first_difference(&held.claim) {
+                _ if is_foreign => Some("owner"),
                 None if is_other_grant => Some("gang"),
                 difference => difference,
             };

@@ -99,6 +99,70 @@ fn lease_belongs_to_its_creator() {
     t.ok_as(&b, revoke(free));
 }
 
+/// A user of a machine whose certificate has this role. With `Role::Agent`, the machine is the worker `w`.
+fn user(name: &str, machine: Role) -> Arc<Principal> {
+    let machine = caller("w", machine, "", "");
+    Arc::new(machine.user(&format!("unix:{name}"), name == "root").unwrap())
+}
+
+#[test]
+fn user_changes_only_its_own_allocations() {
+    let mut t = Table::with_ports(40009);
+    let [alice, bob, root] = ["alice", "bob", "root"].map(|name| user(name, Role::Admin));
+    let request = |name| allocate(&[claim(name, "w").count(1)]);
+    t.ok_as(&alice, request("of-alice"));
+    t.ok_as(&caller("bob", Role::Scheduler, "", ""), request("of-token"));
+    t.ok(request("of-nobody"));
+    for (name, owner) in
+        [("of-alice", "unix:alice"), ("of-token", "bob"), ("of-nobody", "the administrators")]
+    {
+        let (token, port) = (t.get(name).token, numbers(t.get(name))[0]);
+        for command in [
+            confirm(name, token, 0),
+            attach(name, token, 0, None),
+            report(name, token, 0, port),
+            release(name, token),
+            force(name, ""),
+        ] {
+            let text = t.denied(&bob, command);
+            assert_eq!(text, format!("unix:bob cannot change {name}, which belongs to {owner}"));
+        }
+        // Everybody can read the uid, so a copy of the request must not count as a retry.
+        let copy = t.apply_as(&bob, request(name));
+        assert!(matches!(copy, Err(Refusal::NameTaken { difference: "owner", .. })), "{copy:?}");
+        t.ok_as(&root, confirm(name, token, 0));
+    }
+    t.ok_as(&alice, request("of-alice"));
+    t.ok_as(&alice, force("of-alice", ""));
+}
+
+#[test]
+fn user_revokes_only_its_own_leases_within_its_scope() {
+    let mut t = Table::with_ports(40009);
+    t.ok(register("x", spec(&[("service", 40000, 40009)], &[])));
+    let (alice, bob) = (user("alice", Role::Admin), user("bob", Role::Admin));
+    let Outcome::Lease(lease) = t.ok_as(&alice, grant_lease(10_000)) else { panic!("no lease") };
+    t.ok_as(&alice, allocate(&[claim("a", "x").count(1).on(lease.id)]));
+    t.denied(&bob, revoke(lease.id));
+    // Root on the worker `w` can become alice there.
+    t.denied(&user("alice", Role::Agent), revoke(lease.id));
+    t.ok_as(&alice, revoke(lease.id));
+
+    let without_owner = t.lease();
+    t.denied(&bob, revoke(without_owner));
+    t.ok_as(&user("root", Role::Admin), revoke(without_owner));
+}
+
+#[test]
+fn users_are_ordinary_schedulers_below_level_4() {
+    let mut t = Table { state: State::at_level(3), ..Table::default() };
+    t.ok(register("w", spec(&[("service", 40000, 40009)], &[])));
+    t.grant(claim("a", "w").count(1));
+    let (token, lease, bob) = (t.get("a").token, t.lease(), user("bob", Role::Admin));
+    t.ok_as(&bob, release("a", token));
+    t.ok_as(&bob, revoke(lease));
+}
+
 #[test]
 fn records_name_the_callers() {
     let mut t = Table::with_ports(40009);

@@ -232,7 +232,8 @@ class Caller(Generic[E]):
             raise Uncertain(f"cannot decode the response: {error}") from error
 
     def url(self, endpoint: str, path: str) -> str:
-        return f"{self._scheme}://{endpoint}/portwarden.v1.{path}"
+        base = "http://localhost" if self.endpoints.socket else f"{self._scheme}://{endpoint}"
+        return f"{base}/portwarden.v1.{path}"
 
     def server_name(self, endpoint: str) -> str | None:
         """Returns the name in the certificate of an endpoint, if it has another one."""

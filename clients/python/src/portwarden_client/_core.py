@@ -43,7 +43,7 @@ class Core(Generic[E]):
 
     def __init__(
         self,
-        transport: Callable[[Callable[[], ssl.SSLContext]], Transport[E]],
+        transport: Callable[[Callable[[], ssl.SSLContext], str | None], Transport[E]],
         credentials: Credentials,
         endpoints: str | Sequence[str],
         timeout: float,
@@ -55,7 +55,7 @@ class Core(Generic[E]):
         context = credentials.context if scheme == "https" else lambda: unused
         saved = SavedMembers(members_dir, names) if members_dir is not None else None
         found = Endpoints(names, saved)
-        self._caller = Caller(transport(context), credentials, scheme, found, timeout)
+        self._caller = Caller(transport(context, found.socket), credentials, scheme, found, timeout)
         self._keeper = Keeper(self._caller)
         self._revision = 0
         _cores.add(self)

@@ -15,6 +15,8 @@ from urllib.parse import urlsplit
 
 from ._saved_members import Members, SavedMembers
 
+UNIX = "unix:"
+"""An endpoint that begins with this is the path of the socket of `portwarden up`."""
 REFRESH_EVERY = 10.0
 ANSWER_COUNTS_FOR = 1.0
 """The client checks an endpoint again if its last response is older."""
@@ -23,8 +25,12 @@ PAUSE_MIN, PAUSE_MAX = 0.05, 1.0
 
 
 def parse_endpoints(endpoints: str | Sequence[str], need_tls: bool) -> tuple[str, list[str]]:
-    """Returns the scheme of all endpoints, and each endpoint as `host:port`."""
+    """Returns the scheme of all endpoints, and each endpoint as `host:port` or `unix:PATH`."""
     given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    if any(endpoint.startswith(UNIX) for endpoint in given):
+        if len(given) != 1 or not given[0].startswith(f"{UNIX}/"):
+            raise ValueError(f"endpoints {given!r}: a socket must be unix:/PATH, without others")
+        return "unix", list(given)
     schemes, names = set(), []
     for endpoint in given:
         has_scheme = "://" in endpoint
@@ -52,6 +58,8 @@ class Endpoints:
     def __init__(self, configured: list[str], saved: SavedMembers | None = None) -> None:
         self._configured = configured
         self._saved = saved
+        self.socket = configured[0][len(UNIX) :] if configured[0].startswith(UNIX) else None
+        """The path of the Unix socket. It finds a node itself, so the client uses no others."""
         self._all = configured
         self._preferred = configured[0]
         self._refreshed_at = time.monotonic()
@@ -92,7 +100,7 @@ class Endpoints:
 
     def set_members(self, members: Members) -> None:
         """Replaces the members. The configured endpoints stay at the end of the list."""
-        if members.endpoints:
+        if members.endpoints and not self.socket:
             self.has_members = True
             others = [name for name in self._configured if name not in members.endpoints]
             self._all = members.endpoints + others
@@ -107,7 +115,7 @@ class Endpoints:
 
     def names(self) -> list[tuple[str, int]]:
         """Returns the configured DNS names with their ports."""
-        urls = [urlsplit(f"//{endpoint}") for endpoint in self._configured]
+        urls = [urlsplit(f"//{endpoint}") for endpoint in self._configured if not self.socket]
         return [
             (url.hostname, url.port)
             for url in urls

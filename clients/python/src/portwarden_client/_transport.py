@@ -148,22 +148,26 @@ def _timeout(limit: float) -> httpx.Timeout:
 
 
 class BlockingTransport:
-    def __init__(self, tls: Callable[[], ssl.SSLContext]) -> None:
-        self._tls = tls
+    def __init__(self, tls: Callable[[], ssl.SSLContext], socket: str | None) -> None:
+        self._tls, self._socket = tls, socket
         self.reset()
 
     def reset(self) -> None:
         self._woken = threading.Event()
         self._context = self._tls()
+        self._http = self._new_client(self._context)
+
+    def _new_client(self, context: ssl.SSLContext) -> httpx.Client:
         # `trust_env`: proxies of the environment usually cannot reach the nodes.
-        self._http = httpx.Client(verify=self._context, trust_env=False)
+        transport = httpx.HTTPTransport(verify=context, uds=self._socket)
+        return httpx.Client(transport=transport, trust_env=False)
 
     def _pool(self) -> httpx.Client:
         context = self._tls()
         if context is not self._context:
             # Other threads may still use the old connections, so they are not closed here.
             self._context = context
-            self._http = httpx.Client(verify=context, trust_env=False)
+            self._http = self._new_client(context)
         return self._http
 
     async def post(
@@ -183,7 +187,7 @@ class BlockingTransport:
         self, url: str, headers: dict[str, str], silence_max: float, server_name: str | None
     ) -> Stream:
         # A watch keeps its connection, so it must not use one of the pool.
-        http = httpx.Client(verify=self._tls(), trust_env=False)
+        http = self._new_client(self._tls())
         try:
             with _classified_errors():
                 timeout, extensions = _timeout(silence_max), _extensions(server_name)
@@ -267,13 +271,17 @@ class AsyncTransport:
     _context: ssl.SSLContext
     _http: httpx.AsyncClient
 
-    def __init__(self, tls: Callable[[], ssl.SSLContext]) -> None:
-        self._tls = tls
+    def __init__(self, tls: Callable[[], ssl.SSLContext], socket: str | None) -> None:
+        self._tls, self._socket = tls, socket
         self.reset()
 
     def reset(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: set[asyncio.Task[None]] = set()
+
+    def _new_client(self, context: ssl.SSLContext) -> httpx.AsyncClient:
+        transport = httpx.AsyncHTTPTransport(verify=context, uds=self._socket)
+        return httpx.AsyncClient(transport=transport, trust_env=False)
 
     def _pool(self) -> httpx.AsyncClient:
         context, loop = self._tls(), asyncio.get_running_loop()
@@ -284,7 +292,7 @@ class AsyncTransport:
         elif context is self._context:
             return self._http
         self._context = context
-        self._http = httpx.AsyncClient(verify=context, trust_env=False)
+        self._http = self._new_client(context)
         return self._http
 
     async def post(
@@ -304,7 +312,7 @@ class AsyncTransport:
         self, url: str, headers: dict[str, str], silence_max: float, server_name: str | None
     ) -> Stream:
         # A watch keeps its connection, so it must not use one of the pool.
-        http = httpx.AsyncClient(verify=self._tls(), trust_env=False)
+        http = self._new_client(self._tls())
         try:
             with _classified_errors():
                 timeout, extensions = _timeout(silence_max), _extensions(server_name)

@@ -1,0 +1,208 @@
+//! Several Unix users on the machines of `portwarden up`, with all default paths. Each machine has a network namespace,
+//! and a mount namespace with its own accounts, `/etc`, `/run`, `/tmp` and `/var`.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::spawned::Spawned;
+use crate::support::{BINARY, CliOutput, wait_for};
+use crate::up::Host;
+
+/// Prepares the mount namespace, and keeps it alive. The arguments are the program and the first user id.
+const MACHINE: &str = r#"
+set -e
+exec 3<"$0"
+for dir in /run /var /home /etc /tmp; do mount -t tmpfs -o mode=755 tmpfs $dir; done
+chmod 1777 /tmp
+mkdir /run/bin
+touch /run/bin/portwarden
+mount --no-canonicalize --bind /proc/self/fd/3 /run/bin/portwarden
+echo root:x:0:0::/root:/bin/sh >/etc/passwd
+id=$1
+for user in alice bob carol; do
+    echo $user:x:$id:$id::/home/$user:/bin/sh >>/etc/passwd
+    install -d -o $id /home/$user
+    id=$((id + 1))
+done
+echo ready
+exec sleep 3600
+"#;
+
+struct Machine {
+    host: Host,
+    namespaces: Spawned,
+}
+
+impl Machine {
+    /// Creates a machine with the users alice, bob and carol. `first_uid` is that of alice.
+    fn new(host: Host, first_uid: u32) -> Machine {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &host.namespace.0, "sh", "-c", MACHINE, BINARY]);
+        command.arg(first_uid.to_string());
+        let namespaces = Spawned::start(&host.files, "the machine".into(), command);
+        wait_for("the machine", || namespaces.stdout().contains("ready").then_some(()));
+        Machine { host, namespaces }
+    }
+
+    /// A shell command of a user.
+    fn command(&self, user: &str, line: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.env_clear().env("PATH", "/run/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+        command.env("HOME", format!("/home/{user}"));
+        command.args(["--mount", "--net", "--target", &self.namespaces.pid().to_string()]);
+        command.args(["setpriv", "--reuid", user, "--regid", "65534", "--clear-groups"]);
+        command.args(["sh", "-c", line]);
+        command
+    }
+
+    fn sh(&self, user: &str, line: &str) -> CliOutput {
+        CliOutput::of(&[user, line], &mut self.command(user, line))
+    }
+
+    fn cli(&self, user: &str, line: &str) -> CliOutput {
+        self.sh(user, &format!("portwarden {line}"))
+    }
+
+    fn spawn(&self, user: &str, line: &str) -> Spawned {
+        let command = self.command(user, &format!("exec portwarden {line}"));
+        Spawned::start(&self.host.files, format!("{user}: {line}"), command)
+    }
+
+    /// Starts portwarden, and waits until it can be used.
+    fn up(&self, user: &str, flags: &str) -> Spawned {
+        let up = self.spawn(user, &format!("up {flags}"));
+        wait_for("the next steps", || up.stdout().contains("To add another").then_some(()));
+        up
+    }
+
+    /// Starts portwarden with a join token of the machine at 10.65.0.1.
+    fn join(&self, first: &Machine, flags: &str) -> Spawned {
+        let token = first.cli("root", "join-token create").stdout();
+        self.sh("root", &format!("echo {} >/tmp/join.token", token.trim())).ok();
+        self.up("root", &format!("{flags} --join 10.65.0.1 --join-token-file /tmp/join.token"))
+    }
+
+    /// Starts a program, and waits until its allocation is confirmed.
+    fn run(&self, user: &str, name: &str) -> Spawned {
+        let run = self.spawn(user, &format!("run {name} --ports 1 --listens none -- sleep 300"));
+        wait_for("the confirmation", || (self.get(user, name)?["phase"] == "BOUND").then_some(()));
+        run
+    }
+
+    fn get(&self, user: &str, name: &str) -> Option<Value> {
+        self.cli(user, &format!("get {name} -o json")).json()
+    }
+
+    fn own_names(&self, user: &str) -> Vec<Value> {
+        let own = self.cli(user, "list --mine -o json").ok();
+        own.as_array().expect("an array").iter().map(|held| held["name"].clone()).collect()
+    }
+
+    /// Tries everything with which `user` could end or take over an allocation of another user.
+    fn assert_cannot_change(&self, user: &str, held: &Value) {
+        let (name, token) = (held["name"].as_str().expect("a name"), &held["token"]);
+        assert_eq!(self.get(user, name).expect("everybody reads")["token"], 0);
+        for line in [
+            format!("release {name} --force"),
+            format!("release {name} --token {token}"),
+            format!("confirm {name} --token {token}"),
+        ] {
+            self.cli(user, &line).refused(1, &format!("unix:{user} cannot change {name}"));
+        }
+        self.cli(user, &format!("lease revoke {}", held["lease"]))
+            .refused(1, "another caller owns");
+        for line in ["token create t --role admin", "join-token create", "worker cordon w1"] {
+            self.cli(user, line).refused(1, "has the role scheduler");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root, ip and curl"]
+fn users_share_a_machine_and_then_a_cluster() {
+    let (_switch, hosts) = Host::network(2);
+    let machines = hosts.into_iter().zip([2001, 2002]).map(|(host, uid)| Machine::new(host, uid));
+    let [first, second] = &machines.collect::<Vec<_>>()[..] else { unreachable!() };
+    let mut alone = first.up("root", "--worker w1 --voters 1");
+    let mut programs = ["alice", "bob", "carol"].map(|user| first.run(user, &format!("of-{user}")));
+    let held = first.get("alice", "of-alice").expect("an allocation");
+    assert_eq!(held["owner"], "unix:alice");
+    assert_eq!(first.own_names("bob"), ["of-bob"]);
+    first.assert_cannot_change("bob", &held);
+    assert_no_way_around_the_socket(first);
+    let again = first.cli("bob", "up");
+    again.ok();
+    assert!(again.stdout().contains("All users of this machine can use it"), "{}", again.stdout());
+
+    // A token is not the user with the same name.
+    first.cli("root", "token create unix:alice --role reader").refused(2, "for Unix users");
+    first.cli("root", "token create alice --role scheduler --file /tmp/alice.token").ok();
+    first.cli("root", "allocate of-token --worker w1 --ports 1 --token-file /tmp/alice.token").ok();
+    first.cli("alice", "release of-token --force").refused(1, "which belongs to alice");
+
+    assert_eq!(alone.terminate(), 0, "{}", alone.stderr());
+    let _first = first.up("root", "--address 10.65.0.1");
+    // The node of this machine stays a learner. Its alice has the user id of bob on the first machine.
+    let _second = second.join(first, "--address 10.65.0.2 --worker w2");
+    let mut elsewhere = second.run("alice", "elsewhere");
+    assert_eq!(first.own_names("alice"), ["elsewhere", "of-alice"]);
+    second.assert_cannot_change("carol", &held);
+    first.assert_cannot_change("bob", &second.get("alice", "elsewhere").expect("an allocation"));
+    for program in programs.iter_mut().chain([&mut elsewhere]) {
+        program.assert_running();
+        assert_eq!(program.terminate(), 128 + 15);
+    }
+    assert_eq!(first.own_names("alice"), [] as [Value; 0]);
+}
+
+/// Attacks a machine without `--address` as bob, through its ports, its files and its socket.
+fn assert_no_way_around_the_socket(machine: &Machine) {
+    let bob = |line: &str| machine.sh("bob", line);
+    bob("portwarden release of-alice --force --endpoints 127.0.0.1:7601").refused(1, "Unix socket");
+    let release =
+        "curl -sS -H content-type:application/json -d '{\"name\":\"of-alice\",\"force\":{}}'";
+    for (to, says) in [
+        (
+            "--unix-socket /run/portwarden/portwarden.sock http://localhost",
+            "unix:bob cannot change",
+        ),
+        ("http://127.0.0.1:7601", "unauthenticated"),
+        ("--insecure https://127.0.0.1:7601", "unauthenticated"),
+    ] {
+        let response = bob(&format!("{release} {to}/portwarden.v1.Allocator/Release")).stdout();
+        assert!(response.contains(says), "{to}: {response}");
+    }
+    // The listener for nodes closes the connection before it reads a request. Otherwise curl would get a gRPC status.
+    for method in ["Forward", "Join"] {
+        for to in ["--http2-prior-knowledge http", "--insecure https"] {
+            let url = format!("{to}://127.0.0.1:7701/portwarden.peer.v1.Peer/{method}");
+            let sent = bob(&format!("curl -sSi -H content-type:application/grpc -d '' {url}"));
+            assert!(sent.code() != 0 && sent.stdout().is_empty(), "{url}: {}", sent.stdout());
+        }
+    }
+    let listen = "--listen 127.0.0.1:7602 --listen-peer 127.0.0.1:7702";
+    let node = machine
+        .spawn("bob", &format!("serve --id 2 --data-dir ~/n2 {listen} --join 127.0.0.1:7701"));
+    node.wait_for_stderr("cannot join yet");
+    let members = machine.cli("bob", "member list -o json").ok();
+    assert_eq!(members.as_array().map(Vec::len), Some(1), "{members}");
+    for line in ["cat /var/lib/portwarden/log/db", "flock -n /var/lib/portwarden/LOCK true"] {
+        assert!(bob(line).stderr().contains("Permission denied"), "{line}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and ip"]
+fn user_who_starts_up_administers_and_others_find_its_socket() {
+    let machine = Machine::new(Host::new(), 2001);
+    let _up = machine.up("alice", "--worker w1");
+    machine.cli("bob", "allocate of-bob --worker w1 --ports 1").ok();
+    machine.cli("carol", "release of-bob --force").refused(1, "which belongs to unix:bob");
+    for user in ["bob", "root"] {
+        let again = machine.cli(user, "up").stdout();
+        assert!(again.contains("/tmp/portwarden-2001/portwarden.sock"), "{user}: {again}");
+    }
+    machine.cli("root", "token list").ok();
+    machine.cli("alice", "release of-bob --force").ok();
+}
