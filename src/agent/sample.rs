@@ -133,7 +133,9 @@ pub fn report(
     let ports = in_use(seen, header.kernel);
     let handles = plan.names.iter().zip(&seen.alive).filter_map(|(name, alive)| {
         let token = view.allocations.get(name)?.token;
-        Some(v1::HandleState { name: name.clone(), token, alive: (*alive)? })
+        // The program of a `run` may have ended before the processes that it has started.
+        let alive = (*alive)? || seen.instances.contains(&(name.clone(), token));
+        Some(v1::HandleState { name: name.clone(), token, alive })
     });
     let port = |(number, port): (&u16, &PortUse)| v1::PortInUse {
         number: (*number).into(),
@@ -189,7 +191,7 @@ fn gpus(view: &WorkerView, seen: &Seen) -> (Vec<v1::GpuInUse>, Vec<v1::GpuFault>
 
 /// Lists the differences between the table and the host, for operators:
 ///
-/// - a port of a `BOUND` allocation that is closed,
+/// - a port of a `BOUND` allocation that is closed, or open only at a loopback address,
 /// - a port of an allocation that a foreign process uses,
 /// - a port in use that no allocation holds.
 fn drift(view: &WorkerView, ports: &BTreeMap<u16, PortUse>, seen: &Seen) -> Vec<v1::Drift> {
@@ -219,12 +221,26 @@ fn drift_of_held_port(
     port: Option<&PortUse>,
     seen: &Seen,
 ) -> Option<v1::Drift> {
-    let Some(port) = port else {
+    let closed = |detail: String| {
         let bound = allocation.phase() == v1::Phase::Bound;
-        let detail = "the allocation is BOUND, and no socket uses the port".to_string();
-        return bound
-            .then(|| drift_entry(v1::DriftKind::BoundButClosed, &allocation.name, number, detail));
+        bound.then(|| drift_entry(v1::DriftKind::BoundButClosed, &allocation.name, number, detail))
     };
+    let Some(port) = port else {
+        return closed("the allocation is BOUND, and no socket uses the port".into());
+    };
+    let address = &allocation.address;
+    foreign_use(allocation, number, port, seen).or_else(|| {
+        seen.is_only_local(number, address).then_some(())?;
+        closed(format!("the port is open only at a loopback address, and not at {address}"))
+    })
+}
+
+fn foreign_use(
+    allocation: &v1::Allocation,
+    number: u16,
+    port: &PortUse,
+    seen: &Seen,
+) -> Option<v1::Drift> {
     let handle = allocation.liveness.as_ref()?.handle.as_ref()?;
     let is_foreign = |pids: &&BTreeSet<u32>| {
         // A process that has ended may have passed its socket to a child.
@@ -299,7 +315,10 @@ mod tests {
     }
 
     fn tcp(port: u16, state: State, pids: &[u32]) -> (Socket, BTreeSet<u32>) {
-        (Socket { port, state, udp: false, inode: 1 }, pids.iter().copied().collect())
+        (
+            Socket { port, state, udp: false, loopback: false, inode: 1 },
+            pids.iter().copied().collect(),
+        )
     }
 
     fn process(pid: u32, parent: u32) -> Process {
@@ -332,8 +351,12 @@ mod tests {
 
     #[test]
     fn udp_socket_on_an_ephemeral_port_does_not_count_as_listening() {
-        let udp =
-            |port| (Socket { port, state: State::Listening, udp: true, inode: 1 }, BTreeSet::new());
+        let udp = |port| {
+            (
+                Socket { port, state: State::Listening, udp: true, loopback: false, inode: 1 },
+                BTreeSet::new(),
+            )
+        };
         let seen = Seen { sockets: vec![udp(20001), udp(40000)], ..Seen::default() };
         let report = report_of(&view([]), &seen);
         let listening: Vec<_> = report.ports.iter().map(|port| port.listening).collect();
@@ -353,6 +376,35 @@ mod tests {
         let state = |name: &str, alive| v1::HandleState { name: name.into(), token: 7, alive };
         assert_eq!(report.handles, [state("a", true), state("c", false)]);
         assert!(Plan::of(&view, "an earlier boot").wanted.handles.is_empty());
+    }
+
+    #[test]
+    fn instance_is_alive_while_a_process_has_its_environment() {
+        let view =
+            view([held("a", v1::Phase::Bound, &[], 50), held("b", v1::Phase::Bound, &[], 51)]);
+        let instances = [("a".into(), 7), ("b".into(), 6)].into();
+        let seen = Seen { alive: vec![Some(false); 2], instances, ..Seen::default() };
+        let alive: Vec<_> = report_of(&view, &seen).handles.iter().map(|h| h.alive).collect();
+        assert_eq!(alive, [true, false]);
+    }
+
+    #[test]
+    fn port_that_is_open_only_at_a_loopback_address_is_drift() {
+        let wildcard = tcp(20001, State::Listening, &[]);
+        let local = (Socket { loopback: true, ..wildcard.0 }, BTreeSet::new());
+        for (address, sockets, is_drift) in [
+            ("10.0.0.2", vec![local.clone()], true),
+            ("gpu1", vec![local.clone()], true),
+            ("10.0.0.2", vec![local.clone(), wildcard], false),
+            ("127.0.0.1", vec![local.clone()], false),
+            ("localhost", vec![local], false),
+        ] {
+            let (name, allocation) = held("a", v1::Phase::Bound, &[20001], 0);
+            let view = view([(name, v1::Allocation { address: address.into(), ..allocation })]);
+            let report = report_of(&view, &Seen { sockets, ..Seen::default() });
+            let expected = is_drift.then_some((v1::DriftKind::BoundButClosed, "a", 20001));
+            assert_eq!(kinds(&report), expected.as_slice(), "{address}");
+        }
     }
 
     #[test]

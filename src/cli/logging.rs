@@ -1,7 +1,11 @@
 //! Sets up the log of the subcommands that keep running.
 
 use clap::ValueEnum;
+use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::registry::LookupSpan;
 
 use super::error::usage;
 
@@ -12,6 +16,30 @@ pub enum LogFormat {
     Text,
     /// Each line is a JSON object
     Json,
+    /// Text without times and targets, for a terminal that a program shares
+    #[value(skip)]
+    Plain,
+}
+
+/// Formats an event as other command wrappers do: `portwarden: warning: text`.
+struct Plain;
+
+impl<S, N> FormatEvent<S, N> for Plain
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        mut line: Writer<'_>,
+        event: &Event<'_>,
+    ) -> std::fmt::Result {
+        let kind = if *event.metadata().level() <= Level::WARN { "warning: " } else { "" };
+        write!(line, "portwarden: {kind}")?;
+        context.format_fields(line.by_ref(), event)?;
+        writeln!(line)
+    }
 }
 
 /// Starts logging to stderr. `filter` is a level such as `info`, or a filter such as `info,portwarden_raft=debug`.
@@ -48,6 +76,7 @@ pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
     // This fails only if the process has a subscriber already, as in tests. It is kept then.
     let _ = match format {
         LogFormat::Text => log.try_init(),
+        LogFormat::Plain => log.event_format(Plain).try_init(),
         LogFormat::Json => log.json().flatten_event(true).try_init(),
     };
     Ok(())

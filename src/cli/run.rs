@@ -3,7 +3,8 @@
 //! This file turns the flags into a [`Job`]. [`portwarden_agent::run`] does the work, and `to_cli_error` maps its
 //! errors to exit codes.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,8 @@ use super::{parse, up};
 
 /// Time for a confirmation after `--start-timeout`, when `--confirm-within` is not given.
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
+/// Length of the program's name in a generated name.
+const NAME_STEM_BYTES: usize = 32;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -30,27 +33,46 @@ const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
     mut_arg("worker", |arg| arg.help(
         "Worker to place the instance on; it must be this host [default: the worker of `portwarden up`]"
     )),
-    override_usage = "portwarden run [OPTIONS] <NAME> -- <CMD>...",
+    override_usage = "portwarden run [OPTIONS] [NAME] -- <CMD>...",
     after_long_help = "Examples:
+  portwarden run --gpus 1 -- python train.py
   portwarden run web --ports 1 -- python3 -m http.server {port}
-  portwarden run llm --gpus 1 --ports 1 -- vllm serve MODEL --port {port}
   portwarden run api --port http=any --port metrics=any \\
-    -- ./api --listen :{port:http}
+    -- ./api --listen {address}:{port:http}
   portwarden run web --ports 1 \\
     -- docker run --rm --cidfile {cidfile} -p {port}:80 nginx
 
-`run` allocates on a new lease, replaces ports that are in use, and starts the
-program. It confirms the allocation once the program listens, and stops the
-program if that fails within --confirm-within. It then renews the lease,
-forwards signals, and releases the allocation when the program has ended.
+`run` allocates on a new lease, replaces ports that are in use, prints one line
+on stderr, and starts the program. It confirms the allocation once the program
+listens, and releases it when all processes of the program have ended.
 
-{port}, {ports}, {port:NAME} and {cidfile} are replaced in the arguments. The
-environment has PORT (the first port), PORTS, PORT_<NAME>, PORTWARDEN_NAME,
-PORTWARDEN_TOKEN, PORTWARDEN_WORKER, PORTWARDEN_ADDRESS, and the granted GPUs in
-CUDA_VISIBLE_DEVICES (NVIDIA) and ROCR_VISIBLE_DEVICES (AMD).
+{port}, {ports}, {port:NAME}, {address} and {cidfile} are replaced in the
+arguments. The environment has PORT (the first port), PORTS, PORT_<NAME>,
+PORTWARDEN_NAME, PORTWARDEN_TOKEN, PORTWARDEN_WORKER, PORTWARDEN_ADDRESS, and
+the granted GPUs in CUDA_VISIBLE_DEVICES (NVIDIA) and ROCR_VISIBLE_DEVICES
+(AMD).
 
 A container is not a child of `docker run` or `podman run`. With {cidfile},
 --container or --cgroup, the allocation is held until the container has ended.
+
+The program has the terminal, the pipes and the job control that it has under
+`env`. These are the differences:
+  - Processes that outlive the program, such as daemons, get SIGTERM, and
+    SIGKILL after --stop-timeout. Run a server in the foreground.
+  - A program with ports is stopped if it does not listen within
+    --start-timeout. Use `--listens none` for a shell.
+  - If another process takes a port before the program listens on it, the
+    program is started again on another port, with a warning. `--retries 0`
+    prevents that.
+  - SIGTERM, SIGINT, SIGHUP and SIGQUIT to `run` go to every process of the
+    program; SIGUSR1, SIGUSR2, SIGALRM and SIGWINCH to the program alone.
+    SIGKILL kills only `run` and the program, and SIGSTOP stops only `run`.
+  - In a terminal, a signal to the whole job, as by `kill %1`, arrives twice.
+    Ctrl-C arrives once. Without a terminal, the program has its own process
+    group.
+  - On a worker without an agent, a job that is suspended for longer than its
+    lease is killed when it resumes.
+  - A pipe of the program stays open until `run` ends.
 
 The exit code is that of the program, or 128 + n if signal n ended it.
 Otherwise:
@@ -60,9 +82,9 @@ Otherwise:
   126, 127 the program cannot be started"
 )]
 pub struct Args {
-    /// Name of the instance, unique in the cluster
+    /// Name of the instance, unique in the cluster [default: the program's name with a random suffix]
     #[arg(value_parser = parse::name::<InstanceName>)]
-    name: String,
+    name: Option<String>,
     #[command(flatten)]
     claim: ClaimFlags,
     /// Number of other ports to try if a port is in use
@@ -96,12 +118,12 @@ pub struct Args {
         help_heading = "Startup"
     )]
     start_timeout: Duration,
-    /// How long to retry after transient errors: the agent has not reported yet, a released port is still open, or a
+    /// How long to retry after transient errors: the agent has not reported yet, a port is still closing, or a
     /// killed run with this name still has a process (0s to 24h)
     #[arg(
         long,
         value_name = "DURATION",
-        default_value = "60s",
+        default_value = "90s",
         value_parser = parse::wait,
         help_heading = "Startup"
     )]
@@ -115,7 +137,7 @@ pub struct Args {
     /// Ports on which the program must listen before the allocation is confirmed
     #[arg(long, value_enum, default_value_t = Listens::All, help_heading = "Startup")]
     listens: Listens,
-    /// Time between the stop signal and SIGKILL (1s to 24h)
+    /// Time between SIGTERM and SIGKILL when `run` stops the program or its remaining processes (1s to 24h)
     #[arg(
         long,
         value_name = "DURATION",
@@ -127,9 +149,12 @@ pub struct Args {
     /// Leave CUDA_VISIBLE_DEVICES or ROCR_VISIBLE_DEVICES unchanged if no GPU of that vendor is granted
     #[arg(long, help_heading = "Advanced")]
     all_gpus_visible: bool,
-    /// Log level (error, warn, info, debug or trace) or filter
-    #[arg(long, value_name = "LEVEL", default_value = "info", help_heading = "Logging")]
-    log_level: String,
+    /// Log each step; the same as --log-level info
+    #[arg(short, long, conflicts_with = "log_level", help_heading = "Logging")]
+    verbose: bool,
+    /// Log level (error, warn, info, debug or trace) or filter [default: warnings, and one line with the allocation]
+    #[arg(long, value_name = "LEVEL", help_heading = "Logging")]
+    log_level: Option<String>,
     /// Format of the log lines
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t, help_heading = "Logging")]
     log_format: LogFormat,
@@ -153,7 +178,9 @@ enum Listens {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let confirm_within = args.claim.confirm_within;
-    let mut claim = args.claim.or_worker(|| own_worker(&globals))?.claim(args.name)?;
+    let random = uuid::Uuid::new_v4().as_fields().0;
+    let name = args.name.unwrap_or_else(|| generated_name(&args.command[0], random));
+    let mut claim = args.claim.or_worker(|| own_worker(&globals))?.claim(name)?;
     run::check_command(&args.command, &claim.ports).map_err(usage)?;
     if let Some(within) = confirm_within
         && within < args.start_timeout
@@ -167,8 +194,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         return Err(CliError::Usage(text).into());
     }
     if claim.confirm_within_ms == 0 {
-        // `--wait` counts too: the program is started a second time if it ends because connections of the port's
-        // previous user are still closing.
+        // `--wait` counts too: the program may have to wait for closing connections on its ports.
         let within = parse::ms(args.start_timeout + args.wait + CONFIRM_MARGIN);
         claim.confirm_within_ms = within.min(limits::SPAN_MAX_MS);
     }
@@ -179,7 +205,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         let text = "{cidfile} already names the container: remove --container and --cgroup";
         return Err(CliError::Usage(text.into()).into());
     }
-    log_to_stderr(&args.log_level, args.log_format)?;
+    start_log(args.log_level.as_deref().or(args.verbose.then_some("info")), args.log_format)?;
     let job = Job {
         claim,
         command: args.command,
@@ -207,6 +233,24 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(code))
 }
 
+/// A name such as `python3-5f3a9c01`. It has nothing of the arguments, which can contain secrets.
+fn generated_name(program: &OsStr, random: u32) -> String {
+    let file = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
+    let words = file.split(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c));
+    let words = words.map(|word| word.trim_matches(['.', '_'])).filter(|word| !word.is_empty());
+    let stem = words.collect::<Vec<_>>().join("-");
+    let stem = if stem.is_empty() { "run" } else { &stem };
+    format!("{stem:.NAME_STEM_BYTES$}-{random:08x}")
+}
+
+fn start_log(filter: Option<&str>, format: LogFormat) -> anyhow::Result<()> {
+    let quiet = format!("warn,{}=info", run::SUMMARY_TARGET);
+    match (filter, format) {
+        (None, LogFormat::Text) => log_to_stderr(&quiet, LogFormat::Plain),
+        _ => log_to_stderr(filter.unwrap_or(&quiet), format),
+    }
+}
+
 /// The worker of this host. `run` sets `PORTWARDEN_WORKER` for its programs, so a program can call `run` too.
 fn own_worker(globals: &Globals) -> anyhow::Result<String> {
     if let Some(worker) = std::env::var("PORTWARDEN_WORKER").ok().filter(|name| !name.is_empty()) {
@@ -226,9 +270,10 @@ fn to_cli_error(error: RunError) -> anyhow::Error {
         RunError::Elsewhere(_) | RunError::Gone(_) | RunError::Held(_) => {
             CliError::Conflict(text).into()
         }
-        RunError::NotListening { .. } | RunError::LeaseEnds | RunError::AgentBehind(_) => {
-            CliError::TimedOut(text).into()
-        }
+        RunError::NotListening { .. }
+        | RunError::PortClosing { .. }
+        | RunError::LeaseEnds
+        | RunError::AgentBehind(_) => CliError::TimedOut(text).into(),
         RunError::NotStarted { error, .. } => {
             // The same codes as a shell uses.
             let missing = error.kind() == std::io::ErrorKind::NotFound;
@@ -238,7 +283,27 @@ fn to_cli_error(error: RunError) -> anyhow::Error {
             let code = u8::try_from(128 + signal.as_raw()).unwrap_or(1);
             CliError::Program { text, code }.into()
         }
-        RunError::Ended(code) => CliError::Program { text, code }.into(),
         RunError::Host(_) => anyhow::anyhow!(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generated_name_is_valid_and_has_the_program() {
+        let long = "x".repeat(300);
+        for (program, stem) in [
+            ("/usr/bin/python3.12", "python3.12"),
+            ("./_my script+.sh", "my-script-sh"),
+            ("[", "run"),
+            ("", "run"),
+            (&long, &long[..NAME_STEM_BYTES]),
+        ] {
+            let name = generated_name(OsStr::new(program), 0xab);
+            assert_eq!(name, format!("{stem}-000000ab"));
+            InstanceName::parse(&name).unwrap();
+        }
     }
 }

@@ -126,6 +126,7 @@ fn documented_command_lines_parse() {
         "up --address 10.0.0.2 --worker gpu2 --join 10.0.0.1 --join-token-file f",
         "join-token create --ttl 10m --file f",
         "down --data-dir d",
+        "run -v --gpus 1 -- python train.py",
         "run a --gpus 1 --ports 1 -- vllm serve m --port {port}",
         "dev --nodes 3 --data-dir d",
         "demo --replicas 10 --schedulers 4 -o json",

@@ -14,7 +14,9 @@ impl Client {
     /// does.
     pub async fn lease_grant(&self, ttl: Duration) -> Result<v1::GrantResponse, ClientError> {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        self.call(methods::LEASE_GRANT, v1::GrantRequest { ttl_ms }).await
+        let answer = self.call(methods::LEASE_GRANT, v1::GrantRequest { ttl_ms }).await?;
+        self.record_revision(answer.revision);
+        Ok(answer)
     }
 
     /// Ends a lease at once, with the same effects as its expiry.

@@ -44,6 +44,7 @@ mod spawned;
 mod supervision;
 mod support;
 mod survival;
+mod terminal;
 mod tls;
 mod tokens;
 mod up;

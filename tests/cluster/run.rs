@@ -3,13 +3,13 @@
 //! `run` allocates ports, starts a program, waits until it listens, and confirms the allocation. It keeps
 //! the lease alive, and releases everything when the program ends.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, TcpStream};
 use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::spawned::{
-    Spawned, foreign_listener, free_ports, is_free, is_listened_on, is_running, server,
+    Spawned, foreign_listener, free_ports, is_free, is_listened_on, is_running, send, server,
 };
 use crate::support::{BINARY, Cluster, port, wait_for};
 
@@ -21,10 +21,12 @@ pub fn worker_here(cluster: &Cluster, count: u16) -> u16 {
     first
 }
 
-/// Starts `portwarden run NAME --worker w FLAGS -- PROGRAM`.
+/// Starts `portwarden run NAME --worker w FLAGS -- PROGRAM` without a terminal, and so in its own process group.
 fn run_program(cluster: &Cluster, name: &str, flags: &[&str], program: &[&str]) -> Spawned {
     let args = [&["run", name, "--worker", "w"], flags, &["--"], program].concat();
-    Spawned::cli(cluster, &args)
+    let mut command = Command::new("setsid");
+    command.args([BINARY, "--endpoints", &cluster.endpoints()]).args(&args);
+    Spawned::start(cluster, args.join(" "), command)
 }
 
 /// Starts `portwarden run` with a program that listens on all its ports.
@@ -152,8 +154,131 @@ os._exit(3)";
     worker_here(&cluster, 4);
     let mut run = run_program(&cluster, "a", &["--ports", "2"], &["python3", "-c", PROGRAM]);
     assert_eq!(run.ended(), 3, "{}", run.stderr());
-    assert!(!run.stderr().contains("port is in use"), "{}", run.stderr());
+    assert!(!run.stderr().contains("is in use"), "{}", run.stderr());
     assert_nothing_left(&cluster);
+}
+
+/// Field failure itchysats-2916: CI repeated tests because of port conflicts, and so hid real failures. The closed
+/// connection of this program is no conflict, with or without SO_REUSEADDR.
+#[test]
+fn itchysats_2916() {
+    const SUITE: &str = "import os, socket as s, sys
+address = ('127.0.0.1', int(os.environ['PORT']))
+server = s.socket()
+server.setsockopt(s.SOL_SOCKET, s.SO_REUSEADDR, int(sys.argv[1]))
+server.bind(address)
+server.listen()
+client = s.create_connection(address)
+server.accept()[0].close()
+print('started')
+sys.exit(3)";
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 8);
+    for reuse in ["0", "1"] {
+        let program = ["python3", "-c", SUITE, reuse];
+        let mut run = run_program(&cluster, "a", &["--ports", "2"], &program);
+        assert_eq!((run.ended(), run.stdout().as_str()), (3, "started\n"), "{}", run.stderr());
+    }
+    assert_nothing_left(&cluster);
+}
+
+#[test]
+fn port_with_closing_connections_is_replaced_if_there_is_another() {
+    let cluster = Cluster::start(1);
+    let first = worker_here(&cluster, 2);
+    let leave_connection = |port| {
+        let listener = foreign_listener(port);
+        let _client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("it listens");
+        // The side that closes first keeps the connection in TIME_WAIT.
+        drop(listener.accept().expect("it connects"));
+    };
+    let port_of_program = |flags: &[&str]| {
+        let mut run = run_program(&cluster, "a", flags, &["echo", "{port}"]);
+        assert_eq!(run.ended(), 0, "{}", run.stderr());
+        run.stdout().trim().parse::<u16>().expect("a port")
+    };
+    leave_connection(first);
+    assert_eq!(port_of_program(&["--ports", "1"]), first + 1);
+    leave_connection(first + 1);
+    assert_eq!(port_of_program(&["--port", &(first + 1).to_string()]), first + 1);
+    port_of_program(&["--ports", "1"]);
+}
+
+/// Field failure llama-swap-804: a server that a script started without `exec` never got the signal to stop. Here
+/// the server gets one SIGTERM, whether the signal goes to `run` or to its process group, and outlives the script.
+#[test]
+fn llama_swap_804() {
+    const SERVER: &str = "import signal as s
+s.pthread_sigmask(s.SIG_BLOCK, {s.SIGTERM})
+print('started', flush=True)
+s.sigwait({s.SIGTERM})
+print('aborted' if s.sigtimedwait({s.SIGTERM}, 1) else 'saved')";
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 2);
+    for group in ["", "-"] {
+        let program = ["bash", "-c", "python3 -c \"$0\"; echo done", SERVER];
+        let flags = ["--ports", "1", "--listens", "none", "--stop-timeout", "30s"];
+        let mut run = run_program(&cluster, "a", &flags, &program);
+        wait_for("the server to start", || run.stdout().contains("started").then_some(()));
+        let target = format!("{group}{}", run.pid());
+        assert!(Command::new("kill").args(["--", &target]).status().expect("kill runs").success());
+        assert_eq!((run.ended(), run.stdout().as_str()), (128 + 15, "started\nsaved\n"));
+    }
+    assert_nothing_left(&cluster);
+}
+
+#[test]
+fn run_needs_no_name_prints_one_line_and_warns_of_a_loopback_address() {
+    const SERVER: &str = "import signal, socket, sys
+server = socket.create_server((sys.argv[1], int(sys.argv[2])))
+signal.pause()";
+    let cluster = Cluster::start(1);
+    let first = free_ports(2);
+    let range = format!("service={first}-{}", first + 1);
+    cluster.cli(&["worker", "register", "w", "--address", "10.0.0.2", "--range", &range]).ok();
+    let stderr_with = |host| {
+        let args = ["run", "--worker", "w", "--ports", "1", "--", "python3", "-c", SERVER];
+        let mut run = Spawned::cli(&cluster, &[&args[..], &[host, "{port}"]].concat());
+        let held = wait_for("the confirmation", || {
+            cluster.list().pop().filter(|held| held["phase"] == "BOUND")
+        });
+        assert_eq!(run.terminate(), 128 + 15);
+        (held["name"].as_str().expect("a name").to_string(), run.stderr())
+    };
+    let (name, stderr) = stderr_with("0.0.0.0");
+    assert!(name.starts_with("python3-"), "{name}");
+    assert_eq!(stderr, format!("portwarden: {name} on 10.0.0.2, port {first}\n"));
+    let (_, stderr) = stderr_with("127.0.0.1");
+    assert!(stderr.contains("publishes 10.0.0.2; most servers accept `--host"), "{stderr}");
+}
+
+/// A shell leaves such children to its last command: `run … 2> >(tee log)`.
+#[test]
+fn children_that_run_has_inherited_are_left_alone() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 2);
+    let mut command = Command::new("sh");
+    command.args(["-c", "sleep 1000 & echo $!; exec \"$@\"", "sh", BINARY]);
+    command.args(["--endpoints", &cluster.endpoints(), "run", "--worker", "w", "--ports", "1"]);
+    command.args(["--", "sh", "-c", "setsid sleep 1000 & echo $!"]);
+    let mut run = Spawned::start(&cluster, "run with a child".into(), command);
+    assert_eq!(run.ended(), 0, "{}", run.stderr());
+    let pids: Vec<u32> = run.stdout().lines().map(|pid| pid.parse().expect("a pid")).collect();
+    assert_eq!((is_running(pids[0]), is_running(pids[1])), (true, false));
+    send(pids[0], "KILL");
+}
+
+/// Another program may already use the ports and the GPU memory.
+#[test]
+fn starting_program_is_stopped_when_its_allocation_is_released() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 1);
+    let flags = ["--ports", "1", "--lease-ttl", "3s", "--on-lease-lost", "keep"];
+    let mut run = run_program(&cluster, "a", &flags, &["sleep", "1000"]);
+    let program = child_of(run.pid());
+    cluster.cli(&["release", "a", "--force", "--reason", "test"]).ok();
+    assert_eq!(run.ended(), 4, "{}", run.stderr());
+    assert!(!is_running(program));
 }
 
 /// An inference engine chose its own second port, and another instance held that port. In portwarden
@@ -215,7 +340,7 @@ fn program_that_lost_its_port_is_restarted_on_the_next() {
     let _listener = foreign_listener(first);
     let allocation = wait_until_bound(&cluster, "a");
     assert_eq!(port(&allocation), first + 1, "{}", run.stderr());
-    run.wait_for_stderr("Address already in use");
+    run.wait_for_stderr(&format!("starting the program again, because port {first} is in use"));
     assert_eq!(run.terminate(), 128 + 15);
     assert_nothing_left(&cluster);
 }
@@ -247,7 +372,7 @@ fn daemon_is_stopped_before_its_port_is_released() {
     assert_nothing_left(&cluster);
 }
 
-/// A program that is suspended with Ctrl-Z (SIGTSTP) keeps its lease, and can still be terminated.
+/// Without a terminal, SIGTSTP suspends only the program. It keeps its lease, and can still be terminated.
 #[test]
 #[ignore = "slow"]
 fn suspended_program_keeps_its_lease() {

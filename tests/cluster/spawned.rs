@@ -200,7 +200,7 @@ fn listen_on_all_ports() -> ! {
     let ports = std::env::var("PORTS").expect("run sets PORTS");
     let bind = |port: &str| {
         let port: u16 = port.parse().expect("a number");
-        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("the port is free")
+        TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).expect("the port is free")
     };
     // Accepts each connection, and closes it at once.
     for listener in ports.split(',').map(bind).collect::<Vec<_>>() {

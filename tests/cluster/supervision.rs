@@ -3,6 +3,7 @@
 //! as `docker run` does.
 
 use std::fs;
+use std::io::Read as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
@@ -43,7 +44,7 @@ fn kubernetes_42412() {
     cluster.cli(&[&worker[..], &["--range", &range]].concat()).ok();
     let mut first_agent = agent(&cluster);
     let alone = ["--ports", "1", "--gpus", "1", "--gpu-exclusive"];
-    let flags = [&alone[..], &LONG_LEASE].concat();
+    let flags = [&alone[..], &LONG_LEASE, &["-v"]].concat();
     let mut killed = run_server(&cluster, "a", &flags);
     let before = wait_until_bound(&cluster, "a");
     // The agent could report the end of the killed run before its successor finds out.
@@ -155,43 +156,47 @@ fn is_closing(port: u16) -> bool {
 }
 
 /// Field failure vllm-9737: a restarted server found its own port in use, because old connections were
-/// still in TIME_WAIT. `portwarden run` starts the program again once the kernel has removed them, after
-/// one minute.
+/// still in TIME_WAIT. `portwarden run` starts the program once the kernel has removed them, after one minute.
 #[test]
 #[ignore = "slow"]
 fn vllm_9737() {
     if is_child() {
         listen_without_reuseaddr();
     }
-    let cluster = Cluster::start(3);
-    let first = worker_here(&cluster, 1);
-    let listener = foreign_listener(first);
-    let client = TcpStream::connect((Ipv4Addr::LOCALHOST, first)).expect("it listens");
-    // The side that closes first keeps the connection in TIME_WAIT. Here that is the server.
-    drop((listener.accept().expect("it connects"), listener));
-    drop(client);
-    assert!(is_closing(first));
+    let cluster = Cluster::start(1);
+    let first = worker_here(&cluster, 4);
     let program = as_child("supervision::vllm_9737");
-    let program: Vec<_> = program.iter().map(String::as_str).collect();
-    let mut strict = run(&cluster, "a", &["--wait", "2m"], &program);
-    strict.wait_for_stderr("waiting until the kernel has closed old connections of the port");
+    let number = first.to_string();
+    let run = ["run", "a", "--worker", "w", "--port", &number, "--"].into_iter();
+    let args: Vec<_> = run.chain(program.iter().map(String::as_str)).collect();
+    let mut before = Spawned::cli(&cluster, &args);
+    wait_until_bound(&cluster, "a");
+    let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, first)).expect("it listens");
+    // The side that closes first keeps the connection in TIME_WAIT. Here that is the server.
+    assert_eq!(client.read(&mut [0]).expect("the server closes the connection"), 0);
+    drop(client);
+    assert_eq!(before.terminate(), 128 + 15);
+    assert!(is_closing(first));
+
+    let mut after = Spawned::cli(&cluster, &args);
+    after.wait_for_stderr("are still closing");
     // The kernel keeps the state for 60 s.
     wait_within(2 * WAIT_MAX, "the kernel to remove the old connections", || {
         (!is_closing(first)).then_some(())
     });
     assert_eq!(port(&wait_until_bound(&cluster, "a")), first);
-    assert_eq!(strict.terminate(), 128 + 15);
+    assert_eq!(after.terminate(), 128 + 15);
 }
 
 /// Listens on the port in the environment variable `PORT`, without SO_REUSEADDR.
 fn listen_without_reuseaddr() -> ! {
-    use rustix::net::{AddressFamily, SocketType, bind, listen, socket};
+    use rustix::net::{AddressFamily, SocketType, accept, bind, listen, socket};
     let port: u16 = std::env::var("PORT").expect("run sets PORT").parse().expect("a number");
     let fd = socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
     bind(&fd, &SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))).expect("the port is free");
     listen(&fd, 1).expect("it listens");
     loop {
-        std::thread::park();
+        drop(accept(&fd));
     }
 }
 
@@ -237,12 +242,13 @@ impl Drop for Cgroup {
 }
 
 /// The command of a program that behaves like `docker run --cidfile FILE -p PORT:80`. It writes the
-/// container id, requests the container, and waits. The test acts as the Docker daemon. It reads the
+/// container id, requests the container, and waits until SIGUSR1 makes it fail. The test acts as the Docker daemon. It reads the
 /// requested port from the returned file.
 fn client(cluster: &Cluster, container: &Cgroup) -> (Vec<String>, PathBuf) {
     let request_file = cluster.dir().join(format!("request_file-{}", container.id));
     let script = format!(
-        "printf %s {} > $1; echo $2 > {file}.new; mv {file}.new {file}; exec sleep 1000",
+        "trap 'kill $!; exit 125' USR1; sleep 1000 & \
+         printf %s {} > $1; echo $2 > {file}.new; mv {file}.new {file}; wait",
         container.id,
         file = request_file.display()
     );
@@ -288,22 +294,27 @@ fn moby_4469() {
     assert!(cluster.list().is_empty());
 }
 
+/// The proxy of an engine listens before anything shows that it works for the container. So only the failure of the
+/// engine proves that a port is taken.
 #[test]
 #[ignore = "needs root"]
-fn foreign_listener_on_container_port_is_a_conflict() {
+fn port_of_a_container_is_replaced_only_after_its_engine_has_failed() {
+    const UNKNOWN_LISTENER: &str = "the listener is not known to work for the container";
     let cluster = Cluster::start(3);
     let first = worker_here(&cluster, 2);
     let cgroup = Cgroup::new(2);
     let (program, request_file) = client(&cluster, &cgroup);
     let program: Vec<_> = program.iter().map(String::as_str).collect();
-    let mut run = run(&cluster, "a", &[], &program);
+    let mut run = run(&cluster, "a", &["--log-level", "info,portwarden_agent=debug"], &program);
     assert_eq!(requested_port(&request_file), first.to_string());
     fs::remove_file(&request_file).expect("it is there");
     let _listener = foreign_listener(first);
     let idle = cgroup.start(&cluster, &["sleep", "1000"].map(String::from), "");
-    run.wait_for_stderr(&format!("process {} listens on it", std::process::id()));
-    assert_eq!(requested_port(&request_file), (first + 1).to_string());
+    wait_for("five checks", || (run.stderr().matches(UNKNOWN_LISTENER).count() >= 5).then_some(()));
     drop(idle);
+    send(child_of(run.pid()), "USR1");
+    run.wait_for_stderr("the program ended with 125");
+    assert_eq!(requested_port(&request_file), (first + 1).to_string());
     let _container = cgroup.start(&cluster, &server(), &(first + 1).to_string());
     assert_eq!(port(&wait_until_bound(&cluster, "a")), first + 1);
     // The client ends without forwarding the signal to the container. `run` stops the container.

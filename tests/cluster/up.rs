@@ -107,7 +107,8 @@ impl Host {
     fn run_with(&self, name: &str, flags: &[&str]) -> (Spawned, Value) {
         let server = server();
         let program: Vec<_> = server.iter().map(String::as_str).collect();
-        let run = self.spawn(&[&["run", name, "--ports", "1"], flags, &["--"], &program].concat());
+        let run =
+            self.spawn(&[&["run", name, "-v", "--ports", "1"], flags, &["--"], &program].concat());
         run.wait_for_stderr("its allocation is confirmed");
         (run, self.cli(&["get", name, "-o", "json"]).ok())
     }

@@ -282,7 +282,10 @@ impl Host for Kernel {
             let ports = process.ports.iter().filter(|port| is_wanted(port));
             ports.map(|port| {
                 let (state, inode) = (State::Listening, u64::from(*pid) << 16 | u64::from(*port));
-                (Socket { port: *port, state, udp: false, inode }, BTreeSet::from([*pid]))
+                (
+                    Socket { port: *port, state, udp: false, loopback: false, inode },
+                    BTreeSet::from([*pid]),
+                )
             })
         });
         let alive = |handle: &v1::liveness::Handle| match handle {
@@ -303,8 +306,7 @@ impl Host for Kernel {
             sockets: sockets.collect(),
             alive: wanted.handles.iter().map(alive).collect(),
             processes: machine.processes.iter().map(shown).collect(),
-            gpus: None,
-            gpu_error: None,
+            ..Seen::default()
         })
     }
 }

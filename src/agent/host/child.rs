@@ -1,55 +1,36 @@
-//! The child process that `run` supervises.
+//! The program that `run` supervises, with all processes that it starts (decision 21).
 //!
-//! - The child does not outlive its supervisor: the kernel kills it when the thread that started it ends
-//!   (`PR_SET_PDEATHSIG`). Therefore a dedicated thread starts it, which lives as long as the [`Child`].
-//! - The child leads its own process group. So a signal from a terminal reaches it only once, through the supervisor,
-//!   and its orphaned child processes can be found and ended.
-//! - Descendants that leave the process group, such as daemons, are found by their parent. When their own parent has
-//!   ended, the supervisor becomes their parent ([`adopt_orphans`]).
+//! - With a controlling terminal, the program stays in the process group of the supervisor, as under `env`. The
+//!   terminal and the shell then treat both as one job. Without a terminal, the program leads a new process group, so
+//!   that a signal to the supervisor's group reaches it only once.
+//! - The supervisor is a child subreaper: every orphaned descendant becomes its child. So all processes of the program
+//!   have ended when the supervisor has no child left.
+//! - The kernel kills the program when the thread that started it ends (`PR_SET_PDEATHSIG`).
+//!
+//! A [`Child`] reaps all children of this process. It belongs on the main thread, where its scans of `/proc` delay no
+//! other task.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal as _};
-use std::os::unix::process::ExitStatusExt as _;
-use std::process::{ExitStatus, Stdio};
-use std::sync::mpsc;
-use std::thread;
+use std::io;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use portwarden_proto::v1;
-use portwarden_runtime::spawn_blocking;
+use portwarden_proto::v1::liveness::Handle;
+use rustix::io::Errno;
 use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitOptions, child_subreaper, getpid, getppid, kill_process,
-    kill_process_group, pidfd_open, pidfd_send_signal, set_child_subreaper,
-    set_parent_process_death_signal, waitpid,
+    Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, WaitIdStatus, WaitOptions, getpgrp, getpid,
+    getppid, kill_process, kill_process_group, pidfd_open, pidfd_send_signal, set_child_subreaper,
+    set_parent_process_death_signal, wait, waitid,
 };
-use tokio::process::{Child as Process, Command};
-use tokio::runtime::Handle;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::sleep;
+use tokio::signal::unix::{self, SignalKind};
+use tokio::time::Instant;
 
-use super::processes;
-use crate::processes::{Process as Seen, Processes};
-
-/// Pause between two searches for orphans that have ended. Each search scans all processes.
-const REAP_PAUSE: Duration = Duration::from_secs(1);
-/// Signals that request the termination of a program.
-pub const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
-
-/// Makes this process a child subreaper: it becomes the parent of its orphaned descendants. Returns
-/// an error if that is not possible. It is also an error if this process already has children, for example after a
-/// shell's `exec`, because their orphans could not be distinguished from the program's.
-pub fn adopt_orphans() -> Result<(), String> {
-    let all = processes::processes(&[]).map_err(|error| error.to_string())?;
-    let me = std::process::id();
-    let before = all.iter().find(|process| process.parent == me && !process.dead);
-    // The attribute survives an `exec`, so it is cleared if it must not apply.
-    let reaper = before.is_none().then(getpid);
-    set_child_subreaper(reaper).map_err(|error| error.to_string())?;
-    match before {
-        Some(child) => Err(format!("this process already had a child (process {})", child.pid)),
-        None => Ok(()),
-    }
-}
+use super::freeze::{Frozen, freeze};
+use super::processes::{self, Instance};
+use super::signals::{self, Received, SUSPENDING, Sender, TERMINATING};
+use crate::processes::{Process, Processes};
 
 /// A program to start.
 #[derive(Debug, Clone)]
@@ -58,229 +39,264 @@ pub struct Program {
     pub args: Vec<OsString>,
     /// Variables in addition to the environment of this process.
     pub env: Vec<(String, String)>,
+    /// The allocation that `env` names.
+    pub instance: Instance,
 }
 
-/// A running child process.
+/// A change of the program to which the supervisor reacts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event {
+    /// The program has ended with this code. As in a shell, it is 128 plus the number of a signal that ended it.
+    Ended(u8),
+    /// Job control has stopped the program. The shell shows its prompt only when the supervisor stops, too.
+    Suspended,
+}
+
+/// A started program.
 pub struct Child {
-    process: Process,
     pid: Pid,
     handle: v1::Process,
-    /// Whether this process adopts the orphans of the child.
-    adopts: bool,
-    /// Ends the thread that started the child when it is dropped.
-    _parent: mpsc::Sender<()>,
+    instance: Instance,
+    exit_code: Option<u8>,
+    child_signals: unix::Signal,
+    has_terminal: bool,
+    /// This process had children before the program, for example after `2> >(tee log)` in a shell.
+    has_siblings: bool,
+    /// A signal has requested the suspension of the job, and the job has not continued since.
+    is_suspending: bool,
+    /// The last signal that requested termination, and when it arrived.
+    termination: Option<(Received, Instant)>,
 }
 
 /// Starts a program. The caller must be in a tokio runtime.
-pub async fn start(program: Program) -> io::Result<Child> {
-    let (parent, dropped) = mpsc::channel::<()>();
-    let (started, start) = tokio::sync::oneshot::channel();
-    let runtime = Handle::current();
-    thread::Builder::new().name("parent".into()).spawn(move || {
-        let _entered = runtime.enter();
-        let _ = started.send(spawn(&program));
-        // Blocks until the `Child` is dropped.
-        let _ = dropped.recv();
-    })?;
-    let process = start.await.map_err(io::Error::other)??;
-    let gone = || io::Error::other("the started process has no pid");
-    let number = process.id().ok_or_else(gone)?;
-    let pid = i32::try_from(number).ok().and_then(Pid::from_raw).ok_or_else(gone)?;
-    // The entry in /proc exists until the process has been reaped.
-    let start_ticks = processes::start_ticks(number).map_err(io::Error::other)?;
-    let handle = v1::Process { pid: number, start_ticks };
-    let adopts = child_subreaper().is_ok_and(|reaper| reaper.is_some());
-    Ok(Child { process, pid, handle, adopts, _parent: parent })
-}
-
-fn spawn(program: &Program) -> io::Result<Process> {
+pub fn start(program: Program) -> io::Result<Child> {
+    signals::unblock(Signal::CHILD);
+    let child_signals = unix::signal(SignalKind::child())?;
+    set_child_subreaper(Some(getpid()))?;
+    let has_siblings = has_children();
+    let has_terminal = processes::has_controlling_terminal().map_err(io::Error::other)?;
     let mut command = Command::new(&program.path);
-    command.args(&program.args).envs(program.env.iter().map(|(key, value)| (key, value)));
-    command.process_group(0);
-    if io::stdin().is_terminal() {
-        // The child is not in the terminal's foreground process group, so reading from the terminal would suspend it.
-        command.stdin(Stdio::null());
+    command.args(&program.args).envs(program.env);
+    if !has_terminal {
+        command.process_group(0);
     }
     let supervisor = getpid();
     let die_with_supervisor = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
         // The supervisor may have ended before the signal was set.
-        match getppid() == Some(supervisor) {
-            true => Ok(()),
-            false => Err(io::Error::other("the supervisor has ended")),
-        }
+        if getppid() == Some(supervisor) { Ok(()) } else { Err(Errno::SRCH.into()) }
     };
-    // SAFETY: between fork and exec, the closure makes two system calls. It allocates memory only if the supervisor
-    // has ended, and then no other thread can hold the allocator's lock for long.
-    unsafe { command.pre_exec(die_with_supervisor) };
-    command.spawn()
+    // SAFETY: between fork and exec, the closure only makes two system calls.
+    let process = unsafe { command.pre_exec(die_with_supervisor) }.spawn()?;
+    // The entry in /proc exists until the process has been reaped.
+    let start_ticks = processes::start_ticks(process.id()).map_err(io::Error::other)?;
+    Ok(Child {
+        pid: Pid::from_child(&process),
+        handle: v1::Process { pid: process.id(), start_ticks },
+        instance: program.instance,
+        exit_code: None,
+        child_signals,
+        has_terminal,
+        has_siblings,
+        is_suspending: false,
+        termination: None,
+    })
 }
 
 impl Child {
-    /// A handle that identifies the child among all processes of this boot.
+    /// A handle that identifies the program among all processes of this boot.
     pub fn handle(&self) -> v1::Process {
         self.handle
     }
 
-    /// Waits until the child has ended. Cancel-safe.
-    pub async fn ended(&mut self) -> io::Result<ExitStatus> {
-        let orphans = reap_orphans(self.handle.pid);
-        tokio::select! {
-            status = self.process.wait() => status,
-            error = orphans, if self.adopts => Err(error),
+    /// Whether the program itself has ended. Processes that it has started may still run.
+    pub fn has_ended(&self) -> bool {
+        self.exit_code.is_some()
+    }
+
+    /// Waits until the program has ended or is suspended. Cancel-safe.
+    pub async fn next_event(&mut self) -> Event {
+        loop {
+            self.reap();
+            if let Some(code) = self.exit_code {
+                return Event::Ended(code);
+            }
+            if self.suspended_by().is_some() {
+                return Event::Suspended;
+            }
+            self.child_signals.recv().await;
         }
     }
 
-    /// Sends a signal to the child, unless it has ended. A termination signal is followed by SIGCONT, because a
-    /// suspended process would not handle it.
-    pub fn signal(&self, signal: Signal) {
-        if self.process.id().is_some() {
-            let _ = kill_process(self.pid, signal); // it may be ending
-            if ENDING.contains(&signal) {
-                let _ = kill_process(self.pid, Signal::CONT);
+    /// Waits until the program and all its descendants have ended. Cancel-safe.
+    pub async fn wait_until_all_ended(&mut self) {
+        loop {
+            self.reap();
+            let only_siblings = || {
+                let is_last = |all: Processes| self.members(&all).next().is_none();
+                self.has_siblings && processes::processes(&[]).is_ok_and(is_last)
+            };
+            if self.has_ended() && (!has_children() || only_siblings()) {
+                return;
+            }
+            self.child_signals.recv().await;
+        }
+    }
+
+    fn reap(&mut self) {
+        while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+            // A frozen process reports its stop here, too.
+            if pid == self.pid && !status.stopped() {
+                self.exit_code.get_or_insert(exit_code(ExitStatus::from_raw(status.as_raw())));
             }
         }
     }
 
-    /// Sends a signal once to each remaining process of the program.
+    /// The status of the program while it is stopped or frozen.
+    fn stop_status(&self) -> Option<WaitIdStatus> {
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(self.pid), options).ok().flatten()
+    }
+
+    /// The signal with which job control has stopped the program. SIGSTOP counts only as a reaction to Ctrl-Z, as in
+    /// `top`. Otherwise its sender continues the program by its pid, and a stopped supervisor would stay stopped.
+    pub fn suspended_by(&self) -> Option<Signal> {
+        let signal = Signal::from_named_raw(self.stop_status()?.stopping_signal()?)?;
+        (self.has_terminal && (signal != Signal::STOP || self.is_suspending)).then_some(signal)
+    }
+
+    /// Keeps all processes of the program stopped, also after `fg`.
+    pub fn freeze(&self) -> io::Result<Frozen> {
+        freeze(self.members(&scan()).map(|process| process.pid))
+    }
+
+    /// Continues a stopped program. After `fg` or `bg`, the shell has already done that.
+    pub fn resume(&mut self) {
+        self.is_suspending = false;
+        if self.stop_status().is_some() {
+            self.signal_all(Signal::CONT);
+        }
+    }
+
+    /// Passes on a signal that the supervisor has received, unless it comes from the terminal or from the program
+    /// itself, as with `kill 0`. Signals that end, stop or continue a job go to every process. The others have a
+    /// meaning only for the program, and would kill its workers.
+    pub fn forward(&mut self, received: Received) {
+        let Received { signal, sender } = received;
+        if TERMINATING.contains(&signal) {
+            self.termination = Some((received, Instant::now()));
+        }
+        if signal == Signal::CONT && !std::mem::take(&mut self.is_suspending) {
+            return self.resume();
+        }
+        self.is_suspending |= SUSPENDING.contains(&signal);
+        let Sender::Process(sender) = sender else { return };
+        let all = scan();
+        if self.has_started(sender, &all) {
+            return;
+        }
+        if TERMINATING.contains(&signal) || SUSPENDING.contains(&signal) || signal == Signal::CONT {
+            self.signal_members(signal, &all);
+        } else if !self.has_ended() {
+            let _ = kill_process(self.pid, signal); // it may be ending
+        }
+    }
+
+    /// Sends SIGTERM to every process, and returns whether there was one.
     ///
-    /// The kernel does not reuse the number of a process group while the group has members. If the group is empty, a
-    /// new group could only have the number if the pid was reused in the short time since the child was reaped.
-    pub async fn signal_all(&self, signal: Signal) {
-        let elsewhere = self.left().await.unwrap_or_default();
-        let elsewhere = elsewhere.into_iter().filter(|process| process.group != self.handle.pid);
-        for signal in [signal, Signal::CONT] {
-            let _ = kill_process_group(self.pid, signal); // nothing may be left
-            elsewhere.clone().for_each(|process| drop(send(&process, signal))); // it may have ended
+    /// If the program has ended within `grace` after a termination signal, the processes that got this signal are
+    /// skipped. They are still shutting down, and many programs abort at a second signal.
+    pub fn terminate(&self, grace: Duration) -> bool {
+        let all = scan();
+        let recent = self.termination.filter(|(_, at)| self.has_ended() && at.elapsed() < grace);
+        let Some((Received { signal, sender }, _)) = recent else {
+            self.signal_members(Signal::TERM, &all);
+            return self.members(&all).next().is_some();
+        };
+        let is_shutting_down = |process: &Process| {
+            let was_reached = sender != Sender::Terminal || pid(process.group) == Some(getpgrp());
+            was_reached && !processes::ignores(process.pid, signal)
+        };
+        let others: Vec<_> = self.members(&all).filter(|p| !is_shutting_down(p)).collect();
+        for signal in [Signal::TERM, Signal::CONT] {
+            others.iter().for_each(|process| send(process, signal));
+        }
+        !others.is_empty()
+    }
+
+    /// Sends a signal once to every process of the program.
+    pub fn signal_all(&self, signal: Signal) {
+        self.signal_members(signal, &scan());
+    }
+
+    fn signal_members(&self, signal: Signal, all: &Processes) {
+        // Parents come first, so that a shell does not start its next command when the current one ends.
+        let mut members: Vec<_> = self.members(all).collect();
+        members.sort_by_key(|process| process.start_ticks);
+        // A signal to a group also reaches processes that are newer than the scan. The number of the group is not
+        // reused while the group has a member.
+        let (group, others): (Vec<_>, Vec<_>) =
+            members.into_iter().partition(|process| process.group == self.handle.pid);
+        // A stopped process handles a signal only after it has continued.
+        let wake = TERMINATING.contains(&signal).then_some(Signal::CONT);
+        for signal in std::iter::once(signal).chain(wake) {
+            if !group.is_empty() {
+                let _ = kill_process_group(self.pid, signal); // they may have ended
+            }
+            others.iter().for_each(|process| send(process, signal));
         }
     }
 
-    /// Whether any process of the program has not ended. Zombies do not count, because their parent may never reap
-    /// them.
-    pub async fn has_left(&self) -> bool {
-        self.left().await.map_or(true, |left| !left.is_empty())
-    }
-
-    /// Whether a process is the program or was started by it.
+    /// Whether a process is the program or was started by it. The supervisor also adopts the orphans of the program's
+    /// siblings, which differ in their environment.
     pub fn has_started(&self, pid: u32, all: &Processes) -> bool {
-        all.belongs(pid, &v1::liveness::Handle::Process(self.handle))
-            || self.is_below_here(pid, all)
+        all.is_below(pid, std::process::id())
+            && (!self.has_siblings
+                || all.belongs(pid, &Handle::Process(self.handle))
+                || processes::instance_of(pid).as_ref() == Some(&self.instance))
     }
 
-    /// Whether a process descends from this one, if orphans are adopted.
-    fn is_below_here(&self, pid: u32, all: &Processes) -> bool {
-        self.adopts && all.is_below(pid, std::process::id())
+    /// Whether the program has a process whose sockets this user may not see, for example below `sudo`.
+    pub fn hides_sockets(&self, all: &Processes) -> bool {
+        self.members(all).any(|process| processes::hides_sockets(process.pid))
     }
 
-    /// The remaining processes of the program: its process group and, if orphans are adopted, all descendants.
-    async fn left(&self) -> io::Result<Vec<Seen>> {
-        let all = scan().await?;
-        let is_left =
-            |p: &&Seen| !p.dead && (p.group == self.handle.pid || self.is_below_here(p.pid, &all));
-        Ok(all.iter().filter(is_left).cloned().collect())
-    }
-
-    /// Whether the child has ended and has been reaped.
-    pub fn has_ended(&self) -> bool {
-        self.process.id().is_none()
+    /// The living processes of the program.
+    fn members<'a>(&'a self, all: &'a Processes) -> impl Iterator<Item = &'a Process> {
+        all.iter().filter(|process| !process.dead && self.has_started(process.pid, all))
     }
 }
 
-/// Scans all processes, which takes long on a large host.
-async fn scan() -> io::Result<Processes> {
-    let scan = || processes::processes(&[]).map_err(io::Error::other);
-    spawn_blocking(scan).await.map_err(io::Error::other)?
+fn has_children() -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    !matches!(waitid(WaitId::All, options), Err(Errno::CHILD))
 }
 
-/// Sends a signal to a process of an earlier scan. Returns an error if the pid has been reused since, as far as the
-/// kernel allows to detect that.
-fn send(process: &Seen, signal: Signal) -> io::Result<()> {
-    let pid = i32::try_from(process.pid).ok().and_then(Pid::from_raw);
-    let pid = pid.ok_or(io::ErrorKind::NotFound)?;
+fn scan() -> Processes {
+    processes::processes(&[]).unwrap_or_else(|error| {
+        tracing::warn!("cannot find the processes of the program: {error}");
+        Processes::default()
+    })
+}
+
+fn pid(number: u32) -> Option<Pid> {
+    i32::try_from(number).ok().and_then(Pid::from_raw)
+}
+
+/// Sends a signal to a process of an earlier scan, unless it has ended or its pid has been reused since.
+fn send(process: &Process, signal: Signal) {
+    let Some(pid) = pid(process.pid) else { return };
     let open = pidfd_open(pid, PidfdFlags::empty());
-    match processes::start_ticks(process.pid).map_err(io::Error::other)? == process.start_ticks {
-        true => match open {
-            Ok(open) => Ok(pidfd_send_signal(&open, signal)?),
+    if processes::start_ticks(process.pid).is_ok_and(|ticks| ticks == process.start_ticks) {
+        let _ = match open {
+            Ok(open) => pidfd_send_signal(&open, signal),
             // pidfds need Linux 5.3 and may be forbidden by a seccomp filter.
-            Err(_) => Ok(kill_process(pid, signal)?),
-        },
-        false => Err(io::ErrorKind::NotFound.into()),
+            Err(_) => kill_process(pid, signal),
+        };
     }
 }
 
-/// Reaps adopted processes that have ended, except `program`. Returns only if the signals of ended children cannot be
-/// received.
-async fn reap_orphans(program: u32) -> io::Error {
-    let mut child_signals = match signal(SignalKind::child()) {
-        Ok(child_signals) => child_signals,
-        Err(error) => return error,
-    };
-    let me = std::process::id();
-    loop {
-        child_signals.recv().await;
-        let all = scan().await.unwrap_or_default();
-        for orphan in all.iter().filter(|p| p.dead && p.parent == me && p.pid != program) {
-            let pid = i32::try_from(orphan.pid).ok().and_then(Pid::from_raw);
-            let _ = waitpid(pid, WaitOptions::NOHANG); // the status is not needed
-        }
-        sleep(REAP_PAUSE).await;
-    }
-}
-
-/// The exit code that a shell reports: 128 plus the signal's number if a signal ended the process.
-pub fn exit_code(status: ExitStatus) -> u8 {
+fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn shell(script: &str) -> Program {
-        let args = ["-c", script].map(OsString::from).to_vec();
-        Program { path: "/bin/sh".into(), args, env: vec![("GREETING".into(), "7".into())] }
-    }
-
-    #[tokio::test]
-    async fn exit_codes_match_those_of_a_shell() {
-        for (script, code) in [("exit $GREETING", 7), ("kill -TERM $$", 143), ("true", 0)] {
-            let mut child = start(shell(script)).await.unwrap();
-            assert_eq!(exit_code(child.ended().await.unwrap()), code, "{script}");
-        }
-        let missing = Program { path: "/no/such/program".into(), args: vec![], env: vec![] };
-        assert_eq!(start(missing).await.err().unwrap().kind(), io::ErrorKind::NotFound);
-    }
-
-    #[tokio::test]
-    async fn signals_reach_the_child_and_its_remaining_processes_are_found() {
-        let mut child = start(shell("sleep 1000 & wait")).await.unwrap();
-        let (handle, group) = (child.handle(), child.handle().pid);
-        let of_its_group =
-            || processes::processes(&[]).unwrap().iter().filter(|p| p.group == group).count();
-        while of_its_group() < 2 {
-            tokio::task::yield_now().await;
-        }
-        child.signal(Signal::TERM);
-        assert_eq!(exit_code(child.ended().await.unwrap()), 143);
-        child.signal(Signal::TERM); // it is gone
-        assert!(child.has_left().await, "its child is left");
-        child.signal_all(Signal::KILL).await;
-        while processes::processes(&[&handle]).unwrap().is_alive(&handle) {
-            tokio::task::yield_now().await;
-        }
-    }
-
-    /// The child must survive the blocking thread that calls `start`.
-    #[tokio::test]
-    async fn child_is_killed_when_its_parent_thread_ends() {
-        let child = tokio::task::spawn_blocking(|| {
-            Handle::current().block_on(start(shell("exec sleep 1000")))
-        });
-        let mut child = child.await.unwrap().unwrap();
-        let handle = child.handle();
-        assert!(processes::processes(&[&handle]).unwrap().is_alive(&handle));
-        child._parent = mpsc::channel().0;
-        assert_eq!(exit_code(child.ended().await.unwrap()), 137);
-    }
 }

@@ -14,12 +14,14 @@ mod cgroups;
 pub mod child;
 mod clock;
 mod firewall;
+mod freeze;
 pub mod gpus;
 mod identity;
 mod local_ports;
 pub mod probe;
 mod processes;
 mod proxies;
+pub mod signals;
 pub mod sockets;
 #[cfg(test)]
 mod stand_in;
@@ -41,9 +43,11 @@ use self::gpus::Gpus;
 pub use self::identity::{boot_id, host_name};
 pub use self::processes::start_ticks;
 pub use self::processes::{
-    describe as describe_process, pid_namespace, process_with, sees_other_users,
+    Instance, NAME_VARIABLE, TOKEN_VARIABLE, describe as describe_process, instance_of,
+    pid_namespace, sees_other_users,
 };
 use self::proxies::Containers;
+pub use self::proxies::is_port_proxy;
 use self::sockets::{Socket, State};
 use super::processes::Processes;
 use super::ranges::LocalPorts;
@@ -65,10 +69,25 @@ pub struct Seen {
     /// For each requested handle, whether it is alive; `None` if that cannot be determined on this host.
     pub alive: Vec<Option<bool>>,
     pub processes: Processes,
+    /// The allocations that the environments of living processes name. They are read only if the process of a handle
+    /// has ended.
+    pub instances: BTreeSet<Instance>,
     /// `None` if the host has no GPU driver, or if the GPUs cannot be read.
     pub gpus: Option<gpus::Look>,
     /// The reason for which the GPUs cannot be read.
     pub gpu_error: Option<String>,
+}
+
+impl Seen {
+    /// Whether a port is listened on only at loopback addresses, although the cluster publishes another address for it.
+    pub fn is_only_local(&self, port: u16, published: &str) -> bool {
+        let is_local =
+            published == "localhost" || published.parse().is_ok_and(sockets::is_loopback);
+        let sockets = self.sockets.iter().map(|(socket, _)| socket);
+        let mut listeners =
+            sockets.filter(|s| s.port == port && s.state == State::Listening).peekable();
+        !is_local && listeners.peek().is_some() && listeners.all(|socket| socket.loopback)
+    }
 }
 
 /// A host that an agent or `run` can look at.
@@ -182,7 +201,8 @@ impl Host for Linux {
         };
         let containers = Containers::of(&processes);
         for (port, to) in published {
-            let socket = Socket { port, state: State::Listening, udp: false, inode: 0 };
+            let socket =
+                Socket { port, state: State::Listening, udp: false, loopback: false, inode: 0 };
             let has_handles = !wanted.handles.is_empty();
             let to = to.filter(|_| has_handles);
             let pids = to.map(|to| containers.processes_with_address(to)).unwrap_or_default();
@@ -202,9 +222,23 @@ impl Host for Linux {
             processes::read_cgroups(&mut processes, &owners);
         }
         let liveness = LivenessCheck::new(&processes, &wanted.handles);
-        let alive = wanted.handles.iter().map(|handle| liveness.alive(handle)).collect();
-        Ok(Seen { sockets, alive, processes, gpus, gpu_error })
+        let alive: Vec<_> = wanted.handles.iter().map(|handle| liveness.alive(handle)).collect();
+        let ended = wanted.handles.iter().zip(&alive).filter(|(_, alive)| **alive == Some(false));
+        let instances = instances_after(ended.filter_map(|(h, _)| process_of(h)), &processes);
+        Ok(Seen { sockets, alive, processes, instances, gpus, gpu_error })
     }
+}
+
+/// The allocations in the environments of all processes that may descend from one of `ended`.
+fn instances_after<'a>(
+    ended: impl Iterator<Item = &'a v1::Process>,
+    all: &Processes,
+) -> BTreeSet<Instance> {
+    let Some(first) = ended.map(|process| process.start_ticks).min() else {
+        return BTreeSet::new();
+    };
+    let later = all.iter().filter(|process| process.start_ticks >= first);
+    later.filter_map(|process| instance_of(process.pid)).collect()
 }
 
 fn process_of(handle: &Handle) -> Option<&v1::Process> {

@@ -5,8 +5,8 @@
 //! with it, a port would appear free while another server with that option has bound it and does not listen yet.
 //!
 //! Without SO_REUSEADDR, a port also appears in use for a minute after a server there has closed its connections
-//! (TIME_WAIT). Servers usually set the option and can bind such a port. So if only such sockets are on the port, and
-//! a socket with SO_REUSEADDR can be bound, the result is [`Probe::Closing`].
+//! (TIME_WAIT). If only such sockets are on the port, the result is [`Probe::Closing`]. Another server can bind the
+//! port at once if it sets SO_REUSEADDR, and if the earlier server has set it, too.
 //!
 //! A port that a firewall rule redirects can be bound, but its connections never reach the socket. It counts as in
 //! use.
@@ -26,8 +26,11 @@ use super::sockets::{State, sockets};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Probe {
     Free,
-    /// Free for servers that set SO_REUSEADDR. The port only has closed connections, such as in TIME_WAIT.
-    Closing,
+    /// The port only has closed connections, such as in TIME_WAIT.
+    Closing {
+        /// Whether a server with SO_REUSEADDR can bind the port.
+        reusable: bool,
+    },
     /// In use. The text has the error and, if it is known, the process.
     InUse(String),
     /// The port could not be probed, for example because this process may not bind it.
@@ -43,21 +46,21 @@ const KINDS: [(SocketType, AddressFamily, &str); 4] = [
 
 /// Probes a port. This blocks: it makes system calls, and may scan all processes for the port's owner.
 pub fn probe(port: u16) -> Probe {
-    let mut closing = false;
+    let (mut closing, mut reusable) = (false, true);
     for (kind, family, shown) in KINDS {
         match try_bind(kind, family, port, false) {
             Ok(()) => {}
             // The host has no IPv6.
             Err(Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL) if family == AddressFamily::INET6 => {}
-            Err(Errno::ADDRINUSE) => {
-                let remains = kind == SocketType::STREAM
-                    && !has_owner(port)
-                    && try_bind(kind, family, port, true).is_ok();
-                if !remains {
-                    let error = io::Error::from(Errno::ADDRINUSE);
-                    return Probe::InUse(format!("{shown}: {error}{}", describe_owner(port)));
-                }
+            Err(Errno::ADDRINUSE) if kind == SocketType::STREAM && is_closing(port) => {
                 closing = true;
+                reusable &= try_bind(kind, family, port, true).is_ok();
+            }
+            // The last closed connection may have disappeared since the first attempt.
+            Err(Errno::ADDRINUSE) if try_bind(kind, family, port, false).is_ok() => {}
+            Err(Errno::ADDRINUSE) => {
+                let error = io::Error::from(Errno::ADDRINUSE);
+                return Probe::InUse(format!("{shown}: {error}{}", describe_owner(port)));
             }
             Err(error) => return Probe::Unknown(format!("{shown}: {}", io::Error::from(error))),
         }
@@ -68,7 +71,7 @@ pub fn probe(port: u16) -> Probe {
     if rules.iter().any(|rule| rule.ports.contains(&port)) {
         return Probe::InUse("a firewall rule redirects its connections".into());
     }
-    if closing { Probe::Closing } else { Probe::Free }
+    if closing { Probe::Closing { reusable } } else { Probe::Free }
 }
 
 fn try_bind(kind: SocketType, family: AddressFamily, port: u16, reuse: bool) -> Result<(), Errno> {
@@ -84,12 +87,11 @@ fn try_bind(kind: SocketType, family: AddressFamily, port: u16, reuse: bool) -> 
     bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
 }
 
-/// Whether the port has other sockets than closed connections.
-fn has_owner(port: u16) -> bool {
-    let Ok(sockets) = sockets() else { return true };
+/// Whether the port has sockets, and all of them are closed connections.
+fn is_closing(port: u16) -> bool {
+    let sockets = sockets().unwrap_or_default();
     let mut on_it = sockets.iter().filter(|socket| socket.port == port).peekable();
-    // If no socket is visible, an invisible one holds the port.
-    on_it.peek().is_none() || on_it.any(|socket| socket.state != State::Closing)
+    on_it.peek().is_some() && on_it.all(|socket| socket.state == State::Closing)
 }
 
 /// The owner of the port as text, such as " by process 42 (python3)"; empty if it is unknown.
@@ -201,8 +203,22 @@ mod tests {
         drop(client);
         let left = sockets().unwrap();
         assert!(left.iter().any(|s| s.port == port && s.state == State::Closing), "{left:?}");
-        until(port, Probe::Closing);
+        until(port, Probe::Closing { reusable: true });
         listen("127.0.0.1", port); // std sets SO_REUSEADDR
+    }
+
+    #[test]
+    fn closed_connections_of_a_server_without_reuseaddr_are_no_conflict() {
+        let port = free_port();
+        let strict = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+        eventually(|| bind(&strict, &SocketAddr::from(([127, 0, 0, 1], port))));
+        rustix::io::fcntl_setfd(&strict, rustix::io::FdFlags::CLOEXEC).unwrap();
+        rustix::net::listen(&strict, 1).unwrap();
+        let listener = TcpListener::from(strict);
+        let client = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        drop((listener.accept().unwrap(), listener));
+        drop(client);
+        until(port, Probe::Closing { reusable: false });
     }
 
     /// Field failure gpustack-4557: the local port of an outgoing connection was allocated.

@@ -9,11 +9,19 @@ use portwarden_proto::v1;
 use procfs::process::{FDTarget, Process as Proc, all_processes};
 use procfs::{ProcError, ProcResult};
 use rustix::io::Errno;
+use rustix::process::Signal;
 
 use crate::processes::{Process, Processes};
 
 /// `PROC_PID_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial PID namespace.
 const INIT_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
+
+/// The environment variables in which `run` passes the name and the token of an allocation to its program.
+pub const NAME_VARIABLE: &str = "PORTWARDEN_NAME";
+pub const TOKEN_VARIABLE: &str = "PORTWARDEN_TOKEN";
+
+/// The name and the token of an allocation.
+pub type Instance = (String, u64);
 
 /// Reads all processes. For a process that one of the `handles` may name from an inner PID namespace, its pids there
 /// are read as well.
@@ -131,17 +139,32 @@ pub fn lives(pid: u32) -> bool {
     })
 }
 
-/// Finds a living process whose environment has all of these variables, each written as `NAME=value`. The
-/// environments of other users' processes may be unreadable.
-pub fn process_with(variables: &[String]) -> Option<u32> {
-    let has_all = |pid: u32| {
-        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        let has = |wanted: &String| environment.split(|b| *b == 0).any(|v| v == wanted.as_bytes());
-        variables.iter().all(has)
+/// The allocation that the environment of a process names. All processes that a program of `run` starts inherit it.
+/// The environments of other users' processes may be unreadable.
+pub fn instance_of(pid: u32) -> Option<Instance> {
+    let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
+    let value = |name: &str| {
+        let mut variables = environment.split(|byte| *byte == 0);
+        let value = variables.find_map(|v| v.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
+        std::str::from_utf8(value).ok()
     };
-    let pids = all_processes().into_iter().flatten().flatten();
-    let mut pids = pids.filter_map(|process| u32::try_from(process.pid()).ok());
-    pids.find(|pid| has_all(*pid) && lives(*pid))
+    Some((value(NAME_VARIABLE)?.into(), value(TOKEN_VARIABLE)?.parse().ok()?))
+}
+
+/// Whether a process ignores one of the signals 1 to 31.
+pub fn ignores(pid: u32, signal: Signal) -> bool {
+    let stat = i32::try_from(pid).ok().and_then(|pid| Proc::new(pid).ok()?.stat().ok());
+    stat.is_some_and(|stat| stat.sigignore & (1 << (signal.as_raw() - 1)) != 0)
+}
+
+/// Whether this user may not see which sockets a process has open.
+pub fn hides_sockets(pid: u32) -> bool {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd"));
+    descriptors.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+}
+
+pub fn has_controlling_terminal() -> ProcResult<bool> {
+    Ok(Proc::myself()?.stat()?.tty_nr != 0)
 }
 
 /// Whether processes of other users are visible. The mount option `hidepid` of `/proc` may hide them.

@@ -22,6 +22,10 @@ use crate::processes::Processes;
 const DOCKER_PROXY: &str = "docker-proxy";
 const OTHER_PROXIES: [&str; 4] = ["rootlessport", "slirp4netns", "pasta", "pasta.avx2"];
 
+pub fn is_port_proxy(pid: u32) -> bool {
+    processes::name(pid).is_some_and(|name| name == DOCKER_PROXY || OTHER_PROXIES.contains(&&*name))
+}
+
 /// The processes in network namespaces other than this one, by namespace. The map is built on first use, because most
 /// hosts have no proxy on a managed port.
 pub struct Containers<'a> {

@@ -10,6 +10,7 @@
 //! usually set.
 
 use std::io;
+use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_packet_core::{NetlinkHeader, NetlinkMessage, NetlinkPayload};
@@ -33,6 +34,8 @@ pub struct Socket {
     pub port: u16,
     pub state: State,
     pub udp: bool,
+    /// The local address is a loopback address.
+    pub loopback: bool,
     /// The inode number; 0 if no process has the socket open.
     pub inode: u64,
 }
@@ -80,13 +83,20 @@ fn tcp(entry: &TcpNetEntry) -> Socket {
         _ if entry.inode == 0 => State::Closing,
         _ => State::Other,
     };
-    Socket { port: entry.local_address.port(), state, udp: false, inode: entry.inode }
+    let loopback = is_loopback(entry.local_address.ip());
+    Socket { port: entry.local_address.port(), state, udp: false, loopback, inode: entry.inode }
 }
 
 fn udp(entry: &UdpNetEntry) -> Socket {
     let connected = entry.remote_address.port() != 0;
     let state = if connected { State::Other } else { State::Listening };
-    Socket { port: entry.local_address.port(), state, udp: true, inode: entry.inode }
+    let loopback = is_loopback(entry.local_address.ip());
+    Socket { port: entry.local_address.port(), state, udp: true, loopback, inode: entry.inode }
+}
+
+/// Java binds `::ffff:127.0.0.1` for `127.0.0.1`.
+pub fn is_loopback(address: IpAddr) -> bool {
+    address.to_canonical().is_loopback()
 }
 
 /// TCP sockets that are bound, but neither listen nor are connected.
@@ -133,7 +143,8 @@ fn read(mut datagram: &[u8], found: &mut Vec<Socket>) -> io::Result<bool> {
             NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(response)) => {
                 let port = response.header.socket_id.source_port;
                 let inode = u64::from(response.header.inode);
-                found.push(Socket { port, state: State::Other, udp: false, inode });
+                let loopback = is_loopback(response.header.socket_id.source_address);
+                found.push(Socket { port, state: State::Other, udp: false, loopback, inode });
             }
             NetlinkPayload::Done(_) => return Ok(false),
             NetlinkPayload::Error(error) => return Err(error.to_io()),

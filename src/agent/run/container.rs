@@ -11,7 +11,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,17 +19,19 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_runtime::spawn_blocking;
 use portwarden_table::limits::{CONTAINER_ID_MAX_BYTES, CONTAINER_ID_MIN_BYTES};
-use rustix::process::Signal;
+use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::host::child::{Child, ENDING, Program, start};
+use crate::host::child::{Child, Event, Program, start};
+use crate::host::signals::{Received, TERMINATING};
 use crate::host::{Host, SampleRequest, liveness_of, signal_contained};
 use crate::processes::Processes;
 
-/// Pause between two checks of a container whose client has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Shortest and longest pause between two checks of a container whose client has ended.
+const CHECK_PAUSE_MIN: Duration = Duration::from_millis(5);
+const CHECK_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Container engines that support `inspect --format {{.Id}}`.
 const ENGINES: [&str; 3] = ["docker", "podman", "nerdctl"];
 
@@ -63,8 +65,11 @@ impl Search {
             ContainerSource::Cgroup(path) => Some(Handle::Cgroup(path.clone())),
             ContainerSource::Container(name) => container(name).or_else(|| {
                 let format = ["inspect", "--type", "container", "--format", "{{.Id}}", name];
-                let output = Command::new(&self.engine).args(format).output().ok()?;
-                container(&String::from_utf8_lossy(&output.stdout))
+                let mut inspect = Command::new(&self.engine);
+                inspect.args(format).stdin(Stdio::null()).stderr(Stdio::null());
+                // The supervisor reaps all children of this process, so the exit status is not available here.
+                let output = inspect.stdout(Stdio::piped()).spawn().ok()?.stdout?;
+                container(&io::read_to_string(output).ok()?)
             }),
         }
     }
@@ -99,7 +104,7 @@ pub struct Running {
 
 impl Running {
     /// Starts a program. `program` builds it from the path for `{cidfile}`, if the job has a container.
-    pub async fn start(
+    pub fn start(
         host: Arc<dyn Host>,
         how: Option<ContainerSource>,
         program: impl FnOnce(Option<&Path>) -> Program,
@@ -114,7 +119,7 @@ impl Running {
             }
             _ => None,
         };
-        let child = start(program).await?;
+        let child = start(program)?;
         Ok(Running {
             child,
             host,
@@ -148,9 +153,9 @@ impl Running {
         spawn_blocking(look).await.ok().flatten()
     }
 
-    /// The process that was started.
-    pub fn process(&self) -> v1::Process {
-        self.child.handle()
+    /// The processes that were started, without the container.
+    pub fn process(&mut self) -> &mut Child {
+        &mut self.child
     }
 
     /// A handle by which the worker's agent can check whether the program is alive, or a text that says why there is
@@ -160,40 +165,62 @@ impl Running {
         liveness_of(self.found.clone().unwrap_or_else(program))
     }
 
-    /// Waits until the program and its container have ended. Cancel-safe.
-    pub async fn ended(&mut self) -> io::Result<ExitStatus> {
-        let status = self.child.ended().await?;
-        while self.container_lives().await == Some(true) {
+    /// Waits until the program is suspended, or until it and its container have ended. Cancel-safe.
+    pub async fn next_event(&mut self) -> Event {
+        let event = self.child.next_event().await;
+        if let Event::Ended(_) = event {
+            self.wait_for_container(|lives| lives == Some(true)).await;
+        }
+        event
+    }
+
+    /// Waits until no process of the program or of its container can be running. Cancel-safe.
+    pub async fn wait_until_all_ended(&mut self) {
+        self.child.wait_until_all_ended().await;
+        self.wait_for_container(|lives| lives != Some(false)).await;
+    }
+
+    /// Waits for a container whose client has ended, while `counts` accepts the result of `container_lives`.
+    async fn wait_for_container(&mut self, counts: fn(Option<bool>) -> bool) {
+        let mut pause = CHECK_PAUSE_MIN;
+        while counts(self.container_lives().await) {
             if let (Some(signal), Some(container)) = (self.termination_signal.take(), &self.found) {
                 signal_contained(container, signal);
             } else if !self.container_outlives {
                 warn!("the program has ended; its container is still running and keeps the ports");
             }
             self.container_outlives = true;
-            sleep(LOOK_EVERY).await;
+            sleep(pause).await;
+            pause = (pause * 2).min(CHECK_PAUSE_MAX);
         }
         self.container_outlives = false;
-        Ok(status)
     }
 
     /// Forwards a signal to the program. The client of an engine forwards it to the container. If the client ends and
-    /// the container does not, [`Running::ended`] repeats a termination signal to the container.
-    pub fn signal(&mut self, signal: Signal) {
-        if ENDING.contains(&signal) {
-            self.termination_signal = Some(signal);
+    /// the container does not, a termination signal is repeated to the container.
+    pub fn forward(&mut self, received: Received) {
+        if TERMINATING.contains(&received.signal) {
+            self.termination_signal = Some(received.signal);
         }
-        self.child.signal(signal);
+        self.child.forward(received);
     }
 
-    /// Sends a signal to all remaining processes of the program, and later to the container.
-    pub async fn signal_all(&mut self, signal: Signal) {
-        self.termination_signal = Some(signal);
-        self.child.signal_all(signal).await;
+    /// Sends SIGTERM as [`Child::terminate`] does, and later to the container.
+    pub fn terminate(&mut self, grace: Duration) -> bool {
+        self.termination_signal = Some(Signal::TERM);
+        self.child.terminate(grace)
     }
 
-    /// Whether any process of the program or its container may still be running.
-    pub async fn has_left(&mut self) -> bool {
-        self.child.has_left().await || self.container_lives().await != Some(false)
+    /// Sends SIGKILL to all processes of the program, and later to the container.
+    pub fn kill(&mut self) {
+        self.termination_signal = Some(Signal::KILL);
+        self.child.signal_all(Signal::KILL);
+    }
+
+    /// Whether the program may have sockets whose owners this user cannot see. The processes of an engine usually
+    /// belong to root.
+    pub fn hides_sockets(&self, all: &Processes) -> bool {
+        (self.is_contained() && !geteuid().is_root()) || self.child.hides_sockets(all)
     }
 
     pub fn has_ended(&self) -> bool {

@@ -28,6 +28,8 @@ use crate::warning::RepeatedWarning;
 
 /// Pause between two attempts to confirm the allocation.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Longest wait for the cluster before a suspended program continues or is killed.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
 /// The remaining time at which the program receives SIGTERM, and at which it receives SIGKILL.
 const TERM_MARGIN: Margin = Margin { fraction: 3, unconfirmed_max: Duration::from_secs(30) };
 const KILL_MARGIN: Margin = Margin { fraction: 10, unconfirmed_max: Duration::from_secs(10) };
@@ -96,7 +98,7 @@ impl Hold {
     }
 
     /// The time for which the lease is certainly valid.
-    fn lease_remaining(&self) -> Duration {
+    pub fn lease_remaining(&self) -> Duration {
         match self.lease.status() {
             LeaseStatus::Held { until } => until.saturating_sub(self.keeper.now()),
             LeaseStatus::Unproven | LeaseStatus::Gone => Duration::ZERO,
@@ -125,6 +127,26 @@ impl Hold {
         let within = Duration::from_millis(self.held.confirm_within_ms);
         let end = self.requested_at + within - unconfirmed_max.min(within / fraction);
         lease.min(end.saturating_sub(self.keeper.now()))
+    }
+
+    /// Whether the program must stop when the lease expires.
+    pub fn stops_without_lease(&self) -> bool {
+        self.on_lease_lost == OnLeaseLost::Stop
+    }
+
+    /// Checks whether a suspended program may continue. The lease was not renewed during the suspension.
+    pub async fn check_after_suspension(&mut self) -> Result<(), StopReason> {
+        let check = async {
+            while self.is_ending() && self.lease.status() != LeaseStatus::Gone {
+                self.lease.changed().await;
+            }
+            check_allocation(&self.client, &self.held).await
+        };
+        match timeout(RESUME_TIMEOUT, check).await {
+            _ if self.is_ending() => Err(StopReason::LeaseEnds),
+            Ok(Err(CheckError::Lost(why))) => Err(StopReason::Gone(why)),
+            _ => Ok(()),
+        }
     }
 
     /// Whether it is too late to start a program.
@@ -277,6 +299,10 @@ pub async fn release_with_lease(client: &Client, lease: &Holding, held: &v1::All
             return;
         }
     }
+    revoke(client, lease).await;
+}
+
+pub async fn revoke(client: &Client, lease: &Holding) {
     if let Err(error) = client.lease_revoke(lease.id()).await {
         debug!(%error, "cannot revoke the lease; it will expire");
     }

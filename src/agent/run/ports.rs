@@ -1,24 +1,47 @@
-//! The ports of an allocation, and whether they are free on this host.
+//! The ports of an allocation, and whether a program can bind them on this host.
+//!
+//! Closed connections stay on a port for about 60 s (TIME_WAIT). `run` deals with them before it starts the program,
+//! because it cannot tell afterwards why a program has failed:
+//!
+//! 1. If the cluster chose the port and has another one, the port is replaced.
+//! 2. Else, if a server with SO_REUSEADDR can bind the port, the program starts at once.
+//! 3. Else no server can bind the port, and `run` waits (field failure vllm-9737).
 
+use std::collections::BTreeMap;
 use std::io;
+use std::time::Duration;
 
+use portwarden_client::Client;
 use portwarden_proto::v1;
+use portwarden_proto::v1::port_request::Ports;
 use portwarden_runtime::spawn_blocking;
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use super::{Job, RunError};
 use crate::host::probe::{Probe, probe};
+use crate::warning::RepeatedWarning;
+
+/// Pause between two probes of a port with closing connections. The kernel has no notification for their end.
+const CLOSING_CHECK_PAUSE: Duration = Duration::from_millis(500);
 
 pub fn port_numbers(held: &v1::Allocation) -> Vec<u16> {
     held.ports.iter().filter_map(|port| u16::try_from(port.number).ok()).collect()
 }
 
+/// A port that the program cannot use, and the reason.
+pub struct Conflict {
+    pub port: u16,
+    pub why: String,
+}
+
 /// The result of probing the ports of an allocation by binding them.
 #[derive(Default)]
 pub struct Probed {
-    /// The first port that is in use, and its user. The ports after it were not probed.
-    pub in_use: Option<(u32, String)>,
-    /// A port on which connections of its last user are still closing.
-    pub closing: Option<u16>,
+    /// The first port that is in use. The ports after it were not probed.
+    pub in_use: Option<Conflict>,
+    /// The ports with closing connections, and whether a server with SO_REUSEADDR can bind them.
+    pub closing: BTreeMap<u16, bool>,
     /// Whether any port could not be probed.
     pub unknown: bool,
 }
@@ -29,9 +52,9 @@ pub async fn probe_ports(ports: &[u16]) -> io::Result<Probed> {
     for port in ports.iter().copied() {
         match spawn_blocking(move || probe(port)).await.map_err(io::Error::other)? {
             Probe::Free => {}
-            Probe::Closing => probed.closing = Some(port),
+            Probe::Closing { reusable } => drop(probed.closing.insert(port, reusable)),
             Probe::InUse(why) => {
-                probed.in_use = Some((port.into(), why));
+                probed.in_use = Some(Conflict { port, why });
                 return Ok(probed);
             }
             Probe::Unknown(why) => {
@@ -41,4 +64,73 @@ pub async fn probe_ports(ports: &[u16]) -> io::Result<Probed> {
         }
     }
     Ok(probed)
+}
+
+/// Waits until the program can start on its ports, or until one of them must be replaced ([`Probed::in_use`]).
+/// `replaced` has the ports that were replaced before.
+pub async fn prepare(
+    client: &Client,
+    job: &Job,
+    held: &v1::Allocation,
+    replaced: &[u16],
+) -> Result<Probed, RunError> {
+    let deadline = Instant::now() + job.wait;
+    let mut waiting = RepeatedWarning::default();
+    loop {
+        let mut probed = probe_ports(&port_numbers(held)).await?;
+        if probed.in_use.is_some() {
+            return Ok(probed);
+        }
+        // A port that was replaced before is granted again only if the range has no better one.
+        let has_retries = replaced.len() < job.retries as usize;
+        for port in probed.closing.keys().copied().filter(|port| !replaced.contains(port)) {
+            if has_retries && has_replacement(client, &job.claim, held, port).await {
+                let why = "connections of its last user are still closing".into();
+                probed.in_use = Some(Conflict { port, why });
+                return Ok(probed);
+            }
+        }
+        let Some((&port, _)) = probed.closing.iter().find(|(_, reusable)| !**reusable) else {
+            return Ok(probed);
+        };
+        if Instant::now() >= deadline {
+            return Err(RunError::PortClosing { port, waited: job.wait });
+        }
+        waiting.warn(&format!(
+            "old connections of port {port} are still closing, which takes about 60 s after a \
+             server without SO_REUSEADDR"
+        ));
+        sleep(CLOSING_CHECK_PAUSE).await;
+    }
+}
+
+/// Whether the cluster would grant another port instead of this one. If not, a report of the port would end the
+/// allocation.
+async fn has_replacement(
+    client: &Client,
+    claim: &v1::Claim,
+    held: &v1::Allocation,
+    port: u16,
+) -> bool {
+    let number = u32::from(port);
+    let Some(port) = held.ports.iter().find(|port| port.number == number) else { return false };
+    if claim.ports.iter().any(|request| request.ports == Some(Ports::Specific(number))) {
+        return false;
+    }
+    // Several requests can be without a name. Then the dry run covers all of them.
+    let replacements = claim.ports.iter().filter(|request| request.name == port.name);
+    let replacements = replacements.filter_map(|request| match request.ports? {
+        Ports::Count(_) => {
+            Some(v1::PortRequest { ports: Some(Ports::Count(1)), ..request.clone() })
+        }
+        Ports::Contiguous(_) => Some(request.clone()),
+        Ports::Specific(_) => None,
+    });
+    let trial = v1::Claim {
+        name: format!("{}.dry-run", held.name),
+        placement: Some(v1::claim::Placement::Worker(held.worker.clone())),
+        ports: replacements.collect(),
+        ..v1::Claim::default()
+    };
+    client.failing_fast().allocate_dry_run(vec![trial]).await.is_ok()
 }

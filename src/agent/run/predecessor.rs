@@ -13,7 +13,7 @@ use portwarden_proto::v1::liveness::Handle;
 
 use super::ports::port_numbers;
 use crate::host::{
-    Host, SampleRequest, boot_id, describe_process, pid_namespace, process_with, sees_other_users,
+    Host, SampleRequest, boot_id, describe_process, instance_of, pid_namespace, sees_other_users,
     start_ticks,
 };
 
@@ -101,10 +101,9 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
         return Ok(Predecessor::Unknown);
     }
     // All descendants of the program inherit its environment, including those that left its process group.
-    let variables =
-        [format!("PORTWARDEN_NAME={}", held.name), format!("PORTWARDEN_TOKEN={}", held.token)];
-    if let Some(pid) = process_with(&variables) {
-        return Ok(Predecessor::Remains(describe_process(pid)));
+    let instance = Some((held.name.clone(), held.token));
+    if let Some(process) = seen.processes.iter().find(|p| instance_of(p.pid) == instance) {
+        return Ok(Predecessor::Remains(describe_process(process.pid)));
     }
     for (handle, alive) in handles.iter().zip(&seen.alive).skip(1) {
         match (alive, handle) {

@@ -11,6 +11,7 @@
 //! | `HIP_VISIBLE_DEVICES` | the positions of these GPUs in `ROCR_VISIBLE_DEVICES`: `0,1` for two |
 //! | `AMD_VISIBLE_DEVICES` | AMD's GPUs for its container runtime, in the form `0xab12`; `none` without such GPUs |
 //! | `PORTWARDEN_NAME`, `_TOKEN`, `_WORKER`, `_ADDRESS` | the fields of the allocation |
+//! | `{address}` | the address that the cluster publishes for the ports |
 //! | `{cidfile}` | the path of a new file; a container engine writes the id of its container there |
 //!
 //! If several ports were requested under one name, the name stands for the first of them.
@@ -22,10 +23,12 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
 
+use itertools::Itertools as _;
 use portwarden_proto::v1;
 
 use crate::host::child::Program;
 use crate::host::gpus::AMD;
+use crate::host::{NAME_VARIABLE, TOKEN_VARIABLE};
 
 /// A placeholder in an argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +36,7 @@ enum Placeholder<'a> {
     First,
     Named(&'a [u8]),
     All,
+    Address,
     Cidfile,
 }
 
@@ -55,7 +59,7 @@ pub fn check(command: &[OsString], ports: &[v1::PortRequest]) -> Result<(), Stri
         fill(argument.as_bytes(), |placeholder| {
             let known = match placeholder {
                 Placeholder::First | Placeholder::All => !ports.is_empty(),
-                Placeholder::Cidfile => true,
+                Placeholder::Address | Placeholder::Cidfile => true,
                 Placeholder::Named(name) => ports.iter().any(|p| p.name.as_bytes() == name),
             };
             if !known {
@@ -105,16 +109,18 @@ pub fn program(
         path: words.next().unwrap_or_default(),
         args: words.collect(),
         env: environment(held, all_gpus_visible),
+        instance: (held.name.clone(), held.token),
     }
 }
 
 fn text(placeholder: Placeholder<'_>, held: &v1::Allocation) -> String {
     let mut numbers = held.ports.iter().filter(|port| match placeholder {
         Placeholder::Named(name) => port.name.as_bytes() == name,
-        Placeholder::First | Placeholder::All | Placeholder::Cidfile => true,
+        _ => true,
     });
     match placeholder {
         Placeholder::All => all_ports(held),
+        Placeholder::Address => held.address.clone(),
         _ => numbers.next().map_or_else(String::new, |port| port.number.to_string()),
     }
 }
@@ -150,6 +156,7 @@ fn placeholder(inside: &[u8]) -> Option<Placeholder<'_>> {
     match inside {
         b"port" => Some(Placeholder::First),
         b"ports" => Some(Placeholder::All),
+        b"address" => Some(Placeholder::Address),
         b"cidfile" => Some(Placeholder::Cidfile),
         _ => inside.strip_prefix(b"port:").map(Placeholder::Named),
     }
@@ -188,8 +195,8 @@ fn environment(held: &v1::Allocation, all_gpus_visible: bool) -> Vec<(String, St
         set("HIP_VISIBLE_DEVICES", positions.collect::<Vec<_>>().join(","));
         set("AMD_VISIBLE_DEVICES", amd_container_ids(&shown));
     }
-    set("PORTWARDEN_NAME", held.name.clone());
-    set("PORTWARDEN_TOKEN", held.token.to_string());
+    set(NAME_VARIABLE, held.name.clone());
+    set(TOKEN_VARIABLE, held.token.to_string());
     set("PORTWARDEN_WORKER", held.worker.clone());
     set("PORTWARDEN_ADDRESS", held.address.clone());
     env
@@ -221,6 +228,25 @@ fn variable(name: &str) -> String {
     name.chars().map(convert).collect()
 }
 
+/// An allocation in one line, such as `web on 10.0.0.2, ports http=20000 20001, GPU 0`.
+pub fn summary(held: &v1::Allocation) -> String {
+    let port = |port: &v1::Port| match port.name.as_str() {
+        "" => port.number.to_string(),
+        name => format!("{name}={}", port.number),
+    };
+    let list = |noun: &str, items: Vec<String>| match items.len() {
+        0 => None,
+        1 => Some(format!("{noun} {}", items[0])),
+        _ => Some(format!("{noun}s {}", items.join(" "))),
+    };
+    let ports = list("port", held.ports.iter().map(port).collect());
+    let gpus = list("GPU", held.gpus.iter().map(|gpu| gpu.index.to_string()).collect());
+    [Some(format!("{} on {}", held.name, held.address)), ports, gpus]
+        .into_iter()
+        .flatten()
+        .join(", ")
+}
+
 /// The command as text, for messages.
 pub fn display(command: &[OsString]) -> String {
     let words = command.iter().map(|argument| OsStr::to_string_lossy(argument));
@@ -237,6 +263,7 @@ mod tests {
         v1::Allocation {
             name: "a".into(),
             worker: "w".into(),
+            address: "10.0.0.2".into(),
             token: 7,
             ports: vec![port("http", 40001), port("", 40002), port("ray-gcs", 40003)],
             gpus: vec![v1::Gpu { index: 1, uuid: "GPU-1".into(), ..Default::default() }],
@@ -260,10 +287,16 @@ mod tests {
             ("{}{port", "{}{port"),
             ("{{port}}", "{40001}"),
             ("--cidfile={cidfile}", "--cidfile=/tmp/cid"),
+            ("--host={address}", "--host=10.0.0.2"),
             ("plain", "plain"),
         ] {
             assert_eq!(filled(argument), expected, "{argument}");
         }
+    }
+
+    #[test]
+    fn summary_has_the_name_address_ports_and_gpus() {
+        assert_eq!(summary(&held()), "a on 10.0.0.2, ports http=40001 40002 ray-gcs=40003, GPU 1");
     }
 
     #[test]

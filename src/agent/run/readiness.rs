@@ -1,9 +1,24 @@
-//! Decides from one sample of the host whether a starting program listens on its ports.
+//! Checks whether a starting program listens on its ports. The kernel has no notification for that, so the check
+//! polls with exponential backoff.
 
 use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
-use crate::host::Seen;
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+use portwarden_runtime::spawn_blocking;
+use tracing::{debug, warn};
+
+use super::container::Running;
+use super::ports::port_numbers;
 use crate::host::sockets::State;
+use crate::host::{Host, SampleRequest, Seen, describe_process, is_port_proxy};
+
+/// Shortest and longest pause between two checks.
+const CHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
+const CHECK_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The ports on which a program must listen before its allocation is confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,8 +29,8 @@ pub enum Ready {
     Started,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
 /// The state of a starting program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     Ready,
     /// The program does not listen on the required ports yet.
@@ -27,46 +42,156 @@ pub enum Stage {
     },
 }
 
-/// Determines the state of a starting program. A listening socket counts as follows:
-///
-/// - If a process of the program has it open, the program listens.
-/// - If only foreign processes have it open, and one of them is alive, the port is in use by that process.
-/// - If no living owner is found, it counts for neither. The owner may have exited and passed the socket to a child
-///   that is not visible yet. Confirming such a port could send clients to a foreign server.
-pub fn stage(
-    ports: &[u16],
+pub struct ReadinessCheck {
+    host: Arc<dyn Host>,
     ready: Ready,
-    is_the_programs: impl Fn(u32) -> bool,
-    seen: &Seen,
-) -> Stage {
-    let mut listening = BTreeSet::new();
-    for (socket, pids) in seen.sockets.iter().filter(|(s, _)| s.state == State::Listening) {
-        if pids.iter().any(|pid| is_the_programs(*pid)) {
-            listening.insert(socket.port);
-        } else if let Some(pid) = pids.iter().find(|pid| seen.processes.lives(**pid))
-            && ports.contains(&socket.port)
-        {
-            return Stage::Foreign { port: socket.port, pid: *pid };
+    ports: Vec<u16>,
+    /// The address that the cluster publishes for the ports.
+    address: String,
+    pause: Duration,
+    /// The ports on which any check has seen the program listen.
+    used: BTreeSet<u16>,
+    previous: Stage,
+}
+
+impl ReadinessCheck {
+    pub fn new(host: Arc<dyn Host>, ready: Ready, held: &v1::Allocation) -> Self {
+        ReadinessCheck {
+            host,
+            ready,
+            ports: port_numbers(held),
+            address: held.address.clone(),
+            pause: CHECK_PAUSE_MIN,
+            used: BTreeSet::new(),
+            previous: Stage::Waiting,
         }
     }
-    let mut ports = ports.iter();
-    let is_ready = match ready {
-        Ready::All => ports.all(|port| listening.contains(port)),
-        Ready::Any => ports.len() == 0 || ports.any(|port| listening.contains(port)),
-        Ready::Started => true,
-    };
-    if is_ready { Stage::Ready } else { Stage::Waiting }
+
+    /// Whether the program is ready without listening.
+    pub fn is_needless(&self) -> bool {
+        self.ready == Ready::Started || self.ports.is_empty()
+    }
+
+    /// The time until the next check.
+    pub fn pause(&self) -> Duration {
+        self.pause
+    }
+
+    /// The ports on which the program has not been seen listening.
+    pub fn unused(&self) -> Vec<u16> {
+        self.ports.iter().copied().filter(|port| !self.used.contains(port)).collect()
+    }
+
+    /// Checks once. A listener counts as foreign only in two consecutive checks, because a scan of `/proc` is not
+    /// atomic.
+    pub async fn run(&mut self, child: &mut Running) -> io::Result<Stage> {
+        self.pause = (self.pause * 3 / 2).min(CHECK_PAUSE_MAX);
+        let seen = self.look(child).await?;
+        // The allocation is confirmed with a handle of the container, which must be alive by then.
+        if child.is_contained() && matches!(seen.alive.get(1), None | Some(Some(false))) {
+            return Ok(Stage::Waiting);
+        }
+        let hides_sockets = child.hides_sockets(&seen.processes);
+        let stage = self.stage(&seen, |pids| match pids.is_empty() {
+            true => hides_sockets,
+            false => pids.iter().any(|pid| child.has_started(*pid, &seen.processes)),
+        });
+        let is_repeated = std::mem::replace(&mut self.previous, stage) == stage;
+        Ok(match stage {
+            // An engine opens the ports of a container before either shows whose they are. If a port is taken, the
+            // engine fails.
+            Stage::Foreign { port, pid } if child.is_contained() => {
+                debug!(port, pid, "the listener is not known to work for the container");
+                Stage::Waiting
+            }
+            Stage::Foreign { port, pid } if is_port_proxy(pid) => {
+                if !is_repeated {
+                    warn!(
+                        "{} publishes port {port} for a container; if the program has started it, \
+                         add `--cidfile {{cidfile}}` to its command, or use --container",
+                        describe_process(pid)
+                    );
+                }
+                Stage::Waiting
+            }
+            Stage::Foreign { .. } if !is_repeated => Stage::Waiting,
+            Stage::Ready => {
+                self.warn_of_loopback(&seen);
+                stage
+            }
+            _ => stage,
+        })
+    }
+
+    async fn look(&self, child: &mut Running) -> io::Result<Seen> {
+        let program = Handle::Process(child.process().handle());
+        let handles: Vec<_> = std::iter::once(program).chain(child.find().await).collect();
+        let ports: Vec<_> = self.ports.iter().map(|port| *port..=*port).collect();
+        let host = self.host.clone();
+        let look = move || {
+            // Scanning the processes is expensive, so first check whether there are any sockets.
+            let seen = host.look(&SampleRequest { ports: ports.clone(), handles: vec![] })?;
+            match seen.sockets.is_empty() && handles.len() == 1 {
+                true => Ok(seen),
+                false => host.look(&SampleRequest { ports, handles }),
+            }
+        };
+        spawn_blocking(look).await.map_err(io::Error::other)?
+    }
+
+    /// Evaluates one sample. `is_the_programs` receives the owners of a listening socket.
+    ///
+    /// A socket without a living owner is not foreign either. The owner may have exited and passed the socket to a
+    /// child that is not visible yet.
+    fn stage(&mut self, seen: &Seen, is_the_programs: impl Fn(&BTreeSet<u32>) -> bool) -> Stage {
+        let listeners = seen.sockets.iter().filter(|(socket, _)| socket.state == State::Listening);
+        let (own, others): (Vec<_>, Vec<_>) =
+            listeners.partition(|(_, pids)| is_the_programs(pids));
+        let listening: BTreeSet<_> = own.iter().map(|(socket, _)| socket.port).collect();
+        self.used.extend(&listening);
+        for (socket, pids) in others.iter().filter(|(socket, _)| !self.used.contains(&socket.port))
+        {
+            if let Some(pid) = pids.iter().find(|pid| seen.processes.lives(**pid)) {
+                return Stage::Foreign { port: socket.port, pid: *pid };
+            }
+        }
+        let is_ready = match self.ready {
+            _ if self.is_needless() => true,
+            Ready::Any => self.ports.iter().any(|port| listening.contains(port)),
+            _ => self.ports.iter().all(|port| listening.contains(port)),
+        };
+        if is_ready { Stage::Ready } else { Stage::Waiting }
+    }
+
+    fn warn_of_loopback(&self, seen: &Seen) {
+        let address = &self.address;
+        if let Some(port) = self.ports.iter().find(|port| seen.is_only_local(**port, address)) {
+            warn!(
+                "the program listens on port {port} only at a loopback address, but the cluster \
+                 publishes {address}; most servers accept `--host 0.0.0.0` or `--host {{address}}`"
+            );
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::Linux;
+    use crate::host::gpus::NoGpus;
     use crate::host::sockets::Socket;
     use crate::processes::Process;
 
-    fn stage_of(ready: Ready, sockets: &[(u16, State, u32)]) -> Stage {
+    fn check(ready: Ready) -> ReadinessCheck {
+        let ports = [1, 2].map(|number| v1::Port { number, ..Default::default() }).to_vec();
+        let held = v1::Allocation { ports, ..Default::default() };
+        ReadinessCheck::new(Arc::new(Linux::new(Box::new(NoGpus))), ready, &held)
+    }
+
+    /// Processes 50 and 51 are the program's, 90 is a foreign one, and all others have ended.
+    fn stage(check: &mut ReadinessCheck, sockets: &[(u16, State, u32)]) -> Stage {
         let socket = |&(port, state, pid): &(u16, State, u32)| {
-            (Socket { port, state, udp: false, inode: 1 }, BTreeSet::from([pid]))
+            (Socket { port, state, udp: false, loopback: false, inode: 1 }, BTreeSet::from([pid]))
         };
         let process = |pid| Process { pid, ..Process::default() };
         let seen = Seen {
@@ -74,7 +199,7 @@ mod tests {
             processes: [50, 51, 90].map(process).into_iter().collect(),
             ..Seen::default()
         };
-        stage(&[1, 2], ready, |pid| [50, 51].contains(&pid), &seen)
+        check.stage(&seen, |pids| pids.contains(&50) || pids.contains(&51))
     }
 
     #[test]
@@ -89,17 +214,23 @@ mod tests {
             (Ready::Any, &[(1, State::Other, 50)][..], Stage::Waiting),
             (Ready::Started, &[][..], Stage::Ready),
         ] {
-            assert_eq!(stage_of(ready, sockets), expected, "{ready:?} {sockets:?}");
+            assert_eq!(stage(&mut check(ready), sockets), expected, "{ready:?} {sockets:?}");
         }
     }
 
     #[test]
     fn foreign_listener_is_reported_and_never_counts_as_the_program() {
         let foreign = [(1, State::Listening, 50), (2, State::Listening, 90)];
-        assert_eq!(stage_of(Ready::All, &foreign), Stage::Foreign { port: 2, pid: 90 });
-        let elsewhere = [(9, State::Listening, 90)];
-        assert_eq!(stage_of(Ready::All, &elsewhere), Stage::Waiting);
+        assert_eq!(stage(&mut check(Ready::All), &foreign), Stage::Foreign { port: 2, pid: 90 });
         let has_ended = [(1, State::Listening, 91), (2, State::Listening, 51)];
-        assert_eq!(stage_of(Ready::All, &has_ended), Stage::Waiting);
+        assert_eq!(stage(&mut check(Ready::All), &has_ended), Stage::Waiting);
+    }
+
+    #[test]
+    fn port_that_the_program_has_used_is_no_reason_for_a_restart() {
+        let mut check = check(Ready::All);
+        assert_eq!(stage(&mut check, &[(1, State::Listening, 50)]), Stage::Waiting);
+        assert_eq!(stage(&mut check, &[(1, State::Listening, 90)]), Stage::Waiting);
+        assert_eq!(check.unused(), [2]);
     }
 }

@@ -89,10 +89,19 @@ async fn attempt(
     keeper: &Keeper,
     job: &Job,
 ) -> Result<Reserved, RunError> {
-    if let Some(v1::claim::Placement::Worker(worker)) = &job.claim.placement {
-        check_host(client, host, worker).await?;
+    let check_named_worker = async {
+        match &job.claim.placement {
+            Some(v1::claim::Placement::Worker(worker)) => {
+                check_host(client, host, worker).await.map(Some)
+            }
+            _ => Ok(None),
+        }
+    };
+    let (has_agent, lease) = tokio::join!(check_named_worker, keeper.grant(job.lease_ttl));
+    if let (Err(_), Ok(lease)) = (&has_agent, &lease) {
+        hold::revoke(client, lease).await;
     }
-    let lease = keeper.grant(job.lease_ttl).await?;
+    let (has_agent, lease) = (has_agent?, lease?);
     let known_revision = client.known_revision().await?;
     let uid = predecessor::uid(client.new_uid());
     let claim = v1::Claim { lease: lease.id(), uid, known_revision, ..job.claim.clone() };
@@ -101,13 +110,15 @@ async fn attempt(
         Ok(granted) => granted.allocations.into_iter().next().unwrap_or_default(),
         Err(error) => {
             // If the outcome is unknown, the allocation may exist. The next attempt then finds it under its name.
-            if let Err(error) = client.lease_revoke(lease.id()).await {
-                debug!(%error, "cannot revoke the lease; it will expire");
-            }
+            hold::revoke(client, &lease).await;
             return Err(error.into());
         }
     };
-    match check_host(client, host, &held.worker).await {
+    let has_agent = match has_agent {
+        Some(has_agent) => Ok(has_agent),
+        None => check_host(client, host, &held.worker).await,
+    };
+    match has_agent {
         Ok(has_agent) => Ok(Reserved { lease, requested_at, held, has_agent }),
         Err(error) => {
             hold::release_with_lease(client, &lease, &held).await;

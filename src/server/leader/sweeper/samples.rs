@@ -49,7 +49,10 @@ impl Sweeper {
     pub fn problems(&self) -> Vec<String> {
         let Drift { bound_but_closed, open_but_unknown, held_by_another } = self.sweeps().drift;
         [
-            (bound_but_closed, "held and BOUND, but no process listens on them"),
+            (
+                bound_but_closed,
+                "held and BOUND, but no process listens on them at the worker's address",
+            ),
             (open_but_unknown, "in use, but not held by any allocation"),
             (held_by_another, "held, but in use by a process other than the holder's"),
         ]

@@ -1,0 +1,326 @@
+//! Starts the program of a job, waits until it listens, and ends all its processes.
+//!
+//! The program is started a second time only if it has never been ready, and a socket of another process has one of
+//! the ports on which it has not listened. Every other failure is the program's own, and keeps its exit code.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use portwarden_client::{StartAttempt, StartError};
+use portwarden_proto::v1;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::{info, warn};
+
+use super::container::Running;
+use super::hold::{Hold, StopReason};
+use super::ports::{self, Conflict, port_numbers, probe_ports};
+use super::readiness::{ReadinessCheck, Stage};
+use super::{Job, RunError, SUMMARY_TARGET, program};
+use crate::host::Host;
+use crate::host::child::Event;
+use crate::host::signals::{Signals, raise_with_default_action};
+
+/// Time in which orphaned child processes may end without a signal. A `tee` in a script still has output to write.
+const ORPHAN_DELAY: Duration = Duration::from_millis(500);
+/// Longest wait for killed processes to end. A process that waits for a disk ends late.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// SIGKILL is repeated, because a process may have forked after the last scan.
+const KILL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub struct Supervisor<'a> {
+    host: Arc<dyn Host>,
+    job: &'a Job,
+    signals: &'a mut Signals,
+    /// The ports that were reported to the cluster, in this order.
+    replaced: Vec<u16>,
+    /// The conflict that has ended the last start of the program.
+    restart_reason: Option<String>,
+    /// Some processes of the program could not be ended. They may still use its ports.
+    pub processes_left: bool,
+}
+
+/// The result of one start of the program.
+enum Outcome {
+    Exited(u8),
+    /// The program exited with this code, which is not 0, before it was ready.
+    Failed(u8),
+    /// The program still runs, but another process listens on its port.
+    PortTaken(Conflict),
+}
+
+impl<'a> Supervisor<'a> {
+    pub fn new(host: Arc<dyn Host>, job: &'a Job, signals: &'a mut Signals) -> Self {
+        let (replaced, restart_reason) = (Vec::new(), None);
+        Supervisor { host, job, signals, replaced, restart_reason, processes_left: false }
+    }
+
+    /// Runs the program and returns its exit code. Afterwards none of its processes is left, or `processes_left` is
+    /// set.
+    pub async fn supervise(&mut self, hold: &mut Hold) -> Result<u8, RunError> {
+        let (client, held) = (hold.client(), hold.held.clone());
+        let ended = client.start_on(held, self.job.retries, async |held| {
+            hold.held = held.clone();
+            let Conflict { port, why } = match self.attempt(hold).await? {
+                Ok(code) => return Ok(StartAttempt::Started(code)),
+                Err(conflict) => conflict,
+            };
+            info!(port, why, "port is in use; trying the next one");
+            self.replaced.push(port);
+            hold.restart_confirm_time();
+            Ok(StartAttempt::InUse { port: port.into(), why })
+        });
+        match ended.await {
+            Ok((_, code)) => Ok(code),
+            Err(StartError::Start(error)) => Err(error),
+            Err(StartError::Call(error)) => Err(error.into()),
+            Err(StartError::NoPortLeft(error)) => Err(RunError::NoPortLeft(error)),
+        }
+    }
+
+    /// Runs the program on the current ports. Returns its exit code, or a port that must be replaced.
+    async fn attempt(&mut self, hold: &mut Hold) -> Result<Result<u8, Conflict>, RunError> {
+        let (client, held) = (hold.client(), hold.held.clone());
+        let lost = hold.wait_until_lost();
+        let probed = tokio::select! {
+            probed = ports::prepare(&client, self.job, &held, &self.replaced) => probed?,
+            signal = self.signals.next_termination() => return Err(RunError::Stopped(signal)),
+            () = hold.wait_until_ending() => return Err(RunError::LeaseEnds),
+            lost = lost => return Err(lost.into()),
+        };
+        if let Some(conflict) = probed.in_use {
+            return Ok(Err(conflict));
+        }
+        let mut child = self.start(hold)?;
+        let mut readiness = ReadinessCheck::new(self.host.clone(), self.job.ready, &held);
+        let outcome = match self.wait_until_ready(&mut child, &mut readiness, hold).await {
+            Ok(Some(outcome)) => Ok(outcome),
+            Ok(None) => self.keep_running(&mut child, hold).await.map(Outcome::Exited),
+            Err(error) => Err(error),
+        };
+        self.end_all(&mut child, hold).await;
+        let may_restart = !self.processes_left && self.signals.last_termination().is_none();
+        let conflict = match outcome? {
+            Outcome::PortTaken(conflict) => conflict,
+            // All processes of the program have ended, so any socket with an owner is a foreign one.
+            Outcome::Failed(code) if may_restart => {
+                let Some(Conflict { port, why }) = probe_ports(&readiness.unused()).await?.in_use
+                else {
+                    warn_of_closing_ports(probed.closing.keys().collect(), &readiness.unused());
+                    return Ok(Ok(code));
+                };
+                Conflict { port, why: format!("the program ended with {code}; {why}") }
+            }
+            Outcome::Exited(code) | Outcome::Failed(code) => return Ok(Ok(code)),
+        };
+        self.restart_reason = Some(format!("port {} is in use: {}", conflict.port, conflict.why));
+        Ok(Err(conflict))
+    }
+
+    fn start(&mut self, hold: &Hold) -> Result<Running, RunError> {
+        if let Some(received) = self.signals.last_termination() {
+            return Err(RunError::Stopped(received.signal));
+        }
+        if self.processes_left {
+            return Err(
+                std::io::Error::other("processes of the last start are still running").into()
+            );
+        }
+        // The requests to the cluster may have taken so long that the lease is about to expire.
+        if hold.is_ending() {
+            return Err(RunError::LeaseEnds);
+        }
+        if let Some(reason) = self.restart_reason.take() {
+            warn!("starting the program again, because {reason}");
+        }
+        let Job { command, contained, all_gpus_visible, .. } = self.job;
+        info!(target: SUMMARY_TARGET, "{}", program::summary(&hold.held));
+        info!(program = program::display(command), "starting the program");
+        let make = |cidfile: Option<&Path>| {
+            program::program(command, &hold.held, cidfile, *all_gpus_visible)
+        };
+        Running::start(self.host.clone(), contained.clone(), make).map_err(|error| {
+            RunError::NotStarted { program: program::display(&command[..1]), error }
+        })
+    }
+
+    /// Waits until the program listens and returns `None`, or returns the reason for which it does not.
+    async fn wait_until_ready(
+        &mut self,
+        child: &mut Running,
+        readiness: &mut ReadinessCheck,
+        hold: &mut Hold,
+    ) -> Result<Option<Outcome>, RunError> {
+        if readiness.is_needless() && !child.is_contained() {
+            return Ok(None);
+        }
+        let mut deadline = Instant::now() + self.job.start_timeout;
+        let mut lost = pin!(hold.wait_until_lost());
+        loop {
+            tokio::select! {
+                event = self.next_event(child) => match event {
+                    Event::Ended(0) => return Ok(Some(Outcome::Exited(0))),
+                    Event::Ended(code) => return Ok(Some(Outcome::Failed(code))),
+                    Event::Suspended => {
+                        let since = Instant::now();
+                        suspend(child, hold).await?;
+                        deadline += since.elapsed();
+                    }
+                },
+                () = hold.wait_until_ending() => return Err(RunError::LeaseEnds),
+                lost = &mut lost => return Err(lost.into()),
+                () = sleep(readiness.pause()) => match readiness.run(child).await? {
+                    Stage::Ready => return Ok(None),
+                    Stage::Foreign { port, pid } => {
+                        let why = format!("process {pid} listens on it");
+                        return Ok(Some(Outcome::PortTaken(Conflict { port, why })));
+                    }
+                    Stage::Waiting => {}
+                },
+                () = sleep_until(deadline) => return Err(self.not_listening(&hold.held)),
+            }
+        }
+    }
+
+    fn not_listening(&self, held: &v1::Allocation) -> RunError {
+        let ports: Vec<_> = port_numbers(held).iter().map(u16::to_string).collect();
+        RunError::NotListening {
+            program: program::display(&self.job.command[..1]),
+            ports: ports.join(", "),
+            within: self.job.start_timeout,
+        }
+    }
+
+    /// Confirms the allocation of a program that is ready, and again after each suspension. Returns the exit code, or
+    /// an error if the program must stop first.
+    async fn keep_running(&mut self, child: &mut Running, hold: &mut Hold) -> Result<u8, RunError> {
+        let liveness = child.liveness();
+        let liveness = liveness
+            .inspect_err(|why| warn!("{why}; the agent can only watch the ports of the program"))
+            .ok();
+        let lost = loop {
+            let lost = hold.wait_until_lost();
+            let event = tokio::select! {
+                event = self.next_event(child) => event,
+                lost = confirm_and_keep(hold, liveness.clone()) => break lost,
+                lost = lost => break lost,
+            };
+            match event {
+                Event::Ended(code) => return Ok(code),
+                Event::Suspended => suspend(child, hold).await?,
+            }
+        };
+        warn!("stopping the program");
+        Err(lost.into())
+    }
+
+    /// Forwards signals until the program has ended or is suspended. Cancel-safe.
+    async fn next_event(&mut self, child: &mut Running) -> Event {
+        let event = loop {
+            tokio::select! {
+                event = child.next_event() => break event,
+                received = self.signals.next() => child.forward(received),
+            }
+        };
+        // The signal that caused the event may still be in the queue.
+        while let Some(received) = self.signals.try_next() {
+            child.forward(received);
+        }
+        event
+    }
+
+    /// Ends all remaining processes of the program, with SIGTERM and after the grace period with SIGKILL.
+    async fn end_all(&mut self, child: &mut Running, hold: &Hold) {
+        let had_ended = child.has_ended();
+        if had_ended && self.wait_until_all_ended(child, hold, ORPHAN_DELAY).await {
+            return;
+        }
+        if child.terminate(self.job.stop_grace) && had_ended {
+            warn!("the program has ended; stopping its orphaned child processes");
+        }
+        if self.wait_until_all_ended(child, hold, self.job.stop_grace).await {
+            return;
+        }
+        warn!("killing the remaining processes of the program");
+        let deadline = Instant::now() + KILL_TIMEOUT;
+        while Instant::now() < deadline {
+            child.kill();
+            if timeout(KILL_INTERVAL, child.wait_until_all_ended()).await.is_ok() {
+                return;
+            }
+        }
+        self.processes_left = true;
+    }
+
+    /// Forwards signals until all processes have ended. Returns false after `at_most`, or when the lease is about to
+    /// expire.
+    async fn wait_until_all_ended(
+        &mut self,
+        child: &mut Running,
+        hold: &Hold,
+        at_most: Duration,
+    ) -> bool {
+        let began = Instant::now();
+        loop {
+            // Each renewal of the lease moves its limit.
+            let left = at_most.saturating_sub(began.elapsed()).min(hold.time_until_kill());
+            tokio::select! {
+                biased;
+                () = child.wait_until_all_ended() => return true,
+                () = std::future::ready(()), if left.is_zero() => return false,
+                received = self.signals.next() => child.forward(received),
+                () = sleep(left) => {}
+            }
+        }
+    }
+}
+
+/// Stops this process with its suspended program, and returns after `fg` or `bg`. The lease is not renewed meanwhile.
+async fn suspend(child: &mut Running, hold: &mut Hold) -> Result<(), RunError> {
+    let Some(signal) = child.process().suspended_by() else { return Ok(()) };
+    if !hold.stops_without_lease() {
+        raise_with_default_action(signal);
+        child.process().resume();
+        return Ok(());
+    }
+    warn!(
+        "a suspended job does not renew its lease; unless it continues within {} s, it loses its \
+         allocation and is killed",
+        hold.lease_remaining().as_secs()
+    );
+    let _frozen = child.process().freeze()?;
+    raise_with_default_action(signal);
+    let checked = hold.check_after_suspension().await;
+    match checked {
+        // Another program may already have the ports and GPUs.
+        Err(StopReason::LeaseEnds) => child.kill(),
+        _ => child.process().resume(),
+    }
+    Ok(checked?)
+}
+
+/// Confirms the allocation, then keeps it until the program must stop.
+async fn confirm_and_keep(hold: &mut Hold, liveness: Option<v1::Liveness>) -> StopReason {
+    if let Err(lost) = hold.confirm(liveness.clone()).await {
+        return lost;
+    }
+    info!(
+        name = hold.held.name,
+        ports = ?port_numbers(&hold.held),
+        lease = hold.lease(),
+        "the program listens; its allocation is confirmed"
+    );
+    hold.keep(liveness).await
+}
+
+/// Names a possible cause of a failed start. It is no proof, so the program is not started again.
+fn warn_of_closing_ports(closing: BTreeSet<&u16>, unused: &[u16]) {
+    if let Some(port) = unused.iter().find(|port| closing.contains(port)) {
+        warn!(
+            "connections of the last user of port {port} were still closing at the start; for up \
+             to 60 s, only a server with SO_REUSEADDR can bind it"
+        );
+    }
+}
