@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from nodes import Cluster, running
+from nodes import READY_TIMEOUT, Cluster, running
 from test_readme import run_readme
 
 from portwarden_client import Allocation, AsyncClient, Claim, Client, PermissionDenied, Ports
@@ -36,7 +36,10 @@ def kill_leader(cluster: Cluster) -> None:
     """Kills the leader, and starts it again after the others have elected a new one."""
     leader = cluster.run("status")["leader"]
     cluster.kill(leader)
-    time.sleep(3)
+    deadline = time.monotonic() + READY_TIMEOUT
+    while cluster.run("status")["leader"] in (None, leader):
+        assert time.monotonic() < deadline, "the other nodes elect no leader"
+        time.sleep(0.1)
     cluster.start(leader)
     cluster.wait_until_healthy()
 

@@ -13,19 +13,20 @@ from fake import Fake
 README = Path(__file__).parent.parent / "README.md"
 
 
-def code(url: str) -> str:
-    """Returns all Python code of the page, for a cluster at this URL."""
+def code() -> str:
+    """Returns all Python code of the page."""
     blocks = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)
     assert len(blocks) > 5
-    return "\n".join(blocks).replace("http://127.0.0.1:7601", url)
+    return "\n".join(blocks)
 
 
 def run_readme(url: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (directory / "ca.crt").write_text(Path(certifi.where()).read_text())
     (directory / "team-a.token").write_text("pwt_test")
     monkeypatch.chdir(directory)
+    monkeypatch.setenv("PORTWARDEN_ENDPOINTS", url)
     names: dict[str, Any] = {"__name__": "readme"}
-    exec(compile(code(url), str(README), "exec"), names)
+    exec(compile(code(), str(README), "exec"), names)
     names["pw"].close()
 
 
@@ -40,7 +41,7 @@ def test_code_runs(node: Fake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 def test_code_has_correct_types(tmp_path: Path) -> None:
     api = pytest.importorskip("mypy.api")
     file = tmp_path / "readme.py"
-    file.write_text(code("http://127.0.0.1:7601"))
+    file.write_text(code())
     config = ["--config-file", str(README.parent / "pyproject.toml")]
     output, errors, status = api.run([*config, "--cache-dir", str(tmp_path / "cache"), str(file)])
     assert status == 0, output + errors

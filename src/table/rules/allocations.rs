@@ -10,7 +10,7 @@ use crate::allocation::{
 };
 use crate::claim::{PortRequest, Ports};
 use crate::limits::{CONFLICTS_PER_ALLOCATION_MAX, CONFLICTS_PER_RANGE_DIVISOR, SWAPS_MAX};
-use crate::name::{InstanceName, LeaseId, Port, Revision, Token};
+use crate::name::{InstanceName, Invalid, LeaseId, Port, Revision, Token};
 use crate::outcome::{Event, Outcome};
 use crate::place::take_ports;
 use crate::ports::{Pool, Quarantine, Source};
@@ -39,6 +39,11 @@ impl Change<'_> {
         let from = check_version(&held, version)?;
         if lease != held.lease {
             self.check_lease(lease, 0)?;
+        }
+        if let Some(new) = liveness.filter(|new| Some(*new) != held.liveness.as_deref())
+            && self.state.feature_level >= 4
+        {
+            check_handle(&*self.worker(&held.worker)?, new)?;
         }
         let confirmed = self.put_changed_allocation(Allocation {
             phase: Phase::Bound,
@@ -144,6 +149,24 @@ impl Change<'_> {
         };
         self.events.push(Event::Worker(self.worker(&held.worker)?));
         Ok(outcome)
+    }
+}
+
+/// Refuses a handle from another boot than the one that the worker's agent reports. The agent could never find that
+/// instance, which runs on another machine or has ended. The record of a worker whose agent is silent may be outdated, so
+/// any handle passes there.
+pub(super) fn check_handle(worker: &Worker, liveness: &Liveness) -> Result<(), Invalid> {
+    let is_silent = matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified);
+    match &worker.spec.identity {
+        Some(identity) if !is_silent && identity.boot_id != liveness.boot_id => {
+            let limit = format!(
+                "{}, the current boot of worker {}: start the instance on that machine; if it has just \
+                 rebooted, wait until its agent has registered",
+                identity.boot_id, worker.name
+            );
+            Err(Invalid::new("liveness.boot_id", &liveness.boot_id, limit))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -215,3 +215,17 @@ fn worker_with_a_lingering_allocation_is_not_removed() {
     t.lingering(claim("a", "w").count(1));
     assert!(matches!(t.refused(remove("w")), Refusal::WorkerInUse { count: 1, .. }));
 }
+
+#[test]
+fn handle_from_another_machine_is_refused() {
+    let mut t = Table::with_agent(40009);
+    let held = t.grant(claim("a", "w").count(1));
+    let elsewhere = || confirm_with("a", held.token, 0, process("other", 7), None);
+    let refusal = t.refused(elsewhere()).to_string();
+    assert!(refusal.contains("b1, the current boot of worker w"), "{refusal}");
+    // The worker may have rebooted since its agent last reported.
+    t.ok(lose("w"));
+    t.ok(elsewhere());
+    t.ok(find("w"));
+    t.noop(elsewhere());
+}

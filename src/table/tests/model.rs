@@ -315,6 +315,14 @@ impl Model {
         if next.lease != held.lease {
             self.check_lease(next.lease)?;
         }
+        let host = &self.workers[&held.worker];
+        if let (Some(handle), Some(agent)) = (&next.liveness, &host.spec.identity)
+            && next.liveness != held.liveness
+            && handle.boot_id != agent.boot_id
+            && !matches!(host.phase, WorkerPhase::Lost | WorkerPhase::Unverified)
+        {
+            return Err("Invalid");
+        }
         let last = Some(LastChange { from, kind });
         let name = held.claim.name.clone();
         self.held.insert(name, Held { version: self.revision, last, ..next });

@@ -399,7 +399,10 @@ fn any_leader() -> impl Strategy<Value = Leader> {
 }
 
 fn any_handle() -> impl Strategy<Value = Option<Liveness>> {
-    select(vec![None, None, process("b1", 7), process("b1", 8)])
+    let boots = (select(&WORKERS[..]), select(&BOOTS[..]), 7..9u32);
+    let handle =
+        boots.prop_map(|(machine, boot, pid)| process(&identity(machine, boot).boot_id, pid));
+    prop_oneof![Just(None), handle]
 }
 
 /// Commands of operators and agents that concern workers.

@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
 from typing import Any, Generic, TypeVar, overload
 
+from . import _config
 from ._core import LEASE_TTL, AsyncHeld, Core
 from ._credentials import Credentials, File
 from ._leases import Lease
@@ -22,12 +23,27 @@ S = TypeVar("S")
 TIMEOUT = 10.0
 
 
+def _settings(
+    endpoints: str | Sequence[str] | None,
+    ca: File | None,
+    cert: File | None,
+    key: File | None,
+    token: str | None,
+    token_file: File | None,
+) -> tuple[str | Sequence[str], Credentials]:
+    # The configured credentials belong to the configured cluster, so others never receive them.
+    if endpoints is not None:
+        return endpoints, Credentials(ca, cert, key, token, token_file)
+    config = _config.load()
+    return config.endpoints, config.credentials(ca, cert, key, token, token_file)
+
+
 class AsyncClient(Core[asyncio.Event]):
     """A client for asyncio. See `Client` for the parameters."""
 
     def __init__(
         self,
-        endpoints: str | Sequence[str],
+        endpoints: str | Sequence[str] | None = None,
         *,
         ca: File | None = None,
         cert: File | None = None,
@@ -37,7 +53,7 @@ class AsyncClient(Core[asyncio.Event]):
         timeout: float = TIMEOUT,
         members_dir: File | None = None,
     ) -> None:
-        credentials = Credentials(ca, cert, key, token, token_file)
+        endpoints, credentials = _settings(endpoints, ca, cert, key, token, token_file)
         super().__init__(AsyncTransport, credentials, endpoints, timeout, members_dir)
 
     async def __aenter__(self) -> AsyncClient:
@@ -51,7 +67,8 @@ class Client:
     """A client of one cluster. Threads can share it, and it still works after a fork.
 
     - `endpoints`: one or more nodes, as `http://host:port`, `https://host:port` or `host:port`. The
-      client finds the other nodes of the cluster automatically.
+      client finds the other nodes of the cluster automatically. Without `endpoints`, it takes them
+      and the credentials from the environment and from `client.toml`, like the command line.
     - `ca`: the file with the certificate of the CA, for TLS.
     - `token` or `token_file`: the access token.
     - `cert` and `key`: a client certificate, instead of a token.
@@ -64,7 +81,7 @@ class Client:
 
     def __init__(
         self,
-        endpoints: str | Sequence[str],
+        endpoints: str | Sequence[str] | None = None,
         *,
         ca: File | None = None,
         cert: File | None = None,
@@ -74,7 +91,7 @@ class Client:
         timeout: float = TIMEOUT,
         members_dir: File | None = None,
     ) -> None:
-        credentials = Credentials(ca, cert, key, token, token_file)
+        endpoints, credentials = _settings(endpoints, ca, cert, key, token, token_file)
         self._core: Core[threading.Event]
         self._core = Core(BlockingTransport, credentials, endpoints, timeout, members_dir)
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any, Generic, TypeVar, overload
 
 from . import _calls as calls
-from . import errors
+from . import _config, errors
 from ._calls import Caller, Method
 from ._credentials import Credentials, File
 from ._endpoints import Endpoints, parse_endpoints
@@ -155,7 +155,8 @@ class Core(Generic[E]):
         `pid` or `container` identifies the instance on this machine. The agent of the worker then
         notices when the instance has ended.
 
-        Raises `StaleToken` if the allocation has ended: then stop the instance.
+        Raises `StaleToken` if the allocation has ended: then stop the instance. Raises
+        `InvalidRequest` if the worker is another machine.
         """
         deadline = self._caller.deadline()
         request = {**_holder(allocation), "lease": str(allocation.lease)}
@@ -284,7 +285,8 @@ class Core(Generic[E]):
         """Keeps a new lease alive in the background, and ends it at the end of the block.
 
         Allocations on the lease end with it: pass its `id` to `Claim.lease`. If this process stops,
-        the lease ends after `ttl` seconds (1 to 86 400).
+        the lease ends after `ttl` seconds (1 to 86 400). On a worker with an agent they then linger
+        until the agent has seen their instances end, so release them inside the block.
         """
         lease = await self._grant(ttl)
         try:
@@ -300,8 +302,13 @@ class Core(Generic[E]):
         this process stops, the allocation ends after `ttl` seconds (1 to 86 400). End the instance
         inside the block, because its ports are free afterwards.
 
+        The instance starts on this machine. So a claim without `worker`, `selector` and `spread`
+        gets the worker that `PORTWARDEN_WORKER` or `client.toml` names, if there is one.
+
         Raises the errors of `allocate`.
         """
+        if not (claim.worker or claim.selector or claim.spread):
+            claim = replace(claim, worker=_config.load().worker)
         lease = await self._grant(ttl)
         held = None
         try:

@@ -135,6 +135,15 @@ impl Scene {
         });
     }
 
+    /// Confirms while the agent is silent. Only then does the table accept a handle of another boot.
+    fn confirm_while_lost(&mut self, held: &Allocation, liveness: Option<Liveness>) {
+        let by = portwarden_table::Actor::Leader(LEADER);
+        let set = |phase| Command::SetWorkerPhase { name: held.worker.clone(), phase, by };
+        self.ok(set(portwarden_table::WorkerPhase::Lost));
+        self.confirm(held, liveness);
+        self.ok(set(portwarden_table::WorkerPhase::Ready));
+    }
+
     fn attach(&mut self, name: &str, lease: Option<LeaseId>) {
         let held = self.held(name).clone();
         let (name, token) = (held.name().clone(), held.token);
@@ -416,7 +425,7 @@ async fn allocation_of_current_boot_survives_late_boot_report() {
     let mut s = Scene::new();
     s.allocate_port("with-handle", false);
     let held = s.held("with-handle").clone();
-    s.confirm(&held, process("b2"));
+    s.confirm_while_lost(&held, process("b2"));
     let number = s.allocate_port("listens", true);
     s.reboot("b2");
     s.sample.handles.insert(held.name().clone(), (held.token, true));
@@ -430,7 +439,7 @@ async fn handle_of_unknown_boot_is_ignored() {
     let mut s = Scene::new();
     let number = s.allocate_port("a", true);
     let held = s.held("a").clone();
-    s.confirm(&held, process("no boot of this worker"));
+    s.confirm_while_lost(&held, process("no boot of this worker"));
     s.open(number, true);
     s.report(100).await;
     assert!(s.is_held("a"), "its port is in use");

@@ -1,0 +1,95 @@
+"""The settings that the command line uses, too: the environment, and then `client.toml`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ._credentials import Credentials, File
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+DEFAULT_ENDPOINT = "127.0.0.1:7601"
+SYSTEM_FILE = Path("/etc/portwarden/client.toml")
+
+
+@dataclass(frozen=True)
+class Config:
+    endpoints: list[str]
+    ca: File | None
+    identity: tuple[File | None, File | None, File | None]
+    """The certificate, its key and the token file. They all come from the same source."""
+    worker: str
+    """The worker of this machine. Empty if it is unknown."""
+
+    def credentials(
+        self,
+        ca: File | None,
+        cert: File | None,
+        key: File | None,
+        token: str | None,
+        token_file: File | None,
+    ) -> Credentials:
+        """Returns the given credentials, and the configured ones where none are given."""
+        if not (cert or key or token or token_file):
+            cert, key, token_file = self.identity
+        return Credentials(ca or self.ca, cert, key, token, token_file)
+
+
+def load() -> Config:
+    """Reads the environment and `client.toml`. Raises `ValueError` if the file is invalid."""
+    path, table = _read_file()
+
+    def text(name: str) -> str:
+        value = table.get(name, "")
+        if not isinstance(value, str):
+            raise ValueError(f"cannot use {path}: {name} is {value!r}, and must be a string")
+        return value
+
+    def file(name: str) -> Path | None:
+        return path.parent / text(name) if text(name) else None
+
+    endpoints = table.get("endpoints", [])
+    if not isinstance(endpoints, list) or not all(isinstance(one, str) for one in endpoints):
+        raise ValueError(f"cannot use {path}: endpoints must be a list of strings")
+    listed = [one.strip() for one in (_variable("endpoints") or "").split(",") if one.strip()]
+    identity = _variable("cert"), _variable("key"), _variable("token_file")
+    return Config(
+        endpoints=listed or endpoints or [DEFAULT_ENDPOINT],
+        ca=_variable("ca") or file("ca"),
+        identity=identity if any(identity) else (file("cert"), file("key"), file("token_file")),
+        worker=_variable("worker") or text("worker"),
+    )
+
+
+def _variable(name: str) -> str | None:
+    return os.environ.get(f"PORTWARDEN_{name.upper()}") or None
+
+
+def _read_file() -> tuple[Path, dict[str, Any]]:
+    """Returns the path and the content of the first `client.toml` that exists."""
+    given = _variable("client_config")
+    for path in [Path(given)] if given else _default_files():
+        try:
+            return path, tomllib.loads(path.read_text())
+        except (OSError, ValueError) as error:
+            if given or not isinstance(error, FileNotFoundError):
+                raise ValueError(f"cannot use {path}: {error}") from error
+    return SYSTEM_FILE, {}
+
+
+def _default_files() -> list[Path]:
+    if hasattr(os, "geteuid") and os.geteuid() == 0:
+        return [SYSTEM_FILE]
+    bases = [
+        Path(os.environ.get("XDG_CONFIG_HOME", "")),
+        Path(os.environ.get("HOME", ""), ".config"),
+    ]
+    own = [base / "portwarden/client.toml" for base in bases if base.is_absolute()]
+    return [*own[:1], SYSTEM_FILE]

@@ -1,0 +1,50 @@
+"""The settings from the environment and from `client.toml`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from fake import Fake
+
+from portwarden_client import Claim, Client, Ports, _config
+
+WEB = Claim("web", ports=[Ports("http")])
+
+
+def test_hold_uses_the_cluster_and_the_worker_of_this_machine(node: Fake, config: Path) -> None:
+    config.write_text(f'endpoints = ["{node.endpoint}"]\nworker = "gpu4"\n')
+    with Client() as pw:
+        for claim in [WEB, replace(WEB, worker="gpu1"), replace(WEB, selector="zone=a")]:
+            with pw.hold(claim):
+                pass
+        pw.allocate(WEB)
+    claims = [body["claims"][0] for method, body in node.requests if method.endswith("/Allocate")]
+    assert [claim.get("worker") for claim in claims] == ["gpu4", "gpu1", None, None]
+
+
+def test_environment_overrides_the_file(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config.write_text('endpoints = ["a:1"]\nca = "ca.crt"\ncert = "a.crt"\nkey = "/a.key"\n')
+    ca, identity = config.with_name("ca.crt"), (config.with_name("a.crt"), Path("/a.key"), None)
+    assert _config.load() == _config.Config(["a:1"], ca, identity, "")
+    monkeypatch.setenv("PORTWARDEN_ENDPOINTS", "b:1, c:1,")
+    monkeypatch.setenv("PORTWARDEN_TOKEN_FILE", "token")
+    monkeypatch.setenv("PORTWARDEN_WORKER", "gpu2")
+    assert _config.load() == _config.Config(["b:1", "c:1"], ca, (None, None, "token"), "gpu2")
+
+
+def test_given_endpoints_get_no_configured_credentials(node: Fake, config: Path) -> None:
+    config.write_text('ca = "missing.crt"\ntoken_file = "missing"\n')
+    with Client(node.url) as pw:
+        assert pw.allocations() == []
+
+
+@pytest.mark.parametrize("text", ["endpoints = [", 'endpoints = "a:1"', "worker = 1", None])
+def test_invalid_file_is_an_error_that_names_it(config: Path, text: str | None) -> None:
+    if text is None:
+        config.unlink()
+    else:
+        config.write_text(text)
+    with pytest.raises(ValueError, match=str(config)):
+        Client()
