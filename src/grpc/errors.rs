@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_proto::{DOMAIN, Precondition, Reason};
-use portwarden_server::CallError;
 use portwarden_server::leader::membership::NotChanged;
+use portwarden_server::{CallError, RETRY_AFTER};
 use portwarden_table::{
     Allocation, Invalid, Lack, LackKind, Refusal, ReleaseReason, Revision, Shortage, Tombstone,
     WorkerName,
@@ -110,6 +110,7 @@ pub fn refusal(refusal: Refusal) -> Status {
                 false => capacity(text, facts),
             }
         }
+        Refusal::Overloaded => overloaded(RETRY_AFTER),
         Refusal::Denied { .. } => Status::permission_denied(text),
         Refusal::AccessTokenTaken { name } => {
             let details = ErrorDetails::with_resource_info("token", &**name, "", text.as_str());

@@ -32,6 +32,7 @@ mod call;
 mod cluster;
 mod convert;
 mod deadline;
+mod decoded_size;
 mod dispatch;
 mod errors;
 mod filter;

@@ -4,10 +4,12 @@
 
 /// Maximum size of a request, as protobuf or as JSON.
 ///
-/// The largest valid request has two thirds of this size. A decoded message can take a hundred
-/// times its encoded size (an empty claim has two bytes), so the server does not read larger
-/// requests.
+/// The largest valid request has two thirds of this size. The server does not read larger requests.
 pub const REQUEST_MAX_BYTES: usize = 1 << 20;
+/// Maximum estimated memory of a decoded request.
+pub const DECODED_REQUEST_MAX_BYTES: usize = 16 << 20;
+/// Maximum number of objects in a request with JSON. Each takes up to 1 KiB of memory while it is converted.
+pub const JSON_OBJECTS_MAX: usize = 20_000;
 /// Maximum size of a request for a health check or for reflection.
 pub const QUERY_MAX_BYTES: usize = 4 << 10;
 /// Maximum size of a response. It is the default limit of gRPC clients.

@@ -24,6 +24,7 @@ use super::convert::FindSpec;
 use super::errors;
 use super::large_responses::Turn;
 use super::pagination::PageToken;
+use super::{decoded_size, json};
 
 /// A unary method. Implement [`Write`] or [`Read`] instead if one of them fits.
 pub(super) trait Method: Send + Sync + 'static {
@@ -94,8 +95,7 @@ impl Handler {
     }
 }
 
-/// A larger request is decoded outside the async runtime. A message of 1 MiB can contain half a million empty claims, which
-/// take a second to decode.
+/// A larger request is measured first, and decoded outside the async runtime.
 const DECODED_AT_ONCE_BYTES: usize = 128 << 10;
 
 impl Api {
@@ -110,8 +110,12 @@ impl Api {
             return handler.parse(request);
         }
         let (handler, turn) = (*handler, self.inner.builders.turn(deadline).await);
-        let parsed = turn.map_err(errors::call)?.run(move || handler.parse(request)).await;
-        parsed.map_err(errors::call)?
+        let parse = move || {
+            let kind = json::request_type(handler.method.path)?;
+            decoded_size::check(&kind, &request).map_err(errors::invalid)?;
+            handler.parse(request)
+        };
+        turn.map_err(errors::call)?.run(parse).await.map_err(errors::call)?
     }
 }
 

@@ -394,9 +394,9 @@ mod tests {
     #[test]
     fn only_large_revisions_are_split_over_several_messages() {
         let name: WorkerName = "w".repeat(200).parse().unwrap();
-        let group = |revision, events| {
-            let events = vec![Event::WorkerRemoved(name.clone()); events].into();
-            Group { revision: Revision(revision), at: Millis(0), by: None, events }
+        let group = |revision, weight| {
+            let events = vec![Event::WorkerRemoved(name.clone()); weight].into();
+            Group { revision: Revision(revision), at: Millis(0), by: None, events, weight }
         };
         let groups = [group(4, 1), group(5, 3_000), group(6, 1), group(7, 1)];
         let (filter, from) = (Filter::parse("", "", "").unwrap(), Revision(5));

@@ -16,7 +16,7 @@
 //! oldest.
 //!
 //! Requests for metrics and health checks take milliseconds. So on the HTTP listener, a new connection can always evict
-//! the oldest one. Health checks work even if an attacker holds all connections.
+//! the oldest one. A source address has at most an eighth of these connections, so a flood evicts only its own.
 //!
 //! After a failure to accept a connection, the next attempt waits for 100 ms.
 //!
@@ -27,9 +27,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::ready;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use tracing::{debug, warn};
 
 use super::budget::{ConnectionBudget, NodeBudget};
-use super::handshakes::{Accepted, HANDSHAKES_MAX, Handshakes};
+use super::handshakes::{Accepted, HANDSHAKES_MAX, Handshakes, source_of};
 use super::pool::{Pool, Slot};
 use super::tls::{ServerTls, Socket};
 
@@ -175,8 +176,8 @@ struct Limits {
     tls: Option<ServerTls>,
     handshakes: Handshakes,
     pool: Arc<Pool>,
-    /// For the connections from other nodes, by the name in their certificate.
-    nodes: Mutex<BTreeMap<Arc<str>, Arc<Pool>>>,
+    /// The smaller pools: for each certificate of another node, or for each source of HTTP connections.
+    origins: Mutex<BTreeMap<Arc<str>, Weak<Pool>>>,
     closed: Mutex<ClosedLog>,
     budget: Arc<NodeBudget>,
 }
@@ -186,7 +187,7 @@ async fn admit(limits: Arc<Limits>, tcp: TcpStream) -> Option<io::Result<Connect
     let (kind, from) = (limits.kind, tcp.peer_addr().ok());
     match limits.secure(tcp).await {
         Ok((socket, caller, user)) => {
-            let open = limits.enter(&caller)?;
+            let open = limits.enter(&caller, from)?;
             let mut connection = Connection::new(socket, caller, open);
             connection.info.user = user.map(Arc::new);
             Some(Ok(connection))
@@ -206,7 +207,7 @@ impl Limits {
             tls,
             handshakes: Handshakes::new(handshakes),
             pool: Pool::new(max),
-            nodes: Mutex::default(),
+            origins: Mutex::default(),
             closed: Mutex::new(ClosedLog { kind, max, unreported: 0, reported_at: None }),
             budget: Arc::default(),
         }
@@ -224,9 +225,8 @@ impl Limits {
     }
 
     /// Takes a slot for a connection. If none is free, this closes an older connection, or refuses the new one.
-    fn enter(&self, caller: &Caller) -> Option<OpenConnection> {
-        let node = caller.principal().filter(|_| self.kind == Kind::Peer);
-        let pools = node.map(|node| self.pool_of_node(&node.name)).into_iter();
+    fn enter(&self, caller: &Caller, from: Option<SocketAddr>) -> Option<OpenConnection> {
+        let pools = self.pool_of_origin(caller, from).into_iter();
         let slots: Option<Vec<_>> =
             pools.chain([self.pool.clone()]).map(|pool| pool.enter()).collect();
         if slots.iter().flatten().any(Slot::has_evicted) || slots.is_none() {
@@ -237,11 +237,21 @@ impl Limits {
         Some(OpenConnection::new(self, slot, slots.pop()))
     }
 
-    /// The slots for connections with this name in their certificate.
-    fn pool_of_node(&self, name: &Arc<str>) -> Arc<Pool> {
-        let mut nodes = guard(&self.nodes);
-        let new = || Pool::new(CONNECTIONS_PER_NODE_MAX);
-        nodes.entry(name.clone()).or_insert_with(new).clone()
+    /// The slots that a connection shares with the others from the same node or source.
+    fn pool_of_origin(&self, caller: &Caller, from: Option<SocketAddr>) -> Option<Arc<Pool>> {
+        let (origin, max) = match self.kind {
+            Kind::Client => return None,
+            Kind::Peer => (caller.principal()?.name.clone(), CONNECTIONS_PER_NODE_MAX),
+            Kind::Http => (source_of(from?.ip()).to_string().into(), self.pool.max().div_ceil(8)),
+        };
+        let mut origins = guard(&self.origins);
+        if let Some(pool) = origins.get(&origin).and_then(Weak::upgrade) {
+            return Some(pool);
+        }
+        origins.retain(|_, pool| pool.strong_count() > 0);
+        let pool = Pool::new(max);
+        origins.insert(origin, Arc::downgrade(&pool));
+        Some(pool)
     }
 }
 
@@ -317,22 +327,22 @@ struct OpenConnection {
     slot: Slot,
     is_proven: AtomicBool,
     budget: Arc<ConnectionBudget>,
-    /// The slot among the connections with the same certificate, for a connection from another node.
-    slot_of_node: Option<Slot>,
+    /// The slot among the connections from the same node or source.
+    slot_of_origin: Option<Slot>,
 }
 
 impl OpenConnection {
-    fn new(limits: &Limits, slot: Slot, slot_of_node: Option<Slot>) -> OpenConnection {
+    fn new(limits: &Limits, slot: Slot, slot_of_origin: Option<Slot>) -> OpenConnection {
         let kind = limits.kind;
         gauge!("portwarden_connections", "kind" => kind.name()).increment(1);
         let budget = ConnectionBudget::new(limits.budget.clone(), &slot);
-        OpenConnection { kind, slot, is_proven: AtomicBool::new(false), budget, slot_of_node }
+        OpenConnection { kind, slot, is_proven: AtomicBool::new(false), budget, slot_of_origin }
     }
 
     /// Returns `Ready` once the connection must close, because a new one has evicted it.
     fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
-        let of_node = self.slot_of_node.as_ref();
-        match of_node.map(|slot| slot.closing().poll_closed(cx)) {
+        let of_origin = self.slot_of_origin.as_ref();
+        match of_origin.map(|slot| slot.closing().poll_closed(cx)) {
             Some(Poll::Ready(())) => Poll::Ready(()),
             _ => self.slot.closing().poll_closed(cx),
         }
@@ -571,6 +581,21 @@ mod tests {
         (listener, addr)
     }
 
+    #[test]
+    fn flood_of_http_connections_evicts_only_its_own() {
+        let limits = Limits::new(HTTP_CONNECTIONS_MAX, 1, Kind::Http, None);
+        let open = |from: &str| limits.enter(&Caller::Unchecked, from.parse().ok()).unwrap();
+        let context = Context::from_waker(std::task::Waker::noop());
+        let health_check = open("10.0.0.1:1000");
+        let mut flood = Vec::new();
+        for _ in 0..2 * HTTP_CONNECTIONS_MAX {
+            flood.push(open("10.0.0.2:1000"));
+            flood.retain(|connection| connection.poll_closed(&context).is_pending());
+        }
+        assert_eq!(flood.len(), HTTP_CONNECTIONS_MAX / 8);
+        assert!(health_check.poll_closed(&context).is_pending());
+    }
+
     #[tokio::test]
     async fn connection_beyond_the_limit_is_closed() {
         let (listener, addr) = listener().await;
@@ -613,7 +638,7 @@ mod tests {
     #[test]
     fn one_node_has_few_connections() {
         let limits = Limits::new(1000, 1, Kind::Peer, None);
-        let open = |name| limits.enter(&caller(name, Role::Node));
+        let open = |name| limits.enter(&caller(name, Role::Node), None);
         let held: Vec<_> = (0..CONNECTIONS_PER_NODE_MAX).filter_map(|_| open("a")).collect();
         assert_eq!(held.len(), CONNECTIONS_PER_NODE_MAX);
         let must_close = |at: usize| held[at].poll_closed(&Context::from_waker(Waker::noop()));
@@ -628,7 +653,7 @@ mod tests {
         let limits = Limits::new(4, 1, Kind::Client, None);
         let open = |name| {
             let caller = caller(name, Role::Reader);
-            let open = limits.enter(&caller)?;
+            let open = limits.enter(&caller, None)?;
             open.set_proven(&caller);
             Some(open)
         };
@@ -681,7 +706,7 @@ mod tests {
         let mut client = TcpStream::connect(addr).await.unwrap();
         let (tcp, _) = listener.accept().await.unwrap();
         let limits = Limits::new(1, 1, kind, None);
-        let open = limits.enter(&caller).unwrap();
+        let open = limits.enter(&caller, None).unwrap();
         let mut connection = Connection::new(Socket::Plain(tcp), caller, open);
         client.write_all(said).await.unwrap();
         connection.read_exact(&mut vec![0; said.len()]).await.unwrap();

@@ -7,14 +7,23 @@
 //!   connect.
 //! - Any other client keeps its slot for at least [`EVICTION_DELAY`]. If many legitimate clients connect at the same
 //!   time, they wait for each other instead of ending each other's handshakes.
+//!
+//! While a connection waits for a slot, the listener accepts no others. So a source that stalls its handshakes would slow
+//! down every client. Once a source has an eighth of the slots, and its oldest handshake has taken longer than
+//! [`EVICTION_DELAY`], its further connections are closed at once.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use portwarden_identity::Principal;
+use portwarden_runtime::guard;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::relay::read_user;
 use super::tls::{ServerTls, Socket};
@@ -44,15 +53,59 @@ pub struct Handshakes {
     free: Semaphore,
     /// Has a permit for each connection that waits for a slot. A handshake that acquires a permit must end.
     newcomers: Semaphore,
+    /// The number of handshakes that a source can always have.
+    source_share: usize,
+    /// The source, the start and a unique number of each handshake.
+    running: Mutex<BTreeSet<(IpAddr, Instant, u64)>>,
+    next_number: AtomicU64,
+}
+
+/// A handshake that counts for its source until this value is dropped.
+struct Running<'a>(&'a Handshakes, (IpAddr, Instant, u64));
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        guard(&self.0.running).remove(&self.1);
+    }
+}
+
+/// The source for which a connection counts: an IPv4 address, or the /64 network of an IPv6 address. One host can use
+/// all addresses of such a network.
+pub(super) fn source_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
+    }
 }
 
 impl Handshakes {
     pub fn new(max: usize) -> Handshakes {
-        Handshakes { free: Semaphore::new(max), newcomers: Semaphore::new(0) }
+        Handshakes {
+            free: Semaphore::new(max),
+            newcomers: Semaphore::new(0),
+            source_share: max.div_ceil(8),
+            running: Mutex::default(),
+            next_number: AtomicU64::new(0),
+        }
+    }
+
+    /// Counts a new handshake for its source. Returns `None` if the source has its share, and is stalling.
+    fn admit(&self, source: IpAddr) -> Option<Running<'_>> {
+        let (now, mut running) = (Instant::now(), guard(&self.running));
+        let mut earlier = running.iter().filter(|(from, ..)| *from == source).peekable();
+        let is_stalling = earlier.peek().is_some_and(|(_, at, _)| now - *at > EVICTION_DELAY);
+        if is_stalling && earlier.count() >= self.source_share {
+            return None;
+        }
+        let key = (source, now, self.next_number.fetch_add(1, Ordering::Relaxed));
+        running.insert(key);
+        Some(Running(self, key))
     }
 
     /// Waits for a slot, and performs the handshake on a new connection.
     pub async fn perform(&self, tls: &ServerTls, tcp: TcpStream) -> io::Result<Accepted> {
+        let stalling = || io::Error::other("this address has too many unfinished handshakes");
+        let _running = self.admit(source_of(tcp.peer_addr()?.ip())).ok_or_else(stalling)?;
         let _slot = self.enter().await;
         let handshake = async {
             // A new socket counts as readable until the first attempt to read from it.
@@ -114,7 +167,6 @@ fn overtaken() -> io::Error {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use tokio::time::Instant;
 
     use super::*;
 
@@ -134,6 +186,20 @@ mod tests {
         drop(slots);
         let _slot = newcomer.now_or_never().expect("there is a free slot");
         assert!(second.now_or_never().is_none(), "one handshake ends for one newcomer");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_stalling_source_is_held_to_its_share() {
+        let handshakes = Handshakes::new(16);
+        let admit = |address: &str| handshakes.admit(source_of(address.parse().unwrap()));
+        let mut burst: Vec<_> = (0..3).map(|_| admit("fd00::1").expect("a burst passes")).collect();
+        let _slow = admit("10.0.0.1");
+        sleep(2 * EVICTION_DELAY).await;
+        burst.pop();
+        assert!(admit("fd00::2").is_none(), "the network has its share");
+        assert!(admit("fd00:0:0:1::1").is_some() && admit("::ffff:10.0.0.1").is_some());
+        burst.pop();
+        assert!(admit("fd00::1").is_some());
     }
 
     #[tokio::test(start_paused = true)]

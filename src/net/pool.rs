@@ -46,6 +46,10 @@ impl Pool {
         Arc::new(Pool { max, slots: Mutex::default() })
     }
 
+    pub fn max(&self) -> usize {
+        self.max
+    }
+
     /// Takes a slot for a new connection. If none is free, this closes the oldest connection that can be evicted.
     /// Returns `None` if there is no such connection.
     pub fn enter(self: &Arc<Pool>) -> Option<Slot> {

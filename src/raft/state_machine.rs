@@ -229,11 +229,12 @@ impl StateMachine {
         let EntryPayload::Normal(batch) = payload else { return Ok(BatchReply::default()) };
         let leader = Leader { term: at.leader_id.term, node: at.leader_id.node_id };
         let mut origin = Origin { leader, at: batch.at(), caller: None };
+        let mut budget = table::EntryBudget::default();
         let apply = |((command, caller), number): ((&Command, Option<&Arc<Principal>>), u32)| {
             origin.caller = caller.cloned();
             let altered = with_process_id(command);
             let command = altered.as_ref().unwrap_or(command);
-            let (applied, events) = table::apply(state, &origin, command);
+            let (applied, events) = budget.apply(state, &origin, command);
             self.observer.applied(&origin, command, &applied, &events);
             if let Command::Checkpoint(checkpoint) = command {
                 self.observer.checkpoint((at.index, number), checkpoint, state);

@@ -249,6 +249,7 @@ impl Tally {
             Ok(_) => "ok",
             Err(Refusal::Invalid(_)) => "invalid",
             Err(Refusal::NothingFits { .. } | Refusal::TableFull { .. }) => "full",
+            Err(Refusal::Overloaded) => "overloaded",
             Err(Refusal::NoWorker(_) | Refusal::NoAllocation { .. } | Refusal::NoLease(_)) => {
                 "not_found"
             }

@@ -13,6 +13,7 @@
 //! - The retained events are in a persistent data structure, so a subscription costs O(1). The queues hold references
 //!   to batches, not copies.
 //! - A watcher that lags by [`LAG_MAX_EVENTS`] is disconnected with [`WatchEnd::Slow`], and its queue is dropped.
+//! - All limits count a large event as several ones, so they also bound the memory.
 //! - A watcher of one worker receives only the revisions that concern this worker. Changes of other workers cost it
 //!   nothing.
 //! - If the table is replaced by a snapshot from a peer, the changes in between are unknown. All watchers are
@@ -38,6 +39,10 @@ use tokio::time::sleep;
 pub const HISTORY_MAX_EVENTS: usize = 100_000;
 /// Maximum number of events that wait for one watcher.
 pub const LAG_MAX_EVENTS: usize = 50_000;
+/// An event with this much data counts as two events.
+const EVENT_BYTES: usize = 256;
+/// An estimate of the memory that a version of a worker does not share with the previous one.
+const WORKER_VERSION_BYTES: usize = 1024;
 /// Retained events are sent to a watcher in batches of about this size.
 const HISTORY_BATCH_EVENTS: usize = 2048;
 /// Minimum time between two batches.
@@ -57,6 +62,8 @@ pub struct Group {
     /// The caller that sent the command. `None` if it was the cluster itself.
     pub by: Option<Arc<str>>,
     pub events: Arc<[Event]>,
+    /// The number of events, with each large one counted several times.
+    pub weight: usize,
 }
 
 /// Events of one or more revisions that are sent together, in rising order.
@@ -189,7 +196,23 @@ fn events(groups: &[Group]) -> impl Iterator<Item = &Event> {
 }
 
 fn events_of(groups: &[Group]) -> usize {
-    groups.iter().map(|group| group.events.len()).sum()
+    groups.iter().map(|group| group.weight).sum()
+}
+
+/// The number of ordinary events that an event counts as: one, and another for each [`EVENT_BYTES`] of data that it
+/// can keep in memory after the table has dropped it.
+fn weight(event: &Event, command: &Command) -> usize {
+    let bytes = match (event, event.allocation()) {
+        (_, Some(allocation)) => allocation.data_bytes(),
+        (Event::Worker(worker), _) => {
+            // The versions of a worker share their ports, unless a new spec has other ranges.
+            let has_new_spec =
+                matches!(command, Command::RegisterWorker { .. } | Command::UpdateWorker { .. });
+            WORKER_VERSION_BYTES + if has_new_spec { worker.data_bytes() } else { 0 }
+        }
+        _ => 0,
+    };
+    1 + bytes / EVENT_BYTES
 }
 
 impl Default for Hub {
@@ -381,11 +404,12 @@ fn worker_of(event: &Event) -> Option<&WorkerName> {
 }
 
 impl ApplyObserver for Hub {
-    fn applied(&self, origin: &Origin, _: &Command, applied: &Applied, events: &[Event]) {
+    fn applied(&self, origin: &Origin, command: &Command, applied: &Applied, events: &[Event]) {
         if !events.is_empty() {
             let by = origin.caller.as_ref().map(|caller| caller.name.clone());
+            let weight = events.iter().map(|event| weight(event, command)).sum();
             let (revision, at, events) = (applied.revision, origin.at, events.into());
-            let group = Group { revision, at, by, events };
+            let group = Group { revision, at, by, events, weight };
             self.unsent().pending.push(group);
         }
     }
@@ -466,7 +490,8 @@ impl Drop for Subscription {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use portwarden_table::{Outcome, WorkerSpec};
+    use portwarden_table::make::{self, Ask as _};
+    use portwarden_table::{HeldPort, Outcome, WorkerSpec};
 
     use super::*;
 
@@ -602,6 +627,28 @@ mod tests {
         let refused = hub.subscribe(Revision(14), None).err();
         assert_eq!(refused, Some(SubscribeError::TooOld { oldest: Revision(15) }));
         assert!(hub.subscribe(Revision(15), None).is_ok());
+    }
+
+    #[test]
+    fn large_events_are_evicted_sooner() {
+        let (hub, mut state) = (Hub::default(), State::default());
+        let mut apply = |command: Command| {
+            let (applied, events) = portwarden_table::apply(&mut state, &make::ORIGIN, &command);
+            hub.applied(&make::ORIGIN, &command, &applied, &events);
+            publish(&hub, applied.revision.0);
+            applied.outcome.map(|_| applied.revision).unwrap()
+        };
+        apply(make::register("w", make::spec(&[("service", 40000, 41023)], &[])));
+        let mut newest = Revision(0);
+        for start in 0..600 {
+            let claim = make::claim("a", "w").count(1024).uid(&start.to_string());
+            apply(make::allocate(&[claim]));
+            newest = apply(make::force("a", "over"));
+        }
+        let kept = (newest.0 + 1 - hub.oldest().0) as usize;
+        let kept_bytes = kept * 1024 * size_of::<HeldPort>();
+        let limit = HISTORY_MAX_EVENTS * EVENT_BYTES;
+        assert!((limit / 2..=limit).contains(&kept_bytes), "{kept} events are kept");
     }
 
     #[test]

@@ -2,9 +2,13 @@
 //!
 //! Applying never fails: the result is an outcome or a refusal, and it is the same on all replicas.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use portwarden_planted::{self as planted, Bug};
 
-use super::command::{Command, Properties};
+use super::command::{Command, Growth, Properties};
+use super::limits::{WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
 use super::name::Revision;
 use super::outcome::{Applied, Events};
 use super::refusal::Refusal;
@@ -12,35 +16,81 @@ use super::rules::access::check_access;
 use super::rules::change::{Change, Origin};
 use super::state::State;
 
-/// Applies one command. This never fails: the outcome may be a refusal, which changes nothing.
-///
-/// A command that changes the table raises the revision by one and returns at least one event. All other
-/// commands return no events.
-///
-/// Some commands are valid only under the leader that proposed them, because they rest on its timers or on
-/// agent reports that it received. They are refused if another leader wrote the log entry: the new leader has
-/// started its own timers.
+/// Applies one command as if it were alone in its log entry. See [`EntryBudget::apply`].
 pub fn apply(state: &mut State, origin: &Origin, command: &Command) -> (Applied, Events) {
-    state.refresh_free_index_if_due();
-    let revision = Revision(state.revision.0 + 1);
-    let caller = origin.caller.as_deref();
-    let mut change = Change { revision, at: origin.at, caller, state, events: Events::new() };
-    let Properties { under, target, .. } = command.properties();
-    let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
-    let outcome = match under {
-        Some(proposed) if proposed != origin.leader => {
-            Err(Refusal::Deposed { proposed, leader: origin.leader })
+    EntryBudget::default().apply(state, origin, command)
+}
+
+/// The work that the commands of one log entry have caused so far.
+///
+/// A node serves no reads while it applies an entry, and the size of a command does not predict its cost: a short claim
+/// can examine a thousand workers. So the rules count their work, in steps of roughly a microsecond. From feature level
+/// 4 on, a caller that has caused [`WORK_PER_CALLER_MAX`] steps gets [`Refusal::Overloaded`] for its further commands
+/// that grow the table. After [`WORK_PER_ENTRY_MAX`] steps, every caller does. Commands that confirm or free resources
+/// are always applied.
+#[derive(Debug, Default)]
+pub struct EntryBudget {
+    total: u64,
+    /// All callers without a name count as one.
+    by_caller: BTreeMap<Option<Arc<str>>, u64>,
+}
+
+impl EntryBudget {
+    /// Applies the next command of the entry. This never fails: the outcome may be a refusal, which changes nothing.
+    ///
+    /// A command that changes the table raises the revision by one and returns at least one event. All other
+    /// commands return no events.
+    ///
+    /// Some commands are valid only under the leader that proposed them, because they rest on its timers or on
+    /// agent reports that it received. They are refused if another leader wrote the log entry: the new leader has
+    /// started its own timers.
+    pub fn apply(
+        &mut self,
+        state: &mut State,
+        origin: &Origin,
+        command: &Command,
+    ) -> (Applied, Events) {
+        state.refresh_free_index_if_due();
+        let revision = Revision(state.revision.0 + 1);
+        let caller = origin.caller.as_deref();
+        let Properties { under, target, growth, .. } = command.properties();
+        let is_over = growth == Growth::Grows && state.feature_level >= 4 && self.is_spent(origin);
+        let events = Events::new();
+        let mut change = Change { revision, at: origin.at, caller, state, events, work: 0 };
+        let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
+        let outcome = match under {
+            Some(proposed) if proposed != origin.leader => {
+                Err(Refusal::Deposed { proposed, leader: origin.leader })
+            }
+            _ if is_over => Err(Refusal::Overloaded),
+            _ => command.validate().map_err(Refusal::from).and_then(|()| {
+                caller.map_or(Ok(()), |caller| check_access(change.state, caller, target))?;
+                command.check_level(change.state.feature_level)?;
+                command.run(&mut change)
+            }),
+        };
+        let Change { events, work, .. } = change;
+        self.charge(origin, work);
+        debug_assert!(outcome.is_ok() || events.is_empty(), "a refusal changes nothing");
+        if !events.is_empty() {
+            state.revision.0 += 1;
         }
-        _ => command.validate().map_err(Refusal::from).and_then(|()| {
-            caller.map_or(Ok(()), |caller| check_access(change.state, caller, target))?;
-            command.check_level(change.state.feature_level)?;
-            command.run(&mut change)
-        }),
-    };
-    let events = change.events;
-    debug_assert!(outcome.is_ok() || events.is_empty(), "a refusal changes nothing");
-    if !events.is_empty() {
-        state.revision.0 += 1;
+        (Applied { revision: state.revision, outcome }, events)
     }
-    (Applied { revision: state.revision, outcome }, events)
+
+    fn is_spent(&self, origin: &Origin) -> bool {
+        let of_caller = || self.by_caller.get(&account(origin)).copied().unwrap_or(0);
+        self.total >= WORK_PER_ENTRY_MAX || self.total > 0 && of_caller() >= WORK_PER_CALLER_MAX
+    }
+
+    fn charge(&mut self, origin: &Origin, work: u64) {
+        if work > 0 {
+            self.total += work;
+            *self.by_caller.entry(account(origin)).or_default() += work;
+        }
+    }
+}
+
+fn account(origin: &Origin) -> Option<Arc<str>> {
+    origin.caller.as_ref().map(|caller| caller.name.clone())
 }

@@ -84,7 +84,7 @@ mod worker;
 pub use access::{AccessToken, AccessTokens, JOIN_TOKENS, TokenHash};
 pub use address::Site;
 pub use allocation::*;
-pub use apply::apply;
+pub use apply::{EntryBudget, apply};
 pub use builder::StateBuilder;
 pub use claim::*;
 pub use command::{Command, Growth, Lane, Properties};

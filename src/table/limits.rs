@@ -100,3 +100,8 @@ pub const PLACEMENT_CANDIDATES_MAX: usize = 1024;
 pub const PLACEMENT_PORTS_MAX: u64 = 2 << 20;
 /// Most windows that the search for contiguous ports compares.
 pub const CONTIGUOUS_WINDOWS_MAX: usize = 64;
+
+/// Most steps of work that one caller can cause in one log entry. Its last command may exceed this.
+pub const WORK_PER_CALLER_MAX: u64 = 16_384;
+/// Most steps of work that all callers can cause in one log entry. The last command may exceed this.
+pub const WORK_PER_ENTRY_MAX: u64 = 65_536;

@@ -176,6 +176,12 @@ name_type!(
 /// The labels of a worker or a claim.
 pub type Labels = std::collections::BTreeMap<LabelKey, LabelValue>;
 
+/// An estimate of the memory for these labels.
+pub(super) fn label_bytes(labels: &Labels) -> usize {
+    let text = labels.iter().map(|(key, value)| key.as_str().len() + value.as_str().len());
+    labels.len() * size_of::<(LabelKey, LabelValue)>() + text.sum::<usize>()
+}
+
 /// Shows a type as its number, also in debug output.
 macro_rules! show_as_number {
     ($name:ident) => {

@@ -242,6 +242,16 @@ impl Pool {
         self.managed_count() - given - self.quarantined_count()
     }
 
+    /// The number of ports that are not free, or were used before.
+    pub fn used_count(&self) -> u32 {
+        self.managed_count() - self.free_count() + self.slots.queue().len() as u32
+    }
+
+    /// An estimate of the memory for the state of the ports.
+    pub(super) fn data_bytes(&self) -> usize {
+        self.free_bits.len() * size_of::<u64>() + self.slots.data_bytes()
+    }
+
     pub fn held_count(&self) -> u32 {
         self.held
     }

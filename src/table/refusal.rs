@@ -70,6 +70,9 @@ pub enum Refusal {
     FeatureLevelUnknown { asked: u32, known: u32 },
     #[error("the cluster already has {limit} {what}, which is the limit")]
     TableFull { what: &'static str, limit: usize },
+    /// A transient error: see [`EntryBudget`](crate::EntryBudget).
+    #[error("earlier requests have used up the work of this log entry; try again")]
+    Overloaded,
     /// The caller may not change this object.
     #[error("{caller} {what}")]
     Denied { caller: Arc<str>, what: String },

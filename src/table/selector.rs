@@ -56,6 +56,15 @@ pub struct Selector {
 }
 
 impl Selector {
+    /// An estimate of the memory for the terms, without their texts.
+    pub(super) fn data_bytes(&self) -> usize {
+        let values = self.terms.iter().map(|term| match term {
+            Term::In(_, values) | Term::NotIn(_, values) => values.len(),
+            Term::Exists(_) | Term::Absent(_) => 0,
+        });
+        size_of_val(&*self.terms) + values.sum::<usize>() * size_of::<LabelValue>()
+    }
+
     pub fn matches(&self, labels: &Labels) -> bool {
         self.terms.iter().all(|term| term.matches(labels))
     }

@@ -76,6 +76,11 @@ impl Slots {
         self.blocks.get(block)?.as_ref()?[at].as_ref()
     }
 
+    /// An upper bound of the memory for the blocks.
+    pub fn data_bytes(&self) -> usize {
+        self.blocks.len() * size_of::<Block>()
+    }
+
     /// The ports that were used, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = (u16, &Slot)> {
         let first = usize::from(self.first);

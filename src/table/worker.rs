@@ -15,6 +15,7 @@ use super::claim::GpuShare;
 use super::limits::*;
 use super::name::{
     InstanceName, Invalid, Labels, Port, RangeName, Revision, WorkerName, check_count, check_text,
+    label_bytes,
 };
 use super::ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 
@@ -178,6 +179,11 @@ impl WorkerSpec {
             "" => &self.address,
             advertised => advertised,
         }
+    }
+
+    /// Whether both specs have the same ranges and reserved ports.
+    pub(super) fn has_same_ports(&self, other: &WorkerSpec) -> bool {
+        self.ranges == other.ranges && self.reserved == other.reserved
     }
 
     /// The memory of a GPU that can be granted in total.
@@ -382,17 +388,26 @@ impl Worker {
 
     /// Returns the worker with another spec. Holders, quarantines and the order of freed ports stay. The caller
     /// must have checked with [`Worker::describe_loss`] that nothing held is lost.
-    pub(super) fn with_spec(&self, spec: WorkerSpec, revision: Revision) -> Worker {
-        let mut pools: SmallVec<[Pool; 1]> = spec
-            .ranges
-            .iter()
-            .map(|range| {
+    ///
+    /// With `keeps_pools`, both workers share the state of their ports. The specs must then have the same ports.
+    pub(super) fn with_spec(
+        &self,
+        spec: WorkerSpec,
+        keeps_pools: bool,
+        revision: Revision,
+    ) -> Worker {
+        let (pools, past) = if keeps_pools {
+            (self.pools.clone(), self.past.clone())
+        } else {
+            let inherit = |range| {
                 let mut pool = new_pool(range, &spec);
                 self.pools.iter().for_each(|old| pool.inherit(old));
                 pool
-            })
-            .collect();
-        let past = self.restore_past(&mut pools, revision);
+            };
+            let mut pools: SmallVec<[Pool; 1]> = spec.ranges.iter().map(inherit).collect();
+            let past = self.restore_past(&mut pools, revision);
+            (pools, past)
+        };
         let gpus = spec
             .gpus
             .iter()
@@ -460,7 +475,7 @@ impl Worker {
     /// Describes a held port, GPU or allocation that would be lost with another spec; `None` if there is none.
     pub(super) fn describe_loss(&self, spec: &WorkerSpec) -> Option<String> {
         let reserved: BTreeSet<u16> = spec.reserved.iter().map(|port| port.get()).collect();
-        for pool in &self.pools {
+        for pool in self.pools.iter().filter(|_| !self.spec.has_same_ports(spec)) {
             let range = spec.ranges.iter().find(|r| r.name == pool.name);
             for (number, holder) in pool.holders() {
                 let kept = range.is_some_and(|r| (r.first.get()..=r.last.get()).contains(&number));
@@ -513,6 +528,21 @@ impl Worker {
             }
         }
         None
+    }
+
+    /// An estimate of the memory for the spec and for the state of the ports.
+    pub fn data_bytes(&self) -> usize {
+        let gpu = |gpu: &GpuSpec| size_of_val(gpu) + gpu.uuid.len() + gpu.model.len();
+        let gpus = self.spec.gpus.iter().map(gpu).sum::<usize>() + size_of_val(&*self.gpus);
+        let pools = self.pools.iter().map(Pool::data_bytes).sum::<usize>();
+        let past = self.past.len() * size_of::<(u16, PastPortState)>();
+        label_bytes(&self.spec.labels) + gpus + pools + past
+    }
+
+    /// The number of ports whose state is stored, because they are or were in use.
+    pub fn used_ports(&self) -> u64 {
+        let in_pools = self.pools.iter().map(|pool| u64::from(pool.used_count())).sum::<u64>();
+        in_pools + self.past.len() as u64
     }
 
     /// Whether an agent has registered for this worker, even if it is not currently reporting. If so, an allocation

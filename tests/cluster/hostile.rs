@@ -121,17 +121,15 @@ fn oversized_messages_are_refused() {
             let calls = (0..8).map(|_| send(&client, ALLOCATE, most.clone()));
             for answer in futures::future::join_all(calls).await {
                 let (field, text) = violation(answer);
-                assert_eq!(
-                    (field.as_str(), text.as_str()),
-                    ("claims", "\"500000\" must be 1 to 64 claims")
-                );
+                assert_eq!(field, "claims");
+                assert!(text.contains("500000") && text.contains("16777216"), "{text}");
             }
-            let gpus = [field(1, b"h"), field(5, b"").repeat(400_000)].concat();
+            let gpus = [field(1, b"h"), field(5, b"").repeat(100_000)].concat();
             let gpus = Bytes::from([field(1, b"x"), field(2, &gpus)].concat());
             let (field, text) =
                 violation(send(&client, "/portwarden.v1.Workers/Register", gpus).await);
             assert_eq!(field, "spec.gpus");
-            assert!(text.contains("400000") && text.contains("64"), "{text}");
+            assert!(text.contains("100000") && text.contains("64"), "{text}");
         }
     });
     assert_unharmed(&cluster, &pids);

@@ -15,12 +15,13 @@ use prost::bytes::Bytes;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde_json::{Deserializer, Value};
 use tonic::Status;
+use tonic_types::pb;
 
 use crate::api::Api;
+use crate::limits::JSON_OBJECTS_MAX;
 
 /// The content type of requests and responses.
 pub(super) const JSON: &str = "application/json";
-use tonic_types::pb;
 
 /// Maximum length of the reason why a request is invalid.
 const ERROR_MAX_CHARS: usize = 500;
@@ -42,7 +43,7 @@ fn method(path: &str) -> Option<MethodDescriptor> {
 }
 
 /// Returns the message type of the requests for a method.
-fn request_type(path: &str) -> Result<MessageDescriptor, Status> {
+pub(crate) fn request_type(path: &str) -> Result<MessageDescriptor, Status> {
     let method = method(path).ok_or_else(|| Status::unimplemented(format!("no method {path}")))?;
     Ok(method.input())
 }
@@ -62,6 +63,12 @@ fn invalid(kind: &MessageDescriptor, error: impl Display) -> Status {
 /// Encodes the JSON of a request for a method. An unknown field is an error.
 pub fn encode_request(path: &str, json: &[u8]) -> Result<Bytes, Status> {
     let kind = request_type(path)?;
+    // Braces in strings count too. No valid request has thousands of them.
+    let objects = json.iter().filter(|byte| **byte == b'{').count();
+    if objects > JSON_OBJECTS_MAX {
+        let why = format!("it has {objects} objects, and the limit is {JSON_OBJECTS_MAX}");
+        return Err(invalid(&kind, why));
+    }
     let mut json = Deserializer::from_slice(json);
     let message = DynamicMessage::deserialize(kind.clone(), &mut json);
     let message = message.and_then(|message| json.end().map(|()| message));

@@ -35,6 +35,7 @@ use tonic::codegen::http::{self, HeaderMap, HeaderValue, Method, StatusCode, Ver
 pub use self::browsers::WebAccess;
 pub use self::error_response::error_json;
 pub(super) use self::events::watch;
+pub(super) use self::messages::request_type;
 use self::messages::{JSON, convert};
 use super::api::Api;
 use super::bodies::RequestBody;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use portwarden_planted::{self as planted, Bug};
 use smallvec::SmallVec;
 
-use super::change::{Change, check_room};
+use super::change::{Change, PORTS_PER_STEP, check_room};
 use crate::allocation::{Allocation, Phase};
 use crate::claim::{Claim, Placement};
 use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
@@ -35,6 +35,8 @@ impl Change<'_> {
         if claims.iter().any(|claim| has_selector(claim)) {
             self.state.refresh_free_index();
         }
+        let requests = claims.iter().flat_map(|claim| &claim.ports);
+        self.work += requests.map(|ask| u64::from(ask.ports.count())).sum::<u64>() / PORTS_PER_STEP;
         let plan = self.plan(claims, known)?;
         let allocations = self.commit(plan, claims, within);
         Ok(Outcome::Allocated { allocations, repeated: false })

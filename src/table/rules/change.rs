@@ -51,7 +51,12 @@ pub(crate) struct Change<'a> {
     pub at: Millis,
     pub caller: Option<&'a Principal>,
     pub events: Events,
+    /// The steps of work that the command has caused: see [`EntryBudget`](crate::EntryBudget).
+    pub work: u64,
 }
+
+/// The number of ports that one step of work can take or copy.
+pub(super) const PORTS_PER_STEP: u64 = 8;
 
 impl Change<'_> {
     /// The name of the caller, for the records of what it changes.

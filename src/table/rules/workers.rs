@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::change::{Actor, Change, check_room};
+use super::change::{Actor, Change, PORTS_PER_STEP, check_room};
 use crate::allocation::{Allocation, Cause, Phase, ReleaseReason};
 use crate::limits::WORKERS_MAX;
 use crate::name::{Invalid, WorkerName};
@@ -49,10 +49,15 @@ impl Change<'_> {
             return Ok(Outcome::Worker(worker));
         }
         self.check_owners(name, &spec)?;
+        // Before level 4, every change rebuilds the pools, which renumbers their queues of freed ports.
+        let keeps_pools = self.state.feature_level >= 4 && worker.spec.has_same_ports(&spec);
+        if !keeps_pools {
+            self.work += worker.used_ports() / PORTS_PER_STEP;
+        }
         if let Some(what) = worker.describe_loss(&spec) {
             return Err(Refusal::WouldLose { worker: name.clone(), what });
         }
-        let next = worker.with_spec(spec, self.revision);
+        let next = worker.with_spec(spec, keeps_pools, self.revision);
         let (old, new) = match (&worker.spec.identity, &next.spec.identity) {
             (Some(old), Some(new)) if !old.is_same_namespace(new) => (old, new),
             _ => return Ok(self.put_worker(next)),

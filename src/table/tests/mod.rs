@@ -29,6 +29,7 @@ mod reclaim;
 mod restore;
 mod scripts;
 mod snapshots;
+mod work;
 mod workers;
 
 use crate::make::*;

@@ -52,10 +52,11 @@ impl Reference {
                 found = Some(membership);
             }
             Payload::Batch(batch) => {
+                let mut budget = table::EntryBudget::default();
                 for (command, caller) in batch.commands().iter().zip(batch.callers()) {
                     let caller = caller.cloned();
                     let origin = table::Origin { leader, at: batch.at(), caller };
-                    let (applied, events) = table::apply(&mut self.state, &origin, command);
+                    let (applied, events) = budget.apply(&mut self.state, &origin, command);
                     if !events.is_empty() {
                         let events = replay::watch_events(&events, applied.revision, &self.state);
                         let revision = applied.revision.0;

@@ -1,0 +1,72 @@
+//! Valid callers whose requests cost a node far more than their size. None may add 100 MiB to a node.
+
+use std::process::Command;
+
+use portwarden_proto::v1;
+
+use crate::support::{Cluster, connect_client, processor_bound};
+use crate::wire::{claim, spec};
+
+/// Runs an attack on a cluster of one node, and asserts that its peak memory grows by less than 100 MiB.
+fn assert_small(cluster: &Cluster, attack: impl FnOnce()) {
+    let before = cluster.peak_resident_mib(0);
+    attack();
+    let added = cluster.peak_resident_mib(0) - before;
+    assert!(added < 100, "the node has grown by {added} MiB");
+    cluster.cli(&["allocate", "other", "--worker", "w", "--ports", "1"]).ok();
+}
+
+#[test]
+#[ignore = "slow"]
+fn changes_of_a_worker_with_many_used_ports_need_little_memory() {
+    let _cores = processor_bound();
+    let cluster = Cluster::start(1);
+    let (runtime, client) = connect_client(&cluster);
+    let with_last = |last| {
+        let mut spec = spec(last);
+        spec.ranges[0].first = 500;
+        spec
+    };
+    runtime.block_on(async {
+        client.worker_register("w", with_last(65_000)).await.expect("a worker");
+        for number in 0..62 {
+            let name = format!("many-{number}");
+            let granted = client.allocate(vec![claim(&name, "w", 1024)]).await.expect("free ports");
+            client.release(&name, granted.allocations[0].token).await.expect("a release");
+        }
+    });
+    assert_small(&cluster, || {
+        let relabelled = (0..390).map(|number| {
+            let labels = [("version".to_string(), number.to_string())].into();
+            v1::WorkerSpec { labels, ..with_last(65_000) }
+        });
+        // Each of these rebuilds the state of the ports, which takes 2 MiB.
+        let extended = (1..=60).map(|more| with_last(65_000 + more));
+        for spec in relabelled.chain(extended) {
+            runtime.block_on(client.worker_register("w", spec)).expect("a change");
+        }
+    });
+}
+
+#[test]
+fn json_with_empty_claims_needs_little_memory() {
+    let cluster = Cluster::start(1);
+    cluster.worker("w", 40_063);
+    let file = cluster.dir().join("request.json");
+    std::fs::write(&file, format!("{{\"claims\":[{}{{}}]}}", "{},".repeat(340_000))).unwrap();
+    let url = format!("http://{}/portwarden.v1.Allocator/Explain", cluster.nodes[0].client());
+    assert_small(&cluster, || {
+        let output = Command::new("curl")
+            .args(["-sS", "--noproxy", "*", "--parallel", "--parallel-immediate"])
+            .args(["-H", "Content-Type: application/json", "-d", &format!("@{}", file.display())])
+            .args([&url; 16])
+            .output()
+            .expect("curl runs");
+        let errors = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(
+            errors.matches("340002 objects, and the limit is 20000").count(),
+            16,
+            "{errors}"
+        );
+    });
+}
