@@ -81,6 +81,8 @@ fn claim(name: &str, placement: Placement) -> Claim {
         lease: None,
         confirm_within: None,
         bound: true,
+        program: None,
+        adopt: None,
         labels: Labels::new(),
     }
 }

@@ -74,6 +74,7 @@ fn next_request(bytes: &[u8]) -> Option<(Option<Request>, &[u8])> {
         GetWorker: GetWorkerRequest,
         GetLease: GetLeaseRequest,
         KeepAlive: KeepAliveRequest,
+        Stop: StopRequest,
     };
     Some((request, rest))
 }

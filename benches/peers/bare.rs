@@ -226,6 +226,8 @@ fn command(state: &State, asked: &BatchCommand) -> anyhow::Result<Command> {
                     ports: vec![PortRequest { name: None, range: None, ports: Ports::Count(1) }],
                     gpus: None,
                     memory_bytes: 0,
+                    program: None,
+                    adopt: None,
                     lease: None,
                     confirm_within: None,
                     bound: claim.bound,
@@ -336,6 +338,7 @@ fn answer(command: BatchCommand) -> BatchResult {
     };
     let answer = command.command.map(|command| match command {
         CommandKind::Release(request) => Answer::Release(v1::ReleaseResponse {
+            lingering: false,
             released: true,
             allocation: Some(granted(request.name.clone(), request.name)),
             revision: TOKEN,

@@ -163,12 +163,12 @@ pub(super) struct ClaimFlags {
     #[arg(
         long,
         value_name = "DURATION",
-        conflicts_with = "bound",
         value_parser = parse::duration,
         help_heading = "Advanced"
     )]
     pub confirm_within: Option<Duration>,
-    /// Grant the allocation as BOUND, so that it needs no confirmation
+    /// Grant the allocation as BOUND, so that it needs no confirmation; with --confirm-within, it is reclaimed if
+    /// its ports and GPUs stay unused for that long
     #[arg(long, help_heading = "Advanced")]
     bound: bool,
     /// Label of the allocation; may be repeated
@@ -199,7 +199,8 @@ A file contains a list of claims, either directly or under the key `claims`:
                                # or memory_by_index: {0: 24GiB, 1: 8GiB}
     memory: 16GiB              # of the host; optional
     lease: 7                   # optional
-    confirm_within: 60s        # or bound: true
+    confirm_within: 60s        # optional
+    bound: true                # needs no confirmation; optional
     labels: {model: qwen}
 
 If the outcome is unknown (exit code 6), retry the command with the --uid and
@@ -324,7 +325,7 @@ impl ClaimFlags {
             bound: self.bound,
             labels: parse::labels(self.label)?,
             confirm_within_ms: self.confirm_within.map_or(0, parse::ms),
-            known_revision: 0,
+            ..Default::default()
         })
     }
 }
@@ -478,9 +479,6 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
         return Err("selector: cannot be combined with worker".into());
     }
     check_policy(claim.worker.as_ref(), claim.policy, claim.gpus.is_some())?;
-    if claim.bound && claim.confirm_within.is_some() {
-        return Err("confirm_within: cannot be combined with bound: true".into());
-    }
     let confirm_within = claim.confirm_within.map(|text| {
         let span = parse::duration(&text).map(parse::ms);
         span.map_err(|why| format!("confirm_within: {text:?} {why}"))
@@ -506,7 +504,7 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
         bound: claim.bound,
         labels: claim.labels,
         confirm_within_ms: confirm_within.unwrap_or(0),
-        known_revision: 0,
+        ..Default::default()
     })
 }
 
@@ -579,7 +577,6 @@ mod tests {
             ("- {name: a, worker: w, selector: x}", "selector"),
             ("- {name: a, worker: w, confirm_within: 0s}", "1s to 24h"),
             ("- {name: a, worker: w, policy: spread}", "policy"),
-            ("- {name: a, worker: w, bound: true, confirm_within: 60s}", "confirm_within"),
         ] {
             let error = parse_claims(text).unwrap_err();
             assert!(error.contains(named), "{text}: {error}");

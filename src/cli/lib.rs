@@ -26,6 +26,7 @@
 //! The help texts are written without a final period, and examples in them fit into 80 columns. A test parses
 //! every example. `help.rs` says which parts `-h` shows.
 
+mod adopt;
 mod agent;
 mod allocate;
 mod attach;
@@ -66,6 +67,7 @@ pub mod serve;
 mod service;
 mod snapshot;
 mod status;
+mod stop;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -138,6 +140,10 @@ pub enum Everyday {
     Up(up::Args),
     /// Run a program on ports and GPUs of its own
     Run(Box<run::Args>),
+    /// Ask a program to end, and wait until it has
+    Stop(stop::Args),
+    /// Allocate the ports and GPUs that a running process uses
+    Adopt(adopt::Args),
     /// List allocations
     List(list::Args),
     /// Show one allocation
@@ -276,6 +282,8 @@ async fn run(cli: Cli) -> ExitCode {
         Command::Everyday(command) => match command {
             Everyday::Up(args) => up::run(args, globals).await,
             Everyday::Run(args) => run::run(*args, globals).await,
+            Everyday::Stop(args) => stop::run(args, globals).await,
+            Everyday::Adopt(args) => adopt::run(args, globals).await,
             Everyday::List(args) => list::run(args, globals).await,
             Everyday::Get(args) => get::run(args, globals).await,
             Everyday::Status(args) => status::run(args, globals).await,

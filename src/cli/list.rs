@@ -1,4 +1,4 @@
-//! `portwarden list`: lists allocations. `release` uses the same selection.
+//! `portwarden list`: lists allocations. `release` and `stop` use the same selection.
 
 use std::process::ExitCode;
 

@@ -14,6 +14,7 @@ use clap::ValueEnum;
 use comfy_table::{Table, presets};
 use itertools::Itertools as _;
 use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
 use portwarden_table::{Millis, Sizing};
 use serde::Serialize;
 
@@ -121,7 +122,11 @@ json_objects! {
         changed_at_ms,
         changed_by: non_empty(&a.changed_by),
         confirm_within_ms, swaps, memory_bytes,
+        program: non_empty(&a.program),
+        stop: a.stop.as_ref().map(Stop),
     }
+
+    Stop(s: v1::Stop) { cause: s.cause().as_str_name(), reason: non_empty(&s.reason), by: non_empty(&s.by), at_ms }
 
     Port(p: v1::Port) { name: non_empty(&p.name), range, number }
 
@@ -211,12 +216,13 @@ pub fn allocations_table<'a>(allocations: impl IntoIterator<Item = &'a v1::Alloc
     table(&ALLOCATION_HEADER, allocations.into_iter().map(allocation_row))
 }
 
-/// Formats a list of allocations, with the owner and the time since the last change of each. Lingering allocations also show
-/// their reason. `wide` adds the uid, the lease, the labels and the caller of the last change. `now_ms` is Unix time.
+/// Formats a list of allocations, with the owner and the time since the last change of each. Lingering and
+/// stopping allocations also show their reason. `wide` adds the uid, the lease, the labels and the caller of the last
+/// change. `now_ms` is Unix time.
 pub fn allocations_list(allocations: &[v1::Allocation], now_ms: u64, wide: bool) -> String {
     let mut header = ALLOCATION_HEADER.to_vec();
-    header.extend(["OWNER", "CHANGED"]);
-    let lingers = allocations.iter().any(|a| !a.reason.is_empty());
+    header.extend(["OWNER", "PROGRAM", "CHANGED"]);
+    let lingers = allocations.iter().any(|a| !a.reason.is_empty() || a.stop.is_some());
     if lingers {
         header.push("REASON");
     }
@@ -226,9 +232,12 @@ pub fn allocations_list(allocations: &[v1::Allocation], now_ms: u64, wide: bool)
     let rows = allocations.iter().map(|a| {
         let mut row = allocation_row(a);
         row.push(none_as_dash(a.granted_by.clone()));
+        row.push(none_as_dash(a.program.clone()));
         row.push(age(now_ms.saturating_sub(a.changed_at_ms)));
         if lingers {
-            row.push(none_as_dash(a.reason.clone()));
+            row.push(
+                a.stop.as_ref().map_or_else(|| none_as_dash(a.reason.clone()), v1::Stop::to_string),
+            );
         }
         if wide {
             row.extend([a.uid.clone(), number_or_dash(a.lease), labels_text(&a.labels)]);
@@ -285,6 +294,12 @@ pub fn allocation_text(allocation: &v1::Allocation, now_ms: u64) -> String {
     if !reason.is_empty() {
         lines.push(format!("lingers: {reason}; released once the agent reports that it has ended"));
     }
+    if let Some(stop) = &allocation.stop {
+        lines.push(format!("{stop} ({} ago)", age(stop.at_ms)));
+    }
+    if !allocation.program.is_empty() {
+        lines.push(format!("program {}", allocation.program));
+    }
     if *lease > 0 {
         lines.push(format!("on lease {lease}"));
     }
@@ -310,16 +325,21 @@ pub fn timestamp(ms: u64) -> String {
 }
 
 fn liveness_text(liveness: &v1::Liveness) -> String {
-    use v1::liveness::Handle;
-    let handle = match &liveness.handle {
-        Some(Handle::Process(process)) => {
-            format!("process {}, started at tick {}", process.pid, process.start_ticks)
-        }
+    let started = match &liveness.handle {
+        Some(Handle::Process(process)) => format!(", started at tick {}", process.start_ticks),
+        _ => String::new(),
+    };
+    format!("{}{started}, of boot {}", handle_text(liveness), liveness.boot_id)
+}
+
+/// Names the process, cgroup or container of a handle.
+pub fn handle_text(liveness: &v1::Liveness) -> String {
+    match &liveness.handle {
+        Some(Handle::Process(process)) => format!("process {}", process.pid),
         Some(Handle::Cgroup(path)) => format!("cgroup {path}"),
         Some(Handle::Container(id)) => format!("container {id}"),
         None => "unknown".into(),
-    };
-    format!("{handle}, of boot {}", liveness.boot_id)
+    }
 }
 
 fn none_as_dash(text: String) -> String {

@@ -3,6 +3,9 @@
 //! A single release needs the token of the allocation, or `--force`. A selection needs neither: the command lists the
 //! matching allocations, asks the user, and releases each with the token from the list. If an instance was
 //! allocated again in the meantime, its token differs, and its allocation is kept.
+//!
+//! The command cannot know whether an instance has ended, unless the user sets `--now`. So its GPUs and host memory
+//! stay allocated until the worker's agent has evidence.
 
 use std::process::ExitCode;
 
@@ -10,6 +13,7 @@ use clap::ArgGroup;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_client::{Client, ClientError};
+use portwarden_proto::v1::release_request::Authority;
 use portwarden_proto::{Precondition, v1};
 use portwarden_table::InstanceName;
 use serde::Serialize;
@@ -22,19 +26,26 @@ use super::{output, parse, question};
 
 /// Number of release requests in flight at the same time.
 const RELEASES_AT_ONCE_MAX: usize = 32;
+const LINGERS: &str =
+    "GPUs and host memory stay allocated until the worker's agent has seen the instance end";
 
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("authority").args(["token", "force"])),
     after_long_help = "Examples:
   portwarden release qwen-0 --token 7
-  portwarden release qwen-0 --force --reason 'host was scrapped'
+  portwarden release qwen-0 --force --now --reason 'host was scrapped'
   # Release many allocations: first show them, then release them
   portwarden release --selector model=qwen --dry-run
   portwarden release --selector model=qwen --worker w1 --yes
 
 The command also succeeds if the allocation does not exist. --force releases it
 without its token, and the cluster records the reason.
+
+The instance may still run. So on a worker with an agent, an allocation with
+GPUs or host memory is LINGERING until the agent has seen the instance end. Use
+--now if you know that it has ended, for example because its machine is dead.
+To end a program of `portwarden run`, use `portwarden stop`.
 
 Without a name, the command releases every allocation that matches the other
 flags. It shows them and asks first; scripts must pass --yes. It keeps an
@@ -49,7 +60,7 @@ pub struct Args {
         conflicts_with_all = SELECTION
     )]
     name: Option<String>,
-    /// Fencing token of the allocation; the instance must have stopped using its ports and GPUs
+    /// Fencing token of the allocation
     #[arg(
         long,
         requires = "name",
@@ -63,6 +74,9 @@ pub struct Args {
     /// Reason for --force; the cluster records it
     #[arg(long, conflicts_with = "token", conflicts_with_all = SELECTION, default_value = "")]
     reason: String,
+    /// Free the GPUs and host memory at once; the instance must have ended
+    #[arg(long)]
+    now: bool,
     /// Only show what would be released
     #[arg(long, conflicts_with = "name")]
     dry_run: bool,
@@ -78,43 +92,51 @@ json_objects! {
     Released(r: v1::ReleaseResponse) {
         released,
         allocation: r.allocation.as_ref().map(output::Allocation),
-        revision,
+        revision, lingering,
     }
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let client = globals.client()?;
-    let Some(name) = args.name else {
-        return release_selected(&client, args.selection, args.dry_run, args.yes, globals.output)
-            .await;
+    let Some(name) = args.name.clone() else {
+        return release_selected(&client, args, globals.output).await;
     };
     let response = match args.token {
         Some(token) => client
-            .release(&name, token)
+            .release_with(request(&name, Authority::Token(token), args.now))
             .await
             .map_err(CliError::repeat_with(format!("--token {token}")))?,
-        None => client.force_release(&name, &args.reason).await?,
+        None => {
+            let force = Authority::Force(v1::Force { reason: args.reason });
+            client.release_with(request(&name, force, args.now)).await?
+        }
     };
     output::print(globals.output, &Released(&response), || match response.released {
+        true if response.lingering => format!("released {name}; {LINGERS}"),
         true => format!("released {name}"),
         false => format!("{name} has no allocation: it was released before, or never allocated"),
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
+fn request(name: &str, authority: Authority, now: bool) -> v1::ReleaseRequest {
+    let (name, authority) = (name.into(), Some(authority));
+    v1::ReleaseRequest { name, authority, closed: false, may_run: !now, now }
+}
+
 /// The JSON of a release by selection: the names of the allocations, grouped by the result.
 #[derive(Default, Serialize)]
 struct ReleasedMany {
     released: Vec<String>,
+    /// These are among the released ones, and still have their GPUs and host memory.
+    lingering: Vec<String>,
     /// These have a new token: they were granted again after the list was read.
     kept: Vec<String>,
 }
 
 async fn release_selected(
     client: &Client,
-    selection: Selection,
-    dry_run: bool,
-    yes: bool,
+    Args { selection, dry_run, yes, now, .. }: Args,
     format: Format,
 ) -> anyhow::Result<ExitCode> {
     let found = selection.list(client, v1::ReadOptions::default(), false).await?;
@@ -131,7 +153,7 @@ async fn release_selected(
         question::ask(&format!("{} allocations are selected", found.len()), "Release them?", yes)?;
     }
     let calls = found.iter().map(|held| async move {
-        Ok::<_, ClientError>((held.name.clone(), release_as_listed(client, held).await?))
+        Ok::<_, ClientError>((held.name.clone(), release_as_listed(client, held, now).await?))
     });
     let mut done = ReleasedMany::default();
     let mut results = stream::iter(calls).buffered(RELEASES_AT_ONCE_MAX);
@@ -139,10 +161,16 @@ async fn release_selected(
         let (released, all) = (done.released.len(), found.len());
         output::note(&format!("{released} of {all} allocations were released before the error"));
     })? {
-        if released { &mut done.released } else { &mut done.kept }.push(name);
+        if released.as_ref().is_some_and(|response| response.lingering) {
+            done.lingering.push(name.clone());
+        }
+        if released.is_some() { &mut done.released } else { &mut done.kept }.push(name);
     }
     output::print(format, &done, || {
         let mut text = format!("released {} allocations", done.released.len());
+        if !done.lingering.is_empty() {
+            text.push_str(&format!("\n{}: {LINGERS}", done.lingering.join(", ")));
+        }
         if !done.kept.is_empty() {
             let kept = done.kept.join(", ");
             text.push_str(&format!("\nkept, because they were granted again since: {kept}"));
@@ -152,11 +180,15 @@ async fn release_selected(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Releases an allocation with the token from the list. Returns false if it was granted again since, and is kept.
-async fn release_as_listed(client: &Client, held: &v1::Allocation) -> Result<bool, ClientError> {
-    match client.release(&held.name, held.token).await {
-        Ok(_) => Ok(true),
-        Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => Ok(false),
+/// Releases an allocation with the token from the list. Returns `None` if it was granted again since, and is kept.
+async fn release_as_listed(
+    client: &Client,
+    held: &v1::Allocation,
+    now: bool,
+) -> Result<Option<v1::ReleaseResponse>, ClientError> {
+    match client.release_with(request(&held.name, Authority::Token(held.token), now)).await {
+        Ok(response) => Ok(Some(response)),
+        Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -175,10 +207,13 @@ mod tests {
         let listed = client.list(v1::ListRequest::default()).await.unwrap().items;
         let [held] = listed.as_slice() else { panic!("{listed:?}") };
         client.release(&held.name, held.token).await.unwrap();
-        assert!(release_as_listed(&client, held).await.unwrap(), "already released");
+        assert!(
+            release_as_listed(&client, held, false).await.unwrap().is_some(),
+            "already released"
+        );
         let newer = v1::Claim { uid: "newer".into(), ..claim(&held.name) };
         client.allocate(vec![newer]).await.unwrap();
-        assert!(!release_as_listed(&client, held).await.unwrap());
+        assert_eq!(release_as_listed(&client, held, false).await.unwrap(), None);
         assert_eq!(client.list(v1::ListRequest::default()).await.unwrap().items.len(), 1);
     }
 }

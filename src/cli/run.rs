@@ -79,7 +79,8 @@ Otherwise:
   4        the allocation is lost, or the worker is not this host
   5        no free port is left
   6        the program did not listen in time, or the lease was lost
-  126, 127 the program cannot be started"
+  126, 127 the program cannot be started
+  143      `portwarden stop` has ended the program"
 )]
 pub struct Args {
     /// Name of the instance, unique in the cluster [default: the program's name with a random suffix]
@@ -181,6 +182,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let random = uuid::Uuid::new_v4().as_fields().0;
     let name = args.name.unwrap_or_else(|| generated_name(&args.command[0], random));
     let mut claim = args.claim.or_worker(|| own_worker(&globals))?.claim(name)?;
+    claim.program = program_name(&args.command[0]);
     run::check_command(&args.command, &claim.ports).map_err(usage)?;
     if let Some(within) = confirm_within
         && within < args.start_timeout
@@ -233,6 +235,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(code))
 }
 
+/// The file name of a program, in a form that a claim accepts.
+pub(super) fn program_name(program: &OsStr) -> String {
+    let file = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
+    let mut name = file.replace(char::is_control, "?");
+    name.truncate(name.floor_char_boundary(limits::PROGRAM_MAX_BYTES));
+    name
+}
+
 /// A name such as `python3-5f3a9c01`. It has nothing of the arguments, which can contain secrets.
 fn generated_name(program: &OsStr, random: u32) -> String {
     let file = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
@@ -252,7 +262,7 @@ fn start_log(filter: Option<&str>, format: LogFormat) -> anyhow::Result<()> {
 }
 
 /// The worker of this host. `run` sets `PORTWARDEN_WORKER` for its programs, so a program can call `run` too.
-fn own_worker(globals: &Globals) -> anyhow::Result<String> {
+pub(super) fn own_worker(globals: &Globals) -> anyhow::Result<String> {
     if let Some(worker) = std::env::var("PORTWARDEN_WORKER").ok().filter(|name| !name.is_empty()) {
         return parse::name::<WorkerName>(&worker)
             .map_err(|why| usage(format!("PORTWARDEN_WORKER: {worker:?} {why}")));
@@ -283,6 +293,8 @@ fn to_cli_error(error: RunError) -> anyhow::Error {
             let code = u8::try_from(128 + signal.as_raw()).unwrap_or(1);
             CliError::Program { text, code }.into()
         }
+        // A shell shows this code for a program that SIGTERM has ended.
+        RunError::Requested(_) => CliError::Program { text, code: 143 }.into(),
         RunError::Host(_) => anyhow::anyhow!(text),
     }
 }

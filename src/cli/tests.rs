@@ -57,6 +57,9 @@ fn documented_command_lines_parse() {
     for line in [
         "allocate a --worker w --ports 2",
         "allocate a --worker w --port 40001 --port http=40002 --contiguous 4 --range ray",
+        "allocate a --ports 1 --bound --confirm-within 9s",
+        "adopt a --pid 7 --gpu 0,1",
+        "stop a --wait 0s",
         "allocate a --selector zone=a --policy spread --gpus 2 --gpu-memory 8GiB --bound",
         "allocate a --worker w --gpu 0 --gpu 3 --gpu-exclusive --uid u --label k=v --label l=",
         "allocate -f gang.yaml",
@@ -409,7 +412,8 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("allocate a -f gang.yaml", "--file"),
         ("allocate -a- --worker w --ports 1", "-a"),
         ("allocate a_ --worker w --ports 1", "253"),
-        ("allocate a --worker w --ports 1 --bound --confirm-within 9s", "--bound"),
+        ("adopt a --pid 7", "--port"),
+        ("stop a --selector k=v", "--selector"),
         ("allocate a --worker w --ports 1 --confirm-within 25h", "1s to 24h"),
         ("allocate -f gang.yaml --lease 7", "--lease"),
         ("explain a --worker w", "--ports"),
@@ -616,7 +620,7 @@ fn json_of_an_allocation_has_the_documented_fields() {
         }],
         "token": 7, "version": 9, "phase": "BOUND", "lease": null, "labels": {"k": "v"},
         "reason": "shown to people", "liveness": null, "granted_at_ms": 0, "granted_by": "alice",
-        "changed_at_ms": 0, "changed_by": null, "confirm_within_ms": 0, "swaps": 1,
+        "changed_at_ms": 0, "changed_by": null, "confirm_within_ms": 0, "program": null, "stop": null, "swaps": 1,
         "memory_bytes": 0,
     });
     assert_eq!(shown, expected);
@@ -736,7 +740,7 @@ fn allocation_list_shows_age_and_reason() {
     };
     let bound = allocation("a", 1_000, "");
     let text = output::allocations_list(std::slice::from_ref(&bound), 120_000, false);
-    assert!(text.lines().next().unwrap().ends_with("VERSION  OWNER  CHANGED"), "{text}");
+    assert!(text.lines().next().unwrap().ends_with("VERSION  OWNER  PROGRAM  CHANGED"), "{text}");
     assert!(text.ends_with("119s"), "{text}");
     let lingers = allocation("b", 0, "lease 7 expired");
     let text = output::allocations_list(&[bound, lingers], 2 * 86_400_000, false);

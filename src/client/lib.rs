@@ -72,6 +72,7 @@
 //! - [`Keeper`] keeps leases alive.
 //! - [`Client::watch`] returns every change of the table, in order and without gaps.
 //! - [`Client::follow`] maintains a local copy of the allocations.
+//! - [`Client::wait_for_stop`] tells a holder when its instance should end.
 //! - [`Client::start_on`] starts an instance and replaces ports that turn out to be in use.
 
 mod backup;
@@ -86,6 +87,7 @@ mod keeper;
 mod leases;
 mod rotation;
 mod saved_members;
+mod stop;
 #[cfg(test)]
 mod test_proxy;
 #[cfg(test)]
@@ -527,14 +529,28 @@ impl Client {
         closed: bool,
     ) -> Result<v1::ReleaseResponse, ClientError> {
         let authority = Some(v1::release_request::Authority::Token(token));
-        let request = v1::ReleaseRequest { name: name.into(), authority, closed };
-        let answer = self.call(methods::RELEASE, request).await?;
+        let request =
+            v1::ReleaseRequest { name: name.into(), authority, closed, ..Default::default() };
+        self.release_with(request).await
+    }
+
+    /// Releases an allocation with full control over the request, such as `may_run` and `now`. A
+    /// request with `force` is never retried (see [`Client::force_release`]).
+    pub async fn release_with(
+        &self,
+        request: v1::ReleaseRequest,
+    ) -> Result<v1::ReleaseResponse, ClientError> {
+        let method = match request.authority {
+            Some(v1::release_request::Authority::Force(_)) => methods::FORCE_RELEASE,
+            _ => methods::RELEASE,
+        };
+        let answer = self.call(method, request).await?;
         self.record_revision(answer.revision);
         Ok(answer)
     }
 
     /// Releases an allocation without its token, as an operator's override. The cluster logs the
-    /// reason.
+    /// reason. GPUs and host memory stay allocated until the worker's agent has seen the instance end.
     ///
     /// The client never retries this call, because the name may have a new holder by then. After a
     /// lost response it returns [`ClientError::OutcomeUnknown`].
@@ -546,7 +562,7 @@ impl Client {
         let force = v1::Force { reason: reason.into() };
         let authority = Some(v1::release_request::Authority::Force(force));
         let request = v1::ReleaseRequest { name: name.into(), authority, ..Default::default() };
-        self.call(methods::FORCE_RELEASE, request).await
+        self.release_with(request).await
     }
 
     /// Reports that another program uses a port of this allocation ("address in use").

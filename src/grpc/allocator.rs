@@ -158,10 +158,20 @@ impl Write for Release {
 
     fn command(request: &v1::ReleaseRequest) -> Result<Command, Status> {
         let authority = match &request.authority {
-            Some(v1::release_request::Authority::Token(token)) if request.closed => {
-                Authority::HolderSawClosed(Token(*token))
+            Some(v1::release_request::Authority::Token(token)) => {
+                match (request.closed, request.may_run) {
+                    (false, false) => Authority::Holder(Token(*token)),
+                    (true, false) => Authority::HolderSawClosed(Token(*token)),
+                    (false, true) => Authority::HolderMayRun(Token(*token)),
+                    (true, true) => {
+                        let error = Invalid::new("closed", true, "false with may_run");
+                        return Err(errors::invalid(error));
+                    }
+                }
             }
-            Some(v1::release_request::Authority::Token(token)) => Authority::Holder(Token(*token)),
+            Some(v1::release_request::Authority::Force(force)) if request.now => {
+                Authority::OperatorSawEnded { reason: force.reason.clone() }
+            }
             Some(v1::release_request::Authority::Force(force)) => {
                 Authority::Operator { reason: force.reason.clone() }
             }
@@ -175,12 +185,39 @@ impl Write for Release {
         outcome: Outcome,
         specs: &impl FindSpec,
     ) -> Option<v1::ReleaseResponse> {
-        let Outcome::Released(allocation) = outcome else { return None };
+        let (allocation, lingering) = match outcome {
+            Outcome::Released(allocation) => (allocation, false),
+            Outcome::Lingers(allocation) => (Some(allocation), true),
+            _ => return None,
+        };
         Some(v1::ReleaseResponse {
             released: allocation.is_some(),
             allocation: allocation.map(|a| convert::allocation(&a, specs)),
             revision,
+            lingering,
         })
+    }
+}
+
+pub(super) struct Stop;
+
+impl Write for Stop {
+    type Request = v1::StopRequest;
+    type Response = v1::StopResponse;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::STOP;
+
+    fn command(request: &v1::StopRequest) -> Result<Command, Status> {
+        Ok(Command::Stop {
+            name: convert::instance(&request.name)?,
+            token: Token(request.token),
+            reason: request.reason.clone(),
+        })
+    }
+
+    fn answer(revision: u64, outcome: Outcome, specs: &impl FindSpec) -> Option<v1::StopResponse> {
+        let Outcome::Stopping(allocation) = outcome else { return None };
+        let allocation = allocation.map(|a| convert::allocation(&a, specs));
+        Some(v1::StopResponse { allocation, revision })
     }
 }
 
@@ -344,7 +381,8 @@ impl Simulation {
     /// also accepts uids that have expired.
     fn run(&self, copy: &mut State) -> Result<(Vec<v1::Allocation>, bool), Status> {
         copy.clear_fence();
-        let command = Command::allocate(self.claims.iter().cloned(), self.confirm_within);
+        let command = Command::allocate(self.claims.iter().cloned(), self.confirm_within)
+            .for_level(copy.feature_level);
         let origin =
             Origin { caller: self.context.caller.principal().cloned(), ..Origin::default() };
         let (applied, _) = table::apply(copy, &origin, &command);

@@ -190,7 +190,9 @@ fn write_answer(applied: Result<Written, CallError>) -> Result<Answer, Status> {
         }
         Outcome::Confirmed(_) => Confirm::answer(revision, outcome, specs).map(Answer::Confirm),
         Outcome::Attached(_) => Attach::answer(revision, outcome, specs).map(Answer::Attach),
-        Outcome::Released(_) => Release::answer(revision, outcome, specs).map(Answer::Release),
+        Outcome::Released(_) | Outcome::Lingers(_) => {
+            Release::answer(revision, outcome, specs).map(Answer::Release)
+        }
         Outcome::Swapped(_) | Outcome::Reclaimed { .. } => {
             ReportConflict::answer(revision, outcome, specs).map(Answer::ReportConflict)
         }

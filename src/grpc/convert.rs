@@ -14,8 +14,8 @@ use portwarden_table::{
     Allocation, Claim, Gpu, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle, HeldGpu, HeldPort,
     Identity, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId, Liveness,
     Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports, RangeName,
-    RangeSpec, Revision, Selector, Source, Specs, State, Token, Uid, Worker, WorkerName,
-    WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
+    RangeSpec, Revision, Selector, Source, Specs, State, Stop, StopCause, Token, Uid, Worker,
+    WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
 };
 use tonic::Status;
 
@@ -95,6 +95,13 @@ fn parse_claim(claim: &v1::Claim) -> Result<Claim, Invalid> {
         },
         bound: claim.bound,
         labels: parse_labels(&claim.labels)?,
+        program: non_empty(&claim.program).map(Arc::from),
+        adopt: claim
+            .adopt
+            .as_ref()
+            .map(|handle| parse_liveness(handle).map_err(|e| with_field("adopt.handle", e)))
+            .transpose()?
+            .map(Arc::new),
     })
 }
 
@@ -464,7 +471,19 @@ pub fn allocation(allocation: &Allocation, specs: &impl FindSpec) -> v1::Allocat
         granted_by: allocation.granted_by.as_deref().unwrap_or_default().into(),
         changed_by: allocation.changed_by.as_deref().unwrap_or_default().into(),
         memory_bytes: allocation.claim.memory_bytes,
+        program: allocation.claim.program.as_deref().unwrap_or_default().into(),
+        stop: allocation.stop.as_deref().map(stop),
     }
+}
+
+fn stop(Stop { cause, reason, by, at }: &Stop) -> v1::Stop {
+    let cause = match cause {
+        StopCause::Requested => v1::stop::Cause::Requested,
+        StopCause::Released => v1::stop::Cause::Released,
+        StopCause::Forced => v1::stop::Cause::Forced,
+    };
+    let by = by.as_deref().unwrap_or_default().into();
+    v1::Stop { cause: cause.into(), reason: reason.clone(), by, at_ms: at.0 }
 }
 
 fn liveness(liveness: &Liveness) -> v1::Liveness {

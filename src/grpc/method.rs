@@ -14,7 +14,7 @@ use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::methods::{self, MethodInfo};
 use portwarden_proto::v1;
 use portwarden_server::{CallError, Deadline, Node, Written};
-use portwarden_table::{Authority, Command, Invalid, Outcome, Revision, Specs, State};
+use portwarden_table::{Command, Invalid, Outcome, Revision, Specs, State};
 use prost::Message;
 use prost::bytes::Bytes;
 use tonic::Status;
@@ -227,8 +227,7 @@ impl<W: Write> Method for WriteMethod<W> {
 /// Returns why a caller cannot propose the command, although it can use the method. A Unix user can force a release,
 /// because the table limits it to its own allocations.
 pub(super) fn denial_of(command: &Command, caller: &Principal) -> Option<&'static str> {
-    let is_forced =
-        matches!(command, Command::Release { authority: Authority::Operator { .. }, .. });
+    let is_forced = matches!(command, Command::Release { authority, .. } if authority.is_forced());
     (is_forced && !caller.role.allows(Role::Operator) && !caller.is_user()).then_some(
         "a forced release needs the role operator; without force, send the token of the allocation",
     )

@@ -35,6 +35,7 @@ calls! {
     Confirm: ConfirmRequest => ConfirmResponse,
     Attach: AttachRequest => AttachResponse,
     Release: ReleaseRequest => ReleaseResponse,
+    Stop: StopRequest => StopResponse,
     ReportConflict: ReportConflictRequest => ReportConflictResponse,
     GrantLease: GrantRequest => GrantResponse,
     RevokeLease: RevokeRequest => RevokeResponse,
@@ -64,6 +65,7 @@ impl Request {
             Request::Confirm(r) => allocator::Confirm::command(r)?,
             Request::Attach(r) => allocator::Attach::command(r)?,
             Request::Release(r) => allocator::Release::command(r)?,
+            Request::Stop(r) => allocator::Stop::command(r)?,
             Request::ReportConflict(r) => allocator::ReportConflict::command(r)?,
             Request::GrantLease(r) => leases::Grant::command(r)?,
             Request::RevokeLease(r) => leases::Revoke::command(r)?,
@@ -101,6 +103,7 @@ impl Request {
             Request::Release(_) => {
                 allocator::Release::answer(at, outcome, view).map(Response::Release)
             }
+            Request::Stop(_) => allocator::Stop::answer(at, outcome, view).map(Response::Stop),
             Request::ReportConflict(_) => {
                 allocator::ReportConflict::answer(at, outcome, view).map(Response::ReportConflict)
             }

@@ -35,6 +35,7 @@ const HANDLERS: &[Handler] = &[
     Handler::of::<WriteMethod<allocator::Confirm>>(),
     Handler::of::<WriteMethod<allocator::Attach>>(),
     Handler::of::<WriteMethod<allocator::Release>>(),
+    Handler::of::<WriteMethod<allocator::Stop>>(),
     Handler::of::<WriteMethod<allocator::ReportConflict>>(),
     Handler::of::<ReadMethod<allocator::Get>>(),
     Handler::of::<LargeRead<allocator::List>>(),

@@ -376,6 +376,8 @@ fn each_difference_has_the_name_of_its_enum_value() {
             Difference::Labels => changed.labels = [("k".to_string(), "v".to_string())].into(),
             Difference::Gang => claims.push(claim("b")),
             Difference::Memory => changed.memory_bytes = 1,
+            // The ports of `a` are not specific, so an adoption differs in them first.
+            Difference::Adopt => continue,
         }
         let name = difference.as_str_name().to_lowercase();
         assert_eq!(name_taken(&claims)["difference"], name);

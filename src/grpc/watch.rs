@@ -93,6 +93,10 @@ pub(super) fn watch_event(
             };
             of(kind, allocation, allocation.reason.as_deref().unwrap_or_default().into())
         }
+        Event::Stopping(allocation) => {
+            let reason = allocation.stop.as_ref().map(|stop| stop.reason.clone());
+            of("stopping", allocation, reason.unwrap_or_default())
+        }
         Event::Released { allocation, why } => {
             let kind = match why {
                 ReleaseReason::Reclaimed { .. } => "reclaimed",

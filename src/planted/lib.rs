@@ -39,6 +39,7 @@ bugs! {
     RenewedTooLate = "renewed-too-late": "a keepalive succeeds after the expiry was proposed";
     SweepWithoutEvidence = "sweep-without-evidence": "ports count as closed without evidence";
     LeaseLossFrees = "lease-loss-frees": "an expired lease frees ports despite an agent";
+    ReleaseFreesBusyGpu = "release-frees-busy-gpu": "a release frees a GPU while its holder may run";
     SnapshotWithoutQuarantines = "snapshot-without-quarantines": "a snapshot has no quarantines";
     AppliedTwice = "applied-twice": "after a restart the last entry is applied a second time";
     HashOrder = "hash-order": "workers are tried in the order of a hash map";

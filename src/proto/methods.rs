@@ -102,6 +102,7 @@ methods! {
     CONFIRM: Fenced, Urgent, Scheduler, "Allocator/Confirm", ConfirmRequest => ConfirmResponse;
     ATTACH: Fenced, Urgent, Scheduler, "Allocator/Attach", AttachRequest => AttachResponse;
     RELEASE: Fenced, Urgent, Scheduler, "Allocator/Release", ReleaseRequest => ReleaseResponse;
+    STOP: Fenced, Urgent, Scheduler, "Allocator/Stop", StopRequest => StopResponse;
     // The first attempt may have reclaimed the allocation, so that the retry finds none.
     REPORT_CONFLICT: Idempotent, Urgent, Scheduler, "Allocator/ReportConflict",
         ReportConflictRequest => ReportConflictResponse;

@@ -166,6 +166,15 @@ impl Node {
         Ok(written)
     }
 
+    /// Removes the optional parts of a command that the cluster's feature level lacks.
+    fn for_level(&self, command: Command) -> Command {
+        // Most commands do not need the lock of the table.
+        match command.check_level(portwarden_table::FEATURE_LEVEL_MIN) {
+            Ok(()) => command,
+            Err(_) => command.for_level(self.feature_level()),
+        }
+    }
+
     /// Returns the refusal of a command whose feature level the cluster has not reached. The command must not
     /// enter the log, because members with an older version could not decode it.
     fn refuse_above_level(&self, command: &Command) -> Option<Written> {
@@ -204,6 +213,7 @@ impl Node {
         // The answer for each command that is refused without a proposal.
         let mut refused = Vec::with_capacity(commands.len());
         for (verdict, command) in self.admit(&commands).into_iter().zip(commands) {
+            let command = self.for_level(command);
             let answer = verdict.map(|()| self.refuse_above_level(&command)).transpose();
             if answer.is_none() {
                 admitted.push(command);

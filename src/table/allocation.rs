@@ -21,6 +21,7 @@ use super::name::{
 /// - A confirmation makes it `Bound`.
 /// - If the holder misses the time to confirm, or the lease ends, it becomes `Lingering`. On a worker without
 ///   an agent it is freed instead.
+/// - A release makes it `Lingering` too, if the instance may still use its GPUs or host memory.
 /// - A reported port conflict makes it `Reserved` again, with another port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
@@ -30,6 +31,7 @@ pub enum Phase {
     Bound,
     /// The holder did not confirm in time, or its lease ended. The instance may still be running, so the
     /// allocation is kept until the holder confirms it again or the agent has seen that the instance has ended.
+    /// An allocation that was released (see [`Allocation::is_released`]) cannot be confirmed again.
     Lingering,
 }
 
@@ -80,11 +82,18 @@ pub struct Allocation {
     pub swaps: u32,
     /// The last change, so that a retried request for it returns the same result.
     pub last_change: Option<LastChange>,
+    /// Set once the instance was asked to end.
+    pub stop: Option<Arc<Stop>>,
 }
 
 impl Allocation {
     pub fn name(&self) -> &InstanceName {
         &self.claim.name
+    }
+
+    /// Whether the allocation was released, and lingers only until there is evidence that its instance has ended.
+    pub fn is_released(&self) -> bool {
+        self.stop.as_ref().is_some_and(|stop| stop.cause != StopCause::Requested)
     }
 
     /// The version that the holder has seen last. It differs from `version` if the allocation became
@@ -116,6 +125,43 @@ impl Allocation {
     /// The name that the claim gives to one of the ports.
     pub fn port_name(&self, port: &HeldPort) -> Option<&PortName> {
         self.claim.ports.get(usize::from(port.request))?.name.as_ref()
+    }
+}
+
+/// The mark of an allocation whose instance was asked to end (decision 22). The holder ends the instance, and then
+/// releases the allocation.
+///
+/// The mark is never removed. It does not change the version of the allocation, so it invalidates neither a request
+/// of the holder nor the evidence of an agent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stop {
+    pub cause: StopCause,
+    /// The reason that the caller gave; it may be empty.
+    pub reason: String,
+    /// The caller that set the mark.
+    pub by: Option<Arc<str>>,
+    /// The leader's wall clock at that time, for display only.
+    pub at: Millis,
+}
+
+/// The command that set a [`Stop`]. A mark replaces an earlier one only if its cause is later in this list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StopCause {
+    /// A caller asked the instance to end. The holder keeps the allocation until then.
+    Requested,
+    /// A caller with the token released the allocation, although the instance may still run.
+    Released,
+    /// An operator released the allocation by force.
+    Forced,
+}
+
+impl StopCause {
+    pub fn name(self) -> &'static str {
+        match self {
+            StopCause::Requested => "requested",
+            StopCause::Released => "released",
+            StopCause::Forced => "forced",
+        }
     }
 }
 
@@ -275,15 +321,18 @@ pub enum Cause {
     Gone,
     /// The worker's agent came back in another network namespace of the same boot.
     NamespaceEnded,
+    /// It was released while its instance may still run.
+    Released,
 }
 
 impl Cause {
-    pub const ALL: [Cause; 5] = [
+    pub const ALL: [Cause; 6] = [
         Cause::Conflict,
         Cause::Unconfirmed,
         Cause::LeaseEnded,
         Cause::Gone,
         Cause::NamespaceEnded,
+        Cause::Released,
     ];
 
     /// The name of the cause in metrics.
@@ -294,6 +343,7 @@ impl Cause {
             Cause::LeaseEnded => "lease_ended",
             Cause::Gone => "gone",
             Cause::NamespaceEnded => "namespace_ended",
+            Cause::Released => "released",
         }
     }
 }

@@ -4,13 +4,15 @@
 //! and find a replacement for a port later.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use itertools::Either;
 
+use super::allocation::Liveness;
 use super::limits::*;
 use super::name::{
     InstanceName, Invalid, Labels, LeaseId, Millis, Port, PortName, RangeName, Uid, WorkerName,
-    check_count,
+    check_count, check_text,
 };
 use super::selector::Selector;
 
@@ -30,6 +32,10 @@ pub struct Claim {
     /// Whether the allocation is `Bound` from the start, for clients that do not confirm.
     pub bound: bool,
     pub labels: Labels,
+    /// The name of the instance's program, for display only. A retry may have another one.
+    pub program: Option<Arc<str>>,
+    /// The handle of an instance that already runs on the requested ports and GPUs (see `rules::adopt`).
+    pub adopt: Option<Arc<Liveness>>,
 }
 
 /// The workers on which an instance may run.
@@ -204,7 +210,29 @@ impl Claim {
             let limit = "at least one, unless GPUs are requested";
             return Err(Invalid::new("ports", 0, limit));
         }
-        Ok(())
+        check_text("program", self.program.as_deref().unwrap_or_default(), PROGRAM_MAX_BYTES)?;
+        self.adopt.as_deref().map_or(Ok(()), |handle| self.validate_adoption(handle))
+    }
+
+    /// Checks that the claim leaves the cluster no choice, because its instance already runs.
+    fn validate_adoption(&self, handle: &Liveness) -> Result<(), Invalid> {
+        let missing = |field: String| Err(Invalid::new(field, "", "given in a claim that adopts"));
+        if !matches!(self.placement, Placement::Worker(_)) {
+            return missing("worker".into());
+        }
+        if let Some(i) = self.ports.iter().position(|ask| !matches!(ask.ports, Ports::Specific(..)))
+        {
+            return missing(format!("ports[{i}].specific"));
+        }
+        if self.gpus.as_ref().is_some_and(|gpus| !matches!(gpus.which, GpuChoice::Indexes(_))) {
+            return missing("gpus.indexes".into());
+        }
+        handle.validate().map_err(|e| Invalid { field: e.field.replace("liveness", "adopt"), ..e })
+    }
+
+    /// The lowest feature level that has all fields which the claim sets.
+    pub(super) fn feature_level(&self) -> u32 {
+        if self.program.is_some() || self.adopt.is_some() { 4 } else { 2 }
     }
 
     /// The first field in which another request for the same name differs. The refusal of a name that is taken
@@ -220,6 +248,7 @@ impl Claim {
             ("confirm_within", self.confirm_within != other.confirm_within),
             ("bound", self.bound != other.bound),
             ("labels", self.labels != other.labels),
+            ("adopt", self.adopt != other.adopt),
         ]
         .into_iter()
         .find_map(|(field, differs)| differs.then_some(field))

@@ -101,10 +101,16 @@ pub enum Command {
         version: Revision,
         lease: Option<LeaseId>,
     },
-    /// Ends an allocation and frees its ports and GPUs.
+    /// Ends an allocation and frees its ports and GPUs. It may linger instead, depending on the [`Authority`].
     Release {
         name: InstanceName,
         authority: Authority,
+    },
+    /// Asks the instance of an allocation to end, by setting its [`Stop`](super::Stop) mark.
+    Stop {
+        name: InstanceName,
+        token: Token,
+        reason: String,
     },
     /// Reports that a process outside the table uses `port`, so that the instance could not open it. The table
     /// quarantines the port and replaces it with another one.
@@ -268,13 +274,20 @@ impl Command {
             Command::VerifyWorker { name, by } => (2, Urgent, Steady, 0, by.leader(), Worker(name)),
             Command::RemoveWorker { name, .. } => (2, Normal, Steady, 0, None, Worker(name)),
             Command::Allocate { claims, .. } => {
-                let items = claims.iter().map(|c| 8 + c.ports.len() + c.labels.len()).sum();
-                (2, Normal, Grows, items, None, Claims(claims))
+                let handle = |c: &Claim| if c.adopt.is_some() { 8 } else { 0 };
+                let items =
+                    claims.iter().map(|c| 8 + c.ports.len() + c.labels.len() + handle(c)).sum();
+                let level = claims.iter().map(|c| c.feature_level()).max().unwrap_or(2);
+                (level, Normal, Grows, items, None, Claims(claims))
             }
             Command::Confirm { name, lease, .. } | Command::Attach { name, lease, .. } => {
                 (2, Urgent, Steady, 0, None, Instance(name, *lease))
             }
-            Command::Release { name, .. } | Command::ReportConflict { name, .. } => {
+            Command::Release { name, authority } => {
+                (authority.feature_level(), Urgent, Steady, 0, None, Instance(name, None))
+            }
+            Command::Stop { name, .. } => (4, Urgent, Steady, 0, None, Instance(name, None)),
+            Command::ReportConflict { name, .. } => {
                 (2, Urgent, Steady, 0, None, Instance(name, None))
             }
             Command::Reclaim { under, .. } | Command::ExpireLease { under, .. } => {
@@ -330,9 +343,11 @@ impl Command {
             Command::GrantLease { ttl } => Millis::span("ttl", ttl.0).map(drop),
             Command::RemoveWorker { force: Some(reason), .. }
             | Command::Reclaim { ground: ReclaimReason::Gone { reason, .. }, .. }
-            | Command::Release { authority: Authority::Operator { reason }, .. } => {
-                check_text("reason", reason, REASON_MAX_BYTES)
-            }
+            | Command::Stop { reason, .. }
+            | Command::Release {
+                authority: Authority::Operator { reason } | Authority::OperatorSawEnded { reason },
+                ..
+            } => check_text("reason", reason, REASON_MAX_BYTES),
             Command::UpdateWorker { patch, .. } => patch.validate(),
             Command::SetSizing { sizing, initial: _ } => sizing.validate(),
             Command::SetWorkerPhase { phase, by, .. } => check_phase_change(*by, *phase),
@@ -354,6 +369,29 @@ impl Command {
             | Command::CreateAccessToken { .. } => Ok(()),
             Command::RevokeAccessToken { name } => check_text("name", name, NAME_MAX_BYTES),
         }
+    }
+
+    /// Removes the parts of the command that the feature level `held` lacks, if the command is useful without them.
+    /// So a new client works with a cluster whose level has not been raised yet.
+    pub fn for_level(mut self, held: u32) -> Command {
+        match &mut self {
+            _ if held >= 4 => {}
+            Command::Allocate { claims, .. } => {
+                for claim in claims.iter_mut().filter(|claim| claim.program.is_some()) {
+                    Arc::make_mut(claim).program = None;
+                }
+            }
+            // Below level 4, every release frees the GPUs at once.
+            Command::Release { authority, .. } => match authority {
+                Authority::HolderMayRun(token) => *authority = Authority::Holder(*token),
+                Authority::OperatorSawEnded { reason } => {
+                    *authority = Authority::Operator { reason: std::mem::take(reason) };
+                }
+                _ => {}
+            },
+            _ => {}
+        }
+        self
     }
 
     /// Refuses the command if it needs a higher feature level than `held`.
@@ -382,6 +420,7 @@ impl Command {
                 change.attach(name, *token, *version, *lease)
             }
             Command::Release { name, authority } => change.release(name, authority),
+            Command::Stop { name, token, reason } => change.stop(name, *token, reason),
             Command::ReportConflict { name, token, version, port } => {
                 change.report_conflict(name, *token, *version, *port)
             }

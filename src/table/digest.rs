@@ -15,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 use super::access::AccessToken;
 use super::allocation::{
     Allocation, ChangeKind, Handle, HeldGpu, HeldPort, LastChange, Lease, Liveness, ReleaseReason,
-    Tombstone,
+    Stop, Tombstone,
 };
 use super::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Placement, PortRequest, Ports};
 use super::name::Labels;
@@ -289,6 +289,7 @@ impl Sink {
             changed_by,
             swaps,
             last_change,
+            stop,
         } = allocation;
         self.claim(claim);
         self.text(worker.as_str());
@@ -311,24 +312,7 @@ impl Sink {
         self.number(u64::from(*confirmed));
         self.optional(reason.as_ref(), |sink, reason| sink.text(reason));
         self.optional(lease.as_ref(), |sink, lease| sink.number(lease.0));
-        self.optional(liveness.as_deref(), |sink, Liveness { boot_id, handle }| {
-            sink.text(boot_id);
-            match handle {
-                Handle::Process { pid, start_ticks } => {
-                    sink.text("process");
-                    sink.number(u64::from(*pid));
-                    sink.number(*start_ticks);
-                }
-                Handle::Cgroup(path) => {
-                    sink.text("cgroup");
-                    sink.text(path);
-                }
-                Handle::Container(id) => {
-                    sink.text("container");
-                    sink.text(id);
-                }
-            }
-        });
+        self.optional(liveness.as_deref(), Sink::liveness);
         self.number(confirm_within.0);
         self.number(granted_at.0);
         self.number(changed_at.0);
@@ -350,6 +334,33 @@ impl Sink {
                 }
             }
         });
+        if self.level >= 4 {
+            self.optional(stop.as_deref(), |sink, Stop { cause, reason, by, at }| {
+                sink.text(cause.name());
+                sink.text(reason);
+                sink.caller(by);
+                sink.number(at.0);
+            });
+        }
+    }
+
+    fn liveness(&mut self, Liveness { boot_id, handle }: &Liveness) {
+        self.text(boot_id);
+        match handle {
+            Handle::Process { pid, start_ticks } => {
+                self.text("process");
+                self.number(u64::from(*pid));
+                self.number(*start_ticks);
+            }
+            Handle::Cgroup(path) => {
+                self.text("cgroup");
+                self.text(path);
+            }
+            Handle::Container(id) => {
+                self.text("container");
+                self.text(id);
+            }
+        }
     }
 
     fn release_reason(&mut self, why: &ReleaseReason) {
@@ -378,6 +389,8 @@ impl Sink {
             confirm_within,
             bound,
             labels,
+            program,
+            adopt,
         } = claim;
         self.text(name.as_str());
         self.text(uid.as_str());
@@ -435,5 +448,9 @@ impl Sink {
         self.optional(confirm_within.as_ref(), |sink, span| sink.number(span.0));
         self.number(u64::from(*bound));
         self.labels(labels);
+        if self.level >= 4 {
+            self.optional(program.as_deref(), Sink::text);
+            self.optional(adopt.as_deref(), Sink::liveness);
+        }
     }
 }

@@ -247,6 +247,14 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if !phase_agrees {
         return fail("its phase does not match its confirmation, lease and reason");
     }
+    if held.is_released() && held.phase != Phase::Lingering {
+        return fail("it was released, but does not linger");
+    }
+    if held.claim.feature_level() > state.feature_level
+        || (held.stop.is_some() && state.feature_level < 4)
+    {
+        return fail("it has a field of a higher feature level");
+    }
     if let Some(liveness) = &held.liveness {
         liveness.validate().map_err(|e| format!("allocation {name}: {e}"))?;
         if !held.confirmed {

@@ -15,6 +15,7 @@
 //! A holder may also fail to confirm an allocation in time, or let its lease expire. On a worker without an agent, the
 //! table then frees the ports and GPUs immediately. On a worker with an agent, the allocation becomes `Lingering` and
 //! keeps them, because the instance may still be running. The agent's reports then show whether it has ended.
+//! An allocation with GPUs or host memory also lingers after a release that does not show that its instance has ended.
 //!
 //! # Invariants
 //!

@@ -26,6 +26,8 @@ pub const SELECTOR_VALUES_MAX: usize = 32;
 pub const ADDRESS_MAX_BYTES: usize = 253;
 /// Longest reason for an action, in bytes.
 pub const REASON_MAX_BYTES: usize = 256;
+/// Longest name of a program in a claim, in bytes.
+pub const PROGRAM_MAX_BYTES: usize = 128;
 /// Most claims in one `Allocate` command.
 pub const CLAIMS_MAX: usize = 64;
 /// Most port requests in one claim.

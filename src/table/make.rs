@@ -136,6 +136,8 @@ pub fn claim(name: &str, worker_name: &str) -> Claim {
         confirm_within: None,
         bound: false,
         labels: Labels::new(),
+        program: None,
+        adopt: None,
     }
 }
 
@@ -162,6 +164,8 @@ pub trait Ask: Sized {
     fn memory_gib(self, gib: u64) -> Self;
     /// Puts the allocation on this lease.
     fn on(self, lease: LeaseId) -> Self;
+    /// Adopts process 7 of this boot.
+    fn adopts(self, boot: &str) -> Self;
     /// Requests this much memory on each of `n` GPUs.
     fn gpu_gib(self, n: u32, gib: u64) -> Self {
         self.gpus(GpuChoice::Count(n, GpuShare::MemoryBytes(gib * GIB)))
@@ -195,6 +199,11 @@ impl Ask for Claim {
 
     fn memory_gib(mut self, gib: u64) -> Self {
         self.memory_bytes = gib * GIB;
+        self
+    }
+
+    fn adopts(mut self, boot: &str) -> Self {
+        self.adopt = process(boot, 7).map(Into::into);
         self
     }
 
@@ -280,6 +289,21 @@ pub fn release_closed(name: &str, token: Token) -> Command {
 pub fn force(name: &str, reason: &str) -> Command {
     let authority = Authority::Operator { reason: reason.into() };
     Command::Release { name: instance(name), authority }
+}
+
+/// Releases an allocation as an operator who has seen its instance end.
+pub fn force_now(name: &str, reason: &str) -> Command {
+    let authority = Authority::OperatorSawEnded { reason: reason.into() };
+    Command::Release { name: instance(name), authority }
+}
+
+/// Releases an allocation whose instance may still run.
+pub fn release_may_run(name: &str, token: Token) -> Command {
+    Command::Release { name: instance(name), authority: Authority::HolderMayRun(token) }
+}
+
+pub fn stop(name: &str, token: Token, reason: &str) -> Command {
+    Command::Stop { name: instance(name), token, reason: reason.into() }
 }
 
 /// Reports that another process uses a port of an allocation.

@@ -42,8 +42,10 @@ pub enum Outcome {
     },
     Confirmed(Arc<Allocation>),
     Attached(Arc<Allocation>),
-    /// The holder failed to confirm the allocation or to keep its lease alive, and it became `Lingering`.
+    /// The allocation is `Lingering`: it is without a holder, and its instance may still run.
     Lingers(Arc<Allocation>),
+    /// The allocation with its stop mark; `None` if it no longer existed.
+    Stopping(Option<Arc<Allocation>>),
     /// The allocation that was freed; `None` if it no longer existed.
     Released(Option<Arc<Allocation>>),
     /// The allocation after the reported port was replaced.
@@ -77,12 +79,14 @@ impl Outcome {
             Outcome::Confirmed(allocation)
             | Outcome::Attached(allocation)
             | Outcome::Lingers(allocation)
+            | Outcome::Stopping(Some(allocation))
             | Outcome::Released(Some(allocation))
             | Outcome::Swapped(allocation)
             | Outcome::Reclaimed { allocation, .. } => std::slice::from_ref(allocation),
             Outcome::Worker(_)
             | Outcome::WorkerRemoved { .. }
             | Outcome::Released(None)
+            | Outcome::Stopping(None)
             | Outcome::Lease(_)
             | Outcome::LeaseEnded(_)
             | Outcome::CheckpointLogged
@@ -106,6 +110,8 @@ pub enum Event {
     Allocated(Arc<Allocation>),
     /// An allocation changed. Its `last_change` describes how.
     Changed(Arc<Allocation>),
+    /// The instance of an allocation was asked to end.
+    Stopping(Arc<Allocation>),
     Released {
         allocation: Arc<Allocation>,
         why: ReleaseReason,
@@ -131,6 +137,7 @@ impl Event {
         match self {
             Event::Allocated(allocation)
             | Event::Changed(allocation)
+            | Event::Stopping(allocation)
             | Event::Released { allocation, .. } => Some(allocation),
             Event::Worker(_)
             | Event::WorkerRemoved(_)

@@ -38,6 +38,7 @@ fn assert_shape(value: &Value, shape: &Value, at: &str) {
                 "number" => value.is_u64(),
                 "decimal" => value.is_number(),
                 "bool" => value.is_boolean(),
+                "object" => value.is_object(),
                 "map" => value.as_object().is_some_and(|map| map.values().all(Value::is_string)),
                 other => panic!("{other} is not a type"),
             };
@@ -62,6 +63,7 @@ fn allocation() -> Value {
         "token": "number", "version": "number", "phase": "string", "lease": "number?",
         "labels": "map", "reason": "string?", "liveness": "string?", "granted_at_ms": "number",
         "owner": "string?", "granted_by": "string?", "changed_at_ms": "number", "changed_by": "string?",
+        "program": "string?", "stop": "object?",
         "confirm_within_ms": "number", "swaps": "number", "memory_bytes": "number",
     })
 }

@@ -15,6 +15,7 @@ mod credentials;
 mod damage;
 mod discovery;
 mod durability;
+mod ending;
 mod exhaustion;
 mod field_failures;
 mod gpus;

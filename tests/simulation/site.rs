@@ -5,12 +5,13 @@
 //!   same trait as the Linux kernel.
 //! - [`Supervisor`] does what `portwarden run` does: it allocates ports, checks that they are free, starts an
 //!   instance, confirms it, renews the lease, stops the instance, and releases. Some instances die
-//!   unnoticed, and some outlive their supervisor.
+//!   unnoticed, and some outlive their supervisor. Some are stopped or released while they run, and some run
+//!   before their allocation, which adopts them.
 //! - On a machine without an agent, only the lease protects the ports. There the supervisor stops an
 //!   instance as soon as its lease may have expired.
 //!
-//! The rule: after the confirmation of an instance is acknowledged, its ports belong to it until its
-//! process has ended. If another allocation gets one of these ports meanwhile, the run fails.
+//! The rule: after the confirmation of an instance is acknowledged, its ports and its GPU belong to it until
+//! its process has ended. If another allocation gets one of them meanwhile, the run fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -34,6 +35,8 @@ use crate::world::HostId;
 /// The port range of each site: the first port and the number of ports.
 const FIRST_PORT: u32 = 41_000;
 const PORTS: u32 = 24;
+/// The number of GPUs of a site with an agent. They have no driver.
+const GPUS: u32 = 2;
 /// Start of the message with which an agent exits if the table has another boot id for its worker. This can
 /// happen when a request arrives late after a reboot. The simulation then restarts the agent.
 pub const WORKER_TAKEN: &str = "another agent has taken over worker";
@@ -59,10 +62,12 @@ impl Site {
     /// The specification with which the site is registered.
     pub fn spec(&self) -> v1::WorkerSpec {
         let last = FIRST_PORT + PORTS - 1;
+        let gpu = |index| v1::GpuSpec { index, memory_bytes: 1 << 30, ..Default::default() };
         v1::WorkerSpec {
             // The table refuses workers that share an address and ports.
             address: format!("{}.example", self.worker),
             ranges: vec![v1::PortRange { name: "service".into(), first: FIRST_PORT, last }],
+            gpus: (0..GPUS).filter(|_| self.agent.is_some()).map(gpu).collect(),
             identity: self.agent.map(|_| self.kernel.own_identity()),
             ..Default::default()
         }
@@ -92,6 +97,8 @@ struct Machine {
 struct Running {
     start_ticks: u64,
     ports: Vec<u16>,
+    /// The index of the GPU that it has for itself.
+    gpu: Option<u32>,
     /// The name and token of its allocation; `None` for an unrelated process.
     of: Option<(String, u64)>,
     /// The confirmation of the instance was acknowledged, so its ports belong to it.
@@ -156,6 +163,18 @@ impl Kernel {
     fn in_use(&self, held: &v1::Allocation) -> Option<u32> {
         let mut machine = self.machine();
         let own = (held.name.as_str(), held.token);
+        let shares_gpu = |user: &&Running| {
+            user.confirmed && held.gpus.iter().any(|gpu| user.gpu == Some(gpu.index))
+        };
+        if let Some((name, token)) =
+            machine.processes.values().find(shares_gpu).and_then(|user| user.of.clone())
+        {
+            machine.violation = Some(format!(
+                "given twice: {} (token {}) got a GPU of {}, but the confirmed instance {name} \
+                 (token {token}) runs on it",
+                held.name, held.token, machine.worker
+            ));
+        }
         for port in &held.ports {
             let Some(user) = machine.user(port.number as u16) else { continue };
             if user.of.as_ref().is_some_and(|(name, token)| (name.as_str(), *token) == own) {
@@ -196,7 +215,9 @@ impl Kernel {
         let pid = machine.next_pid;
         let start_ticks = machine.now.as_millis() as u64 / 10;
         let ends = lives.map(|lives| machine.now + lives);
-        machine.processes.insert(pid, Running { start_ticks, ports, of, confirmed: false, ends });
+        machine
+            .processes
+            .insert(pid, Running { start_ticks, ports, gpu: None, of, confirmed: false, ends });
         pid
     }
 
@@ -208,13 +229,14 @@ impl Kernel {
         Some(v1::Liveness { boot_id, handle: Some(handle) })
     }
 
-    /// Marks an instance as confirmed, and records its sockets.
-    fn confirmed(&self, pid: u32) {
+    /// Marks a process as the confirmed instance of an allocation, and records its sockets.
+    fn confirmed(&self, pid: u32, held: &v1::Allocation) {
         let mut machine = self.machine();
         let Machine { processes, recorder, worker, .. } = &mut *machine;
         let Some(process) = processes.get_mut(&pid) else { return };
-        process.confirmed = true;
-        let Some((name, token)) = process.of.clone() else { return };
+        let (name, token) = (held.name.clone(), held.token);
+        (process.confirmed, process.of) = (true, Some((name.clone(), token)));
+        process.gpu = held.gpus.first().map(|gpu| gpu.index);
         for port in &process.ports {
             let (name, worker, port) = (name.clone(), worker.clone(), u32::from(*port));
             recorder.put(|at| Record::Listens { at, name, token, worker, port });
@@ -365,7 +387,10 @@ impl Supervisor {
     pub async fn work(mut self) {
         loop {
             self.rounds += 1;
-            self.instance().await;
+            match self.has_agent && self.rng.random_bool(0.1) {
+                true => self.adopted_instance().await,
+                false => self.instance().await,
+            }
             self.pause(50, 600).await;
         }
     }
@@ -405,14 +430,17 @@ impl Supervisor {
         Some(holding)
     }
 
-    /// A claim for one or two ports on this site.
+    /// A claim for one or two ports on this site, and sometimes a GPU.
     fn claim(&mut self, lease: u64) -> v1::Claim {
         let ports = match self.rng.random_range(0..5) {
             0 => v1::port_request::Ports::Contiguous(2),
             1 => v1::port_request::Ports::Count(2),
             _ => v1::port_request::Ports::Count(1),
         };
+        let share = Some(v1::gpu_request::Share::Exclusive(true));
+        let gpus = v1::GpuRequest { count: 1, share, ..Default::default() };
         v1::Claim {
+            gpus: (self.has_agent && self.rng.random_bool(0.3)).then_some(gpus),
             name: format!("s{}-{}", self.me, self.rounds),
             uid: format!("{:016x}", self.rng.random::<u64>()),
             placement: Some(v1::claim::Placement::Worker(self.worker.clone())),
@@ -443,11 +471,34 @@ impl Supervisor {
         let Some(held) = granted.allocations.into_iter().next() else { return };
         let Some((held, pid)) = self.start(held).await else { return };
         if self.confirm(&held, pid, 0, 8).await && self.is_safe(holding.as_ref()) {
-            self.kernel.confirmed(pid);
+            self.kernel.confirmed(pid, &held);
             self.supervise(&held, pid, holding).await;
         } else {
             self.kernel.end(pid);
             self.release(&held).await;
+        }
+    }
+
+    /// The life of an instance that starts on a random port without an allocation, and is adopted later. The agent may
+    /// have quarantined the port by then.
+    async fn adopted_instance(&mut self) {
+        let port = FIRST_PORT + self.rng.random_range(0..PORTS);
+        if self.kernel.machine().user(port as u16).is_some() {
+            return;
+        }
+        let pid = self.kernel.start(vec![port as u16], None, None);
+        self.pause(10, 2_000).await;
+        let Some(handle) = self.kernel.liveness(pid) else { return };
+        let ports = Some(v1::port_request::Ports::Specific(port));
+        let ports = vec![v1::PortRequest { ports, ..Default::default() }];
+        let claim = v1::Claim { ports, gpus: None, adopt: Some(handle), ..self.claim(0) };
+        let request = v1::AllocateRequest { claims: vec![claim], dry_run: false };
+        match self.call_until_answered(Request::Allocate(request), 4).await {
+            Some(Ok(Response::Allocate(granted))) => {
+                self.kernel.confirmed(pid, &granted.allocations[0]);
+                self.supervise(&granted.allocations[0], pid, None).await;
+            }
+            _ => self.kernel.end(pid),
         }
     }
 
@@ -523,6 +574,22 @@ impl Supervisor {
                 let lives = Duration::from_millis(self.rng.random_range(1_000..9_000));
                 self.kernel.ends_in(pid, lives);
             }
+            // A user asks the instance to stop.
+            2 => {
+                let (name, token) = (held.name.clone(), held.token);
+                let stop = v1::StopRequest { name, token, reason: "a user".into() };
+                self.call_until_answered(Request::Stop(stop), 3).await;
+                self.pause(10, 1_000).await;
+                self.kernel.end(pid);
+                self.release(held).await;
+            }
+            // A user releases the allocation, and the process continues for a while.
+            3..=6 if !held.gpus.is_empty() => {
+                let lives = Duration::from_millis(self.rng.random_range(1_000..6_000));
+                self.kernel.ends_in(pid, lives);
+                let request = v1::ReleaseRequest { may_run: true, ..release_request(held) };
+                self.call_until_answered(Request::Release(request), 3).await;
+            }
             _ => {
                 self.kernel.end(pid);
                 self.release(held).await;
@@ -540,11 +607,13 @@ impl Supervisor {
     }
 
     async fn release(&mut self, held: &v1::Allocation) {
-        let authority = Some(v1::release_request::Authority::Token(held.token));
-        let request =
-            v1::ReleaseRequest { name: held.name.clone(), authority, ..Default::default() };
-        self.call_until_answered(Request::Release(request), 3).await;
+        self.call_until_answered(Request::Release(release_request(held)), 3).await;
     }
+}
+
+fn release_request(held: &v1::Allocation) -> v1::ReleaseRequest {
+    let authority = Some(v1::release_request::Authority::Token(held.token));
+    v1::ReleaseRequest { name: held.name.clone(), authority, ..Default::default() }
 }
 
 /// Unrelated processes take random ports of the range every few seconds.

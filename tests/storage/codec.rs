@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use portwarden_storage::SnapshotStore;
 use portwarden_storage::codec::*;
 use portwarden_table::{
-    Claim, Command, FEATURE_LEVEL, Millis, Placement, Ports, Sizing, State, digest,
+    Claim, Command, FEATURE_LEVEL, Millis, Placement, Ports, Sizing, State, Token, digest, make,
 };
 use proptest::prelude::*;
 
@@ -25,7 +25,12 @@ use crate::samples;
 /// released level never change.
 fn later_commands() -> Vec<(Command, &'static str)> {
     let sizing = Sizing { voters: 5, replace_after: Millis(0) };
-    vec![(Command::SetSizing { sizing, initial: false }, "450301fd0068e5cf8b010000011705000000")]
+    vec![
+        (Command::SetSizing { sizing, initial: false }, "450301fd0068e5cf8b010000011705000000"),
+        (make::stop("a", Token(7), "r"), "450401fd0068e5cf8b0100000118016107017200"),
+        (make::release_may_run("a", Token(7)), "450401fd0068e5cf8b01000001080161030700"),
+        (make::force_now("a", "r"), "450401fd0068e5cf8b0100000108016104017200"),
+    ]
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -182,6 +187,26 @@ fn values_of_feature_level_3_match_the_fixtures() {
     assert_eq!(written, read_fixtures("level-3.txt"));
     assert_eq!(decode_payload(&encode_payload(&set)), Ok(set));
     assert_eq!(decode(&[records]), Ok(state));
+}
+
+#[test]
+fn adoptions_and_stop_marks_are_stored() {
+    use make::Ask as _;
+    let spec = make::spec(&[("s", 1, 9)], &[8]);
+    let spec = make::with(spec, |spec| spec.identity = Some(make::booted("b")));
+    let adopted = make::claim("a", "w").specific(1).adopts("b");
+    let commands = [
+        make::register("w", spec),
+        make::allocate(&[Claim { program: Some("vllm".into()), ..adopted }]),
+        make::stop("a", Token(2), "enough"),
+        make::allocate(&[make::claim("b", "w").gpus_alone(1)]),
+        make::force("b", "stuck"),
+    ];
+    let entry = batch(&commands);
+    assert_eq!(decode_payload(&encode_payload(&entry)), Ok(entry));
+    let state = samples::state_at_level(4, &commands);
+    assert_eq!(state.allocations_after(None).filter(|held| held.stop.is_some()).count(), 2);
+    assert_eq!(decode(&blocks(&state)), Ok(state));
 }
 
 #[test]

@@ -76,6 +76,8 @@ pub fn claim(name: &str, on: Placement, ports: Ports, gpus: Option<GpuRequest>) 
         lease: None,
         confirm_within: None,
         bound: false,
+        program: None,
+        adopt: None,
         labels: [(LabelKey::parse("app").unwrap(), LabelValue::parse("llm").unwrap())].into(),
     }
 }

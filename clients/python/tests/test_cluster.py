@@ -142,6 +142,31 @@ def test_lost_lease_is_noticed(cluster: Cluster) -> None:
         assert held.lost.wait(TTL)
 
 
+def test_holder_sees_a_stop(cluster: Cluster) -> None:
+    with Client(cluster.endpoints) as pw, pw.hold(claim("stopped")) as held:
+        assert not held.stopping.is_set()
+        pw.stop(held.allocation, "enough")
+        assert held.stopping.wait(60)
+        stop = held.confirm().stop
+        assert stop and (stop.cause, stop.reason) == ("REQUESTED", "enough")
+
+    async def in_asyncio() -> None:
+        async with AsyncClient(cluster.endpoints) as pw, pw.hold(claim("stopped")) as held:
+            both = asyncio.gather(held.stopping.wait(), pw.stop(held.allocation))
+            await asyncio.wait_for(both, 60)
+
+    asyncio.run(in_asyncio())
+
+
+def test_running_process_is_adopted(cluster: Cluster) -> None:
+    ports = [Ports(number=40199)]
+    adopts = Claim("old", ports, worker="gpu1", program="pytest", adopt=os.getpid())
+    with Client(cluster.endpoints) as pw:
+        allocation = pw.allocate(adopts)
+        assert (allocation.phase, allocation.program) == ("BOUND", "pytest")
+        pw.release(allocation)
+
+
 def test_code_of_the_readme(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

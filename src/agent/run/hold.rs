@@ -5,8 +5,7 @@
 //!
 //! - `Keep`, for a worker with an agent: the allocation lingers, and the cluster does not reuse its ports while the
 //!   agent sees the program. So the program continues. As soon as the cluster responds, `run` grants a new lease and
-//!   confirms the allocation again with its token. The program must stop only if the cluster reports that the
-//!   allocation no longer exists or belongs to another instance.
+//!   confirms the allocation again with its token. [`Monitor`] decides whether the program must stop.
 //! - `Stop`, for a worker without an agent: the cluster reuses the ports as soon as the lease expires, so the program
 //!   must have ended before. It receives SIGTERM when a third of the TTL is left, and SIGKILL when a tenth is left.
 //!   Both times count from the moment at which the last successful keepalive was sent.
@@ -14,15 +13,17 @@
 //! A worker without an agent has a second deadline: the cluster also reuses the ports of a start that is not
 //! confirmed in time. The program is stopped before that deadline, too, which counts from the request for the ports.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Holding, Keeper, LeaseStatus};
 use portwarden_proto::v1;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::{debug, info, warn};
 
+use super::monitor::{Monitor, stop_reason};
 use super::ports::{port_numbers, probe_ports};
 use crate::warning::RepeatedWarning;
 
@@ -57,6 +58,8 @@ pub enum StopReason {
     LeaseEnds,
     /// The allocation was released or changed, or belongs to another instance; the text has the details.
     Gone(String),
+    /// A caller has asked the program to end; the text has the details.
+    Requested(String),
 }
 
 /// An allocation, the lease that it is on, and the deadlines that follow from both.
@@ -70,6 +73,8 @@ pub struct Hold {
     requested_at: Duration,
     /// The allocation as the cluster last returned it.
     pub held: v1::Allocation,
+    /// [`Monitor`] signals that the cluster was restored from a backup, which may lack the confirmation.
+    restored: Arc<Notify>,
 }
 
 impl Hold {
@@ -81,7 +86,7 @@ impl Hold {
         requested_at: Duration,
         held: v1::Allocation,
     ) -> Self {
-        Hold { client, keeper, lease, on_lease_lost, requested_at, held }
+        Hold { client, keeper, lease, on_lease_lost, requested_at, held, restored: Arc::default() }
     }
 
     /// Restarts the time for the confirmation, because other ports are requested now.
@@ -140,12 +145,11 @@ impl Hold {
             while self.is_ending() && self.lease.status() != LeaseStatus::Gone {
                 self.lease.changed().await;
             }
-            check_allocation(&self.client, &self.held).await
+            self.refresh().await
         };
         match timeout(RESUME_TIMEOUT, check).await {
             _ if self.is_ending() => Err(StopReason::LeaseEnds),
-            Ok(Err(CheckError::Lost(why))) => Err(StopReason::Gone(why)),
-            _ => Ok(()),
+            checked => checked.unwrap_or(Ok(())),
         }
     }
 
@@ -184,7 +188,7 @@ impl Hold {
             };
             match error.code() {
                 Some(Code::FailedPrecondition | Code::NotFound) => {
-                    self.handle_refusal(&error).await?;
+                    self.refresh().await?;
                 }
                 _ => confirm_failure.warn(&format!("cannot confirm the allocation yet: {error}")),
             }
@@ -208,15 +212,16 @@ impl Hold {
         Ok(())
     }
 
-    /// Handles a refused confirmation. If the allocation still exists with the same uid and ports, only its version
-    /// or its lease has changed, and the caller tries again. Otherwise the program must stop.
-    async fn handle_refusal(&mut self, refused: &ClientError) -> Result<(), StopReason> {
-        match check_allocation(&self.client, &self.held).await {
-            Ok(found) => self.held = found,
-            Err(CheckError::Lost(lost)) => {
-                return Err(StopReason::Gone(format!("{refused}; {lost}")));
-            }
-            Err(CheckError::Unknown(error)) => debug!(%error, "cannot look up the allocation yet"),
+    /// Reads the allocation again, because its token, its version or its lease may have changed. If it is missing,
+    /// [`Monitor`] adopts the program or stops it.
+    async fn refresh(&mut self) -> Result<(), StopReason> {
+        match find_by_uid(&self.client, &self.held.name, &self.held.uid).await {
+            Ok(Some(found)) => match stop_reason(&self.held, &found) {
+                Some(reason) => return Err(reason),
+                None => self.held = found,
+            },
+            Ok(None) => debug!("another instance has the name"),
+            Err(error) => debug!(%error, "cannot look up the allocation yet"),
         }
         Ok(())
     }
@@ -228,16 +233,20 @@ impl Hold {
             return StopReason::LeaseEnds;
         }
         loop {
-            match self.lease.changed().await {
-                LeaseStatus::Held { .. } => continue,
-                LeaseStatus::Unproven => {
-                    let lease = self.lease.id();
-                    warn!(lease, "the lease was not renewed in time; the program continues");
-                    continue;
-                }
-                LeaseStatus::Gone => {}
+            tokio::select! {
+                status = self.lease.changed() => match status {
+                    LeaseStatus::Held { .. } => continue,
+                    LeaseStatus::Unproven => {
+                        let lease = self.lease.id();
+                        warn!(lease, "the lease was not renewed in time; the program continues");
+                        continue;
+                    }
+                    LeaseStatus::Gone => {
+                        warn!(lease = self.lease.id(), "the lease has ended; requesting a new one");
+                    }
+                },
+                () = self.restored.notified() => {}
             }
-            warn!(lease = self.lease.id(), "the lease has ended; requesting a new one");
             if let Err(lost) = self.confirm(liveness.clone()).await {
                 return lost;
             }
@@ -245,23 +254,10 @@ impl Hold {
         }
     }
 
-    /// Resolves when the allocation no longer exists under its uid, or has other ports than the program was given.
-    /// This can happen while the lease is valid, for example after an operator's forced release. The check runs three
-    /// times per TTL, as often as the lease is renewed.
+    /// Resolves when the program must stop although the lease is valid, for example after `portwarden stop`.
     pub fn wait_until_lost(&self) -> impl Future<Output = StopReason> + use<> {
-        let (client, every, held) = (self.client.clone(), self.lease.ttl() / 3, self.held.clone());
-        async move {
-            loop {
-                sleep(every).await;
-                match check_allocation(&client, &held).await {
-                    Ok(_) => {}
-                    Err(CheckError::Lost(lost)) => return StopReason::Gone(lost),
-                    Err(CheckError::Unknown(error)) => {
-                        debug!(%error, "cannot look up the allocation");
-                    }
-                }
-            }
-        }
+        let (client, held) = (self.client.clone(), self.held.clone());
+        Monitor::new(client, held, self.restored.clone()).run(self.lease.ttl() / 3)
     }
 
     /// Releases the allocation and its lease. The caller ensures that the program has ended.
@@ -306,34 +302,6 @@ pub async fn revoke(client: &Client, lease: &Holding) {
     if let Err(error) = client.lease_revoke(lease.id()).await {
         debug!(%error, "cannot revoke the lease; it will expire");
     }
-}
-
-/// The reason for which [`check_allocation`] returns no allocation.
-enum CheckError {
-    /// The program must not use the allocation any more; the text says why.
-    Lost(String),
-    /// The lookup failed, so the allocation may still exist.
-    Unknown(ClientError),
-}
-
-/// Returns the current state of the allocation. Its ports must be those that the program was started with; a
-/// confirmation of other ports would make clients connect to the wrong ones.
-async fn check_allocation(
-    client: &Client,
-    held: &v1::Allocation,
-) -> Result<v1::Allocation, CheckError> {
-    let name = &held.name;
-    Err(match find_by_uid(client, name, &held.uid).await {
-        Ok(Some(found)) if found.ports == held.ports => return Ok(found),
-        Ok(Some(found)) => {
-            let [had, has] = [held, &found].map(|of| port_numbers(of).into_iter().join(", "));
-            let why = format!("{name} now has ports {has}, and its program was given ports {had}");
-            CheckError::Lost(why)
-        }
-        Ok(None) => CheckError::Lost(format!("{name} now belongs to another instance")),
-        Err(error) if error.code() == Some(Code::NotFound) => CheckError::Lost(error.to_string()),
-        Err(error) => CheckError::Unknown(error),
-    })
 }
 
 /// Looks up the allocation with this name; `None` if it has another uid, and so belongs to another instance. The

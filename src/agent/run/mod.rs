@@ -25,6 +25,7 @@
 
 mod container;
 mod hold;
+mod monitor;
 mod ports;
 mod predecessor;
 mod program;
@@ -119,6 +120,9 @@ pub enum RunError {
         "the program was stopped because the cluster has reclaimed its allocation or its ports: {0}"
     )]
     Gone(String),
+    /// A caller has asked the program to end, with `portwarden stop`.
+    #[error("{0}")]
+    Requested(String),
     #[error("cannot use this host: {0}")]
     Host(#[from] io::Error),
     /// A signal arrived while the program did not run.
@@ -131,6 +135,7 @@ impl From<StopReason> for RunError {
         match lost {
             StopReason::LeaseEnds => RunError::LeaseEnds,
             StopReason::Gone(why) => RunError::Gone(why),
+            StopReason::Requested(why) => RunError::Requested(why),
         }
     }
 }

@@ -216,6 +216,8 @@ mod tests {
             lease: None,
             confirm_within: None,
             bound: true,
+            program: None,
+            adopt: None,
             labels: Labels::new(),
         };
         done(state, Command::allocate([claim], Millis(600_000)));

@@ -244,7 +244,10 @@ impl TimerQueue {
             }
             Event::LeaseGranted(lease) => self.start_lease(lease),
             Event::LeaseEnded { lease, .. } => self.stop(&Key::Lease(lease.id)),
-            Event::FeatureLevel(_) | Event::AccessToken { .. } | Event::Sizing(_) => {}
+            Event::Stopping(_)
+            | Event::FeatureLevel(_)
+            | Event::AccessToken { .. }
+            | Event::Sizing(_) => {}
             Event::Worker(worker) => {
                 self.mark_seen(&worker.name);
                 self.track_worker(worker);

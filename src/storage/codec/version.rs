@@ -28,7 +28,6 @@ pub fn with_version<T>(version: u8, code: impl FnOnce() -> T) -> T {
 /// Values of older versions have no bytes for the field, and decode to its default. So they can hold only the default:
 /// for any other content, encoding fails, and the caller retries with the next version.
 #[derive(Debug, PartialEq)]
-#[allow(dead_code, reason = "no feature level has added a field yet")]
 pub struct Since<const LEVEL: u8, T>(pub T);
 
 impl<const LEVEL: u8, T: Encode + Default + PartialEq> Encode for Since<LEVEL, T> {

@@ -28,8 +28,18 @@ impl Change<'_> {
         within: Millis,
         known: Revision,
     ) -> Result<Outcome, Refusal> {
+        let adoption = claims.first().filter(|claim| claim.adopt.is_some());
+        if adoption.is_some() {
+            // A running instance may be older than the fence, for example after a restore. The check comes first, so
+            // that a holder can tell an allocation that has ended from one that the table never had.
+            self.check_uids(claims, Revision(0))?;
+        }
         if let Some(repeated) = self.find_repeated(claims)? {
             return Ok(Outcome::Allocated { allocations: repeated, repeated: true });
+        }
+        if let Some(claim) = adoption {
+            let allocations = vec![self.adopt(claim, within)?];
+            return Ok(Outcome::Allocated { allocations, repeated: false });
         }
         // The index is derived, so its update is no change of the table.
         if claims.iter().any(|claim| has_selector(claim)) {
@@ -134,13 +144,14 @@ impl Change<'_> {
         }
     }
 
-    fn create_allocation(
+    pub(super) fn create_allocation(
         &mut self,
         claim: &Arc<Claim>,
         grant: Grant,
         within: Millis,
     ) -> Arc<Allocation> {
         let Grant { worker, ports, gpus } = grant;
+        let confirmed = claim.bound || claim.adopt.is_some();
         let allocation = self.state.put_allocation(Allocation {
             claim: claim.clone(),
             worker,
@@ -148,11 +159,11 @@ impl Change<'_> {
             gpus: gpus.into(),
             token: Token(self.revision.0),
             version: self.revision,
-            phase: if claim.bound { Phase::Bound } else { Phase::Reserved },
-            confirmed: claim.bound,
+            phase: if confirmed { Phase::Bound } else { Phase::Reserved },
+            confirmed,
             reason: None,
             lease: claim.lease,
-            liveness: None,
+            liveness: claim.adopt.clone(),
             confirm_within: claim.confirm_within.unwrap_or(within),
             granted_at: self.at,
             changed_at: self.at,
@@ -160,6 +171,7 @@ impl Change<'_> {
             changed_by: self.by(),
             swaps: 0,
             last_change: None,
+            stop: None,
         });
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));
@@ -226,6 +238,9 @@ pub(crate) fn check_claims(claims: &[Arc<Claim>], confirm_within: Millis) -> Res
     let mut ports: u32 = 0;
     for (i, claim) in claims.iter().enumerate() {
         claim.validate().map_err(|e| e.within(format!("claims[{i}]")))?;
+        if claim.adopt.is_some() && claims.len() > 1 {
+            return Err(Invalid::new("claims", claims.len(), "1 if a claim adopts"));
+        }
         if !names.insert(&claim.name) {
             let limit = "unique in the request";
             return Err(Invalid::new(format!("claims[{i}].name"), &claim.name, limit));

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::change::Change;
-use super::release::free_port;
+use super::release::{check_not_released, free_port};
 use crate::allocation::{
     Allocation, Cause, ChangeKind, HeldPort, LastChange, Liveness, Phase, ReleaseReason,
 };
@@ -30,6 +30,7 @@ impl Change<'_> {
         lease: Option<LeaseId>,
     ) -> Result<Outcome, Refusal> {
         let held = self.allocation_with_token(name, token)?;
+        check_not_released(&held)?;
         let changes_nothing = held.phase == Phase::Bound
             && (liveness.is_none() || liveness == held.liveness.as_deref())
             && (lease.is_none() || lease == held.lease);
@@ -66,6 +67,7 @@ impl Change<'_> {
         lease: Option<LeaseId>,
     ) -> Result<Outcome, Refusal> {
         let held = self.allocation_with_token(name, token)?;
+        check_not_released(&held)?;
         if held.phase == Phase::Lingering {
             let reason = held.reason.as_deref().unwrap_or_default().into();
             return Err(Refusal::Lingers { name: name.clone(), reason });
@@ -93,6 +95,7 @@ impl Change<'_> {
         port: Port,
     ) -> Result<Outcome, Refusal> {
         let held = self.allocation_with_token(name, token)?;
+        check_not_released(&held)?;
         let number = port.get();
         let swapped = ChangeKind::Swapped { port: number };
         let last_from = held.last_change.as_ref().map_or(Revision(0), |last| last.from);

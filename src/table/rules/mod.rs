@@ -7,6 +7,7 @@
 //! allocation keeps its claim and its last change, and the methods compare the command with them.
 
 pub(crate) mod access;
+mod adopt;
 pub(crate) mod allocate;
 pub(crate) mod allocations;
 pub(crate) mod change;

@@ -1,4 +1,5 @@
-//! Rules for the end of an allocation: its holder or an operator releases it, or the leader reclaims it.
+//! Rules for the end of an allocation: a caller asks its instance to stop, its holder or an operator releases it, or
+//! the leader reclaims it.
 
 use std::sync::Arc;
 
@@ -6,7 +7,7 @@ use portwarden_planted::{self as planted, Bug};
 
 use super::change::{Change, check_token};
 use crate::allocation::{
-    Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Tombstone,
+    Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
 };
 use crate::name::{InstanceName, Revision, Token};
 use crate::outcome::{Event, Outcome};
@@ -14,6 +15,9 @@ use crate::refusal::Refusal;
 use crate::worker::{Identity, Worker, WorkerPhase};
 
 /// The authority for a release.
+///
+/// A GPU must not get a new holder while the last one still runs. So after `Operator` and `HolderMayRun`, an
+/// allocation with GPUs or host memory lingers until the worker's agent has seen its instance end (decision 22).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Authority {
     /// The holder reports that the instance has ended.
@@ -23,6 +27,24 @@ pub enum Authority {
     /// The holder reports that the instance has ended and that its ports are closed. The ports are free immediately,
     /// without a check by the agent.
     HolderSawClosed(Token),
+    /// A caller with the token gives the allocation up, although the instance may still run.
+    HolderMayRun(Token),
+    /// An operator overrides the holder, and reports that the instance has ended.
+    OperatorSawEnded { reason: String },
+}
+
+impl Authority {
+    /// Whether the release overrides the holder, and so needs no token.
+    pub fn is_forced(&self) -> bool {
+        matches!(self, Authority::Operator { .. } | Authority::OperatorSawEnded { .. })
+    }
+
+    pub(crate) fn feature_level(&self) -> u32 {
+        match self {
+            Authority::Holder(_) | Authority::Operator { .. } | Authority::HolderSawClosed(_) => 2,
+            Authority::HolderMayRun(_) | Authority::OperatorSawEnded { .. } => 4,
+        }
+    }
 }
 
 /// The reason why the leader takes an allocation back.
@@ -37,6 +59,31 @@ pub enum ReclaimReason {
 }
 
 impl Change<'_> {
+    /// Asks the instance of an allocation to end. This succeeds even if the allocation no longer exists.
+    pub(crate) fn stop(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        reason: &str,
+    ) -> Result<Outcome, Refusal> {
+        let Some(held) = self.state.allocation(name) else { return Ok(Outcome::Stopping(None)) };
+        check_token(held, token)?;
+        let Some(marked) = self.marked(held, StopCause::Requested, reason) else {
+            return Ok(Outcome::Stopping(Some(held.clone())));
+        };
+        let marked = self.state.put_allocation(marked);
+        self.events.push(Event::Stopping(marked.clone()));
+        Ok(Outcome::Stopping(Some(marked)))
+    }
+
+    /// Returns a copy of the allocation with a new stop mark; `None` if it keeps the one that it has.
+    fn marked(&self, held: &Allocation, cause: StopCause, reason: &str) -> Option<Allocation> {
+        held.stop.as_ref().is_none_or(|stop| stop.cause < cause).then(|| {
+            let stop = Stop { cause, reason: reason.into(), by: self.by(), at: self.at };
+            Allocation { stop: Some(Arc::new(stop)), ..held.clone() }
+        })
+    }
+
     /// Releases an allocation for its holder or an operator. This succeeds even if the allocation no longer exists.
     pub(crate) fn release(
         &mut self,
@@ -47,15 +94,41 @@ impl Change<'_> {
             return Ok(Outcome::Released(None));
         };
         let why = match authority {
-            Authority::Holder(token) | Authority::HolderSawClosed(token) => {
+            Authority::Holder(token)
+            | Authority::HolderSawClosed(token)
+            | Authority::HolderMayRun(token) => {
                 let token = if planted::is(Bug::ReleaseIgnoresToken) { &held.token } else { token };
                 check_token(&held, *token)?;
                 ReleaseReason::ByHolder
             }
-            Authority::Operator { reason } => ReleaseReason::Forced { reason: reason.clone() },
+            Authority::Operator { reason } | Authority::OperatorSawEnded { reason } => {
+                ReleaseReason::Forced { reason: reason.clone() }
+            }
         };
-        self.free(&held, why, matches!(authority, Authority::HolderSawClosed(_)));
-        Ok(Outcome::Released(Some(held)))
+        let (cause, reason) = match authority {
+            Authority::HolderMayRun(_) if self.needs_evidence(&held)? => (StopCause::Released, ""),
+            Authority::Operator { reason } if self.needs_evidence(&held)? => {
+                (StopCause::Forced, reason.as_str())
+            }
+            _ => {
+                self.free(&held, why, matches!(authority, Authority::HolderSawClosed(_)));
+                return Ok(Outcome::Released(Some(held)));
+            }
+        };
+        let Some(marked) = self.marked(&held, cause, reason) else {
+            return Ok(Outcome::Lingers(held));
+        };
+        let reason = "released while its instance may still run".into();
+        self.linger_or_free(&Arc::new(marked), Cause::Released, reason)
+    }
+
+    /// Whether the allocation must outlast its release if the instance may still run. Ports do not need that, because
+    /// they are closing until the agent has seen them closed.
+    fn needs_evidence(&self, held: &Allocation) -> Result<bool, Refusal> {
+        Ok(self.state.feature_level >= 4
+            && (!held.gpus.is_empty() || held.claim.memory_bytes > 0)
+            && self.worker(&held.worker)?.has_agent()
+            && !planted::is(Bug::ReleaseFreesBusyGpu))
     }
 
     /// Takes an allocation back at the request of the leader.
@@ -174,19 +247,39 @@ impl Change<'_> {
         });
         self.state.drop_allocation(held.name());
         self.state.fence.record(name, &held.claim.uid, self.revision);
-        if why != ReleaseReason::ByHolder {
+        // A forced release stays on record, whatever has ended the allocation after it.
+        let (recorded, by) = match held.stop.as_deref() {
+            Some(Stop { cause: StopCause::Forced, reason, by, .. }) => {
+                (ReleaseReason::Forced { reason: reason.clone() }, by.clone())
+            }
+            _ => (why.clone(), self.by()),
+        };
+        if recorded != ReleaseReason::ByHolder {
             let tombstone = Tombstone {
                 revision: self.revision,
                 at: self.at,
                 worker: held.worker.clone(),
                 token: held.token,
-                why: why.clone(),
-                by: self.by(),
+                why: recorded,
+                by,
             };
             self.state.add_tombstone(held.name().clone(), tombstone);
         }
         self.events.push(Event::Released { allocation: held.clone(), why });
     }
+}
+
+/// Refuses a holder's change of an allocation that was released. For the holder, it has ended with the release.
+pub(super) fn check_not_released(held: &Allocation) -> Result<(), Refusal> {
+    let Some(Stop { cause, reason, by, at }) = held.stop.as_deref() else { return Ok(()) };
+    let why = match cause {
+        StopCause::Requested => return Ok(()),
+        StopCause::Released => ReleaseReason::ByHolder,
+        StopCause::Forced => ReleaseReason::Forced { reason: reason.clone() },
+    };
+    let (revision, worker, token) = (held.version, held.worker.clone(), held.token);
+    let departed = Tombstone { revision, at: *at, worker, token, why, by: by.clone() };
+    Err(Refusal::NoAllocation { name: held.name().clone(), departed: Some(departed) })
 }
 
 /// Frees a port if the allocation still holds it. It may have lost the port to a quarantine. With `closing`,

@@ -123,6 +123,9 @@ fn user_changes_only_its_own_allocations() {
             report(name, token, 0, port),
             release(name, token),
             force(name, ""),
+            force_now(name, ""),
+            release_may_run(name, token),
+            stop(name, token, ""),
         ] {
             let text = t.denied(&bob, command);
             assert_eq!(text, format!("unix:bob cannot change {name}, which belongs to {owner}"));
@@ -130,6 +133,8 @@ fn user_changes_only_its_own_allocations() {
         // Everybody can read the uid, so a copy of the request must not count as a retry.
         let copy = t.apply_as(&bob, request(name));
         assert!(matches!(copy, Err(Refusal::NameTaken { difference: "owner", .. })), "{copy:?}");
+        let adoption = allocate(&[claim("of-bob", "w").specific(port).adopts("b")]);
+        assert!(matches!(t.apply_as(&bob, adoption), Err(Refusal::NothingFits { .. })));
         t.ok_as(&root, confirm(name, token, 0));
     }
     t.ok_as(&alice, request("of-alice"));

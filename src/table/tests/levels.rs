@@ -46,3 +46,11 @@ fn raised_feature_level_is_a_change_with_an_event() {
         assert_eq!((applied.outcome, events, &state), (outcome, Events::new(), &before));
     }
 }
+
+#[test]
+fn program_of_a_claim_is_dropped_below_level_4() {
+    let plain = claim("a", "w").count(1);
+    let named = allocate(&[Claim { program: Some("vllm".into()), ..plain.clone() }]);
+    assert_eq!(named.clone().for_level(3), allocate(&[plain]));
+    assert_eq!(named.clone().for_level(4), named);
+}

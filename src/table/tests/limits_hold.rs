@@ -407,3 +407,20 @@ fn number_of_explained_workers_is_limited() {
     assert_eq!(shown(limit), (limit as u64, limit));
     assert_eq!(shown(limit + 1), (limit as u64 + 1, limit));
 }
+
+#[test]
+fn limits_of_programs_stops_and_adoptions_are_enforced() {
+    holds("program", PROGRAM_MAX_BYTES, |n| one_claim(|c| c.program = Some("p".repeat(n).into())));
+    holds("reason", REASON_MAX_BYTES, |n| stop("a", Token(1), &"r".repeat(n)));
+    holds("reason", REASON_MAX_BYTES, |n| force_now("a", &"r".repeat(n)));
+    let adopts = |name: &str| claim(name, "w").specific(1).adopts("b");
+    holds("claims", 1, |n| allocate(&["a", "b"].map(adopts)[..n]));
+    for (field, claim) in [
+        ("worker", adopts("a").select("", Policy::Binpack)),
+        ("ports[1].specific", adopts("a").count(1)),
+        ("gpus.indexes", adopts("a").gpus_alone(1)),
+        ("adopt.boot_id", adopts("a").adopts("")),
+    ] {
+        assert_eq!(claim.validate().unwrap_err().field, field);
+    }
+}

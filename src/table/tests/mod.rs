@@ -203,6 +203,7 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
         Ok(Outcome::Confirmed(a)) => format!("confirmed {}", describe_allocation(a)),
         Ok(Outcome::Attached(a)) => format!("attached {}", describe_allocation(a)),
         Ok(Outcome::Lingers(a)) => format!("lingers {}", describe_allocation(a)),
+        Ok(Outcome::Stopping(a)) => format!("stopping {}", a.is_some()),
         Ok(Outcome::Lease(lease)) => format!("lease {}", lease.id),
         Ok(Outcome::LeaseEnded(lease)) => format!("ended {}", lease.is_some()),
         Ok(Outcome::Released(a)) => format!("released {}", a.is_some()),
@@ -225,8 +226,9 @@ fn describe_allocation(a: &Allocation) -> String {
     let ports: Vec<_> = a.ports.iter().map(|p| p.number).collect();
     let gpus: Vec<_> = a.gpus.iter().map(|g| g.index).collect();
     let lease = a.lease.map_or(String::new(), |id| format!(" lease {id}"));
+    let stop = a.stop.as_ref().map_or(String::new(), |stop| format!(" stop {}", stop.cause.name()));
     format!(
-        "{} on {} ports {ports:?} gpus {gpus:?} token {} version {} {}{lease}",
+        "{} on {} ports {ports:?} gpus {gpus:?} token {} version {} {}{lease}{stop}",
         a.name(),
         a.worker,
         a.token,

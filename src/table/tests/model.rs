@@ -75,6 +75,7 @@ pub struct Held {
     pub liveness: Option<Liveness>,
     pub last: Option<LastChange>,
     pub swaps: u32,
+    pub stop: Option<StopCause>,
 }
 
 /// The result of a command as a short word, or the name of the refusal. [`shown`](Model::shown) contains
@@ -159,9 +160,15 @@ impl Model {
                 Ok(self.workers.remove(name).map_or("removed false", |_| "removed true"))
             }
             Command::Allocate { claims, known, .. } => {
+                let ended = |c: &Arc<Claim>| self.ended.contains(&(c.name.clone(), c.uid.clone()));
+                match claims.iter().find(|claim| claim.adopt.is_some()) {
+                    Some(claim) if ended(claim) => return Err("UidExpired"),
+                    Some(claim) if !self.held.contains_key(&claim.name) => {
+                        return self.adopt(claim);
+                    }
+                    _ => {}
+                }
                 let Some(first) = claims.iter().find_map(|c| self.held.get(&c.name)) else {
-                    let ended =
-                        |c: &Arc<Claim>| self.ended.contains(&(c.name.clone(), c.uid.clone()));
                     if (1..self.oldest).contains(&known.0) || claims.iter().any(ended) {
                         return Err("UidExpired");
                     }
@@ -176,7 +183,7 @@ impl Model {
                 }
             }
             Command::Confirm { name, token, version, liveness, lease } => {
-                let held = self.owned(name, token.0)?.clone();
+                let held = self.unreleased(name, token.0)?;
                 let next = Held {
                     phase: Phase::Bound,
                     confirmed: true,
@@ -187,7 +194,7 @@ impl Model {
                 self.change(held, next, version.0, ChangeKind::Confirmed, "confirmed")
             }
             Command::Attach { name, token, version, lease } => {
-                let held = self.owned(name, token.0)?.clone();
+                let held = self.unreleased(name, token.0)?;
                 if held.phase == Phase::Lingering {
                     return Err("Lingers");
                 }
@@ -196,7 +203,14 @@ impl Model {
             }
             Command::Release { name, .. } if !self.held.contains_key(name) => Ok("released false"),
             Command::Release { name, authority } => match authority {
-                Authority::Operator { .. } => self.drop(name, "forced", "released true"),
+                Authority::Operator { .. } => {
+                    self.release_running(name, StopCause::Forced, "forced")
+                }
+                Authority::OperatorSawEnded { .. } => self.drop(name, "forced", "released true"),
+                Authority::HolderMayRun(token) => {
+                    self.owned(name, token.0)?;
+                    self.release_running(name, StopCause::Released, "released")
+                }
                 Authority::Holder(token) => {
                     self.owned(name, token.0)?;
                     self.drop(name, "released", "released true")
@@ -210,6 +224,11 @@ impl Model {
                     short
                 }
             },
+            Command::Stop { name, .. } if !self.held.contains_key(name) => Ok("stopping false"),
+            Command::Stop { name, token, .. } => {
+                self.owned(name, token.0)?.stop.get_or_insert(StopCause::Requested);
+                Ok("stopping true")
+            }
             Command::ReportConflict { name, token, version, port } => {
                 self.report(name, token.0, version.0, port.get())
             }
@@ -329,6 +348,56 @@ impl Model {
         Ok(short)
     }
 
+    /// Releases an allocation whose instance may still run. Its GPUs and host memory wait for the agent.
+    fn release_running(
+        &mut self,
+        name: &InstanceName,
+        stop: StopCause,
+        cause: &'static str,
+    ) -> ShortResult {
+        let held = self.held.get_mut(name).unwrap();
+        let only_ports = held.gpus.is_empty() && held.claim.memory_bytes == 0;
+        if only_ports || self.workers[&held.worker].spec.identity.is_none() {
+            return self.drop(name, cause, "released true");
+        }
+        if held.stop == Some(stop) || held.stop == Some(StopCause::Forced) {
+            return Ok("lingers");
+        }
+        held.stop = Some(stop);
+        self.linger_or_free(name, "released")
+    }
+
+    /// Grants the named ports and GPUs to a running instance, unless an allocation or an operator has taken them.
+    fn adopt(&mut self, claim: &Claim) -> ShortResult {
+        let Placement::Worker(worker) = &claim.placement else { unreachable!("it is invalid") };
+        self.check_lease(claim.lease)?;
+        let (host, handle) = (self.host(worker)?, claim.adopt.as_deref().unwrap());
+        let reports = !matches!(host.phase, WorkerPhase::Lost | WorkerPhase::Unverified);
+        if reports && host.spec.identity.as_ref().is_some_and(|own| own.boot_id != handle.boot_id) {
+            return Err("Invalid");
+        }
+        for request in &claim.ports {
+            let Ports::Specific(first, count) = request.ports else {
+                unreachable!("it is invalid")
+            };
+            for port in first.run_of(count) {
+                match host.ports.get(&port.get()).map(|(_, slot)| slot.clone()) {
+                    Some(Slot::Quarantined(Source::Operator, _)) => {}
+                    Some(slot @ (Slot::Quarantined(..) | Slot::Closing(_))) => {
+                        host.free(port.get(), slot)
+                    }
+                    _ => {}
+                }
+            }
+        }
+        let bad_gpus = std::mem::take(&mut host.bad_gpus);
+        self.give(claim, worker, Policy::Binpack).ok_or("NothingFits")?;
+        self.host(worker)?.bad_gpus = bad_gpus;
+        let held = self.held.get_mut(&claim.name).unwrap();
+        (held.phase, held.confirmed, held.liveness) = (Phase::Bound, true, Some(handle.clone()));
+        Ok("granted")
+    }
+
     /// Ends an allocation whose holder no longer responds. On a worker with an agent, the ports stay
     /// allocated until the agent proves that the instance has ended.
     fn linger_or_free(&mut self, name: &InstanceName, cause: &'static str) -> ShortResult {
@@ -339,6 +408,7 @@ impl Model {
         let cause = match cause {
             "lease_ended" => Cause::LeaseEnded,
             "namespace_ended" => Cause::NamespaceEnded,
+            "released" => Cause::Released,
             _ => Cause::Unconfirmed,
         };
         let from = match &held.last {
@@ -644,6 +714,7 @@ impl Model {
             liveness: None,
             last: None,
             swaps: 0,
+            stop: None,
         };
         self.held.insert(claim.name.clone(), held);
         self.gone.remove(&claim.name);
@@ -659,7 +730,7 @@ impl Model {
         version: u64,
         number: u16,
     ) -> ShortResult {
-        let mut held = self.owned(name, token)?.clone();
+        let mut held = self.unreleased(name, token)?;
         let kind = ChangeKind::Swapped { port: number };
         let request = held.ports.iter().position(|ports| ports.contains(&number));
         let repeated = held
@@ -726,6 +797,7 @@ impl Model {
                 host.mark_closing(*number, now);
             }
         }
+        let cause = if held.stop == Some(StopCause::Forced) { "forced" } else { cause };
         if cause != "released" {
             self.gone.insert(name.clone(), cause);
         }
@@ -740,6 +812,15 @@ impl Model {
     fn owned(&mut self, name: &InstanceName, token: u64) -> Result<&mut Held, &'static str> {
         let held = self.held.get_mut(name).ok_or("NoAllocation")?;
         if held.token == token { Ok(held) } else { Err("WrongToken") }
+    }
+
+    /// A copy of the allocation, if its holder can still change it.
+    fn unreleased(&mut self, name: &InstanceName, token: u64) -> Result<Held, &'static str> {
+        let held = self.owned(name, token)?;
+        match held.stop {
+            None | Some(StopCause::Requested) => Ok(held.clone()),
+            Some(StopCause::Released | StopCause::Forced) => Err("NoAllocation"),
+        }
     }
 
     /// True if an allocation uses the GPU.

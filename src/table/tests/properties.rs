@@ -27,7 +27,7 @@ const CASES: u32 = 1000;
 const STEPS: usize = 80;
 
 /// Results that must occur at least ten times in a full run. Otherwise the test would not cover them.
-const RESULTS: [&str; 33] = [
+const RESULTS: [&str; 34] = [
     "worker",
     "removed true",
     "granted",
@@ -37,6 +37,7 @@ const RESULTS: [&str; 33] = [
     "lingers",
     "released true",
     "released false",
+    "stopping true",
     "swapped",
     "reclaimed",
     "lease",
@@ -64,7 +65,7 @@ const RESULTS: [&str; 33] = [
 ];
 
 /// Phase changes of allocations, by command, that must occur as often.
-const PHASE_CHANGES: [&str; 16] = [
+const PHASE_CHANGES: [&str; 17] = [
     "confirm: RESERVED, BOUND",
     "confirm: LINGERING, BOUND",
     "report_conflict: BOUND, RESERVED",
@@ -74,6 +75,7 @@ const PHASE_CHANGES: [&str; 16] = [
     "reclaim: RESERVED, gone",
     "reclaim: BOUND, gone",
     "reclaim: LINGERING, gone",
+    "release: BOUND, LINGERING",
     "release: LINGERING, gone",
     "expire_lease: BOUND, LINGERING",
     "expire_lease: RESERVED, LINGERING",
@@ -117,6 +119,11 @@ enum Op {
     Attach(Target, Option<usize>),
     /// Releases an allocation. `true` if the holder has seen its ports closed.
     Release(Target, bool),
+    /// Releases an allocation whose instance may still run. `true` does it by force.
+    ReleaseRunning(Target, bool),
+    Stop(Target),
+    /// Adopts an instance. `true` if its handle is of the current boot of the worker.
+    Adopt(Claim, bool, Option<usize>),
     /// Reports a conflict on the n-th port of an allocation. `None` stands for the port that was replaced
     /// last, or a foreign one.
     Report(Target, Option<usize>),
@@ -179,6 +186,23 @@ impl Op {
             Op::Release(target, true) => {
                 let (name, token, _) = target.choose(model);
                 release_closed(name.as_str(), token)
+            }
+            Op::ReleaseRunning(target, forced) => {
+                let (name, token, _) = target.choose(model);
+                match forced {
+                    true => force(name.as_str(), "stuck"),
+                    false => release_may_run(name.as_str(), token),
+                }
+            }
+            Op::Stop(target) => {
+                let (name, token, _) = target.choose(model);
+                stop(name.as_str(), token, "enough")
+            }
+            Op::Adopt(claim, here, lease) => {
+                let Placement::Worker(name) = &claim.placement else { return None };
+                let identity = model.workers.get(name).and_then(|host| host.spec.identity.as_ref());
+                let boot = identity.filter(|_| *here).map_or("b9", |identity| &identity.boot_id);
+                allocate_knowing(1, &[Claim { lease: on(*lease), ..claim.clone().adopts(boot) }])
             }
             Op::Report(target, which) => {
                 let (name, token, version) = target.choose(model);
@@ -376,6 +400,16 @@ fn any_claim() -> impl Strategy<Value = Claim> {
         })
 }
 
+/// A claim that names its worker, its port and its GPU.
+fn any_adoption() -> impl Strategy<Value = Claim> {
+    let gpu = proptest::option::of(0..2u32);
+    (any_claim(), select(&WORKERS[..]), any_port(), gpu).prop_map(|(other, on, number, gpu)| {
+        let asked = claim(other.name.as_str(), on).uid(other.uid.as_str()).specific(number);
+        let whole = |index| GpuChoice::indexes([index], GpuShare::Exclusive);
+        gpu.map(whole).into_iter().fold(asked, Ask::gpus)
+    })
+}
+
 fn any_target() -> impl Strategy<Value = Target> {
     let version = prop_oneof![
         6 => Just(Version::Any),
@@ -466,7 +500,11 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         5 => (any_target(), any_handle(), lease()).prop_map(|(target, how, on)| Op::Confirm(target, how, on)),
         3 => (any_target(), lease()).prop_map(|(target, to)| Op::Attach(target, to)),
         3 => (any_target(), any::<bool>()).prop_map(|(target, closed)| Op::Release(target, closed)),
-        1 => select(&NAMES[..]).prop_map(|n| Op::As(force(n, "stuck"))),
+        1 => select(&NAMES[..]).prop_map(|n| Op::As(force_now(n, "stuck"))),
+        3 => (any_target(), any::<bool>()).prop_map(|(target, forced)| Op::ReleaseRunning(target, forced)),
+        2 => any_target().prop_map(Op::Stop),
+        4 => (any_adoption(), proptest::bool::weighted(0.9), lease())
+            .prop_map(|(claim, here, on)| Op::Adopt(claim, here, on)),
         7 => (any_target(), proptest::option::weighted(0.8, 0..6usize))
             .prop_map(|(target, which)| Op::Report(target, which)),
         3 => Just(Op::As(grant_lease(1_000))),
@@ -487,8 +525,9 @@ fn any_op() -> impl Strategy<Value = Op> {
 /// The result without its details, in the words of the model.
 fn short_result(outcome: &Result<Outcome, Refusal>) -> String {
     let described = answer(outcome);
-    let two =
-        ["refused", "removed", "released", "ended"].iter().any(|kind| described.starts_with(kind));
+    let two = ["refused", "removed", "released", "ended", "stopping"]
+        .iter()
+        .any(|kind| described.starts_with(kind));
     described.split(' ').take(if two { 2 } else { 1 }).collect::<Vec<_>>().join(" ")
 }
 
@@ -505,6 +544,7 @@ fn is_in_table(
         | Command::Attach { name, .. }
         | Command::Reclaim { name, .. }
         | Command::Release { name, .. }
+        | Command::Stop { name, .. }
         | Command::ReportConflict { name, .. } => vec![name],
         _ => vec![],
     };
@@ -519,7 +559,7 @@ fn is_in_table(
             | Outcome::Lingers(a)
             | Outcome::Swapped(a),
         ) => vec![a],
-        Ok(Outcome::Released(a)) => a.iter().collect(),
+        Ok(Outcome::Released(a) | Outcome::Stopping(a)) => a.iter().collect(),
         Ok(Outcome::Reclaimed { allocation, .. }) => vec![allocation],
         Ok(Outcome::FeatureLevel(level)) => return after.feature_level == *level,
         Ok(Outcome::Sizing(sizing)) => return after.sizing() == Some(*sizing),
@@ -585,6 +625,7 @@ fn held(a: &Allocation) -> Held {
         liveness: a.liveness.as_deref().cloned(),
         last: a.last_change.clone(),
         swaps: a.swaps,
+        stop: a.stop.as_ref().map(|stop| stop.cause),
     }
 }
 

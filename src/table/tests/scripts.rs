@@ -61,8 +61,30 @@ enum Line {
         #[arg(key)]
         lease: Option<u64>,
     },
-    /// With `force`, an operator releases the allocation for this reason.
-    Release(String, #[arg(key = "force")] Option<String>),
+    /// Adopts a process of this boot, with a port and a whole GPU.
+    Adopt {
+        name: String,
+        #[arg(key)]
+        worker: String,
+        #[arg(key)]
+        boot: String,
+        #[arg(key)]
+        port: Option<u16>,
+        #[arg(key)]
+        gpu: Option<u32>,
+    },
+    /// With `force`, an operator releases the allocation for this reason. `may_run` and `now` are those of the API.
+    Release {
+        name: String,
+        #[arg(key)]
+        force: Option<String>,
+        #[arg(key, optional)]
+        may_run: bool,
+        #[arg(key, optional)]
+        now: bool,
+    },
+    Stop(String, #[arg(key = "token")] Option<u64>),
+    Quarantine(String, #[arg(key = "port")] u16),
     ReportConflict(String, #[arg(key = "port")] u16),
     /// Reclaims an allocation that was not confirmed in time.
     Reclaim(String),
@@ -135,8 +157,25 @@ impl goldenscript::Runner for Runner {
             Line::Attach { name, token, version, lease } => {
                 attach(name, token_of(name, *token), *version, lease.map(LeaseId))
             }
-            Line::Release(name, None) => release(name, token_of(name, None)),
-            Line::Release(name, Some(reason)) => force(name, reason),
+            Line::Adopt { name, worker, boot, port, gpu } => {
+                let whole = |index| GpuChoice::indexes([index], GpuShare::Exclusive);
+                let asked = port.iter().copied().fold(claim(name, worker), Ask::specific);
+                // The uid is older than every restore.
+                allocate_knowing(
+                    1,
+                    &[gpu.map(whole).into_iter().fold(asked, Ask::gpus).adopts(boot)],
+                )
+            }
+            Line::Release { name, force: reason, may_run, now } => match reason {
+                None if *may_run => release_may_run(name, token_of(name, None)),
+                None => release(name, token_of(name, None)),
+                Some(reason) if *now => force_now(name, reason),
+                Some(reason) => force(name, reason),
+            }
+            .for_level(state.feature_level),
+            Line::Stop(name, token) => stop(name, token_of(name, *token), ""),
+            Line::Quarantine(name, port) if by == Actor::Operator => quarantine(name, &[*port]),
+            Line::Quarantine(name, port) => observe(name, &[*port]),
             Line::ReportConflict(name, port) => report(name, token_of(name, None), 0, *port),
             Line::Reclaim(name) => Command::Reclaim {
                 name: instance(name),
@@ -177,6 +216,7 @@ fn describe_event(event: &Event) -> String {
         Event::Worker(worker) => format!("worker {}", worker.name),
         Event::Allocated(held) => format!("allocated {}", held.name()),
         Event::Changed(held) => format!("changed {}", held.name()),
+        Event::Stopping(held) => format!("stopping {}", held.name()),
         Event::Released { allocation, why } => format!("{} {why}", allocation.name()),
         Event::LeaseGranted(lease) => format!("lease {} granted for {}", lease.id, lease.ttl),
         Event::LeaseEnded { lease, expired: true } => format!("lease {} expired", lease.id),

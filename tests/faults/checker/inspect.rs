@@ -50,6 +50,7 @@ pub fn allocations(response: &Response) -> &[v1::Allocation] {
         Response::Allocate(r) => &r.allocations,
         Response::Confirm(r) => r.allocation.as_slice(),
         Response::Attach(r) => r.allocation.as_slice(),
+        Response::Stop(r) => r.allocation.as_slice(),
         Response::ReportConflict(r) if !r.reclaimed => r.allocation.as_slice(),
         Response::Get(r) => r.allocation.as_slice(),
         Response::List(r) => &r.allocations,
@@ -64,6 +65,7 @@ pub fn revision(response: &Response) -> Option<u64> {
         Response::Confirm(r) => r.revision,
         Response::Attach(r) => r.revision,
         Response::Release(r) => r.revision,
+        Response::Stop(r) => r.revision,
         Response::ReportConflict(r) => r.revision,
         Response::GrantLease(r) => r.revision,
         Response::RevokeLease(r) => r.revision,
@@ -109,7 +111,14 @@ pub fn is_write(request: &Request) -> bool {
 /// The allocation without its timestamps. They come from the clock of the leader, which the model does not
 /// have.
 pub fn without_times(allocation: &v1::Allocation) -> v1::Allocation {
-    v1::Allocation { granted_at_ms: 0, changed_at_ms: 0, ..allocation.clone() }
+    let mut allocation = allocation.clone();
+    clear_times(&mut allocation);
+    allocation
+}
+
+/// The part of an allocation that its version determines. A stop mark does not change the version.
+pub fn of_version(allocation: &v1::Allocation) -> v1::Allocation {
+    v1::Allocation { stop: None, ..without_times(allocation) }
 }
 
 /// The event without its timestamp and those of its allocation.
@@ -126,6 +135,7 @@ pub fn response_without_times(response: &Response) -> Response {
         Response::Confirm(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Attach(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Release(r) => r.allocation.iter_mut().for_each(clear_times),
+        Response::Stop(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::ReportConflict(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Get(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::List(r) => r.allocations.iter_mut().for_each(clear_times),
@@ -136,6 +146,7 @@ pub fn response_without_times(response: &Response) -> Response {
 
 fn clear_times(allocation: &mut v1::Allocation) {
     (allocation.granted_at_ms, allocation.changed_at_ms) = (0, 0);
+    allocation.stop.iter_mut().for_each(|stop| stop.at_ms = 0);
 }
 
 /// The events of each revision, merged from all watches without a filter.

@@ -738,7 +738,12 @@ fn rejects_released_grant_that_reappears() {
         Response::Allocate(r) => r.allocations[0].clone(),
         other => panic!("{other:?}"),
     };
-    let response = v1::ReleaseResponse { released: true, allocation: Some(a.clone()), revision: 6 };
+    let response = v1::ReleaseResponse {
+        lingering: false,
+        released: true,
+        allocation: Some(a.clone()),
+        revision: 6,
+    };
     s.record_call(release(&a), Response::Release(response));
     let again = |token| {
         let allocation = Some(v1::Allocation { token, version: token, ..a.clone() });

@@ -37,6 +37,7 @@ from .types import (
     Listing,
     Port,
     Ports,
+    Stop,
     Worker,
 )
 
@@ -66,6 +67,7 @@ __all__ = [
     "PortwardenError",
     "Refused",
     "StaleToken",
+    "Stop",
     "Unavailable",
     "Watch",
     "Worker",

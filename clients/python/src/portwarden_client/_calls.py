@@ -115,6 +115,7 @@ ALLOCATE = Method("Allocator/Allocate", Effect.REPEATABLE, AllocationsResponse)
 CONFIRM = Method("Allocator/Confirm", Effect.FENCED, AllocationResponse)
 ATTACH = Method("Allocator/Attach", Effect.FENCED, AllocationResponse)
 RELEASE = Method("Allocator/Release", Effect.FENCED, AllocationResponse)
+STOP = Method("Allocator/Stop", Effect.FENCED, AllocationResponse)
 # The first attempt may have ended the allocation, so that the repeat finds none.
 REPORT_CONFLICT = Method("Allocator/ReportConflict", Effect.REPEATABLE, AllocationResponse)
 GET = Method("Allocator/Get", Effect.READ, AllocationResponse)

@@ -114,6 +114,7 @@ class Client:
     ensure = blocking(Core.ensure)
     confirm = blocking(Core.confirm)
     release = blocking(Core.release)
+    stop = blocking(Core.stop)
     report_conflict = blocking(Core.report_conflict)
     attach = blocking(Core.attach)
     get = blocking(Core.get)
@@ -159,6 +160,10 @@ class Held:
     def lost(self) -> threading.Event:
         return self._core.lost
 
+    @property
+    def stopping(self) -> threading.Event:
+        return self._core.stopping
+
     def port(self, name: str | None = None) -> int:
         return self._core.port(name)
 
@@ -166,6 +171,7 @@ class Held:
         return self._core.env(base)
 
     lost.__doc__ = AsyncHeld.lost.__doc__
+    stopping.__doc__ = AsyncHeld.stopping.__doc__
     port.__doc__ = AsyncHeld.port.__doc__
     env.__doc__ = AsyncHeld.env.__doc__
     confirm = blocking(AsyncHeld.confirm)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import ssl
 import uuid
@@ -34,6 +35,7 @@ LEASE_TTL = 30.0
 CONFIRM_WITHIN_MAX = 24 * 3600.0
 LIST_RESTARTS_MAX = 8
 """How often a listing starts again because the node no longer has its revision."""
+WATCH_RETRY_DELAY = 1.0
 ADOPTED_DIFFERENCES = {"lease", "confirm_within", "bound", "labels"}
 """`ensure` adopts an allocation that differs from the claim only in these fields."""
 
@@ -199,6 +201,30 @@ class Core(Generic[E]):
         self._revision = max(self._revision, response.revision)
         return response.released
 
+    async def stop(self, allocation: Allocation, reason: str = "") -> None:
+        """Asks the holder of an allocation to end its instance, and does not wait for that.
+
+        The holder sees it in `Held.stopping`, or as the event `stopping` of a watch.
+        """
+        request = {"name": allocation.name, "token": str(allocation.token), "reason": reason}
+        await self._caller.call(calls.STOP, request)
+
+    async def _wait_for_stop(self, held: Allocation) -> None:
+        """Returns once an allocation has a stop mark or has ended."""
+
+        def is_own(found: Allocation) -> bool:
+            return (found.name, found.uid) == (held.name, held.uid)
+
+        listing = await self.allocations(worker=held.worker, name_prefix=held.name)
+        if not any(is_own(found) and not found.stop for found in listing):
+            return
+        changes = self.watch(listing.revision + 1, worker=held.worker, name_prefix=held.name)
+        async with changes:
+            async for event in changes:
+                found, has_ended = event.allocation, event.type in ("released", "reclaimed")
+                if found and is_own(found) and (found.stop or has_ended):
+                    return
+
     async def report_conflict(self, allocation: Allocation, port: int) -> Allocation:
         """Reports that another program uses a port ("address already in use").
 
@@ -335,6 +361,7 @@ class Core(Generic[E]):
         self._keeper.remove(lease)
         try:
             if held is not None:
+                held._has_ended = True
                 with contextlib.suppress(errors.StaleToken):
                     await self.release(held.allocation)
             await self._caller.call(calls.LEASE_REVOKE, {"id": str(lease.id)})
@@ -357,6 +384,32 @@ class AsyncHeld(Generic[E]):
         self.allocation = allocation
         self._core = core
         self._lease = lease
+        self._stopping: E | None = None
+        self._has_ended = False
+
+    @property
+    def stopping(self) -> E:
+        """An event that is set if the instance is asked to end, or its allocation has ended.
+
+        End the instance and leave the block then. The first use of this property starts a watch,
+        which needs a connection of its own.
+        """
+        if self._stopping is None:
+            transport = self._core._caller.transport
+            event = self._stopping = transport.expiring_event(lambda: math.inf)
+            transport.start(lambda: self._set_when_stopping(event))
+        return self._stopping
+
+    async def _set_when_stopping(self, event: E) -> None:
+        # `RuntimeError`: the client was closed.
+        with contextlib.suppress(RuntimeError):
+            while not self._has_ended and not event.is_set():
+                try:
+                    await self._core._wait_for_stop(self.allocation)
+                    event.set()
+                except errors.PortwardenError as error:
+                    log.debug("cannot watch %s: %s", self.allocation.name, error)
+                    await self._core._caller.transport.sleep(WATCH_RETRY_DELAY)
 
     @property
     def lost(self) -> E:

@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
 from typing import Any, Optional, TypeVar
 
+from ._liveness import liveness
+
 T = TypeVar("T")
 
 # The annotations of responses are evaluated at run time, so they must be valid in Python 3.9.
@@ -108,6 +110,11 @@ class Claim:
     labels: Mapping[str, str] = field(default_factory=dict)
     uid: str = ""
     """Identifies one start of the instance. Empty: the client chooses a new one for each call."""
+    program: str = ""
+    """The name of the program, for display. Leave out the arguments, which can contain secrets."""
+    adopt: int | None = None
+    """The pid of a process on this machine that already uses the ports and GPUs. The claim must
+    name its worker, its ports and its GPUs. The allocation needs no `confirm`."""
 
     def _message(self, revision: int) -> dict[str, Any]:
         """`revision` is one that the client received before it chose the uid, or 0."""
@@ -126,6 +133,9 @@ class Claim:
             "labels": dict(self.labels),
             "confirmWithinMs": str(round((self.confirm_within or 0) * 1000)),
             "knownRevision": str(revision),
+            # Nodes of version 0.1.0 refuse these fields.
+            **({"program": self.program} if self.program else {}),
+            **({"adopt": liveness(self.adopt, None) or {}} if self.adopt else {}),
         }
 
 
@@ -179,6 +189,17 @@ def _gpu_ids(gpus: Sequence[Gpu]) -> list[str]:
 
 
 @dataclass(frozen=True)
+class Stop:
+    """The mark of an allocation whose instance was asked to end."""
+
+    cause: str = ""
+    """`REQUESTED` by `stop`, `RELEASED` while the instance may run, or `FORCED` by an operator."""
+    reason: str = ""
+    by: str = ""
+    at_ms: int = 0
+
+
+@dataclass(frozen=True)
 class Allocation:
     """The ports and GPUs that an instance holds."""
 
@@ -205,6 +226,9 @@ class Allocation:
     changed_by: str = ""
     memory_bytes: int = 0
     """The host memory that is reserved for the instance."""
+    program: str = ""
+    stop: Optional[Stop] = None
+    """Set once the instance was asked to end. End it, and then release the allocation."""
 
     def port(self, name: str | None = None) -> int:
         """Returns the first port with this name, or the first of all ports."""
@@ -319,7 +343,7 @@ class Event:
     """A change of the cluster. `allocator.proto` lists the types at `WatchEvent`."""
 
     type: str = ""
-    """The kind of the change: `allocated`, `confirmed`, `released`, `reclaimed` or `worker`."""
+    """The kind of the change, such as `allocated`, `confirmed`, `stopping` or `released`."""
     revision: int = 0
     allocation: Optional[Allocation] = None
     """The allocation after the change; for `released` and `reclaimed`, before it."""

@@ -17,10 +17,12 @@
 //! | the worker has booted since, the ports are closed, and no process is on the GPUs | an allocation that was confirmed without a handle, or that was already lingering | reclaimed | [`GONE_SAMPLES`] |
 //! | the process or container has ended | an allocation with a liveness handle | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, no process is on the GPUs, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
+//! | the ports are closed, and the GPUs are vacant | a released allocation without a handle that the agent can see | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an allocation that was not confirmed by its confirm deadline | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an unconfirmed allocation whose lease expired before its confirm deadline | reclaimed | its whole `confirm_within` |
 //! | the ports are closed, and one of them was in use before | an allocation that was confirmed without a handle of this boot | reclaimed | `zombie_after` |
 //! | no process is on the GPUs | the same, without ports | reclaimed | `zombie_after` |
+//! | the ports were never in use, and the GPUs are vacant | the same, without a lease; if it was granted as `bound`, its claim must set `confirm_within` | reclaimed | its whole `confirm_within` |
 //! | a process listens on a free port | a port that was never granted, or a sample of the newest revision | quarantined | one sample |
 //! | a free port is in use in another way | any free port | quarantined | [`FOREIGN_SAMPLES`] |
 //! | all ports and GPUs in use belong to allocations | a worker that was restored from a backup | verified | one sample |
@@ -204,11 +206,11 @@ enum Proof {
 /// reason to record.
 fn end_evidence(
     held: &Allocation,
-    worker: &Worker,
-    sample: &Sample,
-    zombie_after: Duration,
+    context: SampleContext<'_>,
     was_open: bool,
 ) -> Option<(Proof, String)> {
+    let SampleContext { state, worker, sample, lifecycle, .. } = context;
+    let zombie_after = lifecycle.zombie_after;
     if held.phase == Phase::Reserved || held.version > sample.revision {
         return None;
     }
@@ -223,6 +225,7 @@ fn end_evidence(
             }
             // An agent in a new container cannot see the processes of the old one. Their PID namespace has ended.
             None if namespace_ended => {}
+            None if held.is_released() => {}
             None => return None,
         }
     }
@@ -233,6 +236,12 @@ fn end_evidence(
     let busy = held.gpus.iter().any(|gpu| processes(gpu) > Some(0));
     // A process on a GPU that only this allocation holds. A model may load for longer than its confirm deadline.
     let uses_own_gpu = held.gpus.iter().any(|gpu| gpu.exclusive && processes(gpu) > Some(0));
+    let vacant = || held.gpus.iter().map(|gpu| is_vacant(held, gpu, sample));
+    // Without a driver, no sample will ever show more than the closed ports.
+    if held.is_released() && closed && vacant().all(|vacant| vacant != Some(false)) {
+        let reason = "it was released, and its ports and GPUs are no longer in use";
+        return Some((Proof::Samples(GONE_SAMPLES), reason.into()));
+    }
     if namespace_ended {
         let reason = "the network namespace in which it was started has ended";
         return match busy {
@@ -270,12 +279,41 @@ fn end_evidence(
                 format!("its ports were closed for {}", humantime::format_duration(zombie_after));
             Some((Proof::For(zombie_after), reason))
         }
-        (true, _) if idle => {
+        (false, true)
+            if closed
+                && state.feature_level >= 4
+                && must_show_use(held)
+                && vacant().all(|vacant| vacant == Some(true)) =>
+        {
+            let within = Duration::from_millis(held.confirm_within.0);
+            let shown = humantime::format_duration(within);
+            Some((Proof::For(within), format!("its ports and GPUs were not used within {shown}")))
+        }
+        (true, _) if idle && !held.is_released() => {
             let after = humantime::format_duration(zombie_after);
             Some((Proof::For(zombie_after), format!("no process was on its GPUs for {after}")))
         }
         _ => None,
     }
+}
+
+/// Whether the instance does not use one of its GPUs. `None` if the sample has no data for the GPU.
+fn is_vacant(held: &Allocation, gpu: &HeldGpu, sample: &Sample) -> Option<bool> {
+    let seen = sample.gpus.get(&gpu.index)?;
+    Some(match gpu.exclusive {
+        // An agent in a container may see the memory of a process, but not the process.
+        true => seen.processes == 0 && seen.used_bytes <= GPU_OVERHEAD_BYTES,
+        // Without a process that belongs to no handle, all of them belong to the other holders.
+        false => seen.processes == 0 || (held.liveness.is_none() && seen.pid == 0),
+    })
+}
+
+/// Whether a confirmed allocation is a zombie if the agent never sees its ports in use.
+///
+/// A lease shows that the holder is alive. A claim that was granted as `bound` has never reported that its instance
+/// listens, so it has no deadline unless it sets one.
+fn must_show_use(held: &Allocation) -> bool {
+    held.lease.is_none() && (!held.claim.bound || held.claim.confirm_within.is_some())
 }
 
 /// Returns why a GPU cannot be granted although it responds: much more memory is in use than is allocated.
@@ -393,7 +431,7 @@ impl WorkerHistory {
 
     /// Allocations whose instances have ended.
     fn count_gone(&mut self, context: SampleContext<'_>) -> Vec<Command> {
-        let SampleContext { state, worker, sample, lifecycle, under, now } = context;
+        let SampleContext { state, worker, sample, under, now, .. } = context;
         let before = std::mem::take(&mut self.gone);
         let seen_open = std::mem::take(&mut self.seen_open);
         let mut commands = Vec::new();
@@ -404,9 +442,7 @@ impl WorkerHistory {
             if was_open {
                 self.seen_open.insert(held.name().clone(), held.token);
             }
-            let zombie_after = lifecycle.zombie_after;
-            let Some((proof, reason)) = end_evidence(held, worker, sample, zombie_after, was_open)
-            else {
+            let Some((proof, reason)) = end_evidence(held, context, was_open) else {
                 continue;
             };
             let streak = match before.get(held.name()) {

@@ -3,12 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use itertools::Itertools as _;
 use metrics::gauge;
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
-use portwarden_table::{Applied, Command, Event, Leader, Origin, WorkerName};
+use portwarden_table::{Applied, Command, Event, InstanceName, Leader, Origin, Phase, WorkerName};
 
 use super::evidence::{Drift, SampleContext, WorkerHistory};
+
+/// Maximum number of allocations with closed ports that the status names.
+const NAMED_MAX: usize = 8;
 
 /// The evidence from all samples. Clones share it.
 #[derive(Clone, Default)]
@@ -21,6 +25,8 @@ pub(crate) struct Sweeps {
     workers: BTreeMap<WorkerName, WorkerSamples>,
     /// The sum over all workers.
     pub(super) drift: Drift,
+    /// The first `Bound` allocations with a closed port, for each worker that has any.
+    closed: BTreeMap<WorkerName, Vec<InstanceName>>,
 }
 
 /// The samples of one worker.
@@ -47,12 +53,35 @@ impl Sweeper {
 
     /// Describes the differences between the hosts and the table, for `status`.
     pub fn problems(&self) -> Vec<String> {
-        let Drift { bound_but_closed, open_but_unknown, held_by_another } = self.sweeps().drift;
+        self.sweeps().problems()
+    }
+}
+
+/// The first `Bound` allocations that have a closed port in this sample.
+fn bound_but_closed(context: SampleContext<'_>) -> Vec<InstanceName> {
+    let SampleContext { state, worker, sample, .. } = context;
+    state
+        .allocations_on(worker, None)
+        .filter(|held| held.phase == Phase::Bound && held.version <= sample.revision)
+        .filter(|held| held.ports.iter().any(|port| !sample.in_use.contains_key(&port.number)))
+        .map(|held| held.name().clone())
+        .take(NAMED_MAX + 1)
+        .collect()
+}
+
+impl Sweeps {
+    pub(super) fn problems(&self) -> Vec<String> {
+        let Drift { bound_but_closed, open_but_unknown, held_by_another } = self.drift;
+        let mut names = self.closed.values().flatten();
+        let named = names.by_ref().take(NAMED_MAX).join(", ");
+        let mut closed =
+            "held and BOUND, but no process listens on them at the worker's address".to_string();
+        if !named.is_empty() {
+            closed +=
+                &format!(": {named}{}", if names.next().is_some() { " and more" } else { "" });
+        }
         [
-            (
-                bound_but_closed,
-                "held and BOUND, but no process listens on them at the worker's address",
-            ),
+            (bound_but_closed, closed.as_str()),
             (open_but_unknown, "in use, but not held by any allocation"),
             (held_by_another, "held, but in use by a process other than the holder's"),
         ]
@@ -61,9 +90,7 @@ impl Sweeper {
         .map(|(count, what)| format!("drift: agents report {count} managed ports that are {what}"))
         .collect()
     }
-}
 
-impl Sweeps {
     /// Counts a sample. Returns the commands to propose, or the reason why the sample does not count.
     pub(super) fn evaluate(
         &mut self,
@@ -77,6 +104,10 @@ impl Sweeps {
         let taken = history.take(context);
         let (before, proposing) = (std::mem::replace(drift, context.sample.drift), *proposing);
         self.change_drift(before, context.sample.drift);
+        self.closed.remove(&context.worker.name);
+        if context.sample.drift.bound_but_closed > 0 {
+            self.closed.insert(context.worker.name.clone(), bound_but_closed(context));
+        }
         taken.map(|commands| if proposing { Vec::new() } else { commands })
     }
 
@@ -105,6 +136,7 @@ impl Sweeps {
     }
 
     fn remove_worker(&mut self, worker: &WorkerName) {
+        self.closed.remove(worker);
         if let Some(samples) = self.workers.remove(worker) {
             self.change_drift(samples.drift, Drift::default());
         }

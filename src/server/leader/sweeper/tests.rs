@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
     Allocation, Claim, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle, Labels, Leader, LeaseId,
     Liveness, Origin, Outcome, Phase, Placement, Port, PortRequest, Ports, RangeSpec,
@@ -116,6 +117,8 @@ impl Scene {
             lease: None::<LeaseId>,
             confirm_within: None,
             bound: false,
+            program: None,
+            adopt: None,
             labels: Labels::new(),
         };
         let allocate = Command::allocate([claim], Millis(600_000));
@@ -260,7 +263,7 @@ async fn confirmed_allocation_is_reclaimed_after_its_ports_stay_closed() {
 
 /// The instance may listen where the agent cannot see it, for example in another network namespace.
 #[tokio::test(start_paused = true)]
-async fn port_never_seen_open_does_not_lead_to_reclaim() {
+async fn port_never_seen_open_does_not_count_as_closed() {
     let mut s = Scene::new();
     s.allocate_port("a", true);
     s.report(200).await;
@@ -279,6 +282,78 @@ async fn port_never_seen_open_does_not_lead_to_reclaim() {
     s.sample.in_use.clear();
     s.report(61).await;
     assert!(!s.is_held("b"));
+}
+
+/// The program has crashed before the first sample. The scene's `confirm_within` is 600 s.
+#[tokio::test(start_paused = true)]
+async fn allocation_that_is_never_used_is_reclaimed_or_named() {
+    let mut s = Scene::new();
+    let Outcome::Lease(lease) = s.ok(make::grant_lease(1_000)) else { panic!("no lease") };
+    let bound = |name| Claim { bound: true, ..make::claim(name, "w").count(1) };
+    s.ok(make::allocate(&[bound("pulls")]));
+    s.ok(make::allocate(&[Claim { confirm_within: Some(Millis(600_000)), ..bound("limited") }]));
+    s.allocate_port("crashed", true);
+    s.allocate_port("leased", true);
+    s.attach("leased", Some(lease.id));
+    s.ok(make::allocate(&[make::claim("loads", "w").count(1).gpus_alone(1)]));
+    s.confirm(&s.held("loads").clone(), None);
+    s.sample.gpus.insert(0, gpu_use(1));
+    s.report(600).await;
+    assert_eq!(s.state.allocation_count(), 5);
+    s.report(1).await;
+    assert!(!s.is_held("limited"));
+    assert_eq!(s.reclaim_reason("crashed"), "its ports and GPUs were not used within 10m");
+    s.sample.drift.bound_but_closed = 3;
+    s.report(700).await;
+    let [problem] = &s.sweeps.problems()[..] else { panic!("not one problem") };
+    assert!(problem.ends_with("address: leased, loads, pulls"), "{problem}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn allocation_that_is_never_used_stays_below_feature_level_4() {
+    let mut s = Scene::new();
+    s.state.feature_level = 3;
+    s.allocate_port("a", true);
+    s.report(700).await;
+    assert!(s.is_held("a"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn released_gpu_is_free_once_the_process_of_its_holder_is_gone() {
+    let mut s = Scene::new();
+    s.ok(make::allocate(&[make::claim("a", "w").gpus_alone(1)]));
+    let held = s.held("a").clone();
+    s.confirm(&held, process("b"));
+    s.ok(make::force("a", "stuck"));
+    s.sample.gpus.insert(0, gpu_use(0));
+    s.sample.handles.insert(held.name().clone(), (held.token, true));
+    s.report(700).await;
+    assert!(s.is_held("a"), "its process may use the GPU again");
+    s.sample.handles.insert(held.name().clone(), (held.token, false));
+    s.report(3).await;
+    assert!(!s.is_held("a"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn released_gpu_without_a_handle_is_free_once_it_is_vacant() {
+    let stranger = GpuUse { pid: 9, ..gpu_use(2) };
+    let hidden = GpuUse { used_bytes: 8 << 30, ..gpu_use(0) };
+    for (share, in_use, vacant) in [
+        (GpuShare::Exclusive, gpu_use(1), Some(gpu_use(0))),
+        (GpuShare::Exclusive, hidden, None),
+        (GpuShare::MemoryBytes(10), stranger, Some(gpu_use(1))),
+    ] {
+        let mut s = Scene::new();
+        s.ok(make::allocate(&[make::claim("a", "w").gpus(GpuChoice::Count(1, share))]));
+        s.ok(make::release_may_run("a", s.held("a").token));
+        s.sample.gpus.insert(0, in_use);
+        s.report(700).await;
+        s.sample.gpus = vacant.map(|seen| (0, seen)).into_iter().collect();
+        s.report(2).await;
+        assert!(s.is_held("a"), "{in_use:?}");
+        s.report(1).await;
+        assert!(!s.is_held("a"), "{vacant:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -482,6 +557,8 @@ async fn new_agent_keeps_existing_allocations() {
     let claim = Claim {
         placement: Placement::Worker("w2".parse().unwrap()),
         bound: true,
+        program: None,
+        adopt: None,
         name: "a".parse().unwrap(),
         uid: Uid::parse("u").unwrap(),
         ports,

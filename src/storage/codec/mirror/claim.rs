@@ -2,13 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::iter::{once, repeat};
+use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
 use portwarden_table::{self as table, LeaseId, Millis};
 
+use super::command::Liveness;
 use super::convert::{Checked, InvalidData, each, mirror_enum, optional, port};
 use super::worker::{Pairs, labels, pairs};
 use crate::codec::small_list::SmallList;
+use crate::codec::version::Since;
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub struct Claim<'a> {
@@ -22,6 +25,8 @@ pub struct Claim<'a> {
     bound: bool,
     labels: Pairs<'a>,
     memory_bytes: u64,
+    program: Since<4, Option<&'a str>>,
+    adopt: Since<4, Option<Liveness<'a>>>,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -119,6 +124,8 @@ impl<'a> From<&'a table::Claim> for Claim<'a> {
             bound: claim.bound,
             labels: pairs(&claim.labels),
             memory_bytes: claim.memory_bytes,
+            program: Since(claim.program.as_deref()),
+            adopt: Since(claim.adopt.as_deref().map(Liveness::from)),
         }
     }
 }
@@ -147,6 +154,8 @@ impl Claim<'_> {
             confirm_within: self.confirm_within.map(Millis),
             bound: self.bound,
             labels: labels(self.labels)?,
+            program: self.program.0.map(Arc::from),
+            adopt: optional(self.adopt.0, Liveness::restore)?.map(Arc::new),
         })
     }
 }

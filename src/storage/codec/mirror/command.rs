@@ -121,6 +121,12 @@ pub enum Command<'a> {
         sizing: Sizing,
         initial: bool,
     },
+    /// Written from feature level 4 on.
+    Stop {
+        name: &'a str,
+        token: u64,
+        reason: &'a str,
+    },
 }
 
 /// The number of voters that the leader keeps.
@@ -291,13 +297,13 @@ impl ReclaimReason<'_> {
     }
 }
 
-#[derive(Debug, Encode, BorrowDecode)]
+#[derive(Debug, PartialEq, Encode, BorrowDecode)]
 pub struct Liveness<'a> {
     boot_id: &'a str,
     handle: Handle<'a>,
 }
 
-#[derive(Debug, Encode, BorrowDecode)]
+#[derive(Debug, PartialEq, Encode, BorrowDecode)]
 enum Handle<'a> {
     Process { pid: u32, start_ticks: u64 },
     Cgroup(&'a str),
@@ -336,6 +342,9 @@ pub enum Authority<'a> {
     Holder(u64),
     Operator(&'a str),
     HolderSawClosed(u64),
+    /// This variant and the next are written from feature level 4 on.
+    HolderMayRun(u64),
+    OperatorSawEnded(&'a str),
 }
 
 impl<'a> From<&'a table::Command> for Command<'a> {
@@ -381,8 +390,15 @@ impl<'a> From<&'a table::Command> for Command<'a> {
                     table::Authority::Holder(token) => Authority::Holder(token.0),
                     table::Authority::Operator { reason } => Authority::Operator(reason),
                     table::Authority::HolderSawClosed(token) => Authority::HolderSawClosed(token.0),
+                    table::Authority::HolderMayRun(token) => Authority::HolderMayRun(token.0),
+                    table::Authority::OperatorSawEnded { reason } => {
+                        Authority::OperatorSawEnded(reason)
+                    }
                 },
             },
+            table::Command::Stop { name, token, reason } => {
+                Command::Stop { name: name.as_str(), token: token.0, reason }
+            }
             table::Command::ReportConflict { name, token, version, port } => {
                 Command::ReportConflict {
                     name: name.as_str(),
@@ -507,10 +523,19 @@ impl Command<'_> {
                     Authority::Operator(reason) => {
                         table::Authority::Operator { reason: reason.into() }
                     }
+                    Authority::HolderMayRun(token) => table::Authority::HolderMayRun(Token(token)),
+                    Authority::OperatorSawEnded(reason) => {
+                        table::Authority::OperatorSawEnded { reason: reason.into() }
+                    }
                     Authority::HolderSawClosed(token) => {
                         table::Authority::HolderSawClosed(Token(token))
                     }
                 },
+            },
+            Command::Stop { name, token, reason } => table::Command::Stop {
+                name: instance(name)?,
+                token: Token(token),
+                reason: reason.into(),
             },
             Command::ReportConflict { name, guard: Guard { token, version }, port: number } => {
                 table::Command::ReportConflict {

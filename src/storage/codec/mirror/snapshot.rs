@@ -14,6 +14,7 @@ use super::log::Membership;
 use super::worker::{WorkerPhase, WorkerSpec};
 use crate::codec::metadata;
 use crate::codec::small_list::SmallList;
+use crate::codec::version::Since;
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub struct SnapshotHead<'a> {
@@ -242,6 +243,35 @@ pub struct Allocation<'a> {
     last_change: Option<LastChange>,
     granted_by: Option<&'a str>,
     changed_by: Option<&'a str>,
+    stop: Since<4, Option<Stop<'a>>>,
+}
+
+#[derive(Debug, PartialEq, Encode, BorrowDecode)]
+struct Stop<'a> {
+    cause: StopCause,
+    reason: &'a str,
+    by: Option<&'a str>,
+    at: u64,
+}
+
+mirror_enum!(StopCause { Requested, Released, Forced });
+
+impl<'a> From<&'a table::Stop> for Stop<'a> {
+    fn from(table::Stop { cause, reason, by, at }: &'a table::Stop) -> Self {
+        Stop { cause: (*cause).into(), reason, by: by.as_deref(), at: at.0 }
+    }
+}
+
+impl Stop<'_> {
+    fn restore(self) -> table::Stop {
+        let Stop { cause, reason, by, at } = self;
+        table::Stop {
+            cause: cause.into(),
+            reason: reason.into(),
+            by: by.map(Arc::from),
+            at: Millis(at),
+        }
+    }
 }
 
 mirror_enum!(Phase { Reserved, Bound, Lingering });
@@ -294,7 +324,7 @@ enum ReleaseReason<'a> {
     Reclaimed { cause: Cause, reason: &'a str },
 }
 
-mirror_enum!(Cause { Conflict, Unconfirmed, LeaseEnded, Gone, NamespaceEnded });
+mirror_enum!(Cause { Conflict, Unconfirmed, LeaseEnded, Gone, NamespaceEnded, Released });
 
 /// The records before the allocations: the header, the leases and the workers.
 pub fn records_before(state: &table::State) -> impl Iterator<Item = Record<'_>> {
@@ -533,6 +563,7 @@ impl<'a> From<&'a table::Allocation> for Allocation<'a> {
             }),
             granted_by: held.granted_by.as_deref(),
             changed_by: held.changed_by.as_deref(),
+            stop: Since(held.stop.as_deref().map(Stop::from)),
         }
     }
 }
@@ -573,6 +604,7 @@ impl Allocation<'_> {
                     ChangeKind::Swapped(port) => table::ChangeKind::Swapped { port },
                 },
             }),
+            stop: self.stop.0.map(Stop::restore).map(Arc::new),
             claim: Arc::new(claim),
         })?;
         Ok(name)

@@ -117,7 +117,7 @@ impl<'a> Facts<'a> {
         self.granted.entry(held.token).or_default().insert(name.clone());
         self.grants.entry((name, uid)).or_default().insert(held.token);
         let seen = self.seen.entry(held.version).or_default();
-        let held = inspect::without_times(held);
+        let held = inspect::of_version(held);
         if !seen.contains(&held) {
             seen.push(held);
         }
@@ -266,6 +266,7 @@ pub fn subjects(request: &Request) -> Vec<String> {
         Request::Confirm(r) => instance(&r.name),
         Request::Attach(r) => instance(&r.name),
         Request::Release(r) => instance(&r.name),
+        Request::Stop(r) => instance(&r.name),
         Request::ReportConflict(r) => instance(&r.name),
         Request::GrantLease(_) => vec!["a new lease".into()],
         Request::RevokeLease(r) => vec![format!("lease {}", r.id)],

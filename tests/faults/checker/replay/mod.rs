@@ -289,7 +289,7 @@ impl Search<'_> {
                     return Err(format!("a client received {seen:?}, the model has {other:?}"));
                 }
             };
-            if inspect::without_times(&held) != *seen {
+            if inspect::of_version(&held) != *seen {
                 return Err(format!("a client received {seen:?}, the model has {held:?}"));
             }
         }

@@ -1,0 +1,305 @@
+//! Watches the allocation of a program, and decides when the program must stop (decision 22).
+//!
+//! | the cluster shows | result |
+//! |---|---|
+//! | a stop mark, other ports, or the end of the allocation | the program must stop |
+//! | no allocation with the program's uid | `run` claims the same ports and GPUs again, as an adoption |
+//!
+//! An allocation is missing if it has ended unnoticed, or if the cluster was restored from a backup that is older. The
+//! adoption has the uid of the first claim, so its result tells the two apart:
+//!
+//! | the adoption is | result |
+//! |---|---|
+//! | granted | the program continues |
+//! | refused, because the uid has ended | the program must stop |
+//! | refused, because another allocation has the name, a port or a GPU | the program must stop if that holder is alive on this host; otherwise `run` retries until the cluster has reclaimed it |
+//! | refused below feature level 4 | the program must stop, because the two cases look the same |
+//! | refused for another reason, or without a response | `run` retries |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError, Watch};
+use portwarden_proto::v1::liveness::Handle;
+use portwarden_proto::{Precondition, Reason, v1};
+use portwarden_runtime::spawn_blocking;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+use tracing::{debug, warn};
+
+use super::hold::StopReason;
+use super::ports::port_numbers;
+use crate::host::gpus::NoGpus;
+use crate::host::{Host as _, Linux, SampleRequest, boot_id, start_ticks};
+use crate::warning::RepeatedWarning;
+
+/// Delay after a failed watch, lookup or adoption.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+pub struct Monitor {
+    client: Client,
+    /// The allocation with which the program was started, with its current token.
+    held: v1::Allocation,
+    /// Notified when the allocation has a new token.
+    restored: Arc<Notify>,
+    adoption_failure: RepeatedWarning,
+}
+
+impl Monitor {
+    pub fn new(client: Client, held: v1::Allocation, restored: Arc<Notify>) -> Self {
+        Monitor { client, held, restored, adoption_failure: RepeatedWarning::default() }
+    }
+
+    /// Returns when the program must stop. A watch shows most changes at once. A lookup after each `interval`, and
+    /// after each failure of the watch, finds the others.
+    pub async fn run(mut self, interval: Duration) -> StopReason {
+        if let Some(reason) = stop_reason(&self.held, &self.held) {
+            return reason;
+        }
+        let mut watch = self.watch_after(self.held.version);
+        loop {
+            let watched = timeout(interval, self.follow(&mut watch)).await;
+            if let Ok(Ok(reason)) = watched {
+                return reason;
+            }
+            let revision = loop {
+                match self.look_up().await {
+                    Ok(Some(revision)) => break revision,
+                    Ok(None) => sleep(RETRY_DELAY).await,
+                    Err(reason) => return reason,
+                }
+            };
+            if let Ok(Err(error)) = watched {
+                debug!(%error, "cannot watch the allocation");
+                sleep(RETRY_DELAY).await;
+                watch = self.watch_after(revision);
+            }
+        }
+    }
+
+    fn watch_after(&self, revision: u64) -> Watch {
+        self.client.watch(v1::WatchRequest {
+            from_revision: revision + 1,
+            worker: self.held.worker.clone(),
+            name_prefix: self.held.name.clone(),
+            ..Default::default()
+        })
+    }
+
+    /// Reads events until one of them shows that the program must stop.
+    async fn follow(&self, watch: &mut Watch) -> Result<StopReason, ClientError> {
+        let reason_in = |event: &v1::WatchEvent| {
+            let found = event.allocation.as_ref().filter(|found| self.is_own(found))?;
+            match event.r#type.as_str() {
+                "released" | "reclaimed" => {
+                    Some(StopReason::Gone(format!("{} was {}", found.name, event.reason)))
+                }
+                _ => stop_reason(&self.held, found),
+            }
+        };
+        loop {
+            if let Some(reason) = watch.next().await?.events.iter().find_map(reason_in) {
+                return Ok(reason);
+            }
+        }
+    }
+
+    /// The token does not identify the allocation, because a restore changes it.
+    fn is_own(&self, found: &v1::Allocation) -> bool {
+        (&found.name, &found.uid) == (&self.held.name, &self.held.uid)
+    }
+
+    /// Looks the allocation up, and adopts the program if it is missing. Returns a revision at which the allocation
+    /// was in order, or `None` if the caller has to try again.
+    async fn look_up(&mut self) -> Result<Option<u64>, StopReason> {
+        let missing = match self.client.get(&self.held.name, None).await {
+            Ok(v1::GetResponse { allocation: Some(found), revision }) if self.is_own(&found) => {
+                if found.token != self.held.token {
+                    self.held.token = found.token;
+                    self.restored.notify_one();
+                }
+                return stop_reason(&self.held, &found).map_or(Ok(Some(revision)), Err);
+            }
+            Ok(_) => format!("{} now belongs to another instance", self.held.name),
+            Err(error) if error.code() == Some(Code::NotFound) => error.to_string(),
+            Err(error) => {
+                debug!(%error, "cannot look up the allocation");
+                return Ok(None);
+            }
+        };
+        self.adopt(missing).await.map(|()| None)
+    }
+
+    /// Tries once to claim the ports and GPUs of the program again. `missing` describes the failed lookup.
+    async fn adopt(&mut self, missing: String) -> Result<(), StopReason> {
+        let handle = own_handle().map_err(|why| StopReason::Gone(format!("{missing}; {why}")))?;
+        let Err(error) = self.client.allocate(vec![adoption(&self.held, handle)]).await else {
+            warn!("the cluster had lost the allocation, as after a restore; claimed it again");
+            return Ok(());
+        };
+        let holders = match (&error, error.reason()) {
+            (_, Some(Reason::UidExpired)) => return Err(StopReason::Gone(missing)),
+            (ClientError::Refused(why), _) if why.is_for(Precondition::FeatureLevel) => {
+                return Err(StopReason::Gone(missing));
+            }
+            (_, Some(Reason::NameTaken)) => self.held.name.as_str(),
+            (ClientError::Refused(why), Some(Reason::Capacity)) => {
+                let facts = why.details.error_info().map(|info| &info.metadata);
+                facts.and_then(|facts| facts.get("holders")).map_or("", String::as_str)
+            }
+            _ => "",
+        };
+        for name in holders.split(',').filter(|name| !name.is_empty()) {
+            if self.is_alive(name).await {
+                return Err(StopReason::Gone(format!("{error}, and {name} is running")));
+            }
+        }
+        self.adoption_failure.warn(&format!(
+            "the cluster has lost the allocation; the program continues, and cannot claim it again yet: {error}"
+        ));
+        Ok(())
+    }
+
+    /// Whether the instance of another allocation certainly runs on this host. A cgroup proves nothing, because the
+    /// program may run in that of its predecessor.
+    async fn is_alive(&self, name: &str) -> bool {
+        let found = self.client.get(name, None).await.ok().and_then(|answer| answer.allocation);
+        let liveness = found.filter(|found| !self.is_own(found)).and_then(|found| found.liveness);
+        let liveness = liveness.filter(|its| boot_id().is_ok_and(|boot| boot == its.boot_id));
+        let Some(handle @ (Handle::Process(_) | Handle::Container(_))) =
+            liveness.and_then(|liveness| liveness.handle)
+        else {
+            return false;
+        };
+        let wanted = SampleRequest { ports: Vec::new(), handles: vec![handle] };
+        let seen = spawn_blocking(move || Linux::new(Box::new(NoGpus)).look(&wanted)).await;
+        matches!(seen, Ok(Ok(seen)) if seen.alive == [Some(true)])
+    }
+}
+
+/// Returns why a program that was started with `held` must stop, now that its allocation is `found`.
+pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<StopReason> {
+    use v1::stop::Cause;
+    let name = &held.name;
+    if let Some(stop) = &found.stop {
+        return Some(match stop.cause() {
+            Cause::Released | Cause::Forced => StopReason::Gone(format!("{name} was {stop}")),
+            Cause::Requested | Cause::Unspecified => {
+                StopReason::Requested(format!("{name} was {stop}"))
+            }
+        });
+    }
+    // With other ports in the allocation, clients would connect to the wrong ones.
+    let [had, has] = [held, found].map(|of| port_numbers(of).into_iter().join(", "));
+    (had != has).then(|| {
+        StopReason::Gone(format!(
+            "{name} now has ports {has}, and its program was given ports {had}"
+        ))
+    })
+}
+
+/// The handle of this process. It stands for the program, which may still be starting or belong to another user. The
+/// next confirmation replaces it.
+fn own_handle() -> std::io::Result<v1::Liveness> {
+    let pid = std::process::id();
+    let process =
+        v1::Process { pid, start_ticks: start_ticks(pid).map_err(std::io::Error::other)? };
+    Ok(v1::Liveness { boot_id: boot_id()?, handle: Some(Handle::Process(process)) })
+}
+
+/// The claim for exactly the ports and GPUs of an allocation.
+fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
+    let mut ports: Vec<v1::PortRequest> = Vec::new();
+    let follows = |a: &v1::Port, b: &v1::Port| {
+        (&a.name, &a.range, a.number + 1) == (&b.name, &b.range, b.number)
+    };
+    for block in held.ports.chunk_by(follows) {
+        let v1::Port { name, range, number: first } = block[0].clone();
+        // Each name can occur in only one request.
+        let name =
+            if ports.iter().any(|earlier| earlier.name == name) { String::new() } else { name };
+        let count = Some(v1::port_request::Ports::Contiguous(block.len() as u32));
+        ports.push(v1::PortRequest { name, range, first, ports: count });
+    }
+    let gpus = held.gpus.first().map(|gpu| match gpu.exclusive {
+        true => v1::GpuRequest {
+            indexes: held.gpus.iter().map(|gpu| gpu.index).collect(),
+            share: Some(v1::gpu_request::Share::Exclusive(true)),
+            ..Default::default()
+        },
+        false => v1::GpuRequest {
+            memory_by_index: held.gpus.iter().map(|gpu| (gpu.index, gpu.memory_bytes)).collect(),
+            ..Default::default()
+        },
+    });
+    v1::Claim {
+        name: held.name.clone(),
+        uid: held.uid.clone(),
+        placement: Some(v1::claim::Placement::Worker(held.worker.clone())),
+        ports,
+        gpus,
+        memory_bytes: held.memory_bytes,
+        labels: held.labels.clone(),
+        program: held.program.clone(),
+        // A node that does not know `adopt` then refuses the claim after a restore.
+        known_revision: held.token,
+        adopt: Some(handle),
+        ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{allocate_on_lease, start_node};
+
+    /// Returns a monitor of an allocation that the cluster does not have, and another allocation that has its port.
+    async fn monitor_after_restore() -> (Monitor, v1::Allocation) {
+        let (_, client) = start_node().await;
+        let (_, _, earlier) = allocate_on_lease(&client, Duration::from_secs(60)).await;
+        let held = v1::Allocation { name: "late".into(), uid: "late".into(), ..earlier.clone() };
+        (Monitor::new(client, held, Arc::default()), earlier)
+    }
+
+    #[tokio::test]
+    async fn stop_is_seen_without_a_lookup() {
+        let (_, client) = start_node().await;
+        let (_, _, held) = allocate_on_lease(&client, Duration::from_secs(60)).await;
+        client.stop(&held.name, held.token, "enough").await.unwrap();
+        let reason = Monitor::new(client, held, Arc::default()).run(Duration::MAX).await;
+        assert!(
+            matches!(&reason, StopReason::Requested(why) if why.ends_with(": enough")),
+            "{reason:?}"
+        );
+    }
+
+    #[tokio::test]
+    async fn missing_allocation_is_claimed_again_unless_it_has_ended() {
+        let (mut monitor, earlier) = monitor_after_restore().await;
+        let client = monitor.client.clone();
+        assert_eq!(monitor.look_up().await.unwrap(), None, "the earlier holder may have ended");
+        client.release(&earlier.name, earlier.token).await.unwrap();
+        monitor.look_up().await.unwrap();
+        assert!(monitor.look_up().await.unwrap().is_some());
+        let found = client.get("late", None).await.unwrap().allocation.unwrap();
+        assert_eq!((found.phase(), &found.ports), (v1::Phase::Bound, &earlier.ports));
+        client.release("late", found.token).await.unwrap();
+        assert!(matches!(monitor.look_up().await, Err(StopReason::Gone(_))));
+    }
+
+    #[tokio::test]
+    async fn program_stops_only_for_an_earlier_holder_that_is_alive() {
+        let (mut monitor, v1::Allocation { name, token, .. }) = monitor_after_restore().await;
+        let alive = own_handle().unwrap();
+        let ended = Handle::Process(v1::Process { pid: u32::MAX >> 1, start_ticks: 1 });
+        let ended = v1::Liveness { handle: Some(ended), ..alive.clone() };
+        for (handle, must_stop) in [(ended, false), (alive, true)] {
+            let (name, liveness) = (name.clone(), Some(handle));
+            let confirm = v1::ConfirmRequest { name, token, liveness, ..Default::default() };
+            monitor.client.confirm_with(confirm).await.unwrap();
+            assert_eq!(monitor.look_up().await.is_err(), must_stop);
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! `portwarden adopt`: records the ports and GPUs of a process that already runs on this machine.
+//!
+//! The cluster cannot see the process, so the command checks on this host that the user owns it, and that no other
+//! process listens on the ports.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::process::ExitCode;
+
+use clap::ArgGroup;
+use portwarden_agent::host::gpus::NoGpus;
+use portwarden_agent::host::sockets::State;
+use portwarden_agent::host::{self, Host as _, Linux, SampleRequest};
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+use portwarden_table::{InstanceName, WorkerName};
+
+use super::error::{CliError, usage};
+use super::globals::Globals;
+use super::{output, parse};
+
+#[derive(Debug, clap::Args)]
+#[command(
+    group(ArgGroup::new("what").args(["port", "gpu"]).multiple(true).required(true)),
+    after_long_help = "Examples:
+  portwarden adopt llm --pid 4242 --port http=20080 --gpu 0
+  portwarden adopt embed --pid 4243 --gpu 1 --gpu-memory 8GiB --label app=embed
+
+Run the command on the machine of the process, as its owner or as root.
+The process is not disturbed. Its allocation is BOUND at once, and ends when the
+worker's agent has seen that the process and its process group have ended.
+
+The ports and GPUs may be quarantined because the process uses them. The command
+fails with exit code 5 if another allocation holds one of them."
+)]
+pub struct Args {
+    /// Name for the instance, unique in the cluster
+    #[arg(value_parser = parse::name::<InstanceName>)]
+    name: String,
+    /// Process to adopt, together with its child processes
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    pid: u32,
+    /// A port that it uses; may be repeated
+    #[arg(long, value_name = "[NAME=]PORT", value_parser = parse::named_port)]
+    port: Vec<parse::NamedPort>,
+    /// A GPU that it uses; may be repeated
+    #[arg(long, value_name = "INDEX", value_delimiter = ',')]
+    gpu: Vec<u32>,
+    /// Memory on each GPU, such as 8GiB [default: the whole GPU]
+    #[arg(long, value_name = "SIZE", requires = "gpu", value_parser = parse::memory)]
+    gpu_memory: Option<u64>,
+    /// Host memory to reserve, such as 16GiB
+    #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "Advanced")]
+    memory: Option<u64>,
+    /// Label of the allocation; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label, help_heading = "Advanced")]
+    label: Vec<(String, String)>,
+    /// Worker of this machine [default: as for `run`]
+    #[arg(long, value_parser = parse::name::<WorkerName>, help_heading = "Advanced")]
+    worker: Option<String>,
+}
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    let pid = args.pid;
+    let start_ticks = host::start_ticks(pid).map_err(|e| usage(format!("--pid: {e}")))?;
+    check_owner(pid)?;
+    let handle = Handle::Process(v1::Process { pid, start_ticks });
+    let (numbers, ports): (Vec<_>, Vec<_>) =
+        args.port.into_iter().map(port_request).collect::<anyhow::Result<_>>()?;
+    check_listeners(&numbers, pid, &handle)?;
+    let share = match args.gpu_memory {
+        Some(bytes) => v1::gpu_request::Share::MemoryBytes(bytes),
+        None => v1::gpu_request::Share::Exclusive(true),
+    };
+    let gpus = v1::GpuRequest { indexes: args.gpu, share: Some(share), ..Default::default() };
+    let worker = args.worker.map_or_else(|| super::run::own_worker(&globals), Ok)?;
+    let claim = v1::Claim {
+        name: args.name,
+        placement: Some(v1::claim::Placement::Worker(worker)),
+        ports,
+        gpus: Some(gpus).filter(|gpus| !gpus.indexes.is_empty()),
+        memory_bytes: args.memory.unwrap_or_default(),
+        labels: parse::labels(args.label)?,
+        program: program_of(pid),
+        adopt: Some(v1::Liveness { boot_id: host::boot_id()?, handle: Some(handle) }),
+        ..Default::default()
+    };
+    let client = globals.client()?;
+    let held = client.allocate(vec![claim]).await?.allocations.pop().unwrap_or_default();
+    if held.liveness.is_none() {
+        // A node of version 0.1.0 ignores `adopt`.
+        client.release(&held.name, held.token).await?;
+        let text = "adoption needs feature level 4: upgrade the nodes, and raise the level";
+        return Err(CliError::Precondition(text.into()).into());
+    }
+    let table = || output::allocations_table([&held]);
+    output::print(globals.output, &output::Allocation(&held), table)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the number of a port, and the request for it.
+fn port_request(port: parse::NamedPort) -> anyhow::Result<(u16, v1::PortRequest)> {
+    let Some(number) = port.number.and_then(|number| u16::try_from(number).ok()) else {
+        return Err(usage(format!(
+            "--port {}=any: give the port that the process uses",
+            port.name
+        )));
+    };
+    let ports = Some(v1::port_request::Ports::Specific(number.into()));
+    Ok((number, v1::PortRequest { name: port.name, ports, ..Default::default() }))
+}
+
+/// Refuses the process of another user, unless the command runs as root.
+fn check_owner(pid: u32) -> anyhow::Result<()> {
+    let owner = std::fs::metadata(format!("/proc/{pid}"))?.uid();
+    let own = rustix::process::geteuid();
+    if !own.is_root() && own.as_raw() != owner {
+        let text =
+            format!("process {pid} belongs to user {owner}: only this user or root can adopt it");
+        return Err(CliError::Precondition(text).into());
+    }
+    Ok(())
+}
+
+/// Refuses a port on which another process listens. The adoption would lift the quarantine that this one has caused.
+fn check_listeners(ports: &[u16], pid: u32, handle: &Handle) -> anyhow::Result<()> {
+    let ports = ports.iter().map(|port| *port..=*port).collect();
+    let wanted = SampleRequest { ports, handles: vec![handle.clone()] };
+    let seen = Linux::new(Box::new(NoGpus)).look(&wanted)?;
+    for (socket, users) in seen.sockets.iter().filter(|(s, _)| s.state == State::Listening) {
+        if !users.iter().any(|user| seen.processes.belongs(*user, handle)) {
+            let user = users.first().map(|user| host::describe_process(*user));
+            let user = user.unwrap_or_else(|| "a process that you cannot inspect".into());
+            let text = format!("{user} listens on port {}, and not process {pid}", socket.port);
+            return Err(CliError::Conflict(text).into());
+        }
+    }
+    Ok(())
+}
+
+fn program_of(pid: u32) -> String {
+    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    super::run::program_name(name.trim_end().as_ref())
+}

@@ -1,0 +1,179 @@
+//! `portwarden stop`: asks instances to end, and waits until their allocations have ended.
+//!
+//! The command only sets the stop mark of each allocation. The holder, such as `portwarden run`, ends the instance and
+//! releases the allocation. So the command works from any machine, and never sends a signal itself.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_client::{Client, ClientError, Filter};
+use portwarden_proto::{Precondition, v1};
+use portwarden_table::InstanceName;
+use serde::Serialize;
+use tokio::time::{Instant, timeout};
+
+use super::error::CliError;
+use super::globals::Globals;
+use super::list::{SELECTION, Selection};
+use super::{output, parse, question};
+
+/// The command reports what it waits for after this time. Most programs have ended by then.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  portwarden stop train-7
+  portwarden stop train-7 --reason 'driver update' --wait 5m
+  portwarden stop --selector model=qwen --yes
+
+`portwarden run` sends SIGTERM to its program at once, and SIGKILL after its
+--stop-timeout. Other holders receive the event `stopping`. The ports and GPUs
+stay allocated until the instance has ended.
+
+Without a name, the command stops every allocation that matches the other flags.
+It shows them and asks first; scripts must pass --yes.
+
+Exit code 3: there is no such allocation. Exit code 6: --wait is over. The
+request to stop stays valid then, and also if you interrupt the command.")]
+pub struct Args {
+    /// Name of the instance
+    #[arg(
+        value_parser = parse::name::<InstanceName>,
+        required_unless_present_any = SELECTION,
+        conflicts_with_all = SELECTION
+    )]
+    name: Option<String>,
+    /// Reason to show to the holder
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+    /// How long to wait for the end; 0s does not wait [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = parse::wait)]
+    wait: Option<Duration>,
+    /// Do not ask before stopping a selection
+    #[arg(long, conflicts_with = "name")]
+    yes: bool,
+    #[command(flatten, next_help_heading = "Selection")]
+    selection: Selection,
+}
+
+/// The JSON of the command: the names of the allocations, grouped by the result.
+#[derive(Serialize)]
+struct Stopped {
+    stopped: Vec<String>,
+    /// These were asked to end, and still exist.
+    stopping: Vec<String>,
+}
+
+/// Allocations that were asked to end, by name.
+type Marked = BTreeMap<String, v1::Allocation>;
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    let client = globals.client()?;
+    let found = match &args.name {
+        Some(name) => client.get(name, None).await?.allocation.into_iter().collect(),
+        None => args.selection.list(&client, v1::ReadOptions::default(), false).await?,
+    };
+    if args.name.is_none() && !found.is_empty() && !args.yes {
+        let table = output::allocations_list(&found, wall_clock_ms(), false);
+        output::note(&format!("these allocations are selected:\n{table}"));
+        question::ask(&format!("{} allocations are selected", found.len()), "Stop them?", false)?;
+    }
+    let mut left = mark(&client, &found, &args.reason).await?;
+    if args.wait != Some(Duration::ZERO) {
+        let ended = wait_until_ended(&client, &mut left);
+        match args.wait {
+            None => ended.await?,
+            Some(wait) => timeout(wait, ended).await.unwrap_or(Ok(()))?,
+        }
+        if !left.is_empty() {
+            let waits = left.values().map(describe_wait).join("; ");
+            return Err(CliError::TimedOut(format!("still waiting for {waits}")).into());
+        }
+    }
+    let (stopping, stopped) =
+        found.into_iter().map(|held| held.name).partition(|name| left.contains_key(name));
+    let done = Stopped { stopped, stopping };
+    output::print(globals.output, &done, || {
+        let stopped = done.stopped.iter().map(|name| format!("stopped {name}"));
+        let stopping = done.stopping.iter().map(|name| format!("asked {name} to stop"));
+        let lines = stopped.chain(stopping).join("\n");
+        if lines.is_empty() { "no allocation is selected".into() } else { lines }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Sets the stop marks. Returns the allocations that still exist.
+async fn mark(
+    client: &Client,
+    found: &[v1::Allocation],
+    reason: &str,
+) -> Result<Marked, ClientError> {
+    let mut marked = Marked::new();
+    for held in found {
+        match client.stop(&held.name, held.token, reason).await {
+            Ok(answer) => marked.extend(answer.allocation.map(|held| (held.name.clone(), held))),
+            // The allocation has ended, and another instance has its name.
+            Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => {}
+            Err(error) => {
+                if !marked.is_empty() {
+                    let names = marked.keys().join(", ");
+                    output::note(&format!("asked to stop before the error: {names}"));
+                }
+                return Err(error);
+            }
+        }
+    }
+    Ok(marked)
+}
+
+/// Removes each allocation from `left` when it ends, until none is left. Reports what it waits for on stderr.
+async fn wait_until_ended(client: &Client, left: &mut Marked) -> Result<(), ClientError> {
+    let mut follow = client.follow(filter_for(left));
+    let quiet_until = Instant::now() + QUIET_TIMEOUT;
+    let mut reported = BTreeMap::new();
+    while !left.is_empty() {
+        let is_quiet = Instant::now() < quiet_until;
+        for held in left.values().filter(|_| !is_quiet) {
+            if reported.insert(held.name.clone(), held.phase) != Some(held.phase) {
+                output::note(&format!("waiting for {}", describe_wait(held)));
+            }
+        }
+        tokio::select! {
+            updated = follow.next() => updated?,
+            () = tokio::time::sleep_until(quiet_until), if is_quiet => continue,
+        };
+        left.retain(|name, held| {
+            let found = follow.allocations().get(name).filter(|found| found.uid == held.uid);
+            found.inspect(|found| held.clone_from(found)).is_some()
+        });
+    }
+    Ok(())
+}
+
+/// A filter that matches these allocations, and few others.
+fn filter_for(marked: &Marked) -> Filter {
+    let worker = marked.values().map(|held| &held.worker).all_equal_value();
+    let name = marked.keys().exactly_one();
+    Filter {
+        worker: worker.cloned().unwrap_or_default(),
+        name_prefix: name.cloned().unwrap_or_default(),
+        ..Filter::default()
+    }
+}
+
+/// Describes what has to happen before an allocation ends.
+fn describe_wait(held: &v1::Allocation) -> String {
+    let v1::Allocation { name, worker, .. } = held;
+    let instance = held.liveness.as_ref().map_or("the instance".into(), output::handle_text);
+    let what = match held.lease {
+        0 => format!(
+            "it has no lease, so there may be no holder; end {instance} yourself, and \
+             release it if the worker has no agent"
+        ),
+        _ => format!("its holder has to end {instance}"),
+    };
+    format!("{name} on {worker}: {what}")
+}

@@ -1,0 +1,81 @@
+//! The rule for adoption: the grant of ports and GPUs to an instance that already uses them (decision 22).
+//!
+//! Such an instance was started before portwarden was installed, or after the backup from which the cluster was
+//! restored. Its claim names the worker, the ports and the GPUs, and has a liveness handle. The allocation is `Bound`
+//! from the start.
+//!
+//! An adoption starts nothing, so it ignores the rules that keep new instances away:
+//!
+//! - The worker may be in any phase.
+//! - A port may be closing, or quarantined because it is in use. Only an operator's quarantine refuses it.
+//! - A GPU may be quarantined. The quarantine stays until the agent's samples show that its cause is gone, because
+//!   the cause may be a fault and not this instance.
+//!
+//! It never takes anything from another allocation. So a false claim is harmless: the agent reports that the handle is
+//! gone, and the leader reclaims the allocation.
+
+use std::sync::Arc;
+
+use super::allocations::check_handle;
+use super::change::{Change, check_room};
+use crate::allocation::Allocation;
+use crate::claim::{Claim, Placement, Ports};
+use crate::limits::ALLOCATIONS_MAX;
+use crate::name::{Invalid, Millis};
+use crate::place::place;
+use crate::ports::Source;
+use crate::refusal::Refusal;
+use crate::worker::{Worker, WorkerPhase};
+
+impl Change<'_> {
+    /// Grants a claim that adopts an instance.
+    pub(super) fn adopt(
+        &mut self,
+        claim: &Arc<Claim>,
+        within: Millis,
+    ) -> Result<Arc<Allocation>, Refusal> {
+        let (Placement::Worker(name), Some(handle)) = (&claim.placement, &claim.adopt) else {
+            unreachable!("the claim was validated");
+        };
+        check_room("allocations", self.state.allocation_count(), 1, ALLOCATIONS_MAX)?;
+        self.check_lease(claim.lease, 0)?;
+        let before = self.worker(name)?;
+        check_handle(&before, handle)
+            .map_err(|e| Invalid { field: "adopt.boot_id".into(), ..e })?;
+
+        let mut draft = self.state.clone();
+        draft.put_worker(opened_for(claim, &before));
+        let grant = place(&draft, claim)?.take(&mut draft, claim);
+        let taken = draft.worker(name).expect("the claim was placed on it");
+        let worker = Worker {
+            phase: before.phase,
+            quarantined_gpus: before.quarantined_gpus.clone(),
+            ..Worker::clone(taken)
+        };
+        let quarantined =
+            |worker: &Worker| worker.pools.iter().map(|pool| pool.quarantined_count()).sum::<u32>();
+        if quarantined(&worker) == quarantined(&before) {
+            self.state.put_worker(worker);
+        } else {
+            self.put_worker(Worker { version: self.revision, ..worker });
+        }
+        Ok(self.create_allocation(claim, grant, within))
+    }
+}
+
+/// Returns a copy of the worker on which an ordinary placement grants everything that the claim may adopt.
+fn opened_for(claim: &Claim, worker: &Worker) -> Worker {
+    let mut worker = Worker { phase: WorkerPhase::Ready, ..worker.clone() };
+    worker.quarantined_gpus.clear();
+    for request in &claim.ports {
+        let Ports::Specific(first, count) = request.ports else { continue };
+        for number in first.run_of(count).map(|port| port.get()) {
+            if let Some(pool) = worker.pool_of_mut(number)
+                && pool.quarantine_of(number).is_none_or(|q| q.source != Source::Operator)
+            {
+                pool.lift(number);
+            }
+        }
+    }
+    worker
+}

@@ -1,0 +1,101 @@
+//! The end of instances, and instances that outlive their allocations: `stop`, `release`, `adopt`, and a restore.
+
+use std::process::Command;
+
+use serde_json::json;
+
+use crate::run::{get, run_server, wait_until_bound};
+use crate::spawned::{Spawned, foreign_listener, free_ports, is_listened_on};
+use crate::support::{CliOutput, Cluster, port, wait_for};
+
+/// Runs a command line whose words have no spaces.
+fn cli(cluster: &Cluster, line: &str) -> CliOutput {
+    cluster.cli(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// Starts a cluster, and the agent of a worker `w` with two ports and one GPU. Also returns the first port.
+fn cluster_with_agent() -> (Cluster, Spawned, u16) {
+    let cluster = Cluster::start(1);
+    let first = free_ports(2);
+    let range = format!("--range=service={first}-{}", first + 1);
+    let flags = ["--worker=w", "--address=127.0.0.1", "--interval=1s", "--gpu=memory=8GiB"];
+    let agent = Spawned::cli(&cluster, &[&["agent", &range], &flags[..]].concat());
+    wait_for("the worker", || (cli(&cluster, "worker get w").code() == 0).then_some(()));
+    (cluster, agent, first)
+}
+
+#[test]
+#[ignore = "slow"]
+fn gpu_is_granted_again_only_after_its_holder_has_ended() {
+    let (cluster, _agent, _) = cluster_with_agent();
+    let mut run = run_server(&cluster, "a", &["--ports", "1", "--gpus", "1"]);
+    assert!(wait_until_bound(&cluster, "a")["program"].is_string());
+    let stopped = cli(&cluster, "stop a --reason maintenance -o json").ok();
+    assert_eq!(stopped, json!({"stopped": ["a"], "stopping": []}));
+    assert_eq!(run.ended(), 143, "{}", run.stderr());
+    assert!(run.stderr().contains("a was asked to stop: maintenance"), "{}", run.stderr());
+
+    // This process has no holder that would react.
+    let mut sleep = Command::new("sleep");
+    sleep.arg("600");
+    let mut sleep = Spawned::start(&cluster, "sleep".into(), sleep);
+    let pid = sleep.pid();
+    cli(&cluster, &format!("adopt b --worker w --pid {pid} --gpu 0")).ok();
+    cli(&cluster, "stop b --wait 100ms").refused(6, &format!("end process {pid} yourself"));
+    assert_eq!(cli(&cluster, "release b --force -o json").ok()["lingering"], true);
+    cli(&cluster, "allocate c --gpus 1").refused(5, "");
+    sleep.kill();
+    wait_for("b to end", || get(&cluster, "b").is_none().then_some(()));
+    cli(&cluster, "allocate c --gpus 1").ok();
+    assert_eq!(cli(&cluster, "release c --force --now -o json").ok()["lingering"], false);
+}
+
+/// The steps of "Adopt a running process" in docs/operations.md.
+#[test]
+fn adoption_lifts_the_quarantine_that_the_process_has_caused() {
+    let (cluster, agent, first) = cluster_with_agent();
+    let (_listener, pid) = (foreign_listener(first), std::process::id());
+    let shown = || cli(&cluster, "worker get w").stdout();
+    wait_for("the quarantine", || shown().contains(&format!("process {pid}")).then_some(()));
+    let adopt =
+        |pid| cli(&cluster, &format!("adopt a --worker w --pid {pid} --port {first} -o json"));
+    adopt(agent.pid()).refused(4, &format!("listens on port {first}"));
+    let adopted = adopt(pid).ok();
+    assert_eq!((port(&adopted), &adopted["phase"]), (first, &json!("BOUND")));
+    assert!(shown().contains("0 quarantined"), "{}", shown());
+}
+
+/// The backup shows an earlier holder of the GPU, which has ended since.
+#[test]
+#[ignore = "slow"]
+fn program_survives_a_restore_from_an_older_backup() {
+    let (mut cluster, _agent, _) = cluster_with_agent();
+    let flags = ["--ports", "1", "--gpus", "1", "--lease-ttl", "3s"];
+    let mut earlier = run_server(&cluster, "earlier", &flags);
+    wait_until_bound(&cluster, "earlier");
+    let file = cluster.dir().join("saved.snap").display().to_string();
+    cli(&cluster, &format!("snapshot save {file}")).ok();
+    earlier.terminate();
+    let mut later = run_server(&cluster, "later", &flags);
+    let before = wait_until_bound(&cluster, "later");
+
+    cluster.kill(0);
+    std::fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    let (dir, list) = (cluster.data_dir(0).display().to_string(), cluster.initial_cluster());
+    cli(
+        &cluster,
+        &format!("snapshot restore {file} --data-dir {dir} --id 1 --initial-cluster {list}"),
+    )
+    .ok();
+    cluster.spawn(0);
+    let after = wait_for("the allocation on a new lease", || {
+        later.assert_running();
+        get(&cluster, "later").filter(|found| !found["lease"].is_null())
+    });
+    for field in ["uid", "ports", "gpus", "liveness", "program"] {
+        assert_eq!(after[field], before[field], "{field}");
+    }
+    assert!(is_listened_on(port(&before)));
+    later.terminate();
+    assert!(cluster.list().is_empty());
+}
