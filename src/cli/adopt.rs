@@ -21,6 +21,7 @@ use super::{output, parse};
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("what").args(["port", "gpu"]).multiple(true).required(true)),
+    override_usage = "portwarden adopt [OPTIONS] <NAME> --pid <PID> <--port|--gpu>",
     after_long_help = "Examples:
   portwarden adopt llm --pid 4242 --port http=20080 --gpu 0
   portwarden adopt embed --pid 4243 --gpu 1 --gpu-memory 8GiB --label app=embed

@@ -190,6 +190,8 @@ struct GpuStreak {
 #[derive(Debug, Clone, Copy)]
 struct Streak {
     version: Revision,
+    /// A port was seen in use before. That selects the rule, so a change starts the count again.
+    was_open: bool,
     samples: u32,
     since: Instant,
 }
@@ -446,10 +448,10 @@ impl WorkerHistory {
                 continue;
             };
             let streak = match before.get(held.name()) {
-                Some(streak) if streak.version == held.version => {
+                Some(streak) if (streak.version, streak.was_open) == (held.version, was_open) => {
                     Streak { samples: streak.samples + 1, ..*streak }
                 }
-                _ => Streak { version: held.version, samples: 1, since: now },
+                _ => Streak { version: held.version, was_open, samples: 1, since: now },
             };
             self.gone.insert(held.name().clone(), streak);
             let proven = match proof {
