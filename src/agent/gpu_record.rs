@@ -9,6 +9,7 @@
 //! | a GPU that the record does not have | it is added, at the driver's index if that is free |
 //! | another GPU at the index of an old one | it replaces the old one once no allocation holds that |
 //! | a GPU no longer, or the GPU does not respond | none; the leader quarantines the GPU |
+//! | a GPU that `CUDA_VISIBLE_DEVICES` excludes | it is removed; the leader quarantines it while it is held |
 //! | other slices of a partitioned GPU | new slices are added; missing ones are removed unless they are held |
 //!
 //! A GPU without a UUID was described by an operator. An agent does not change a record with such a GPU, unless it
@@ -18,6 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use portwarden_proto::v1;
+use portwarden_table::GpuLinks;
 use portwarden_table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX, REASON_MAX_BYTES};
 
 use super::host::gpus::{GpuSeen, Look};
@@ -40,6 +42,10 @@ pub fn report(
                 used_bytes: seen.used_bytes,
                 pid: strangers.max_by_key(|(_, bytes)| **bytes).map_or(0, |(pid, _)| *pid),
             });
+            if look.hidden.contains(&seen.uuid) {
+                let reason = "it is not in CUDA_VISIBLE_DEVICES of the agent".into();
+                faults.push(v1::GpuFault { index: *index, reason });
+            }
         } else if let Some(reason) = fault(look, *index, uuid) {
             faults.push(v1::GpuFault { index: *index, reason: shortened(reason) });
         }
@@ -99,6 +105,7 @@ pub fn follow(
         let is_divided = look.gpus.iter().any(|seen| seen.slice_of.as_ref() == Some(&gpu.uuid));
         let kept = match seen(gpu) {
             _ if held.contains(&gpu.index) => gpu.clone(),
+            _ if look.hidden.contains(&gpu.uuid) => continue,
             Some(seen) if exact || gpu.memory_bytes == 0 => spec(gpu.index, seen),
             None if is_divided || (has_all_answered && (exact || is_slice)) => continue,
             _ => gpu.clone(),
@@ -107,7 +114,7 @@ pub fn follow(
     }
     let is_new = |seen: &&GpuSeen| record.iter().all(|gpu| gpu.uuid != seen.uuid);
     let mut displaced = Vec::new();
-    for new in look.gpus.iter().filter(is_new) {
+    for new in look.gpus.iter().filter(is_new).filter(|new| !look.hidden.contains(&new.uuid)) {
         match gpus.get(&new.index) {
             _ if new.index > GPU_INDEX_MAX => displaced.push(new),
             // The driver has renumbered the GPUs, and the one with this index still exists.
@@ -126,6 +133,19 @@ pub fn follow(
     let changed =
         gpus.len() != record.len() || gpus.iter().any(|(i, gpu)| before.get(i) != Some(&gpu));
     changed.then(|| gpus.into_values().take(GPUS_PER_WORKER_MAX).collect())
+}
+
+/// The links that the driver shows between the GPUs of the record, in the form in which a node returns them. `None` if
+/// they have not been read.
+pub fn links(record: &[v1::GpuSpec], look: &Look) -> Option<Vec<v1::GpuLink>> {
+    let uuids =
+        record.iter().filter_map(|gpu| Some((&find(look, gpu.index, &gpu.uuid)?.uuid, gpu.index)));
+    let indexes: BTreeMap<_, _> = uuids.collect();
+    let pairs = look.links.as_ref()?.iter();
+    let pairs =
+        pairs.filter_map(|((a, b), link)| Some((*indexes.get(a)?, *indexes.get(b)?, *link)));
+    let links = GpuLinks::new(pairs).ok()?;
+    Some(links.iter().map(|(a, b, link)| v1::GpuLink { a, b, link: link.to_string() }).collect())
 }
 
 fn spec(index: u32, seen: &GpuSeen) -> v1::GpuSpec {
@@ -201,6 +221,17 @@ mod tests {
         assert_eq!(followed(&[(0, "A"), (1, "B")], &[1], &driver, true), None);
         let failed = Look { failed: [(1, "lost".to_string())].into(), ..driver };
         assert_eq!(followed(&[(0, "A"), (1, "B")], &[], &failed, true), None, "it may be that one");
+    }
+
+    #[test]
+    fn hidden_gpu_is_not_added_and_is_removed_once_it_is_free() {
+        let two = [(0, "A"), (1, "B")];
+        let look = Look { hidden: ["A".to_string()].into(), ..look(&two) };
+        assert_eq!(followed(&[], &[], &look, false), named(&[(1, "B")]));
+        assert_eq!(followed(&two, &[], &look, false), named(&[(1, "B")]));
+        assert_eq!(followed(&two, &[0], &look, false), None);
+        let (in_use, faults) = report(&record(&two), &look, |_, _| true);
+        assert_eq!((in_use.len(), Vec::from_iter(faults.iter().map(|f| f.index))), (2, vec![0]));
     }
 
     #[test]

@@ -91,6 +91,9 @@ pub struct Agent {
     ignored_reports: RepeatedWarning,
     gpu_driver_failure: RepeatedWarning,
     gpu_update_failure: RepeatedWarning,
+    link_update_failure: RepeatedWarning,
+    /// The links of the driver when the record last had them.
+    recorded_links: Vec<v1::GpuLink>,
     unreadable_processes: RepeatedWarning,
     /// Number of consecutive samples in which a process could not be read.
     unreadable_samples: u32,
@@ -127,6 +130,8 @@ impl Agent {
             ignored_reports: RepeatedWarning::default(),
             gpu_driver_failure: RepeatedWarning::default(),
             gpu_update_failure: RepeatedWarning::default(),
+            link_update_failure: RepeatedWarning::default(),
+            recorded_links: Vec::new(),
             unreadable_processes: RepeatedWarning::default(),
             unreadable_samples: 0,
         })
@@ -314,11 +319,39 @@ impl Agent {
                 self.limit_interval(Duration::from_millis(lost_after_ms));
                 if let Some(look) = &seen.gpus {
                     self.follow_gpus(view, look, timeout).await;
+                    self.follow_links(view, look, timeout).await;
                 }
                 Ok(())
             }
             Err(error) => self.handle_refusal(error).await,
         }
+    }
+
+    /// Writes the links that the driver shows to the worker's record, if they have changed or the record has none. So
+    /// links that an operator has declared stay until then, and also if the driver shows none.
+    async fn follow_links(&mut self, view: &WorkerView, look: &Look, timeout: Duration) {
+        let Some(record) = view.worker.as_ref().and_then(|worker| worker.spec.as_ref()) else {
+            return;
+        };
+        let Some(links) = gpu_record::links(&record.gpus, look) else { return };
+        let is_declared = self.options.fields.iter().any(|field| field == register::GPU_LINKS);
+        let is_due = links != self.recorded_links || record.gpu_links.is_empty();
+        if is_declared || !is_due {
+            return;
+        }
+        if links != record.gpu_links {
+            let spec = v1::WorkerSpec { gpu_links: links.clone(), ..v1::WorkerSpec::default() };
+            let client = self.client.with_timeout(timeout);
+            let fields = vec![register::GPU_LINKS.into()];
+            if let Err(error) = client.worker_update(&self.worker, spec, fields).await {
+                let why = format!(
+                    "cannot record the links between the GPUs, so placement ignores them: {error}"
+                );
+                return self.link_update_failure.warn(&why);
+            }
+            info!(worker = self.worker, pairs = links.len(), "recorded the links between the GPUs");
+        }
+        self.recorded_links = links;
     }
 
     /// Updates the GPUs in the worker's record to those that the driver shows, unless the agent's flags list the

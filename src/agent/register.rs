@@ -35,6 +35,7 @@ pub struct WorkerOptions {
 
 pub const IDENTITY: &str = "identity";
 pub const GPUS: &str = "gpus";
+pub const GPU_LINKS: &str = "gpu_links";
 
 /// The request that reconciles the record of a worker with the options.
 #[derive(Debug, PartialEq)]

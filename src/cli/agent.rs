@@ -48,6 +48,9 @@ instances that have ended, and to quarantine ports that other programs use. On a
 worker without an agent, allocations on a lease are released as soon as the
 lease ends.
 
+If CUDA_VISIBLE_DEVICES is set, the agent offers only those of NVIDIA's GPUs.
+Indexes in it are those of nvidia-smi.
+
 Run one agent in each network namespace that is a worker. Run it as root, in the
 PID and cgroup namespaces of the host: it reports nothing about processes that
 it cannot see.

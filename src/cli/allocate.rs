@@ -146,6 +146,28 @@ pub(super) struct ClaimFlags {
         value_parser = parse::memory
     )]
     gpu_memory: Option<u64>,
+    /// Accept only these GPU models, such as A100,H100; A100 matches "NVIDIA A100-SXM4-80GB"
+    #[arg(
+        long,
+        value_name = "MODEL",
+        value_delimiter = ',',
+        requires = "some-gpus",
+        help_heading = "Choice of GPUs"
+    )]
+    gpu_model: Vec<String>,
+    /// Accept only GPUs with at least this much usable memory, such as 40GB
+    #[arg(
+        long,
+        value_name = "SIZE",
+        requires = "some-gpus",
+        allow_hyphen_values = true,
+        value_parser = parse::memory,
+        help_heading = "Choice of GPUs"
+    )]
+    gpu_min_memory: Option<u64>,
+    /// Accept only GPUs that NVLink connects [default: the best connected ones that are free]
+    #[arg(long, requires = "some-gpus", help_heading = "Choice of GPUs")]
+    gpu_linked: bool,
     /// Allocate whole GPUs; this is the default
     #[arg(long, group = "share", requires = "some-gpus", help_heading = "Advanced")]
     gpu_exclusive: bool,
@@ -183,6 +205,7 @@ Examples:
     --contiguous 4
   portwarden allocate qwen-0 --selector 'zone=a,gpu' --policy spread --gpus 1 \\
     --gpu-memory 8GiB
+  portwarden allocate train --gpus 4 --gpu-model A100,H100 --gpu-linked
   portwarden allocate qwen-0 --worker w1 --ports 1 --lease 7 --confirm-within 2m
   portwarden allocate qwen-0 --worker w1 --ports 1 --dry-run
   portwarden allocate -f gang.yaml -o json
@@ -197,6 +220,8 @@ A file contains a list of claims, either directly or under the key `claims`:
     - {range: ray, contiguous: 4}      # and first: 41000 for specific ports
     gpus: {count: 1, memory: 24GiB}    # or indexes: [0, 1], exclusive: true
                                # or memory_by_index: {0: 24GiB, 1: 8GiB}
+                               # and models: [A100], min_memory: 40GB,
+                               # linked: true
     memory: 16GiB              # of the host; optional
     lease: 7                   # optional
     confirm_within: 60s        # optional
@@ -313,6 +338,9 @@ impl ClaimFlags {
             share: Some(share),
             policy: gpu_policy(self.worker.as_ref(), self.policy),
             memory_by_index: BTreeMap::new(),
+            models: self.gpu_model,
+            min_memory_bytes: self.gpu_min_memory.unwrap_or_default(),
+            linked: self.gpu_linked,
         });
         Ok(v1::Claim {
             name,
@@ -416,6 +444,11 @@ struct GpusInFile {
     exclusive: bool,
     #[serde(default)]
     memory_by_index: BTreeMap<u32, String>,
+    #[serde(default)]
+    models: Vec<String>,
+    min_memory: Option<String>,
+    #[serde(default)]
+    linked: bool,
 }
 
 fn read_claims(file: &str) -> Result<Vec<v1::Claim>, CliError> {
@@ -542,6 +575,9 @@ fn gpus_from_file(gpus: GpusInFile) -> Result<v1::GpuRequest, String> {
         share,
         policy: None,
         memory_by_index: by_index.collect::<Result<_, _>>()?,
+        models: gpus.models,
+        min_memory_bytes: gpus.min_memory.map_or(Ok(0), |text| size("gpus.min_memory", &text))?,
+        linked: gpus.linked,
     })
 }
 

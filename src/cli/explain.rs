@@ -13,7 +13,7 @@ use super::output::{json_objects, non_empty};
 #[derive(Debug, clap::Args)]
 #[command(
     mut_group("what", |group| group.arg("file").required(true)),
-    mut_group("where", |group| group.arg("file").required(true)),
+    mut_group("where", |group| group.arg("file")),
     override_usage = "portwarden explain [OPTIONS] <NAME|--file <FILE>>",
     after_long_help = "Examples:
   portwarden explain qwen-0 --selector zone=a --gpus 2 --gpu-memory 20GiB
@@ -21,7 +21,8 @@ use super::output::{json_objects, non_empty};
 
 The command shows the result that `allocate` would have with the same flags. For
 each worker that was considered, it shows whether the claim fits, and what is
-missing if it does not. It changes nothing."
+missing if it does not. It also shows why the GPUs were chosen. It changes
+nothing."
 )]
 pub struct Args {
     #[command(flatten)]
@@ -41,7 +42,7 @@ json_objects! {
     }
 
     Claim(c: v1::ClaimExplanation) {
-        name, candidates, not_ready,
+        name, candidates, not_ready, gpu_reasons,
         workers: c.workers.iter().map(Verdict).collect_vec(),
     }
 
@@ -65,7 +66,7 @@ fn text(answer: &v1::ExplainResponse) -> String {
         refusal => format!("would be refused: {refusal}"),
     };
     for claim in &answer.claims {
-        let v1::ClaimExplanation { name, candidates, not_ready, workers } = claim;
+        let v1::ClaimExplanation { name, candidates, not_ready, workers, gpu_reasons } = claim;
         let shown = workers.len();
         text.push_str(&format!(
             "\n\nclaim {name}: {shown} of {candidates} candidates shown; {not_ready} workers of the \
@@ -76,6 +77,9 @@ fn text(answer: &v1::ExplainResponse) -> String {
             vec![worker.clone(), fits.to_string(), lack.clone()]
         });
         text.push_str(&output::table(&["WORKER", "FITS", "LACK"], rows));
+        if !gpu_reasons.is_empty() {
+            text.push_str(&format!("\n\nwhy these GPUs:\n- {}", gpu_reasons.join("\n- ")));
+        }
     }
     text
 }

@@ -142,6 +142,7 @@ json_objects! {
         ranges: w.ranges.iter().map(Range).collect_vec(),
         reserved: spec(w).reserved,
         gpus: w.gpus.iter().zip(&spec(w).gpus).map(|(g, spec)| WorkerGpu(g, spec)).collect_vec(),
+        gpu_links: spec(w).gpu_links,
         gpu_overcommit_percent: spec(w).gpu_overcommit_percent,
         memory_bytes: spec(w).memory_bytes,
         memory_held_bytes,
@@ -482,7 +483,28 @@ pub fn worker_text(worker: &v1::Worker) -> String {
             text.push_str(&format!("\nGPU {index}: quarantined since revision {since}: {reason}"));
         }
     }
+    if !spec(worker).gpu_links.is_empty() && worker.gpus.len() > 1 {
+        text.push_str(&format!("\n\n{}", links_table(spec(worker))));
+    }
     text
+}
+
+/// Formats the links between the GPUs as `nvidia-smi topo -m` does.
+fn links_table(spec: &v1::WorkerSpec) -> String {
+    let links: BTreeMap<_, _> = spec.gpu_links.iter().map(|l| ((l.a, l.b), &*l.link)).collect();
+    let link = |a: u32, b: u32| match links.get(&(a.min(b), a.max(b))) {
+        Some(link) => link,
+        None if a == b => "X",
+        None => "SYS",
+    };
+    let gpus = spec.gpus.iter().sorted_by_key(|gpu| gpu.index).collect_vec();
+    let names = gpus.iter().map(|gpu| format!("GPU{}", gpu.index)).collect_vec();
+    let header = [""].into_iter().chain(names.iter().map(String::as_str)).chain(["MODEL"]);
+    let rows = gpus.iter().zip(&names).map(|(gpu, name)| {
+        let links = gpus.iter().map(|other| link(gpu.index, other.index).to_string());
+        [name.clone()].into_iter().chain(links).chain([none_as_dash(gpu.model.clone())]).collect()
+    });
+    table(&header.collect_vec(), rows)
 }
 
 /// Describes the number of voters that the cluster maintains automatically.

@@ -16,7 +16,7 @@ use portwarden_grpc::check_host_port;
 use portwarden_identity::Role;
 use portwarden_proto::v1;
 use portwarden_table::{
-    InstanceName, Invalid, LabelKey, LabelValue, Millis, Port, PortName, RangeName, Selector,
+    InstanceName, Invalid, LabelKey, LabelValue, Link, Millis, Port, PortName, RangeName, Selector,
     limits,
 };
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -347,6 +347,46 @@ pub fn gpu(text: &str) -> Result<GpuFlag, String> {
         return Err("memory must be given, such as memory=24GiB".into());
     }
     Ok(flag)
+}
+
+/// The same link between all pairs of some GPUs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkedGpus(Link, BTreeSet<u32>);
+
+/// Parses `NV12=0,2` or `PHB=0-3`.
+pub fn linked_gpus(text: &str) -> Result<LinkedGpus, String> {
+    let form = || {
+        format!(
+            "must be LINK=GPUS with two or more indexes from 0 to {}, such as NV12=0,2 or PHB=0-3",
+            limits::GPU_INDEX_MAX
+        )
+    };
+    let (link, spans) = text.split_once('=').ok_or_else(form)?;
+    let index = |text: &str| {
+        text.parse::<u32>().ok().filter(|i| *i <= limits::GPU_INDEX_MAX).ok_or_else(form)
+    };
+    let mut gpus = BTreeSet::new();
+    for span in spans.split(',') {
+        let (first, last) = span.split_once('-').unwrap_or((span, span));
+        let (first, last) = (index(first)?, index(last)?);
+        if first > last {
+            return Err(form());
+        }
+        gpus.extend(first..=last);
+    }
+    if gpus.len() < 2 { Err(form()) } else { Ok(LinkedGpus(link.parse().map_err(limit)?, gpus)) }
+}
+
+/// Lists the pairs of each group.
+pub fn gpu_links(groups: &[LinkedGpus]) -> Vec<v1::GpuLink> {
+    let pairs = groups.iter().flat_map(|LinkedGpus(link, gpus)| {
+        gpus.iter().array_combinations().map(|[a, b]| v1::GpuLink {
+            a: *a,
+            b: *b,
+            link: link.to_string(),
+        })
+    });
+    pairs.collect()
 }
 
 #[cfg(test)]

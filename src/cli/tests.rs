@@ -103,6 +103,8 @@ fn documented_command_lines_parse() {
         "worker lift w --port 40001",
         "worker quarantine w --gpu 1 --gpu 2 --reason hot",
         "worker lift w --gpu 1,2",
+        "worker apply w --gpu-link NV12=0,2 --gpu-link PHB=0-3,6",
+        "run a --gpus 2 --gpu-model A100,H100 --gpu-min-memory 40GiB --gpu-linked -- train",
         "allocate a --worker w --gpus 1 --gpu-exclusive --policy spread",
         "agent --worker w --no-gpus --nvidia-library /run/opengl-driver/lib/libnvidia-ml.so.1",
         "worker cordon w",
@@ -443,6 +445,9 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("worker register w --address h --range s=2-1", "ascending"),
         ("worker register w --address h --range s=0-1", "1 to 65535"),
         ("worker register w --address h --gpu model=x", "memory"),
+        ("worker apply w --gpu-link NV0=0,1", "NV1 to NV64"),
+        ("worker apply w --gpu-link PIX=3", "two or more indexes"),
+        ("allocate a --ports 1 --gpu-model A100", "--gpus"),
         ("worker register w --address h --gpu memory=1GiB,index=256", "255"),
         ("worker register w --address h --label k", "key=value"),
         ("worker quarantine w --port 40001 --gpu 1", "--gpu"),
@@ -656,7 +661,7 @@ fn json_of_a_worker_has_the_documented_fields() {
     let shown = serde_json::to_value(output::Worker(&worker)).unwrap();
     let expected = json!({
         "name": "w1", "address": "10.0.0.1", "phase": "LOST", "phase_before": "CORDONED",
-        "labels": {}, "advertise_address": null, "gpu_overcommit_percent": 0, "memory_bytes": 0,
+        "labels": {}, "advertise_address": null, "gpu_overcommit_percent": 0, "gpu_links": [], "memory_bytes": 0,
         "memory_held_bytes": 0,
         "ranges": [{
             "name": "service", "first": 1, "last": 9, "managed": 0, "free": 0, "held": 0,

@@ -40,7 +40,7 @@ enum Command {
     Apply(Apply),
     /// List workers
     List(List),
-    /// Show one worker, with its quarantined ports and GPU holders
+    /// Show one worker, with its quarantines, GPU holders and GPU links
     #[command(after_long_help = "Examples:
   portwarden worker get w1
   portwarden worker get w1 -o json")]
@@ -159,6 +159,10 @@ pub(super) struct SpecFlags {
     /// repeated; without an index, GPUs are numbered in this order
     #[arg(long, value_name = "SPEC", value_parser = parse::gpu)]
     pub gpu: Vec<parse::GpuFlag>,
+    /// The link between each pair of these GPUs, as `nvidia-smi topo -m` shows it, such as NV12=0,2 or PHB=0-3. May be
+    /// repeated; a pair gets the nearest of its links, or else SYS
+    #[arg(long, value_name = "LINK=GPUS", value_parser = parse::linked_gpus, help_heading = "Advanced")]
+    pub gpu_link: Vec<parse::LinkedGpus>,
     /// Grant more memory of each GPU than it has: 150 grants 36 GiB of 24 GiB [default: 100]
     #[arg(
         long,
@@ -191,6 +195,7 @@ impl SpecFlags {
             ranges: self.range,
             reserved: parse::expand(&self.reserve),
             gpus: number_gpus(self.gpu),
+            gpu_links: parse::gpu_links(&self.gpu_link),
             gpu_overcommit_percent: self.gpu_overcommit.unwrap_or_default(),
             memory_bytes: self.memory.unwrap_or_default(),
             identity: None,
@@ -205,6 +210,7 @@ impl SpecFlags {
             ("ranges", !self.range.is_empty()),
             ("reserved", !self.reserve.is_empty()),
             ("gpus", !self.gpu.is_empty()),
+            ("gpu_links", !self.gpu_link.is_empty()),
             ("advertise_address", self.advertise.is_some()),
             ("gpu_overcommit_percent", self.gpu_overcommit.is_some()),
             ("memory_bytes", self.memory.is_some()),
@@ -264,6 +270,7 @@ A file contains a list of workers, either directly or under the key `workers`:
     ranges: [{name: service, first: 40000, last: 40063}]
     reserved: [40010]
     gpus: [{index: 0, memory: 24GiB, model: RTX4090, uuid: GPU-1}]
+    gpu_links: ['NV12=0,2', PHB=0-3]   # optional
     memory: 64GiB              # of the host; optional
     advertise: gpu1.example    # optional
     gpu_overcommit: 150        # optional"
@@ -282,12 +289,13 @@ struct Apply {
 }
 
 /// `worker apply NAME` requires at least one of these flags.
-const CHANGES: [&str; 11] = [
+const CHANGES: [&str; 12] = [
     "address",
     "advertise",
     "range",
     "reserve",
     "gpu",
+    "gpu_link",
     "gpu_overcommit",
     "memory",
     "label",
@@ -576,6 +584,8 @@ struct WorkerInFile {
     reserved: Vec<u32>,
     #[serde(default)]
     gpus: Vec<GpuInFile>,
+    #[serde(default)]
+    gpu_links: Vec<String>,
     memory: Option<String>,
     #[serde(default)]
     advertise: String,
@@ -652,6 +662,9 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
     let memory_bytes = worker
         .memory
         .map(|text| parse::host_memory(&text).map_err(|why| format!(".memory: {text:?} {why}")));
+    let links = worker.gpu_links.iter().enumerate().map(|(i, text)| {
+        parse::linked_gpus(text).map_err(|why| format!(".gpu_links[{i}]: {text:?} {why}"))
+    });
     let range = |r: RangeInFile| v1::PortRange { name: r.name, first: r.first, last: r.last };
     let spec = v1::WorkerSpec {
         address: worker.address,
@@ -659,6 +672,7 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
         ranges: worker.ranges.into_iter().map(range).collect(),
         reserved: worker.reserved,
         gpus: number_gpus(gpus.collect::<Result<_, String>>()?),
+        gpu_links: parse::gpu_links(&links.collect::<Result<Vec<_>, _>>()?),
         memory_bytes: memory_bytes.transpose()?.unwrap_or_default(),
         advertise_address: worker.advertise,
         gpu_overcommit_percent: worker.gpu_overcommit,

@@ -4,12 +4,14 @@
 //! allocation to a copy of the table, which costs little because the copy shares its data. The other
 //! methods of this service are in [`super::watch`] and [`super::batch`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use portwarden_proto::{methods, v1};
 use portwarden_table::{
-    self as table, Authority, Claim, Command, InstanceName, Invalid, Millis, Origin, Outcome, Port,
-    Refusal, Revision, State, Token, WorkerName, limits,
+    self as table, Authority, Claim, Command, GpuChoice, InstanceName, Invalid, Millis, Origin,
+    Outcome, Placement, Port, PortRequest, Ports, Refusal, Revision, State, Token, WorkerName,
+    limits,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -321,24 +323,47 @@ impl Method for Explain {
 
 /// Applies the claims to a copy of the table, and lists the verdict for each examined worker.
 fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
-    let (allocations, refusal) = match simulation.run(&mut view.clone()) {
-        Ok((granted, _)) => (granted, String::new()),
-        Err(refusal) => (Vec::new(), refusal.to_string()),
+    let mut granted = view.clone();
+    let (allocations, is_new, refusal) = match simulation.run(&mut granted) {
+        Ok((allocations, repeated)) => (allocations, !repeated, String::new()),
+        Err(refusal) => (Vec::new(), false, refusal.to_string()),
     };
     let revision = view.revision.0;
     let mut answer = v1::ExplainResponse { allocations, refusal, claims: Vec::new(), revision };
     let mut budget_bytes = EXPLAINED_MAX_BYTES.saturating_sub(answer.encoded_len());
-    // The copy contains the allocations of the previous claims.
+    // The copy contains the allocations of the claims that are placed earlier.
     let mut copy = view;
-    for claim in &simulation.claims {
+    let mut explained = BTreeMap::new();
+    for i in table::placement_order(&copy, &simulation.claims) {
         if Instant::now() >= simulation.context.deadline {
             break; // nobody waits for the response any more
         }
-        let explanation = table::explain(&mut copy, claim);
-        answer.claims.push(limited_explanation(&mut budget_bytes, claim, explanation));
-        let _ = Simulation { claims: vec![claim.clone()], ..simulation.clone() }.run(&mut copy);
+        let claim = &simulation.claims[i];
+        let held = granted.allocation(&claim.name).filter(|_| is_new);
+        let explanation = table::explain(&mut copy, claim, held.map(Arc::as_ref));
+        explained.insert(i, limited_explanation(&mut budget_bytes, claim, explanation));
+        let placed = held.map_or_else(|| claim.clone(), |held| Arc::new(as_granted(held)));
+        let _ = Simulation { claims: vec![placed], ..simulation.clone() }.run(&mut copy);
     }
+    answer.claims = explained.into_values().collect();
     answer
+}
+
+/// A claim for the worker and the GPUs of an allocation, and for its ports unless they are too many to list.
+fn as_granted(held: &table::Allocation) -> Claim {
+    let mut claim = Claim::clone(&held.claim);
+    claim.placement = Placement::Worker(held.worker.clone());
+    let ports = held.ports.iter().filter_map(|port| Port::new("port", port.number.into()).ok());
+    let specific = |port| PortRequest { name: None, range: None, ports: Ports::Specific(port, 1) };
+    if held.ports.len() <= limits::PORT_REQUESTS_MAX {
+        claim.ports = ports.map(specific).collect();
+    }
+    if let Some(gpus) = &mut claim.gpus
+        && let GpuChoice::Count(_, share) = gpus.which
+    {
+        **gpus = GpuChoice::indexes(held.gpus.iter().map(|gpu| gpu.index), share).into();
+    }
+    claim
 }
 
 /// Converts an explanation, and omits the workers beyond `budget_bytes`.
@@ -347,7 +372,8 @@ fn limited_explanation(
     claim: &Claim,
     explanation: table::Explanation,
 ) -> v1::ClaimExplanation {
-    let table::Explanation { candidates, not_ready, workers } = explanation;
+    let table::Explanation { candidates, not_ready, workers, gpu_reasons } = explanation;
+    *budget_bytes = budget_bytes.saturating_sub(gpu_reasons.iter().map(String::len).sum());
     let verdict = |(worker, fits): (WorkerName, Result<(), String>)| v1::WorkerVerdict {
         worker: worker.to_string(),
         fits: fits.is_ok(),
@@ -359,7 +385,13 @@ fn limited_explanation(
         left.is_some()
     };
     let workers = workers.into_iter().map(verdict).take_while(fits_budget).collect();
-    v1::ClaimExplanation { name: claim.name.to_string(), candidates, not_ready, workers }
+    v1::ClaimExplanation {
+        name: claim.name.to_string(),
+        candidates,
+        not_ready,
+        workers,
+        gpu_reasons,
+    }
 }
 
 /// An allocation that is tried on a copy of the table.

@@ -11,11 +11,11 @@ use itertools::Itertools as _;
 use portwarden_proto::v1;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
 use portwarden_table::{
-    Allocation, Claim, Gpu, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle, HeldGpu, HeldPort,
-    Identity, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId, Liveness,
-    Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports, RangeName,
-    RangeSpec, Revision, Selector, Source, Specs, State, Stop, StopCause, Token, Uid, Worker,
-    WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
+    Allocation, Claim, Gpu, GpuChoice, GpuFilter, GpuLinks, GpuRequest, GpuShare, GpuSpec, Handle,
+    HeldGpu, HeldPort, Identity, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease,
+    LeaseId, Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports,
+    RangeName, RangeSpec, Revision, Selector, Source, Specs, State, Stop, StopCause, Token, Uid,
+    Worker, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
 };
 use tonic::Status;
 
@@ -172,6 +172,11 @@ fn parse_port_request(request: &v1::PortRequest) -> Result<PortRequest, Invalid>
 
 fn parse_gpus(gpus: &v1::GpuRequest) -> Result<GpuRequest, Invalid> {
     let policy = gpus.policy.map(|policy| parse_policy("policy", policy)).transpose()?;
+    let filter = GpuFilter {
+        models: gpus.models.clone(),
+        min_memory_bytes: gpus.min_memory_bytes,
+        linked: gpus.linked,
+    };
     if !gpus.memory_by_index.is_empty() {
         if gpus.count != 0 || !gpus.indexes.is_empty() || gpus.share.is_some() {
             let limit = "given without count, indexes, memory_bytes and exclusive";
@@ -179,7 +184,7 @@ fn parse_gpus(gpus: &v1::GpuRequest) -> Result<GpuRequest, Invalid> {
         }
         let shares = gpus.memory_by_index.iter();
         let shares = shares.map(|(index, bytes)| (*index, GpuShare::MemoryBytes(*bytes)));
-        return Ok(GpuRequest { which: GpuChoice::Indexes(shares.collect()), policy });
+        return Ok(GpuRequest { which: GpuChoice::Indexes(shares.collect()), policy, filter });
     }
     let share = match gpus.share {
         Some(v1::gpu_request::Share::MemoryBytes(bytes)) => GpuShare::MemoryBytes(bytes),
@@ -197,7 +202,7 @@ fn parse_gpus(gpus: &v1::GpuRequest) -> Result<GpuRequest, Invalid> {
         },
         (count, _) => return Err(Invalid::new("count", count, "0 where indexes are given")),
     };
-    Ok(GpuRequest { which, policy })
+    Ok(GpuRequest { which, policy, filter })
 }
 
 fn parse_labels(labels: &BTreeMap<String, String>) -> Result<Labels, Invalid> {
@@ -290,6 +295,7 @@ fn parse_spec(spec: &v1::WorkerSpec) -> Result<WorkerSpec, Invalid> {
         ranges: parse_each("ranges", &spec.ranges, parse_range)?,
         reserved: parse_reserved(&spec.reserved)?,
         gpus: spec.gpus.iter().map(parse_gpu_spec).collect(),
+        gpu_links: parse_gpu_links(&spec.gpu_links)?,
         gpu_overcommit_percent: parse_overcommit(spec.gpu_overcommit_percent),
         memory_bytes: spec.memory_bytes,
         identity: spec.identity.as_ref().map(Identity::from),
@@ -332,13 +338,18 @@ fn parse_gpu_spec(gpu: &v1::GpuSpec) -> GpuSpec {
     }
 }
 
+fn parse_gpu_links(links: &[v1::GpuLink]) -> Result<GpuLinks, Invalid> {
+    let parse = |pair: &v1::GpuLink| Ok((pair.a, pair.b, pair.link.parse()?));
+    GpuLinks::new(parse_each("gpu_links", links, parse)?)
+}
+
 /// Takes only the named fields from a specification.
 pub fn worker_patch(
     spec: Option<&v1::WorkerSpec>,
     fields: &[String],
 ) -> Result<WorkerPatch, Status> {
     const FIELDS: &str = "some of address, labels, ranges, reserved, gpus, identity, \
-                          advertise_address, memory_bytes, gpu_overcommit_percent";
+                          advertise_address, memory_bytes, gpu_overcommit_percent, gpu_links";
     let spec = required_spec(spec)?;
     if fields.is_empty() {
         return Err(errors::invalid(Invalid::new("fields", "", FIELDS)));
@@ -366,6 +377,9 @@ pub fn worker_patch(
             }
             "reserved" => patch.reserved = Some(parse_reserved(&spec.reserved).map_err(within)?),
             "gpus" => patch.gpus = Some(spec.gpus.iter().map(parse_gpu_spec).collect()),
+            "gpu_links" => {
+                patch.gpu_links = Some(parse_gpu_links(&spec.gpu_links).map_err(within)?)
+            }
             "identity" => {
                 let missing = || {
                     Invalid::new(
@@ -587,6 +601,11 @@ fn spec(spec: &WorkerSpec) -> v1::WorkerSpec {
         ranges: spec.ranges.iter().map(range).collect(),
         reserved: spec.reserved.iter().map(|port| port.get().into()).collect(),
         gpus: spec.gpus.iter().map(gpu).collect(),
+        gpu_links: spec
+            .gpu_links
+            .iter()
+            .map(|(a, b, link)| v1::GpuLink { a, b, link: link.to_string() })
+            .collect(),
         gpu_overcommit_percent: spec.gpu_overcommit_percent.max(100),
         memory_bytes: spec.memory_bytes,
         identity: spec.identity.as_ref().map(v1::Identity::from),

@@ -202,7 +202,12 @@ fn ports_closing(text: String, facts: HashMap<String, String>) -> Status {
 fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
     let (worker, lack) = match shortage {
         Shortage::OnWorker { worker, lack } => (worker, lack),
-        Shortage::OnSelection { looked_at, candidates, not_ready, reasons } => {
+        Shortage::Unfinished { limit, found } => {
+            let mut facts = shortage_facts(found);
+            facts.insert("search_limit".into(), limit.to_string());
+            return facts;
+        }
+        Shortage::OnSelection { looked_at, candidates, not_ready, reasons, .. } => {
             let mut facts = metadata([
                 ("looked_at", looked_at.to_string()),
                 ("candidates", candidates.to_string()),
@@ -247,6 +252,7 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
         Lack::NoGpu(index)
         | Lack::GpuBusy { index, .. }
         | Lack::GpuQuarantined { index, .. }
+        | Lack::GpuUnsuitable { index, .. }
         | Lack::GpuSizeUnknown { index } => {
             add("gpu", index.to_string());
         }
@@ -260,6 +266,10 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
             add("wanted_bytes", wanted_bytes.to_string());
             add("free_bytes", free_bytes.to_string());
             add("memory_bytes", memory_bytes.to_string());
+        }
+        Lack::GpuModel { wanted, suitable: fitting, .. } | Lack::GpuLinks { wanted, fitting } => {
+            add("wanted", wanted.to_string());
+            add("fitting", fitting.to_string());
         }
         Lack::Gpus { wanted, fitting, total, quarantined, most_free_bytes, .. } => {
             add("wanted", wanted.to_string());

@@ -119,7 +119,9 @@ impl Allocation {
         let names = claim.name.as_str().len() + claim.uid.as_str().len();
         let lists = size_of_val(&*claim.ports) + size_of_val(&*self.ports);
         let gpus: usize = self.gpus.iter().map(|gpu| size_of_val(gpu) + gpu.uuid.len()).sum();
-        names + terms + handle + lists + gpus + label_bytes(&claim.labels)
+        let models = claim.gpus.iter().flat_map(|gpus| &gpus.filter.models);
+        let models: usize = models.map(|model| size_of_val(model) + model.len()).sum();
+        names + terms + handle + lists + gpus + models + label_bytes(&claim.labels)
     }
 
     /// The name that the claim gives to one of the ports.

@@ -7,6 +7,7 @@ use imbl::OrdMap;
 use super::access::AccessTokens;
 use super::allocation::{Allocation, Lease, Tombstone};
 use super::claim::GpuShare;
+use super::demand::Demand;
 use super::fence::{Fence, Fingerprint};
 use super::invariants::check_invariants;
 use super::limits::TOMBSTONES_MAX;
@@ -142,6 +143,10 @@ impl StateBuilder {
 
     pub fn sizing(&mut self, sizing: Sizing) {
         self.state.sizing = Some(sizing);
+    }
+
+    pub fn demand(&mut self, demand: Demand) {
+        self.state.demand = demand;
     }
 
     pub fn member(&mut self, id: u64, incarnation: &str) {

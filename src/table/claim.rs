@@ -9,6 +9,7 @@ use std::sync::Arc;
 use itertools::Either;
 
 use super::allocation::Liveness;
+use super::gpu_filter::{GpuFilter, GpuKind};
 use super::limits::*;
 use super::name::{
     InstanceName, Invalid, Labels, LeaseId, Millis, Port, PortName, RangeName, Uid, WorkerName,
@@ -99,6 +100,29 @@ pub struct GpuRequest {
     pub which: GpuChoice,
     /// Whether to prefer full or empty GPUs. `None` means the policy of the placement.
     pub policy: Option<Policy>,
+    pub filter: GpuFilter,
+}
+
+impl From<GpuChoice> for GpuRequest {
+    fn from(which: GpuChoice) -> GpuRequest {
+        GpuRequest { which, policy: None, filter: GpuFilter::default() }
+    }
+}
+
+impl GpuRequest {
+    /// Whether a GPU of this kind can serve the request.
+    pub(super) fn accepts(&self, kind: &GpuKind) -> bool {
+        self.filter.accepts(&kind.model, kind.memory_bytes)
+            && !(self.avoids(kind) && self.filter.models.is_empty())
+    }
+
+    /// Whether the GPU is minor, and the request names neither its index nor an amount of memory. A request that names
+    /// the model gets such a GPU only if there is no other.
+    pub(super) fn avoids(&self, kind: &GpuKind) -> bool {
+        kind.is_minor
+            && matches!(self.which, GpuChoice::Count(_, GpuShare::Exclusive))
+            && self.filter.min_memory_bytes == 0
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,6 +147,15 @@ impl GpuChoice {
         }
     }
 
+    /// The most memory that is requested of one GPU. `None` if all GPUs are requested whole.
+    pub(super) fn largest_share_bytes(&self) -> Option<u64> {
+        let bytes = self.shares().filter_map(|share| match share {
+            GpuShare::MemoryBytes(bytes) => Some(bytes),
+            GpuShare::Exclusive => None,
+        });
+        bytes.max()
+    }
+
     /// The requested shares. A share that is the same for all GPUs appears once.
     pub(super) fn shares(&self) -> impl Iterator<Item = GpuShare> {
         match self {
@@ -142,6 +175,15 @@ pub enum GpuShare {
 }
 
 impl Claim {
+    pub(super) fn has_selector(&self) -> bool {
+        matches!(self.placement, Placement::Select { .. })
+    }
+
+    /// The number of requested ports.
+    pub(super) fn port_count(&self) -> u64 {
+        self.ports.iter().map(|request| u64::from(request.ports.count())).sum()
+    }
+
     /// Checks all limits that the field types do not enforce themselves.
     pub fn validate(&self) -> Result<(), Invalid> {
         check_count("labels", self.labels.len(), LABELS_MAX)?;
@@ -182,6 +224,7 @@ impl Claim {
             return Err(Invalid::new("ports", total, limit));
         }
         if let Some(gpus) = &self.gpus {
+            gpus.filter.validate()?;
             let count = gpus.which.count();
             if count == 0 || count > GPUS_PER_CLAIM_MAX {
                 let limit = format!("1 to {GPUS_PER_CLAIM_MAX}");
@@ -232,7 +275,8 @@ impl Claim {
 
     /// The lowest feature level that has all fields which the claim sets.
     pub(super) fn feature_level(&self) -> u32 {
-        if self.program.is_some() || self.adopt.is_some() { 4 } else { 2 }
+        let has_filter = self.gpus.as_ref().is_some_and(|gpus| gpus.filter != GpuFilter::default());
+        if self.program.is_some() || self.adopt.is_some() || has_filter { 4 } else { 2 }
     }
 
     /// The first field in which another request for the same name differs. The refusal of a name that is taken

@@ -256,17 +256,23 @@ impl Command {
                 let items = spec.ranges.len()
                     + 2 * spec.gpus.len()
                     + spec.labels.len()
-                    + spec.reserved.len() / NUMBERS_PER_ITEM;
-                (2, Normal, Grows, items, None, Worker(name))
+                    + (spec.reserved.len() + 3 * spec.gpu_links.len()) / NUMBERS_PER_ITEM;
+                let level = if spec.gpu_links.is_empty() { 2 } else { 4 };
+                (level, Normal, Grows, items, None, Worker(name))
             }
             Command::UpdateWorker { name, patch } => {
                 let items = patch.ranges.as_ref().map_or(0, Vec::len)
                     + 2 * patch.gpus.as_ref().map_or(0, Vec::len)
+                    + patch
+                        .gpu_links
+                        .as_ref()
+                        .map_or(0, |links| 3 * links.len() / NUMBERS_PER_ITEM)
                     + patch.labels.as_ref().map_or(0, |labels| labels.len())
                     + patch.reserved.as_ref().map_or(0, |ports| ports.len() / NUMBERS_PER_ITEM);
                 // An agent reports a reboot with such a patch, which leads to reclaims.
                 let growth = if patch.sets_only_identity() { Steady } else { Grows };
-                (2, Normal, growth, items, None, Worker(name))
+                let level = if patch.gpu_links.is_none() { 2 } else { 4 };
+                (level, Normal, growth, items, None, Worker(name))
             }
             Command::SetWorkerPhase { name, by, .. } => {
                 (2, Normal, Steady, 0, by.leader(), Worker(name))
@@ -275,8 +281,11 @@ impl Command {
             Command::RemoveWorker { name, .. } => (2, Normal, Steady, 0, None, Worker(name)),
             Command::Allocate { claims, .. } => {
                 let handle = |c: &Claim| if c.adopt.is_some() { 8 } else { 0 };
-                let items =
-                    claims.iter().map(|c| 8 + c.ports.len() + c.labels.len() + handle(c)).sum();
+                let models = |c: &Claim| c.gpus.as_ref().map_or(0, |gpus| gpus.filter.models.len());
+                let items = claims
+                    .iter()
+                    .map(|c| 8 + c.ports.len() + c.labels.len() + handle(c) + models(c))
+                    .sum();
                 let level = claims.iter().map(|c| c.feature_level()).max().unwrap_or(2);
                 (level, Normal, Grows, items, None, Claims(claims))
             }

@@ -18,6 +18,8 @@ use super::allocation::{
     Stop, Tombstone,
 };
 use super::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Placement, PortRequest, Ports};
+use super::demand::Demand;
+use super::gpu_filter::GpuFilter;
 use super::name::Labels;
 use super::ports::{PastPortState, Pool, Quarantine};
 use super::sizing::Sizing;
@@ -53,6 +55,7 @@ pub fn digest(state: &State) -> Digest {
         members,
         access_tokens,
         sizing,
+        demand,
         indexes: _,
     } = state;
     let mut sink = Sink { hash: Sha256::new(), level: *feature_level };
@@ -89,6 +92,14 @@ pub fn digest(state: &State) -> Digest {
         sink.optional(*sizing, |sink, Sizing { voters, replace_after }| {
             sink.number(u64::from(voters));
             sink.number(replace_after.0);
+        });
+    }
+    if sink.level >= 4 {
+        let Demand { by_model, granted } = demand;
+        sink.number(*granted);
+        sink.each(by_model.iter(), |sink, (model, amount)| {
+            sink.text(model);
+            sink.number(*amount);
         });
     }
     // A table without members has the same digest as before this field existed.
@@ -212,6 +223,7 @@ impl Sink {
             ranges,
             reserved,
             gpus,
+            gpu_links,
             gpu_overcommit_percent,
             memory_bytes,
             identity,
@@ -231,6 +243,13 @@ impl Sink {
             sink.number(*memory_bytes);
             sink.text(vendor);
         });
+        if self.level >= 4 {
+            self.each(gpu_links.iter(), |sink, (a, b, link)| {
+                sink.number(u64::from(a));
+                sink.number(u64::from(b));
+                sink.text(&link.to_string());
+            });
+        }
         self.text(advertise_address);
         self.number(u64::from(*gpu_overcommit_percent));
         self.number(*memory_bytes);
@@ -421,7 +440,7 @@ impl Sink {
             sink.text(kind);
             sink.number(number);
         });
-        self.optional(gpus.as_deref(), |sink, GpuRequest { which, policy }| {
+        self.optional(gpus.as_deref(), |sink, GpuRequest { which, policy, filter }| {
             match which {
                 GpuChoice::Count(n, _) => {
                     sink.text("count");
@@ -442,6 +461,12 @@ impl Sink {
                 }
             }
             sink.optional(*policy, |sink, policy| sink.number(policy as u64));
+            if sink.level >= 4 {
+                let GpuFilter { models, min_memory_bytes, linked } = filter;
+                sink.each(models.iter(), |sink, model| sink.text(model));
+                sink.number(*min_memory_bytes);
+                sink.number(u64::from(*linked));
+            }
         });
         self.number(*memory_bytes);
         self.optional(lease.as_ref(), |sink, lease| sink.number(lease.0));

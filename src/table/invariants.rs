@@ -13,11 +13,13 @@ use super::allocation::{
     Allocation, ChangeKind, HeldGpu, LastChange, Lease, Phase, ReleaseReason, Tombstone,
 };
 use super::claim::{GpuChoice, GpuShare, Ports};
+use super::demand::Demand;
+use super::free::Free;
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
 use super::state::{
-    FEATURE_LEVEL, FEATURE_LEVEL_MIN, Indexes, Resource, State, namespace_key, scopes, sites, uuids,
+    FEATURE_LEVEL, FEATURE_LEVEL_MIN, Indexes, State, namespace_key, scopes, sites, uuids,
 };
 use super::worker::{Worker, WorkerPhase};
 
@@ -46,6 +48,9 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
         Some(_) if level < 3 => return Err(format!("there is a size at feature level {level}")),
         Some(sizing) => sizing.validate().map_err(|error| error.to_string())?,
         None => {}
+    }
+    if !state.demand.is_valid() || level < 4 && state.demand != Demand::default() {
+        return Err(format!("the demand for GPU models is invalid at feature level {level}"));
     }
     check_indexes(state)?;
     check_sites(state)
@@ -346,17 +351,20 @@ fn check_indexes(state: &State) -> Result<(), String> {
     state.refresh_free_index();
     let mut by_free: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     let mut gpu_owner = BTreeMap::new();
+    let (mut gpu_kinds, mut gpu_models) = (OrdMap::new(), OrdMap::new());
     let mut identities = BTreeSet::new();
     let mut namespaces = OrdSet::new();
     let mut not_ready = 0;
     for (name, worker) in &state.workers {
         not_ready += u64::from(worker.phase != WorkerPhase::Ready);
-        for resource in [Resource::Ports, Resource::GpuBytes, Resource::IdleGpus] {
-            if let Some(free) = resource.free_on(worker) {
-                for scope in scopes(worker) {
-                    by_free.entry((scope, resource)).or_default().insert((free, name.clone()));
-                }
+        for (resource, rank) in Free::on(worker).entries(&worker.spec) {
+            for scope in scopes(worker) {
+                by_free.entry((scope, resource.clone())).or_default().insert((rank, name.clone()));
             }
+        }
+        for kind in worker.spec.gpu_kinds() {
+            *gpu_models.entry(kind.model.clone()).or_default() += 1;
+            *gpu_kinds.entry(kind).or_default() += 1;
         }
         for uuid in uuids(&worker.spec) {
             if gpu_owner.insert(uuid.clone(), name.clone()).is_some() {
@@ -379,6 +387,8 @@ fn check_indexes(state: &State) -> Result<(), String> {
         lingering: in_phase(Phase::Lingering),
         tombstones_by_age: state.tombstones.iter().map(|(n, d)| (d.revision, n.clone())).collect(),
         by_free: by_free.into_iter().map(|(k, set)| (k, OrdSet::from_iter(set))).collect(),
+        gpu_kinds,
+        gpu_models,
         gpu_owner: gpu_owner.into_iter().collect(),
         namespaces,
         sites: state.workers.values().flat_map(|worker| sites(worker)).collect(),

@@ -38,6 +38,8 @@ pub const PORTS_PER_CLAIM_MAX: u32 = 1024;
 pub const PORTS_PER_ALLOCATE_MAX: usize = 16_384;
 /// Most GPUs in one claim.
 pub const GPUS_PER_CLAIM_MAX: usize = 64;
+/// Most GPU models that one claim names.
+pub const GPU_MODELS_PER_CLAIM_MAX: usize = 16;
 /// Most ranges on one worker.
 pub const RANGES_MAX: usize = 16;
 /// Most reserved ports on one worker.
@@ -46,6 +48,10 @@ pub const RESERVED_PORTS_MAX: usize = 1024;
 pub const GPUS_PER_WORKER_MAX: usize = 64;
 /// Highest GPU index on a worker.
 pub const GPU_INDEX_MAX: u32 = 255;
+/// Most links between the GPUs of one worker: one for each pair.
+pub const GPU_LINKS_MAX: usize = 2016;
+/// Most NVLinks between two GPUs.
+pub const NVLINKS_MAX: u8 = 64;
 /// Most memory of one GPU: 16 TiB.
 pub const GPU_MEMORY_MAX_BYTES: u64 = 16 << 40;
 /// Longest GPU UUID or model name, in bytes.
@@ -100,6 +106,16 @@ pub const PLACEMENT_CANDIDATES_MAX: usize = 1024;
 /// Most ports that the placement of one claim with a selector examines to find contiguous ports. A range counts as a
 /// whole for each request.
 pub const PLACEMENT_PORTS_MAX: u64 = 2 << 20;
+/// Most workers that are examined for better GPUs after one has been found on which the claim fits.
+pub const PLACEMENT_LOOKAHEAD_MAX: usize = 16;
+/// Most steps of the searches for all claims of one `Allocate` command. They take about 20 ms.
+pub const PLACEMENT_STEPS_MAX: u64 = 200_000;
+/// Most partial sets of GPUs that are compared to find the best connected set of a worker.
+pub const GPU_SETS_MAX: u64 = 32_768;
+/// Most kinds of GPUs that placement ranks. Further kinds are tried last.
+pub const GPU_KINDS_MAX: usize = 256;
+/// Fewest granted GPUs after which the demand for a model is halved.
+pub const DEMAND_HALF_LIFE_MIN_GPUS: u64 = 64;
 /// Most windows that the search for contiguous ports compares.
 pub const CONTIGUOUS_WINDOWS_MAX: usize = 64;
 

@@ -69,6 +69,22 @@ pub fn spec(spans: &[(&str, u16, u16)], gpus_gib: &[u64]) -> WorkerSpec {
     }
 }
 
+/// A worker without ports. Each item of `gpus` is a number of GPUs, their model, and their size in GiB.
+pub fn machine(gpus: &[(usize, &str, u64)]) -> WorkerSpec {
+    let each = || gpus.iter().flat_map(|gpu| std::iter::repeat_n(gpu, gpu.0));
+    with(spec(&[], &Vec::from_iter(each().map(|gpu| gpu.2))), |spec| {
+        spec.gpus.iter_mut().zip(each()).for_each(|(spec, gpu)| spec.model = gpu.1.into());
+    })
+}
+
+/// Accepts the models in a list with commas.
+pub fn models(list: &str) -> GpuFilter {
+    GpuFilter {
+        models: list.split_terminator(',').map(String::from).collect(),
+        ..GpuFilter::default()
+    }
+}
+
 /// The identity of network namespace 7 of machine `m` during this boot.
 pub fn booted(boot: &str) -> Identity {
     Identity { machine_id: "m".into(), boot_id: boot.into(), namespace: 7, cookie: 0 }
@@ -160,6 +176,8 @@ pub trait Ask: Sized {
         self.ask(None, Ports::Contiguous(n))
     }
     fn gpus(self, which: GpuChoice) -> Self;
+    /// Sets conditions on the GPUs, which must have been requested before.
+    fn filter(self, filter: GpuFilter) -> Self;
     /// Requests this much host memory.
     fn memory_gib(self, gib: u64) -> Self;
     /// Puts the allocation on this lease.
@@ -193,7 +211,12 @@ impl Ask for Claim {
     }
 
     fn gpus(mut self, which: GpuChoice) -> Self {
-        self.gpus = Some(Box::new(GpuRequest { which, policy: None }));
+        self.gpus = Some(Box::new(which.into()));
+        self
+    }
+
+    fn filter(mut self, filter: GpuFilter) -> Self {
+        self.gpus.as_mut().unwrap().filter = filter;
         self
     }
 
@@ -386,6 +409,7 @@ pub struct Parts {
     pub ended: Vec<(Revision, Fingerprint)>,
     pub members: Vec<(u64, String)>,
     pub sizing: Option<Sizing>,
+    pub demand: Demand,
 }
 
 /// The record of a worker.
@@ -424,6 +448,7 @@ impl Parts {
             ended: state.fence().ended().collect(),
             members: state.members().map(|(id, incarnation)| (id, incarnation.into())).collect(),
             sizing: state.sizing(),
+            demand: state.demand().clone(),
         }
     }
 
@@ -454,6 +479,7 @@ impl Parts {
         restore.fence(self.evicted, self.ended)?;
         self.members.iter().for_each(|(id, incarnation)| restore.member(*id, incarnation));
         self.sizing.into_iter().for_each(|sizing| restore.sizing(sizing));
+        restore.demand(self.demand);
         restore.finish()
     }
 }

@@ -6,7 +6,7 @@ use super::address::Site;
 use super::allocation::{Allocation, Tombstone};
 use super::name::{InstanceName, Invalid, Leader, LeaseId, Port, Revision, Token, Uid, WorkerName};
 use super::ports::PortUnavailable;
-use super::shortage::{Shortage, describe_taken, number_of};
+use super::shortage::{SearchLimit, Shortage, describe_taken, number_of};
 use super::worker::{Identity, RangeSpec, WorkerPhase};
 
 /// The reason why a command was refused. A refused command changes nothing.
@@ -86,6 +86,18 @@ pub enum Refusal {
         "the request needs feature level {needed}, and the cluster has {held}: `portwarden status` shows how to raise it"
     )]
     NeedsFeatureLevel { needed: u32, held: u32 },
+}
+
+impl Refusal {
+    /// Adds the limit that has ended the search to a [`Refusal::NothingFits`].
+    pub(super) fn ended_by(self, limit: Option<SearchLimit>) -> Refusal {
+        match self {
+            Refusal::NothingFits { name, shortage } => {
+                Refusal::NothingFits { name, shortage: shortage.ended_by(limit) }
+            }
+            other => other,
+        }
+    }
 }
 
 fn describe_tombstone(departed: &Option<Tombstone>) -> String {

@@ -1,8 +1,17 @@
 //! The reasons why a claim does not fit, and their messages.
 
+use std::fmt;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use itertools::Itertools as _;
+
 use super::allocation::after_colon;
+use super::gpu_filter::GpuKind;
+use super::limits::{PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX, PLACEMENT_STEPS_MAX};
 use super::name::{InstanceName, Port, RangeName, WorkerName};
 use super::ports::PortUnavailable;
+use super::worker::{Worker, WorkerSpec};
 
 /// The reason why a claim could not be placed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -11,7 +20,11 @@ pub enum Shortage {
     OnWorker { worker: WorkerName, lack: Lack },
     /// No worker that the selector matches can serve the claim. The search is bounded: it tried `looked_at` of
     /// the `candidates`.
-    #[error("{}", describe_selection(*.looked_at, *.candidates, *.not_ready, .reasons))]
+    #[error(
+        "{}{}",
+        describe_selection(*.looked_at, *.candidates, *.not_ready, .reasons),
+        .has.as_ref().map_or_else(String::new, |has| format!("; the cluster has {has}"))
+    )]
     OnSelection {
         looked_at: u64,
         candidates: u64,
@@ -20,7 +33,62 @@ pub enum Shortage {
         /// For each missing resource, the number of workers that lack it. The most frequent comes first, and
         /// equally frequent ones are in the order of [`LackKind`].
         reasons: Vec<(LackKind, u64)>,
+        /// The GPUs of the cluster, if their models or sizes matter to the claim.
+        has: Option<Inventory>,
     },
+    /// A limit has ended the search, so the request may fit nevertheless.
+    #[error(
+        "the search ended at its limit of {limit}, so the request may still fit; narrow it with a selector or name the workers. So far, {found}"
+    )]
+    Unfinished { limit: SearchLimit, found: Box<Shortage> },
+}
+
+/// A limit that ends a search.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SearchLimit {
+    #[error("{PLACEMENT_CANDIDATES_MAX} workers")]
+    Workers,
+    #[error("{PLACEMENT_PORTS_MAX} ports")]
+    Ports,
+    #[error("{PLACEMENT_STEPS_MAX} steps")]
+    Steps,
+}
+
+/// How many kinds of GPUs a message names.
+pub(super) const KINDS_SHOWN: usize = 16;
+
+/// The GPUs that exist. They are counted only if the message is shown.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Inventory {
+    Worker(Arc<WorkerSpec>),
+    /// The number of GPUs of each kind.
+    Cluster(Arc<OrdMap<GpuKind, u64>>),
+}
+
+impl Inventory {
+    pub(super) fn of(worker: &Worker) -> Inventory {
+        Inventory::Worker(worker.spec.clone())
+    }
+}
+
+impl fmt::Display for Inventory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut kinds = match self {
+            Inventory::Worker(spec) => {
+                let kinds = spec.gpu_kinds().sorted().dedup_with_count();
+                kinds.map(|(count, kind)| format!("{count} × {kind}")).collect_vec()
+            }
+            Inventory::Cluster(kinds) => {
+                let kinds = kinds.iter().take(KINDS_SHOWN + 1);
+                kinds.map(|(kind, count)| format!("{count} × {kind}")).collect()
+            }
+        };
+        if kinds.len() > KINDS_SHOWN {
+            kinds.truncate(KINDS_SHOWN);
+            kinds.push("and more".into());
+        }
+        if kinds.is_empty() { f.write_str("no GPUs") } else { f.write_str(&kinds.join(", ")) }
+    }
 }
 
 /// The reason why a claim does not fit on one worker. The text continues a sentence that begins with "worker
@@ -83,16 +151,31 @@ pub enum Lack {
     GpuSizeUnknown { index: u32 },
     #[error("cannot grant GPU {index} exclusively{}", in_use_by(.holders))]
     GpuBusy { index: u32, holders: Vec<InstanceName> },
-    #[error("{}{}", describe_gpus(*.wanted, *.fitting, *.total, *.most_free_bytes, .holders), describe_quarantined(*.quarantined))]
+    #[error(
+        "{}{}{}",
+        describe_gpus(*.wanted, *.fitting, *.total, *.most_free_bytes, .holders),
+        describe_quarantined(*.quarantined),
+        .has.as_ref().map_or_else(String::new, |has| format!("; the request accepts only some of its {has}"))
+    )]
     Gpus {
         wanted: u32,
         fitting: u32,
         total: u32,
         quarantined: u32,
+        /// The GPUs of the worker, if the request does not accept all of them.
+        has: Option<Inventory>,
         most_free_bytes: u64,
         /// Some of the allocations that hold the GPUs.
         holders: Vec<InstanceName>,
     },
+    #[error("has {} that the request accepts; {wanted} requested; it has {has}", number_of(u64::from(*.suitable), "GPU"))]
+    GpuModel { wanted: u32, suitable: u32, has: Inventory },
+    #[error("cannot grant GPU {index}, which is of another model or size; it has {has}")]
+    GpuUnsuitable { index: u32, has: Inventory },
+    #[error(
+        "has {fitting} GPUs that can serve this request, but NVLink does not connect {wanted} of them"
+    )]
+    GpuLinks { wanted: u32, fitting: u32 },
     #[error("{}; {} requested", describe_memory(*.free_bytes, *.memory_bytes), size(*.wanted_bytes))]
     Memory { wanted_bytes: u64, free_bytes: u64, memory_bytes: u64 },
 }
@@ -114,6 +197,8 @@ pub enum LackKind {
     GpuQuarantined,
     GpuSizeUnknown,
     Memory,
+    GpuModel,
+    GpuLinks,
 }
 
 impl LackKind {
@@ -143,6 +228,8 @@ impl LackKind {
                 ("gpu_size_unknown", "the GPU reports no memory size and can only be held whole")
             }
             LackKind::Memory => ("memory", "too little free host memory"),
+            LackKind::GpuModel => ("gpu_model", "too few GPUs of an accepted model and size"),
+            LackKind::GpuLinks => ("gpu_links", "too few free GPUs with NVLink"),
         }
     }
 }
@@ -163,6 +250,9 @@ impl Lack {
             | Lack::NoGpu(_)
             | Lack::GpuQuarantined { .. }
             | Lack::GpuSizeUnknown { .. }
+            | Lack::GpuModel { .. }
+            | Lack::GpuUnsuitable { .. }
+            | Lack::GpuLinks { .. }
             | Lack::Memory { .. } => &[],
         }
     }
@@ -191,6 +281,8 @@ impl Lack {
             Lack::GpuQuarantined { .. } => LackKind::GpuQuarantined,
             Lack::GpuSizeUnknown { .. } => LackKind::GpuSizeUnknown,
             Lack::Memory { .. } => LackKind::Memory,
+            Lack::GpuModel { .. } | Lack::GpuUnsuitable { .. } => LackKind::GpuModel,
+            Lack::GpuLinks { .. } => LackKind::GpuLinks,
         }
     }
 }
@@ -203,6 +295,15 @@ impl Shortage {
             Shortage::OnSelection { reasons, .. } => {
                 reasons.iter().any(|(kind, _)| *kind == LackKind::Closing)
             }
+            Shortage::Unfinished { found, .. } => found.is_temporary(),
+        }
+    }
+
+    /// Records the limit that has ended the search, if there is one.
+    pub(super) fn ended_by(self, limit: Option<SearchLimit>) -> Shortage {
+        match (limit, self) {
+            (None, shortage) | (_, shortage @ Shortage::Unfinished { .. }) => shortage,
+            (Some(limit), found) => Shortage::Unfinished { limit, found: Box::new(found) },
         }
     }
 }
@@ -260,6 +361,15 @@ fn size(bytes: u64) -> String {
     }
 }
 
+/// A number of bytes, rounded down to a tenth of a GiB. The usable memory of a GPU is rarely a round number.
+pub(super) fn rounded_size(bytes: u64) -> String {
+    match (bytes >> 30, ((bytes % (1 << 30)) * 10) >> 30) {
+        (0, _) => size(bytes),
+        (gib, 0) => format!("{gib} GiB"),
+        (gib, tenths) => format!("{gib}.{tenths} GiB"),
+    }
+}
+
 pub(super) fn describe_taken(taken: &PortUnavailable) -> String {
     match taken {
         PortUnavailable::Held(holder) => format!("held by {holder}"),
@@ -281,6 +391,7 @@ fn describe_selection(
     reasons: &[(LackKind, u64)],
 ) -> String {
     let mut text = match looked_at {
+        0 if candidates > 0 => "no worker was tried".into(),
         0 => "no ready worker matches the selector".into(),
         1 => "1 worker was tried".into(),
         _ if looked_at < candidates => {

@@ -10,11 +10,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use smol_str::SmolStr;
 
 use super::access::AccessTokens;
 use super::address::{Site, comparable};
 use super::allocation::{Allocation, Lease, Phase, Tombstone};
+use super::demand::Demand;
 use super::fence::Fence;
+use super::free::{Entries, Free, Rank, Resource};
+use super::gpu_filter::GpuKind;
 use super::limits::TOMBSTONES_MAX;
 use super::name::{InstanceName, LabelKey, LabelValue, LeaseId, Revision, WorkerName};
 use super::sizing::Sizing;
@@ -50,6 +54,8 @@ pub struct State {
     pub(super) access_tokens: AccessTokens,
     /// `None` below feature level 3, and until it is set.
     pub(super) sizing: Option<Sizing>,
+    /// Empty below feature level 4.
+    pub(super) demand: Demand,
     pub(super) indexes: Indexes,
 }
 
@@ -69,13 +75,17 @@ pub struct State {
 pub(super) struct Indexes {
     /// The `Ready` workers ordered by free capacity, for each resource: one set of all workers, and one for
     /// each label. It is correct except for the workers in `stale`.
-    pub by_free: OrdMap<(Scope, Resource), OrdSet<(u64, WorkerName)>>,
+    pub by_free: OrdMap<(Scope, Resource), OrdSet<(Rank, WorkerName)>>,
     /// The workers whose entries in `by_free` are outdated, with the values that `by_free` has for them.
     pub stale: OrdMap<WorkerName, Free>,
     /// The number of scopes of all stale workers, which is the number of entries to update for each resource.
     pub stale_scopes: usize,
     /// The number of immediate updates since `by_free` was last brought up to date.
     pub immediate_moves: usize,
+    /// The number of GPUs of each kind, on all workers.
+    pub gpu_kinds: OrdMap<GpuKind, u64>,
+    /// The number of GPUs of each model, on all workers.
+    pub gpu_models: OrdMap<SmolStr, u64>,
     /// The worker that has the GPU with this UUID.
     pub gpu_owner: OrdMap<String, WorkerName>,
     /// The boot id and the inode number of the network namespace of each worker with an agent. Several workers
@@ -101,25 +111,11 @@ pub(super) const STALE_SCOPES_MAX: usize = 8192;
 /// immediate updates.
 const MOVED_AT_ONCE_PER_STALE: usize = 4;
 
-/// The free amount of each [`Resource`] on a worker, in the order of [`Resource::ALL`].
-pub(super) type Free = [Option<u64>; 3];
-
 /// The workers that one index covers: all, or those with a specific label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
     All,
     Label(LabelKey, LabelValue),
-}
-
-/// A resource by which the workers are ordered when a claim is placed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Resource {
-    /// Free ports in all ranges together.
-    Ports,
-    /// The free memory in bytes of the GPU that has the most. Workers without GPUs are left out.
-    GpuBytes,
-    /// GPUs without a holder. Workers without GPUs are left out.
-    IdleGpus,
 }
 
 impl Default for State {
@@ -135,6 +131,7 @@ impl Default for State {
             members: OrdMap::new(),
             access_tokens: AccessTokens::default(),
             sizing: None,
+            demand: Demand::default(),
             indexes: Indexes::default(),
         }
     }
@@ -154,6 +151,7 @@ impl PartialEq for State {
             members,
             access_tokens,
             sizing,
+            demand,
             indexes: _,
         } = self;
         *feature_level == other.feature_level
@@ -166,6 +164,7 @@ impl PartialEq for State {
             && *members == other.members
             && *access_tokens == other.access_tokens
             && *sizing == other.sizing
+            && *demand == other.demand
     }
 }
 
@@ -387,9 +386,9 @@ impl State {
         change: impl FnOnce(&mut Worker) -> T,
     ) -> Option<T> {
         let worker = Arc::make_mut(self.workers.get_mut(name)?);
-        let before = free_on(worker);
+        let before = Free::on(worker);
         let result = change(worker);
-        let after = free_on(worker);
+        let after = Free::on(worker);
         if after != before {
             self.indexes.free_changed(worker, before, after);
         }
@@ -507,6 +506,10 @@ impl Indexes {
             for uuid in uuids(&old.spec) {
                 self.gpu_owner.remove(uuid);
             }
+            for kind in old.spec.gpu_kinds() {
+                count_down(&mut self.gpu_models, &kind.model);
+                count_down(&mut self.gpu_kinds, &kind);
+            }
             if let Some(identity) = &old.spec.identity {
                 self.namespaces.remove(&namespace_key(identity, &old.name));
             }
@@ -517,6 +520,10 @@ impl Indexes {
         if let Some(new) = new {
             for uuid in uuids(&new.spec) {
                 self.gpu_owner.insert(uuid.clone(), new.name.clone());
+            }
+            for kind in new.spec.gpu_kinds() {
+                *self.gpu_models.entry(kind.model.clone()).or_default() += 1;
+                *self.gpu_kinds.entry(kind).or_default() += 1;
             }
             if let Some(identity) = &new.spec.identity {
                 self.namespaces.insert(namespace_key(identity, &new.name));
@@ -554,35 +561,42 @@ impl Indexes {
                 self.stale_scopes -= scope_count(worker);
                 free
             }
-            None => free_on(worker),
+            None => Free::on(worker),
         };
         let old = old.map(|worker| (worker, indexed_free(worker)));
-        self.move_free(old, new.map(|worker| (worker, free_on(worker))));
+        self.move_free(old, new.map(|worker| (worker, Free::on(worker))));
     }
 
     /// Moves a worker within `by_free`. `old` must have the values that the index has now.
     fn move_free(&mut self, old: Option<(&Worker, Free)>, new: Option<(&Worker, Free)>) {
-        let same_scopes = same_spec(old.map(|side| side.0), new.map(|side| side.0));
-        for (i, resource) in Resource::ALL.into_iter().enumerate() {
-            let in_place = |side: Option<(&Worker, Free)>| side.and_then(|(_, free)| free[i]);
-            if same_scopes && in_place(old) == in_place(new) {
-                continue;
-            }
-            if let (Some((worker, _)), Some(free)) = (old, in_place(old)) {
+        let is_same_spec = same_spec(old.as_ref().map(|s| s.0), new.as_ref().map(|s| s.0));
+        let only_ports = matches!((&old, &new), (Some((_, old)), Some((_, new)))
+            if is_same_spec && old.has_same_gpus(new));
+        let entries = |side: &Option<(&Worker, Free)>| match side {
+            None => Entries::new(),
+            Some((_, free)) if only_ports => free.port_entries(),
+            Some((worker, free)) => free.entries(&worker.spec),
+        };
+        let (before, after) = (entries(&old), entries(&new));
+        let stays = |entry: &&_| is_same_spec && before.contains(entry) && after.contains(entry);
+        if let Some((worker, _)) = old {
+            for (resource, rank) in before.iter().filter(|entry| !stays(entry)) {
                 for scope in scopes(worker) {
-                    self.remove_free((scope, resource), &(free, worker.name.clone()));
+                    self.remove_free((scope, resource.clone()), &(*rank, worker.name.clone()));
                 }
             }
-            if let (Some((worker, _)), Some(free)) = (new, in_place(new)) {
+        }
+        if let Some((worker, _)) = new {
+            for (resource, rank) in after.iter().filter(|entry| !stays(entry)) {
                 for scope in scopes(worker) {
-                    let set = self.by_free.entry((scope, resource)).or_default();
-                    set.insert((free, worker.name.clone()));
+                    let set = self.by_free.entry((scope, resource.clone())).or_default();
+                    set.insert((*rank, worker.name.clone()));
                 }
             }
         }
     }
 
-    fn remove_free(&mut self, key: (Scope, Resource), entry: &(u64, WorkerName)) {
+    fn remove_free(&mut self, key: (Scope, Resource), entry: &(Rank, WorkerName)) {
         let emptied = self.by_free.get_mut(&key).is_some_and(|set| {
             set.remove(entry);
             set.is_empty()
@@ -593,26 +607,12 @@ impl Indexes {
     }
 }
 
-impl Resource {
-    pub const ALL: [Resource; 3] = [Resource::Ports, Resource::GpuBytes, Resource::IdleGpus];
-
-    /// The free amount of this resource on a worker. `None` if the worker is not ready or has no such resource.
-    pub fn free_on(self, worker: &Worker) -> Option<u64> {
-        if worker.phase != WorkerPhase::Ready {
-            return None;
-        }
-        match self {
-            Resource::Ports => Some(worker.free_ports()),
-            Resource::GpuBytes if worker.gpus.is_empty() => None,
-            Resource::GpuBytes => Some(worker.most_free_gpu_bytes()),
-            Resource::IdleGpus if worker.gpus.is_empty() => None,
-            Resource::IdleGpus => Some(worker.idle_gpus()),
-        }
+/// Subtracts one from a count, and removes it at 0.
+fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
+    match counts.get_mut(key) {
+        Some(count @ 2..) => *count -= 1,
+        _ => drop(counts.remove(key)),
     }
-}
-
-fn free_on(worker: &Worker) -> Free {
-    Resource::ALL.map(|resource| resource.free_on(worker))
 }
 
 /// The scopes that a worker belongs to.

@@ -13,6 +13,7 @@ use smallvec::SmallVec;
 
 use super::claim::GpuShare;
 use super::limits::*;
+use super::links::{GpuLinks, Link};
 use super::name::{
     InstanceName, Invalid, Labels, Port, RangeName, Revision, WorkerName, check_count, check_text,
     label_bytes,
@@ -67,6 +68,8 @@ pub struct WorkerSpec {
     /// Ports that are never granted, even if they are in a range.
     pub reserved: BTreeSet<Port>,
     pub gpus: Vec<GpuSpec>,
+    /// Any links need feature level 4.
+    pub gpu_links: GpuLinks,
     /// The memory of each GPU that can be granted to allocations that share it, in percent of its size. 0 means 100.
     pub gpu_overcommit_percent: u32,
     /// Host memory that claims can reserve.
@@ -204,6 +207,7 @@ pub struct WorkerPatch {
     pub ranges: Option<Vec<RangeSpec>>,
     pub reserved: Option<BTreeSet<Port>>,
     pub gpus: Option<Vec<GpuSpec>>,
+    pub gpu_links: Option<GpuLinks>,
     pub gpu_overcommit_percent: Option<u32>,
     pub memory_bytes: Option<u64>,
     pub identity: Option<Identity>,
@@ -234,6 +238,7 @@ impl WorkerPatch {
             ranges: p.ranges.unwrap_or_else(|| spec.ranges.clone()),
             reserved: p.reserved.unwrap_or_else(|| spec.reserved.clone()),
             gpus: p.gpus.unwrap_or_else(|| spec.gpus.clone()),
+            gpu_links: p.gpu_links.unwrap_or_else(|| spec.gpu_links.clone()),
             gpu_overcommit_percent: p.gpu_overcommit_percent.unwrap_or(spec.gpu_overcommit_percent),
             memory_bytes: p.memory_bytes.unwrap_or(spec.memory_bytes),
             identity: p.identity.or_else(|| spec.identity.clone()),
@@ -536,7 +541,8 @@ impl Worker {
         let gpus = self.spec.gpus.iter().map(gpu).sum::<usize>() + size_of_val(&*self.gpus);
         let pools = self.pools.iter().map(Pool::data_bytes).sum::<usize>();
         let past = self.past.len() * size_of::<(u16, PastPortState)>();
-        label_bytes(&self.spec.labels) + gpus + pools + past
+        let links = self.spec.gpu_links.len() * size_of::<(u32, u32, Link)>();
+        label_bytes(&self.spec.labels) + gpus + links + pools + past
     }
 
     /// The number of ports whose state is stored, because they are or were in use.

@@ -73,6 +73,7 @@ fn worker() -> Value {
     json!({
         "name": "string", "address": "string", "phase": "string", "phase_before": "string?",
         "labels": "map", "advertise_address": "string?", "gpu_overcommit_percent": "number",
+        "gpu_links": [{"a": "number", "b": "number", "link": "string"}],
         "memory_bytes": "number", "memory_held_bytes": "number",
         "ranges": [{
             "name": "string", "first": "number", "last": "number", "managed": "number",

@@ -109,7 +109,39 @@ fn mig_slices_and_gpus_without_memory_size_are_offered() {
     wait_until(&cluster, &json!([[1, "GPU-b", false], [16, "MIG-1", false], [17, "MIG-2", false]]));
     let shared = ["allocate", "a", "--worker", "w", "--gpu", "1", "--gpu-memory", "1GiB"];
     cluster.cli(&shared).refused(5, "request it whole (exclusive)");
-    let mut given = ["a", "b", "c"].map(|name| allocate(&cluster, name).to_string());
-    given.sort();
-    assert_eq!(given, ["\"GPU-b\"", "\"MIG-1\"", "\"MIG-2\""]);
+    assert_eq!(allocate(&cluster, "a"), "GPU-b");
+    let any = ["allocate", "b", "--worker", "w", "--gpus", "1"];
+    cluster.cli(&any).refused(5, "only if requested by model, size or index");
+    let sized = cluster.cli(&[&any[..], &["--gpu-min-memory", "4GiB", "-o", "json"]].concat()).ok();
+    assert_eq!(sized["gpus"][0]["uuid"], "MIG-1");
+}
+
+/// Field failure k8s-device-plugin-546: the two GPUs of a job had no NVLink, although a linked pair was free.
+#[test]
+fn k8s_device_plugin_546() {
+    let gpus = ["a", "b", "c", "d"].map(|name| format!("gpu GPU-{name} 8192 0\n")).concat();
+    let library = StandIn::new(&(gpus + "nvlink 12 0 2\npcie 10 0 1\n"));
+    let (cluster, _agent) = cluster_with_gpus(&library);
+    let row = "GPU0  X     PIX   NV12  SYS   Stand-in";
+    wait_for("the links", || {
+        cluster.cli(&["worker", "get", "w"]).stdout().contains(row).then_some(())
+    });
+    assert_eq!(allocate(&cluster, "single"), "GPU-d");
+    let pair = |command, model| {
+        cluster.cli(&[
+            command,
+            "pair",
+            "--gpus",
+            "2",
+            "--gpu-model",
+            model,
+            "--gpu-linked",
+            "-o",
+            "json",
+        ])
+    };
+    pair("allocate", "A100").refused(5, "the cluster has 4 × Stand-in (8 GiB)");
+    let reasons = pair("explain", "stand-in").ok()["claims"][0]["gpu_reasons"].clone();
+    assert_eq!(reasons[0], "GPUs 0, 2 are the best connected free set: 1 × NV12");
+    assert_eq!(pair("allocate", "stand-in").ok()["gpus"][1]["uuid"], "GPU-c");
 }

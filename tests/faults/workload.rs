@@ -202,7 +202,10 @@ fn random_claim(name: String, uid: String, rng: &mut StdRng) -> v1::Claim {
         0 => v1::gpu_request::Share::Exclusive(true),
         n => v1::gpu_request::Share::MemoryBytes(n * (5 << 30)),
     };
-    let gpus = v1::GpuRequest { count: 1, share: Some(share), ..Default::default() };
+    // Claims for whole GPUs name a model, so the placement of the others depends on the replicated demand.
+    let models =
+        Vec::from_iter((share == v1::gpu_request::Share::Exclusive(true)).then(|| "T4".into()));
+    let gpus = v1::GpuRequest { count: 1, share: Some(share), models, ..Default::default() };
     v1::Claim {
         name,
         uid,
@@ -224,7 +227,12 @@ pub fn workers() -> Vec<v1::RegisterRequest> {
         ranges: vec![range(last)],
         reserved: vec![40_003],
         gpus: (0..gpus)
-            .map(|index| v1::GpuSpec { index, memory_bytes: GPU_BYTES, ..Default::default() })
+            .map(|index| v1::GpuSpec {
+                index,
+                model: if index == 0 { "T4" } else { "L4" }.into(),
+                memory_bytes: GPU_BYTES,
+                ..Default::default()
+            })
             .collect(),
         identity: None,
         ..v1::WorkerSpec::default()

@@ -14,8 +14,10 @@ use std::path::PathBuf;
 
 use portwarden_storage::SnapshotStore;
 use portwarden_storage::codec::*;
+use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
-    Claim, Command, FEATURE_LEVEL, Millis, Placement, Ports, Sizing, State, Token, digest, make,
+    Claim, Command, FEATURE_LEVEL, GpuFilter, GpuLinks, Link, Millis, Placement, Ports, Sizing,
+    State, Token, WorkerPatch, WorkerSpec, digest,
 };
 use proptest::prelude::*;
 
@@ -25,12 +27,32 @@ use crate::samples;
 /// released level never change.
 fn later_commands() -> Vec<(Command, &'static str)> {
     let sizing = Sizing { voters: 5, replace_after: Millis(0) };
+    let [register, update, allocate] = choice_of_gpus();
     vec![
         (Command::SetSizing { sizing, initial: false }, "450301fd0068e5cf8b010000011705000000"),
         (make::stop("a", Token(7), "r"), "450401fd0068e5cf8b0100000118016107017200"),
         (make::release_may_run("a", Token(7)), "450401fd0068e5cf8b01000001080161030700"),
         (make::force_now("a", "r"), "450401fd0068e5cf8b0100000108016104017200"),
+        (
+            register,
+            "450401fd0068e5cf8b01000001000177093132372e302e302e31000000020000025434fd0000000004000000000100025434fd000000000400000000000000000100010350495800",
+        ),
+        (update, "450401fd0068e5cf8b0100000101017700000000000000000001010001034e563200"),
+        (
+            allocate,
+            "450401fd0068e5cf8b01000001050101610275310001770001000201000001025434090100000000000000fcc02709000000",
+        ),
     ]
+}
+
+/// Commands with links between GPUs, and with conditions on GPUs.
+fn choice_of_gpus() -> [Command; 3] {
+    let links = |link| GpuLinks::new([(0, 1, link)]).unwrap();
+    let spec = WorkerSpec { gpu_links: links(Link::Pix), ..make::machine(&[(2, "T4", 16)]) };
+    let patch = WorkerPatch { gpu_links: Some(links(Link::NvLink(2))), ..WorkerPatch::default() };
+    let filter = GpuFilter { min_memory_bytes: 9, linked: true, ..make::models("T4") };
+    let claim = make::claim("a", "w").gpus_alone(2).filter(filter);
+    [make::register("w", spec), make::update("w", patch), make::allocate(&[claim])]
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -160,6 +182,13 @@ fn later_commands_match_their_bytes() {
         assert_eq!(u32::from(bytes[1]), command.properties().feature_level, "{command:?}");
         assert_eq!(decode_payload(&bytes), Ok(entry));
     }
+}
+
+#[test]
+fn snapshot_keeps_links_filters_and_demand() {
+    let state = samples::state_at_level(4, &choice_of_gpus());
+    assert_eq!(state.demand().by_model.len(), 1);
+    assert_eq!(decode(&blocks(&state)), Ok(state));
 }
 
 #[test]

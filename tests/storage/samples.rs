@@ -149,6 +149,7 @@ fn gpus() -> Vec<Command> {
     let spread = GpuRequest {
         which: GpuChoice::Count(1, GpuShare::MemoryBytes(1 << 30)),
         policy: Some(Policy::Spread),
+        filter: Default::default(),
     };
     let sizeless = match register("w6", 3) {
         Command::RegisterWorker { name, mut spec } => {
@@ -182,10 +183,9 @@ fn gpus() -> Vec<Command> {
 pub fn plain() -> Vec<Command> {
     let shared = |count, bytes| {
         let which = GpuChoice::Count(count, GpuShare::MemoryBytes(bytes));
-        Some(GpuRequest { which, policy: None })
+        Some(GpuRequest::from(which))
     };
-    let alone =
-        Some(GpuRequest { which: GpuChoice::indexes([1], GpuShare::Exclusive), policy: None });
+    let alone = Some(GpuRequest::from(GpuChoice::indexes([1], GpuShare::Exclusive)));
     let terms = "zone in (a,b),empty=,zone!=c,empty notin (x,y),zone,!none";
     vec![
         register("w1", 2),

@@ -36,6 +36,14 @@ def test_claim_has_the_json_of_the_api() -> None:
     ]
     assert message["gpus"] == {"indexes": [1, 3], "memoryBytes": str(8 << 30)}
     assert (message["confirmWithinMs"], message["knownRevision"]) == ("1500", "7")
+    for models in ["A100,H100", ["A100", "H100"]]:
+        assert Gpus(2, models=models, min_memory="40GB", linked=True)._message() == {
+            "count": 2,
+            "exclusive": True,
+            "models": ["A100", "H100"],
+            "minMemoryBytes": "40000000000",
+            "linked": True,
+        }
     assert Claim("a", gpus=Gpus(2, spread=True), worker="gpu1")._message(0)["gpus"] == {
         "policy": "SPREAD",
         "count": 2,

@@ -12,6 +12,7 @@
 //!   seconds without persistence mode.
 //! - The library lists the GPUs when it is opened. So it is opened again a minute after a GPU failed, and every ten
 //!   minutes otherwise.
+//! - The links between the GPUs are read once after the library was opened, and again if the GPUs change.
 //!
 //! A GPU in MIG mode appears as its slices. The indexes are those of the library, which follow the PCI bus as with
 //! `CUDA_DEVICE_ORDER=PCI_BUS_ID`. Slices have indexes above those of the GPUs ([`slice_index`]).
@@ -28,8 +29,10 @@ use nvml_wrapper::enums::device::UsedGpuMemory;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};
 use portwarden_runtime::guard;
+use tracing::warn;
 
 use super::amd::Amd;
+use super::links::{self, Links};
 
 /// How long one sample waits for the driver.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -60,6 +63,10 @@ pub struct Look {
     pub failed: BTreeMap<u32, String>,
     /// GPUs that have not answered yet, by the driver's index.
     pub pending: BTreeSet<u32>,
+    /// The UUIDs of those of `gpus` that `CUDA_VISIBLE_DEVICES` excludes.
+    pub hidden: BTreeSet<String>,
+    /// `None` if the links have not been read.
+    pub links: Option<Links>,
 }
 
 impl Look {
@@ -115,7 +122,8 @@ pub struct Driver {
 impl Driver {
     /// `library`: the file of NVIDIA's management library, if it is not on the loader's search path.
     pub fn new(library: Option<OsString>) -> Self {
-        Driver { nvidia: Nvidia::new(library), amd: Amd::new("/sys".into()) }
+        let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
+        Driver { nvidia: Nvidia::new(library, visible.as_deref()), amd: Amd::new("/sys".into()) }
     }
 }
 
@@ -143,6 +151,53 @@ struct Asked {
     open: Option<Open>,
     opening: Call<Result<(Nvml, u32), NvmlError>>,
     gpus: GpuCalls<NvmlError>,
+    links: Call<Result<Links, NvmlError>>,
+    visible: Option<Visible>,
+}
+
+/// The GPUs that `CUDA_VISIBLE_DEVICES` lists.
+struct Visible {
+    /// Indexes, and UUIDs or their beginnings. An index is replaced by the UUID of its GPU, because the driver renumbers
+    /// the GPUs if one is gone.
+    names: Vec<String>,
+    /// The hidden GPUs that the log has named.
+    logged: BTreeSet<String>,
+}
+
+impl Visible {
+    /// As in CUDA, the list ends before the first invalid entry, such as `-1`.
+    fn parse(list: &str) -> Visible {
+        let is_valid = |name: &&str| {
+            name.parse::<u32>().is_ok() || name.starts_with("GPU-") || name.starts_with("MIG-")
+        };
+        let names = list.split(',').map(str::trim).take_while(is_valid).map(String::from);
+        Visible { names: names.collect(), logged: BTreeSet::new() }
+    }
+
+    /// The UUIDs of the GPUs that are not listed. A GPU in MIG mode stands for all of its slices.
+    fn hidden(&mut self, gpus: &[GpuSeen]) -> BTreeSet<String> {
+        for gpu in gpus {
+            let (index, uuid) = match &gpu.slice_of {
+                Some(whole) => (gpu.index / SLICES_PER_GPU - 1, whole),
+                None => (gpu.index, &gpu.uuid),
+            };
+            let with_index = self.names.iter_mut().filter(|name| name.parse() == Ok(index));
+            with_index.for_each(|name| name.clone_from(uuid));
+        }
+        let is_listed = |uuid: &String| self.names.iter().any(|name| uuid.starts_with(name));
+        let hidden =
+            gpus.iter().filter(|gpu| !gpu.slice_of.iter().chain([&gpu.uuid]).any(is_listed));
+        let hidden: BTreeSet<_> = hidden.map(|gpu| gpu.uuid.clone()).collect();
+        if !hidden.is_subset(&self.logged) {
+            let (offered, all) = (gpus.len() - hidden.len(), gpus.len());
+            warn!(
+                ?hidden,
+                "offering only {offered} of {all} GPUs, because CUDA_VISIBLE_DEVICES is set"
+            );
+            self.logged.extend(hidden.iter().cloned());
+        }
+        hidden
+    }
 }
 
 struct Open {
@@ -150,22 +205,52 @@ struct Open {
     count: u32,
     since: Instant,
     has_failed: bool,
+    /// The UUIDs of the GPUs when their links were last requested.
+    linked: Vec<String>,
+    links: Option<Links>,
+}
+
+impl Open {
+    /// Returns the links between the GPUs of a sample. They are read only while all GPUs respond.
+    fn links(
+        &mut self,
+        look: &Look,
+        call: &mut Call<Result<Links, NvmlError>>,
+        at_most: Duration,
+    ) -> Option<Links> {
+        let uuids: Vec<_> = look.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
+        let has_all_answered = look.failed.is_empty() && look.pending.is_empty();
+        if has_all_answered && uuids != self.linked && !call.is_started() {
+            let (nvml, count) = (self.nvml.clone(), self.count);
+            call.start(move || links::read(&nvml, count)).ok()?;
+            (self.linked, self.links) = (uuids, None);
+        }
+        if call.is_started() {
+            match call.wait(at_most) {
+                CallResult::Returned(Ok(links)) => self.links = Some(links),
+                // A GPU has failed meanwhile. A later sample tries again.
+                CallResult::Returned(Err(_)) => self.linked.clear(),
+                CallResult::Pending(_) | CallResult::Panicked => {}
+            }
+        }
+        self.links.clone()
+    }
 }
 
 impl Nvidia {
-    fn new(library: Option<OsString>) -> Self {
+    fn new(library: Option<OsString>, visible: Option<&str>) -> Self {
         Nvidia {
             library: library.unwrap_or_else(|| "libnvidia-ml.so.1".into()),
             answer_max: ANSWER_MAX,
             hang_max: HANG_MAX,
-            asked: Mutex::default(),
+            asked: Mutex::new(Asked { visible: visible.map(Visible::parse), ..Asked::default() }),
         }
     }
 }
 
 impl Gpus for Nvidia {
     fn look(&self) -> Result<Option<Look>, String> {
-        let Asked { open, opening, gpus } = &mut *guard(&self.asked);
+        let Asked { open, opening, gpus, links, visible } = &mut *guard(&self.asked);
         open.take_if(|open| {
             let lasts = if open.has_failed { REOPEN_AFTER_FAILURE } else { REOPEN_AFTER };
             open.since.elapsed() >= lasts
@@ -180,7 +265,14 @@ impl Gpus for Nvidia {
             *open = match opening.wait(self.answer_max) {
                 CallResult::Returned(Ok((nvml, count))) => {
                     let (nvml, since) = (Arc::new(nvml), Instant::now());
-                    Some(Open { nvml, count, since, has_failed: false })
+                    Some(Open {
+                        nvml,
+                        count,
+                        since,
+                        has_failed: false,
+                        linked: Vec::new(),
+                        links: None,
+                    })
                 }
                 CallResult::Returned(Err(
                     NvmlError::LibloadingError(_) | NvmlError::DriverNotLoaded,
@@ -196,7 +288,10 @@ impl Gpus for Nvidia {
             let nvml = open.nvml.clone();
             gpus.entry(index).or_default().start(move || seen(&nvml, index))?;
         }
-        let look = collect(gpus, self.answer_max, self.hang_max);
+        let mut look = collect(gpus, self.answer_max, self.hang_max);
+        look.links = open.links(&look, links, self.answer_max);
+        look.hidden =
+            visible.as_mut().map(|visible| visible.hidden(&look.gpus)).unwrap_or_default();
         open.has_failed |= !look.failed.is_empty();
         Ok(Some(look))
     }
@@ -328,6 +423,11 @@ impl<T: Send + 'static> Call<T> {
         Ok(())
     }
 
+    /// Whether the call was started, and its result has not been fetched.
+    fn is_started(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Waits for the result until `at_most` after the start of the call.
     fn wait(&mut self, at_most: Duration) -> CallResult<T> {
         let Some((since, answered)) = &self.0 else { return CallResult::Panicked };
@@ -347,7 +447,7 @@ mod tests {
     use crate::host::stand_in::StandIn;
 
     fn driver(library: &StandIn) -> Nvidia {
-        Nvidia::new(Some(library.path().into()))
+        Nvidia::new(Some(library.path().into()), None)
     }
 
     fn uuids(look: &Look) -> Vec<(u32, &str)> {
@@ -370,7 +470,7 @@ mod tests {
         let [gpu] = look.gpus.as_slice() else { panic!("{look:?}") };
         assert_eq!((gpu.memory_bytes >> 20, gpu.used_bytes >> 20), (24_576, 1_024));
         assert_eq!(gpu.processes, [(77, 1_000 << 20)].into());
-        assert_eq!(Nvidia::new(Some("/nowhere/libnvidia-ml.so.1".into())).look(), Ok(None));
+        assert_eq!(Nvidia::new(Some("/nowhere/libnvidia-ml.so.1".into()), None).look(), Ok(None));
     }
 
     /// Samples the driver until the condition holds.
@@ -411,6 +511,48 @@ mod tests {
     }
 
     #[test]
+    fn links_are_read_once_for_each_change_of_the_gpus() {
+        let links = |look: &Look| -> Vec<String> {
+            look.links.iter().flatten().map(|((a, b), link)| format!("{a}-{b} {link}")).collect()
+        };
+        let gpus = |last| format!("gpu a 8 0\ngpu b 8 0\ngpu {last} 8 0\n");
+        let library = StandIn::new(&(gpus("c") + "nvlink 12 0 2\npcie 30 0 1\npcie 30 0 2\n"));
+        let driver = driver(&library);
+        let bridged = ["a-b PHB", "a-c NV12", "b-c SYS"];
+        assert_eq!(links(&sample_until(&driver, |look| look.links.is_some())), bridged);
+        let switches = "switch 6 0\nswitch 6 1\nswitch 4 2\n";
+        library.shows(&(gpus("c") + switches));
+        assert_eq!(links(&sample(&driver)), bridged);
+        library.shows(&(gpus("d") + switches));
+        let switched = sample_until(&driver, |look| look.links.is_some() && links(look) != bridged);
+        assert_eq!(links(&switched), ["a-b NV6", "a-d NV4", "b-d NV4"]);
+    }
+
+    /// Field failure ray-1480: a tool granted GPUs outside of its own `CUDA_VISIBLE_DEVICES`.
+    #[test]
+    fn gpus_outside_cuda_visible_devices_are_hidden() {
+        let library = StandIn::new(
+            "gpu GPU-aa 8 0\ngpu GPU-bb 8 0\nmig GPU-cc\nslice MIG-1 8 0\nslice MIG-2 8 0\n",
+        );
+        let driver = |visible| Nvidia::new(Some(library.path().into()), Some(visible));
+        let hidden = |driver: &Nvidia| {
+            Vec::from_iter(sample_until(driver, |look| look.pending.is_empty()).hidden).join(" ")
+        };
+        for (visible, expected) in [
+            ("1,2", "GPU-aa"),
+            ("GPU-a, MIG-2", "GPU-bb MIG-1"),
+            ("0,-1,1", "GPU-bb MIG-1 MIG-2"),
+            ("", "GPU-aa GPU-bb MIG-1 MIG-2"),
+        ] {
+            assert_eq!(hidden(&driver(visible)), expected, "{visible}");
+        }
+        let first = driver("0");
+        assert_eq!(hidden(&first), "GPU-bb MIG-1 MIG-2");
+        library.shows("gpu GPU-bb 8 0\n");
+        assert_eq!(hidden(&first), "GPU-bb", "the driver has renumbered the GPUs");
+    }
+
+    #[test]
     fn gpu_without_a_memory_size_is_listed() {
         let look = sample(&driver(&StandIn::new("sizeless GPU-a 0 0 77 500\n")));
         assert_eq!((look.gpus[0].memory_bytes, look.gpus[0].used_bytes), (0, 500 << 20));
@@ -423,6 +565,7 @@ mod tests {
             gpus: vec![gpu(0, "GPU-c"), gpu(3, "GPU-f")],
             failed: [(1, "lost".to_string())].into(),
             pending: [2].into(),
+            ..Look::default()
         };
         let mut look = Look { gpus: vec![gpu(0, "GPU-a")], pending: [1].into(), ..Look::default() };
         look.append(amd.clone());

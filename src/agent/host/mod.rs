@@ -17,6 +17,7 @@ mod firewall;
 mod freeze;
 pub mod gpus;
 mod identity;
+mod links;
 mod local_ports;
 pub mod probe;
 mod processes;

@@ -4,6 +4,7 @@
 #include <dlfcn.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 
@@ -47,6 +48,9 @@ static int read_lines(struct line *lines) {
 
 static int is(const struct line *line, const char *kind) { return strcmp(line->kind, kind) == 0; }
 
+/* Whether the line has an index of its own in the list of GPUs. */
+static int is_gpu(const struct line *l) { return !is(l, "slice") && !is(l, "nvlink") && !is(l, "switch") && !is(l, "pcie"); }
+
 /* A handle is the number of its line, from 1. Waits while the line says "hang". */
 static int find(void *device, struct line *found) {
     struct line lines[LINES_MAX];
@@ -70,7 +74,7 @@ int nvmlDeviceGetCount_v2(unsigned *count) {
     struct line lines[LINES_MAX];
     int total = read_lines(lines);
     *count = 0;
-    for (int i = 0; i < total; i++) *count += !is(&lines[i], "slice");
+    for (int i = 0; i < total; i++) *count += is_gpu(&lines[i]);
     return OK;
 }
 
@@ -78,7 +82,7 @@ int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **device) {
     struct line lines[LINES_MAX], line;
     int total = read_lines(lines);
     for (int i = 0; i < total; i++) {
-        if (is(&lines[i], "slice") || index--) continue;
+        if (!is_gpu(&lines[i]) || index--) continue;
         *device = (void *)(intptr_t)(i + 1);
         return find(*device, &line);
     }
@@ -143,5 +147,51 @@ int nvmlDeviceGetComputeRunningProcesses_v3(void *device, unsigned *count, struc
 
 int nvmlDeviceGetGraphicsRunningProcesses_v3(void *device, unsigned *count, struct process *processes) {
     *count = 0;
+    return OK;
+}
+
+/* The bus of a GPU is its handle. That of a switch is 200. */
+struct pci {
+    char legacy_id[16];
+    unsigned domain, bus, device, device_id, subsystem_id;
+    char id[32];
+};
+
+int nvmlDeviceGetPciInfo_v3(void *device, struct pci *pci) {
+    *pci = (struct pci){.bus = (intptr_t)device};
+    return OK;
+}
+
+/* Returns the other end of an NVLink as a bus, or 0 if the link is not active. */
+static unsigned nvlink(void *device, unsigned link) {
+    struct line lines[LINES_MAX];
+    int total = read_lines(lines);
+    unsigned long long own = (intptr_t)device;
+    for (struct line *l = lines; l < lines + total; l++) {
+        unsigned long long a = l->memory + 1, b = is(l, "switch") ? 200 : l->used + 1;
+        if (!(is(l, "nvlink") || is(l, "switch")) || (a != own && b != own)) continue;
+        unsigned count = atoi(l->uuid);
+        if (link < count) return a == own ? b : a;
+        link -= count;
+    }
+    return 0;
+}
+
+int nvmlDeviceGetNvLinkState(void *device, unsigned link, unsigned *is_active) {
+    *is_active = nvlink(device, link) != 0;
+    return OK;
+}
+
+int nvmlDeviceGetNvLinkRemotePciInfo_v2(void *device, unsigned link, struct pci *pci) {
+    *pci = (struct pci){.bus = nvlink(device, link)};
+    return pci->bus ? OK : NOT_SUPPORTED;
+}
+
+int nvmlDeviceGetTopologyCommonAncestor(void *a, void *b, unsigned *level) {
+    struct line lines[LINES_MAX];
+    int total = read_lines(lines);
+    *level = 50;
+    for (struct line *l = lines; l < lines + total; l++)
+        if (is(l, "pcie") && l->memory + 1 == (uintptr_t)a && l->used + 1 == (uintptr_t)b) *level = atoi(l->uuid);
     return OK;
 }

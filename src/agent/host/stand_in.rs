@@ -12,6 +12,14 @@
 //! hang                             does not respond while the line is there
 //! ```
 //!
+//! Links follow after the GPUs. `A` and `B` are line numbers from 0, the lower one first:
+//!
+//! ```text
+//! nvlink COUNT A B
+//! switch COUNT A                   NVLinks to an NVSwitch
+//! pcie LEVEL A B                   10 is PIX, 20 PXB, 30 PHB, 40 NODE
+//! ```
+//!
 //! If the file does not exist, the driver is not loaded. The integration test `cluster` also uses this module.
 
 use std::path::{Path, PathBuf};

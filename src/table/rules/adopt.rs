@@ -22,7 +22,7 @@ use crate::allocation::Allocation;
 use crate::claim::{Claim, Placement, Ports};
 use crate::limits::ALLOCATIONS_MAX;
 use crate::name::{Invalid, Millis};
-use crate::place::place;
+use crate::place::{Budget, place};
 use crate::ports::Source;
 use crate::refusal::Refusal;
 use crate::worker::{Worker, WorkerPhase};
@@ -45,7 +45,8 @@ impl Change<'_> {
 
         let mut draft = self.state.clone();
         draft.put_worker(opened_for(claim, &before));
-        let grant = place(&draft, claim)?.take(&mut draft, claim);
+        let fit = place(&draft, claim, &mut Budget::new(&draft))?;
+        let grant = fit.take(&mut draft, claim);
         let taken = draft.worker(name).expect("the claim was placed on it");
         let worker = Worker {
             phase: before.phase,

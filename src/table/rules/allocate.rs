@@ -7,21 +7,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use portwarden_planted::{self as planted, Bug};
-use smallvec::SmallVec;
 
 use super::change::{Change, PORTS_PER_STEP, check_room};
 use crate::allocation::{Allocation, Phase};
-use crate::claim::{Claim, Placement};
+use crate::claim::Claim;
 use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
 use crate::name::{Invalid, Millis, Revision, Token, check_count};
 use crate::outcome::{Event, Outcome};
-use crate::place::{Fit, Grant, place};
+use crate::place::{Budget, Grant, Plan};
 use crate::refusal::Refusal;
-use crate::state::State;
 
 impl Change<'_> {
-    /// Grants all claims or none, in the order of the request. Each claim sees the ports and GPUs that earlier
-    /// ones took.
+    /// Grants all claims or none.
     pub(crate) fn allocate(
         &mut self,
         claims: &[Arc<Claim>],
@@ -42,34 +39,36 @@ impl Change<'_> {
             return Ok(Outcome::Allocated { allocations, repeated: false });
         }
         // The index is derived, so its update is no change of the table.
-        if claims.iter().any(|claim| has_selector(claim)) {
+        if claims.iter().any(|claim| claim.has_selector()) {
             self.state.refresh_free_index();
         }
-        let requests = claims.iter().flat_map(|claim| &claim.ports);
-        self.work += requests.map(|ask| u64::from(ask.ports.count())).sum::<u64>() / PORTS_PER_STEP;
-        let plan = self.plan(claims, known)?;
-        let allocations = self.commit(plan, claims, within);
+        let mut budget = Budget::new(self.state);
+        let plan = self.plan(claims, known, &mut budget);
+        self.work += budget.work();
+        let allocations = self.commit(plan?, claims, within);
+        self.work += claims.iter().map(|claim| claim.port_count()).sum::<u64>() / PORTS_PER_STEP;
         Ok(Outcome::Allocated { allocations, repeated: false })
     }
 
     /// Decides whether and where all claims are granted. Every reason to refuse new claims belongs here.
-    fn plan(&self, claims: &[Arc<Claim>], known: Revision) -> Result<Plan, Refusal> {
+    fn plan(
+        &self,
+        claims: &[Arc<Claim>],
+        known: Revision,
+        budget: &mut Budget,
+    ) -> Result<Plan, Refusal> {
         self.check_uids(claims, known)?;
         check_room("allocations", self.state.allocation_count(), claims.len(), ALLOCATIONS_MAX)?;
-        let mut plan = Plan::default();
-        for (i, claim) in claims.iter().enumerate() {
-            let earlier = &claims[..i];
+        let plan = Plan::new(self.state, claims, budget);
+        // The refusal of the earliest claim is returned.
+        let checked = plan.as_ref().map_or_else(|refused| refused.0 + 1, |_| claims.len());
+        for (i, claim) in claims[..checked].iter().enumerate() {
             if claim.lease.is_some() {
-                let planned = earlier.iter().filter(|other| other.lease == claim.lease).count();
+                let planned = claims[..i].iter().filter(|other| other.lease == claim.lease).count();
                 self.check_lease(claim.lease, planned)?;
             }
-            let fit = place(plan.view_for(claim, earlier, self.state), claim);
-            if fit.is_err() && i > 0 && planted::is(Bug::GangInPart) {
-                break;
-            }
-            plan.fits.push(fit?);
         }
-        Ok(plan)
+        plan.map_err(|refused| refused.1)
     }
 
     /// Carries out a plan, and returns the new allocations in the order of the claims. This cannot fail.
@@ -79,20 +78,8 @@ impl Change<'_> {
         claims: &[Arc<Claim>],
         within: Millis,
     ) -> Vec<Arc<Allocation>> {
-        let Plan { draft, grants, fits } = plan;
-        if let Some(draft) = draft {
-            *self.state = *draft;
-        }
-        let mut allocations = Vec::with_capacity(claims.len());
-        let (drafted, rest) = claims.split_at(grants.len());
-        for (claim, grant) in drafted.iter().zip(grants) {
-            allocations.push(self.create_allocation(claim, grant, within));
-        }
-        for (claim, fit) in rest.iter().zip(fits) {
-            let grant = fit.take(self.state, claim);
-            allocations.push(self.create_allocation(claim, grant, within));
-        }
-        allocations
+        let grants = plan.take(self.state, claims).into_iter();
+        grants.map(|(i, grant)| self.create_allocation(&claims[i], grant, within)).collect()
     }
 
     /// Finds the allocations that an earlier copy of the same request created; `None` if no claim is allocated
@@ -151,6 +138,9 @@ impl Change<'_> {
         within: Millis,
     ) -> Arc<Allocation> {
         let Grant { worker, ports, gpus } = grant;
+        if let Some(request) = &claim.gpus {
+            self.state.record_demand(request, &worker, &gpus);
+        }
         let confirmed = claim.bound || claim.adopt.is_some();
         let allocation = self.state.put_allocation(Allocation {
             claim: claim.clone(),
@@ -177,50 +167,6 @@ impl Change<'_> {
         self.events.push(Event::Allocated(allocation.clone()));
         allocation
     }
-}
-
-/// The placement of all claims of a request.
-///
-/// A claim must see the ports and GPUs that earlier claims of its gang take. If it may use one of their workers,
-/// they first take their resources in a copy of the table. A single claim needs no copy, and neither does a gang
-/// that names different workers.
-#[derive(Default)]
-struct Plan {
-    /// A copy of the table in which the first claims have taken their resources, but have no allocations yet.
-    draft: Option<Box<State>>,
-    /// The resources of these first claims.
-    grants: Vec<Grant>,
-    /// The fits of the remaining claims, each on another worker.
-    fits: SmallVec<[Fit; 1]>,
-}
-
-impl Plan {
-    /// Returns the table in which `claim` is placed. The plan contains the claims in `earlier`.
-    fn view_for<'a>(
-        &'a mut self,
-        claim: &Claim,
-        earlier: &[Arc<Claim>],
-        state: &'a State,
-    ) -> &'a State {
-        let may_share = |fit: &Fit| match &claim.placement {
-            Placement::Worker(name) => *name == fit.worker,
-            Placement::Select { .. } => true,
-        };
-        if self.fits.iter().any(may_share) {
-            let draft = self.draft.get_or_insert_with(|| Box::new(state.clone()));
-            for (fit, claim) in self.fits.drain(..).zip(&earlier[self.grants.len()..]) {
-                self.grants.push(fit.take(draft, claim));
-            }
-            if has_selector(claim) {
-                draft.refresh_free_index();
-            }
-        }
-        self.draft.as_deref().unwrap_or(state)
-    }
-}
-
-fn has_selector(claim: &Claim) -> bool {
-    matches!(claim.placement, Placement::Select { .. })
 }
 
 fn name_taken(holder: &Arc<Allocation>, difference: &'static str) -> Refusal {

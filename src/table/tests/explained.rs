@@ -16,7 +16,7 @@ fn fleet(ports: &[u16]) -> Table {
 
 /// The explained workers, each with the missing resource. The text is empty if the claim fits.
 fn verdicts(t: &Table, asked: &Claim) -> Vec<(String, String)> {
-    let shown = explain(&mut t.state.clone(), asked).workers.into_iter();
+    let shown = explain(&mut t.state.clone(), asked, None).workers.into_iter();
     shown.map(|(name, fits)| (name.to_string(), fits.err().unwrap_or_default())).collect()
 }
 
@@ -34,7 +34,7 @@ fn explanation_of_a_named_worker_shows_only_that_worker() {
     assert_eq!(verdicts(&t, &asked("w7")), [("w7".into(), "does not exist".into())]);
     t.ok(phase("w1", WorkerPhase::Draining));
     assert_eq!(verdicts(&t, &asked("w1")), [("w1".into(), "is DRAINING".into())]);
-    assert_eq!(explain(&mut t.state.clone(), &asked("w1")).not_ready, 1);
+    assert_eq!(explain(&mut t.state.clone(), &asked("w1"), None).not_ready, 1);
 }
 
 #[test]
@@ -65,10 +65,10 @@ fn only_ready_workers_that_match_the_selector_are_explained() {
     let mut t = fleet(&[3, 3, 3, 3]);
     t.ok(phase("w3", WorkerPhase::Cordoned));
     let asked = claim("a", "any").count(1).select("n!=1", Policy::Binpack);
-    let shown = explain(&mut t.state.clone(), &asked);
+    let shown = explain(&mut t.state.clone(), &asked, None);
     assert_eq!((shown.candidates, shown.not_ready), (3, 1));
     assert_eq!(names(verdicts(&t, &asked)), ["w0", "w2"]);
-    let narrow = explain(&mut t.state.clone(), &asked.select("n=2", Policy::Binpack));
+    let narrow = explain(&mut t.state.clone(), &asked.select("n=2", Policy::Binpack), None);
     assert_eq!(narrow.candidates, 1, "only workers with the label n=2 are candidates");
 }
 

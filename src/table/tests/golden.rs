@@ -252,8 +252,23 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
             ),
         ],
         3 => vec![("the size", vec![size(3, true), size(5, true), size(5, false), size(2, false)])],
+        4 => vec![("the choice of GPUs", choice_of_gpus())],
         _ => Vec::new(),
     }
+}
+
+fn choice_of_gpus() -> Vec<Command> {
+    let gpu_links = GpuLinks::new([(1, 3, Link::NvLink(12)), (1, 2, Link::Pix)]).unwrap();
+    let any = |name: &str| claim(name, "any").select("pool", Policy::Binpack);
+    let pooled = |gpus: &[_]| WorkerSpec { labels: labels(&[("pool", "")]), ..machine(gpus) };
+    vec![
+        register("p1", WorkerSpec { gpu_links, ..pooled(&[(1, "T400", 4), (4, "A100", 80)]) }),
+        register("p2", pooled(&[(3, "T4", 16)])),
+        allocate(&[any("pa").gpu_gib(1, 8).filter(models("T4"))]),
+        allocate(&[any("pb").gpus_alone(1)]),
+        allocate(&[any("pc").gpu_gib(1, 8), any("pd").gpus_alone(2), any("pe").gpus_alone(2)]),
+        allocate(&[any("pf").gpus_alone(2)]),
+    ]
 }
 
 fn golden_identity(boot: &str) -> Identity {

@@ -32,6 +32,17 @@ fn one_claim(change: impl FnOnce(&mut Claim)) -> Command {
 }
 
 #[test]
+fn gpu_filter_limits_are_enforced() {
+    let asked = |filter| allocate(&[claim("a", "w").gpus_alone(1).filter(filter)]);
+    holds("gpus.models", GPU_MODELS_PER_CLAIM_MAX, |n| asked(models(&"a,".repeat(n))));
+    holds("gpus.models[0]", GPU_TEXT_MAX_BYTES, |n| asked(models(&"a".repeat(n))));
+    holds("gpus.min_memory_bytes", GPU_MEMORY_MAX_BYTES as usize, |n| {
+        asked(GpuFilter { min_memory_bytes: n as u64, ..GpuFilter::default() })
+    });
+    assert!(asked(models("A100, ")).validate().is_err(), "an empty name would match everything");
+}
+
+#[test]
 fn worker_limits_are_enforced() {
     holds("address", ADDRESS_MAX_BYTES, |n| worker_with(|s| s.address = "a".repeat(n)));
     holds("labels", LABELS_MAX, |n| worker_with(|s| s.labels = many_labels(n)));
@@ -50,6 +61,18 @@ fn worker_limits_are_enforced() {
         worker_with(|s| s.reserved = (1..=n as u16).map(port).collect())
     });
     holds("gpus", GPUS_PER_WORKER_MAX, |n| worker_with(|s| s.gpus = spec(&[], &vec![1; n]).gpus));
+    let links = |n| {
+        let pairs = (0..).flat_map(|a| (0..a).map(move |b| (a, b, Link::Pix)));
+        GpuLinks::new(pairs.take(n)).is_ok()
+    };
+    assert!(links(GPU_LINKS_MAX) && !links(GPU_LINKS_MAX + 1));
+    let nvlinks = |n| format!("NV{n}").parse::<Link>().is_ok();
+    assert!(nvlinks(NVLINKS_MAX) && !nvlinks(NVLINKS_MAX + 1) && !nvlinks(0));
+    assert!(
+        [(1, 1), (0, GPU_INDEX_MAX + 1)]
+            .iter()
+            .all(|(a, b)| GpuLinks::new([(*a, *b, Link::Pix)]).is_err())
+    );
     let one_gpu = |change: &dyn Fn(&mut GpuSpec)| {
         worker_with(|s| {
             s.gpus = spec(&[], &[1]).gpus;
@@ -400,7 +423,7 @@ fn number_of_explained_workers_is_limited() {
             quick(&mut state, &register(&format!("w{i}"), spec(&[("s", 1, 2)], &[]))).unwrap();
         }
         let asked = claim("a", "any").count(1).select("", Policy::Spread);
-        let explanation = explain(&mut state, &asked);
+        let explanation = explain(&mut state, &asked, None);
         (explanation.candidates, explanation.workers.len())
     };
     let limit = EXPLAINED_WORKERS_MAX;

@@ -172,7 +172,7 @@ impl Model {
                     if (1..self.oldest).contains(&known.0) || claims.iter().any(ended) {
                         return Err("UidExpired");
                     }
-                    return claims.iter().try_fold("granted", |_, claim| self.place(claim));
+                    return self.place_all(claims);
                 };
                 let mut held = claims.iter().map(|c| Some((c, self.held.get(&c.name)?)));
                 let same = |(c, h): (&Arc<Claim>, &Held)| h.claim == **c && h.token == first.token;
@@ -630,24 +630,85 @@ impl Model {
         Ok("worker")
     }
 
-    /// Tries all matching workers, in the order of their free ports or GPU memory, and takes the first that
-    /// fits.
+    /// Places the most constrained claim first. The model does not backtrack (see [`Model::follow`]).
+    fn place_all(&mut self, claims: &[Arc<Claim>]) -> ShortResult {
+        let mut claims = claims.to_vec();
+        claims.sort_by_key(|claim| {
+            let ports = || claim.ports.iter().map(|request| request.ports);
+            let gpus = claim.gpus.as_deref().map(|gpus| &gpus.which);
+            std::cmp::Reverse((
+                matches!(gpus, Some(GpuChoice::Indexes(_))),
+                ports().any(|ports| matches!(ports, Ports::Specific(..))),
+                matches!(claim.placement, Placement::Worker(_)),
+                gpus.map(|which| (which.count(), which.largest_share_bytes().unwrap_or(u64::MAX))),
+                ports()
+                    .filter(|ports| matches!(ports, Ports::Contiguous(_)))
+                    .map(Ports::count)
+                    .max(),
+                (ports().map(Ports::count).sum::<u32>(), claim.memory_bytes),
+            ))
+        });
+        claims.iter().try_for_each(|claim| self.clone().place(claim).map(drop))?;
+        claims.iter().try_fold("granted", |_, claim| self.place(claim))
+    }
+
+    /// Grants a gang as the table has done after backtracking. Fails unless its ports and GPUs are free.
+    pub fn follow(&mut self, gang: &[Arc<Allocation>]) -> ShortResult {
+        self.revision += 1;
+        for granted in gang {
+            let mut exact = Claim { ports: vec![], ..Claim::clone(&granted.claim) };
+            exact = granted.ports.iter().fold(exact, |exact, port| exact.specific(port.number));
+            if let Some(gpus) = &mut exact.gpus {
+                let share = |gpu: &HeldGpu| Some((gpu.index, share_of(&gpus.which, gpu.index)?));
+                gpus.which = GpuChoice::Indexes(granted.gpus.iter().filter_map(share).collect());
+            }
+            let host = &self.workers[&granted.worker];
+            let is_allowed = match &exact.placement {
+                Placement::Worker(name) => *name == granted.worker,
+                Placement::Select { selector, .. } => selector.matches(&host.spec.labels),
+            };
+            (is_allowed && host.phase == WorkerPhase::Ready).then_some(()).ok_or("NothingFits")?;
+            self.give(&exact, &granted.worker, Policy::Binpack).ok_or("NothingFits")?;
+            let held = self.held.get_mut(granted.name()).unwrap();
+            held.claim = Claim::clone(&granted.claim);
+            held.ports = vec![vec![]; held.claim.ports.len()];
+            granted.ports.iter().for_each(|p| held.ports[usize::from(p.request)].push(p.number));
+        }
+        Ok("granted")
+    }
+
+    /// The position of a worker in the order of a policy. All GPUs of the tests are of one model.
+    fn rank(&self, name: &WorkerName, claim: &Claim, policy: Policy) -> [u64; 4] {
+        let host = &self.workers[name];
+        let key = |free| sort_key(policy, free);
+        let Some(GpuRequest { which, .. }) = claim.gpus.as_deref() else {
+            let free = host.ports.values().filter(|port| matches!(port.1, Slot::Free(_)));
+            return [0, 0, key(free.count() as u64), 0];
+        };
+        let good = || host.spec.gpus.iter().filter(|gpu| !host.bad_gpus.contains_key(&gpu.index));
+        let idle = || good().filter(|gpu| !self.is_held(name, gpu));
+        let total = key(good().map(|gpu| self.free(name, gpu)).sum());
+        let packs = u64::from(policy == Policy::Binpack);
+        let by_gpu = good().filter_map(|gpu| {
+            let (free, is_idle) = (self.free(name, gpu), !self.is_held(name, gpu));
+            let alike = idle().filter(|other| other.memory_bytes == gpu.memory_bytes).count();
+            match which.largest_share_bytes() {
+                None if is_idle && alike >= which.count() => Some([0, 0, key(alike as u64), total]),
+                Some(bytes)
+                    if is_idle && (bytes <= free || matches!(which, GpuChoice::Indexes(_))) =>
+                {
+                    Some([packs, packs * free, key(alike as u64), total])
+                }
+                Some(bytes) if bytes <= free => Some([1 - packs, 0, key(free), total]),
+                _ => None,
+            }
+        });
+        by_gpu.min().unwrap_or([2, 0, key(idle().count() as u64), 0])
+    }
+
+    /// Tries all matching workers in the order of the policy, and takes the first that fits.
     fn place(&mut self, claim: &Claim) -> ShortResult {
         self.check_lease(claim.lease)?;
-        let room = |name: &WorkerName, host: &Host| -> u64 {
-            let good = host.spec.gpus.iter().filter(|g| !host.bad_gpus.contains_key(&g.index));
-            let Some(gpus) = &claim.gpus else {
-                return host.ports.values().filter(|p| matches!(p.1, Slot::Free(_))).count() as u64;
-            };
-            let is_shared = match &gpus.which {
-                GpuChoice::Count(_, share) => *share != GpuShare::Exclusive,
-                GpuChoice::Indexes(all) => all.values().any(|share| *share != GpuShare::Exclusive),
-            };
-            match is_shared {
-                true => good.map(|gpu| self.free(name, gpu)).max().unwrap_or(0),
-                false => good.filter(|gpu| !self.is_held(name, gpu)).count() as u64,
-            }
-        };
         let (workers, policy) = match &claim.placement {
             Placement::Worker(name) => match self.workers.get(name).ok_or("NoWorker")?.phase {
                 WorkerPhase::Ready => (vec![name.clone()], Policy::Binpack),
@@ -658,7 +719,7 @@ impl Model {
                 fit.retain(|w| {
                     w.1.phase == WorkerPhase::Ready && selector.matches(&w.1.spec.labels)
                 });
-                fit.sort_by_key(|w| (sort_key(*policy, room(w.0, w.1)), w.0));
+                fit.sort_by_key(|w| (self.rank(w.0, claim, *policy), w.0));
                 (fit.into_iter().map(|w| w.0.clone()).collect(), *policy)
             }
         };
@@ -677,7 +738,7 @@ impl Model {
             return None;
         }
         let mut gpus = BTreeSet::new();
-        if let Some(GpuRequest { which, policy: own }) = claim.gpus.as_deref() {
+        if let Some(GpuRequest { which, policy: own, .. }) = claim.gpus.as_deref() {
             let policy = own.unwrap_or(policy);
             let host = &self.workers[worker];
             let mut fit: Vec<_> = host.spec.gpus.iter().collect();
@@ -687,7 +748,10 @@ impl Model {
                 Some(GpuShare::Exclusive) => !self.is_held(worker, gpu),
                 None => false,
             });
-            fit.sort_by_key(|gpu| (sort_key(policy, self.free(worker, gpu)), gpu.index));
+            let opens = |gpu| policy == Policy::Binpack && !self.is_held(worker, gpu);
+            fit.sort_by_key(|gpu| {
+                (opens(*gpu), sort_key(policy, self.free(worker, gpu)), gpu.index)
+            });
             gpus.extend(fit.get(..which.count())?.iter().map(|gpu| gpu.index));
         }
         let host = self.workers.get_mut(worker)?;
@@ -746,6 +810,9 @@ impl Model {
             (held.claim.ports[request].clone(), held.ports[request].clone());
         if let Ports::Count(n) = &mut asked.ports {
             (*n, moved) = (1, vec![number]);
+        }
+        if let Ports::Specific(..) = asked.ports {
+            moved = vec![number];
         }
         let now = self.revision;
         let host = self.host(&held.worker)?;

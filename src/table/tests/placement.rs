@@ -27,9 +27,12 @@ fn place(t: &mut Table, name: &str, selector: &str, policy: Policy) -> String {
 fn selection(refusal: Refusal) -> (u64, u64, u64, Vec<(LackKind, u64)>) {
     match refusal {
         Refusal::NothingFits {
-            shortage: Shortage::OnSelection { looked_at, candidates, not_ready, reasons },
+            shortage: Shortage::OnSelection { looked_at, candidates, not_ready, reasons, .. },
             ..
         } => (looked_at, candidates, not_ready, reasons),
+        Refusal::NothingFits { name, shortage: Shortage::Unfinished { found, .. } } => {
+            selection(Refusal::NothingFits { name, shortage: *found })
+        }
         other => panic!("refused for another reason: {other}"),
     }
 }
@@ -116,11 +119,12 @@ fn gpu_claims_are_placed_by_free_memory_or_idle_gpus() {
     };
     let memory = |gib| claim("x", "any").gpu_gib(1, gib);
     assert_eq!(at("1", memory(4), Policy::Binpack), "d", "d has the smallest free GPU");
-    assert_eq!(at("2", memory(4), Policy::Spread), "b");
-    assert_eq!(at("3", memory(20), Policy::Binpack), "a");
+    assert_eq!(at("2", memory(4), Policy::Spread), "a", "b has fewer idle GPUs");
+    assert_eq!(at("3", memory(20), Policy::Binpack), "a", "its GPU 0 is shared already");
     let alone = |n| claim("x", "any").gpus_alone(n);
     assert_eq!(at("4", alone(1), Policy::Binpack), "a", "a has one idle GPU, d has two");
     assert_eq!(at("5", alone(2), Policy::Binpack), "d");
+    assert_eq!(at("7", alone(1), Policy::Binpack), "b");
     let (looked_at, candidates, _, reasons) = selection(
         t.refused(allocate(&[claim("6", "any").gpus_alone(1).select("", Policy::Spread)])),
     );
@@ -179,7 +183,9 @@ fn refusal_counts_only_the_examined_workers() {
     add("roomy".into(), 5, 9);
     let asked = |policy| claim("a", "any").specific(5).select("", policy);
     let (applied, _) = apply(&mut state, &ORIGIN, &allocate(&[asked(Policy::Binpack)]));
-    let (looked_at, candidates, _, reasons) = selection(applied.outcome.unwrap_err());
+    let refusal = applied.outcome.unwrap_err();
+    assert!(refusal.to_string().contains("limit of 1024 workers, so the request may still fit"));
+    let (looked_at, candidates, _, reasons) = selection(refusal);
     assert_eq!((looked_at, candidates), (limit as u64, limit as u64 + 1));
     assert_eq!(reasons, [(LackKind::PortTaken, limit as u64)]);
     let (applied, _) = apply(&mut state, &ORIGIN, &allocate(&[asked(Policy::Spread)]));

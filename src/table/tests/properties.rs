@@ -379,7 +379,7 @@ fn any_claim() -> impl Strategy<Value = Claim> {
     let gpus = proptest::option::weighted(
         0.3,
         (which, select(vec![None, None, Some(Policy::Binpack), Some(Policy::Spread)]))
-            .prop_map(|(which, policy)| GpuRequest { which, policy }),
+            .prop_map(|(which, policy)| GpuRequest { policy, ..which.into() }),
     );
     (
         // Most uids are unique. Otherwise nearly all requests would soon use the uid of an ended
@@ -698,12 +698,17 @@ fn agree(
         if command.validate().is_err() {
             continue;
         }
-        let expected = match model.apply(&command) {
-            Ok(short_result) => short_result.to_string(),
-            Err(why) => format!("refused {why}"),
-        };
         let before = state.clone();
         let (applied, events) = apply(&mut state, &ORIGIN, &command);
+        let expected = match (model.apply(&command), &applied.outcome) {
+            (Err("NothingFits"), Ok(Outcome::Allocated { allocations: gang, .. }))
+                if gang.len() > 1 =>
+            {
+                model.follow(gang)
+            }
+            (expected, _) => expected,
+        };
+        let expected = expected.map_or_else(|why| format!("refused {why}"), String::from);
         prop_assert_eq!(short_result(&applied.outcome), &*expected, "step {}: {:?}", i, command);
         prop_assert!(
             is_in_table(&command, &applied.outcome, &before, &state),

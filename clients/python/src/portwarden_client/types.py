@@ -73,9 +73,22 @@ class Gpus:
     """Requests exactly these GPUs, and ignores `count`."""
     spread: bool = False
     """Prefers the GPUs with the most free memory, instead of those with the least."""
+    models: str | Sequence[str] = ()
+    """Accepts only these models: `["A100", "H100"]` or `"A100,H100"`. Empty: any model."""
+    min_memory: int | str = 0
+    """Accepts only GPUs with at least this much usable memory, such as `40GB`."""
+    linked: bool = False
+    """Accepts only GPUs that NVLink connects."""
 
     def _message(self) -> dict[str, Any]:
         message: dict[str, Any] = {"policy": "SPREAD"} if self.spread else {}
+        if self.models:
+            models = self.models
+            message["models"] = models.split(",") if isinstance(models, str) else list(models)
+        if self.min_memory:
+            message["minMemoryBytes"] = str(memory_bytes(self.min_memory))
+        if self.linked:
+            message["linked"] = True
         if isinstance(self.memory, Mapping):
             by_index = {str(index): str(memory_bytes(each)) for index, each in self.memory.items()}
             return {**message, "memoryByIndex": by_index}
@@ -275,6 +288,16 @@ class GpuSpec:
 
 
 @dataclass(frozen=True)
+class GpuLink:
+    """The connection between the GPUs with the indexes `a` and `b`."""
+
+    a: int = 0
+    b: int = 0
+    link: str = ""
+    """As in `nvidia-smi topo -m`, such as `NV12` or `PIX`."""
+
+
+@dataclass(frozen=True)
 class WorkerSpec:
     """The configuration of a worker."""
 
@@ -286,6 +309,7 @@ class WorkerSpec:
     memory_bytes: int = 0
     """Host memory that claims can reserve."""
     gpu_overcommit_percent: int = 100
+    gpu_links: list[GpuLink] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -372,6 +396,8 @@ class ClaimExplanation:
     candidates: int = 0
     not_ready: int = 0
     workers: list[WorkerVerdict] = field(default_factory=list)
+    gpu_reasons: list[str] = field(default_factory=list)
+    """Why the claim would get its GPUs."""
 
 
 @dataclass(frozen=True)

@@ -452,7 +452,7 @@ async fn unconfirmed_start_after_a_boot_keeps_its_deadline() {
 #[tokio::test(start_paused = true)]
 async fn process_on_its_own_gpu_keeps_an_allocation_with_closed_ports() {
     let mut s = Scene::new();
-    let gpus = GpuRequest { which: GpuChoice::Count(1, GpuShare::Exclusive), policy: None };
+    let gpus = GpuRequest::from(GpuChoice::Count(1, GpuShare::Exclusive));
     let ports = vec![PortRequest { name: None, range: None, ports: Ports::Count(1) }];
     s.grant("a", ports, Some(gpus));
     s.miss_deadline("a");
@@ -585,7 +585,7 @@ fn gpu_use(processes: u32) -> GpuUse {
 #[tokio::test(start_paused = true)]
 async fn gpu_allocation_is_reclaimed_after_its_gpu_stays_idle() {
     let mut s = Scene::new();
-    let gpus = GpuRequest { which: GpuChoice::Count(1, GpuShare::Exclusive), policy: None };
+    let gpus = GpuRequest::from(GpuChoice::Count(1, GpuShare::Exclusive));
     let held = s.grant("a", Vec::new(), Some(gpus));
     s.confirm(&held, None);
     s.report(200).await;
@@ -599,13 +599,12 @@ async fn gpu_allocation_is_reclaimed_after_its_gpu_stays_idle() {
     assert!(!s.is_held("a"));
 }
 
-const SHARED: GpuRequest =
-    GpuRequest { which: GpuChoice::Count(1, GpuShare::MemoryBytes(10)), policy: None };
+const SHARED: GpuChoice = GpuChoice::Count(1, GpuShare::MemoryBytes(10));
 
 #[tokio::test(start_paused = true)]
 async fn lingering_gpu_allocation_is_reclaimed_after_boot_without_driver() {
     let mut s = Scene::new();
-    s.grant("a", Vec::new(), Some(SHARED));
+    s.grant("a", Vec::new(), Some(SHARED.into()));
     s.miss_deadline("a");
     s.report(200).await;
     assert!(s.is_held("a"));
@@ -619,7 +618,7 @@ async fn lingering_gpu_allocation_is_reclaimed_after_boot_without_driver() {
 async fn boot_does_not_delay_reclaim() {
     let mut s = Scene::new();
     let ports = vec![PortRequest { name: None, range: None, ports: Ports::Count(1) }];
-    let held = s.grant("a", ports, Some(SHARED));
+    let held = s.grant("a", ports, Some(SHARED.into()));
     s.confirm(&held, None);
     s.reboot("b2");
     s.sample.gpus.insert(0, gpu_use(1));
@@ -676,7 +675,7 @@ async fn failed_gpu_is_quarantined_until_it_responds() {
 #[tokio::test(start_paused = true)]
 async fn memory_overhead_of_holders_is_tolerated() {
     let mut s = Scene::new();
-    s.grant("a", Vec::new(), Some(SHARED));
+    s.grant("a", Vec::new(), Some(SHARED.into()));
     s.sample.gpus.insert(0, GpuUse { processes: 1, used_bytes: 2 << 30, pid: 0 });
     s.report(9).await;
     assert_eq!(reason(&s), None, "a CUDA context adds to the allocated memory");

@@ -68,6 +68,9 @@ struct GpuRequest {
     policy: Option<Policy>,
     /// The shares of the other GPUs. Empty if they are equal to the first one.
     more_shares: Vec<GpuShare>,
+    models: Since<4, Vec<String>>,
+    min_memory_bytes: Since<4, u64>,
+    linked: Since<4, bool>,
 }
 
 mirror_enum!(Policy { Binpack, Spread });
@@ -222,7 +225,7 @@ impl PortRequest<'_> {
 }
 
 impl From<&table::GpuRequest> for GpuRequest {
-    fn from(table::GpuRequest { which, policy }: &table::GpuRequest) -> Self {
+    fn from(table::GpuRequest { which, policy, filter }: &table::GpuRequest) -> Self {
         let (choice, share, more) = match which {
             table::GpuChoice::Count(n, share) => (GpuChoice::Count(*n), Some(*share), vec![]),
             table::GpuChoice::Indexes(shares) => {
@@ -240,13 +243,24 @@ impl From<&table::GpuRequest> for GpuRequest {
             share: share.map_or(GpuShare::Exclusive, GpuShare::from),
             policy: policy.map(Policy::from),
             more_shares: more,
+            models: Since(filter.models.clone()),
+            min_memory_bytes: Since(filter.min_memory_bytes),
+            linked: Since(filter.linked),
         }
     }
 }
 
 impl GpuRequest {
     fn restore(self) -> table::GpuRequest {
-        let GpuRequest { which, share, policy, more_shares: more } = self;
+        let GpuRequest {
+            which,
+            share,
+            policy,
+            more_shares: more,
+            models,
+            min_memory_bytes,
+            linked,
+        } = self;
         let share = table::GpuShare::from(share);
         table::GpuRequest {
             which: match which {
@@ -258,6 +272,11 @@ impl GpuRequest {
                 }
             },
             policy: policy.map(table::Policy::from),
+            filter: table::GpuFilter {
+                models: models.0,
+                min_memory_bytes: min_memory_bytes.0,
+                linked: linked.0,
+            },
         }
     }
 }

@@ -57,6 +57,7 @@ pub enum Record<'a> {
         counts: Counts,
         /// The number of lists after the tombstones. `None` is invalid.
         lists: Option<u8>,
+        demand: Since<4, Demand<'a>>,
     },
     Lease {
         id: u64,
@@ -114,6 +115,26 @@ impl AccessToken<'_> {
             created_at: Millis(created_at),
             created_by: created_by.map(Arc::from),
         })
+    }
+}
+
+/// The demand for GPU models.
+#[derive(Debug, Default, PartialEq, Encode, BorrowDecode)]
+pub struct Demand<'a> {
+    by_model: Vec<(&'a str, u64)>,
+    granted: u64,
+}
+
+impl<'a> From<&'a table::Demand> for Demand<'a> {
+    fn from(table::Demand { by_model, granted }: &'a table::Demand) -> Self {
+        let by_model = by_model.iter().map(|(model, amount)| (model.as_str(), *amount)).collect();
+        Demand { by_model, granted: *granted }
+    }
+}
+
+impl Demand<'_> {
+    fn restore(self) -> table::Demand {
+        table::Demand { by_model: self.by_model.into_iter().collect(), granted: self.granted }
     }
 }
 
@@ -338,6 +359,7 @@ pub fn records_before(state: &table::State) -> impl Iterator<Item = Record<'_>> 
             tombstones: state.tombstones().count() as u64,
         },
         lists: Some(has_lists(state).map(u8::from).iter().sum()),
+        demand: Since(state.demand().into()),
     };
     let leases = state.leases_after(None).map(|lease| Record::Lease {
         id: lease.id.0,
@@ -710,9 +732,11 @@ impl Record<'_> {
 pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> Checked<()> {
     let out_of_place = |what: &str| Err(InvalidData(format!("{what} is out of place")));
     let progress = match (record, progress) {
-        (Record::Header { feature_level, revision, counts, lists }, slot @ None) => {
+        (Record::Header { feature_level, revision, counts, lists, demand }, slot @ None) => {
+            let mut restore = table::StateBuilder::new(feature_level, Revision(revision));
+            restore.demand(demand.0.restore());
             *slot = Some(PartialState {
-                restore: table::StateBuilder::new(feature_level, Revision(revision)),
+                restore,
                 left: counts,
                 lists,
                 last_lease: None,

@@ -7,6 +7,7 @@ use portwarden_table::{self as table, Port};
 
 use super::convert::{Checked, each, mirror_enum, optional, port};
 use crate::codec::small_list::SmallList;
+use crate::codec::version::Since;
 
 pub(super) type Pairs<'a> = SmallList<(&'a str, &'a str)>;
 
@@ -23,6 +24,17 @@ fn distinct_ports(numbers: Vec<u16>) -> Checked<BTreeSet<Port>> {
     numbers.into_iter().map(port).collect()
 }
 
+/// The indexes of two GPUs, and their link as text.
+type GpuLinks = Vec<(u32, u32, String)>;
+
+fn link_list(links: &table::GpuLinks) -> GpuLinks {
+    links.iter().map(|(a, b, link)| (a, b, link.to_string())).collect()
+}
+
+fn gpu_links(list: GpuLinks) -> Checked<table::GpuLinks> {
+    Ok(table::GpuLinks::new(each(list, |(a, b, link)| Ok((a, b, link.parse()?)))?)?)
+}
+
 mirror_enum!(WorkerPhase { Ready, Cordoned, Draining, Lost, Unverified });
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -36,6 +48,7 @@ pub struct WorkerSpec<'a> {
     advertise_address: &'a str,
     gpu_overcommit_percent: u32,
     memory_bytes: u64,
+    gpu_links: Since<4, GpuLinks>,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -49,6 +62,7 @@ pub struct WorkerPatch<'a> {
     advertise_address: Option<&'a str>,
     gpu_overcommit_percent: Option<u32>,
     memory_bytes: Option<u64>,
+    gpu_links: Since<4, Option<GpuLinks>>,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -88,6 +102,7 @@ impl<'a> From<&'a table::WorkerSpec> for WorkerSpec<'a> {
             ranges,
             reserved,
             gpus,
+            gpu_links,
             gpu_overcommit_percent,
             memory_bytes,
             identity,
@@ -102,6 +117,7 @@ impl<'a> From<&'a table::WorkerSpec> for WorkerSpec<'a> {
             advertise_address,
             gpu_overcommit_percent: *gpu_overcommit_percent,
             memory_bytes: *memory_bytes,
+            gpu_links: Since(link_list(gpu_links)),
         }
     }
 }
@@ -115,6 +131,7 @@ impl WorkerSpec<'_> {
             ranges: each(self.ranges, RangeSpec::restore)?,
             reserved: distinct_ports(self.reserved)?,
             gpus: self.gpus.into_iter().map(GpuSpec::restore).collect(),
+            gpu_links: gpu_links(self.gpu_links.0)?,
             gpu_overcommit_percent: self.gpu_overcommit_percent,
             memory_bytes: self.memory_bytes,
             identity: self.identity.map(Identity::restore),
@@ -131,6 +148,7 @@ impl<'a> From<&'a table::WorkerPatch> for WorkerPatch<'a> {
             ranges,
             reserved,
             gpus,
+            gpu_links,
             gpu_overcommit_percent,
             memory_bytes,
             identity,
@@ -145,6 +163,7 @@ impl<'a> From<&'a table::WorkerPatch> for WorkerPatch<'a> {
             advertise_address: advertise_address.as_deref(),
             gpu_overcommit_percent: *gpu_overcommit_percent,
             memory_bytes: *memory_bytes,
+            gpu_links: Since(gpu_links.as_ref().map(link_list)),
         }
     }
 }
@@ -158,6 +177,7 @@ impl WorkerPatch<'_> {
             ranges: optional(self.ranges, |list| each(list, RangeSpec::restore))?,
             reserved: optional(self.reserved, distinct_ports)?,
             gpus: self.gpus.map(|list| list.into_iter().map(GpuSpec::restore).collect()),
+            gpu_links: optional(self.gpu_links.0, gpu_links)?,
             gpu_overcommit_percent: self.gpu_overcommit_percent,
             memory_bytes: self.memory_bytes,
             identity: self.identity.map(Identity::restore),

@@ -1,0 +1,94 @@
+//! The free capacity of a worker, and the entries that it has in the index of free capacity.
+
+use smallvec::SmallVec;
+
+use super::gpu_filter::GpuKind;
+use super::worker::{Gpu, Worker, WorkerPhase, WorkerSpec};
+
+/// A resource by which the workers are ordered when a claim is placed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Resource {
+    /// Free ports in all ranges together.
+    Ports,
+    /// The free memory in bytes of the GPU that has the most. Workers without GPUs are left out.
+    GpuBytes,
+    /// GPUs without a holder. Workers without GPUs are left out.
+    IdleGpus,
+    /// GPUs of one kind without a holder. Workers without such a GPU are left out.
+    Idle(GpuKind),
+    /// The free memory in bytes of a GPU that is shared already. A worker has an entry for each such GPU.
+    Shared(GpuKind),
+}
+
+/// The key by which the workers are ordered for one resource.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    pub free: u64,
+    /// The free memory of all GPUs of the worker for the resources of one kind of GPU, and otherwise 0.
+    pub worker_bytes: u64,
+}
+
+impl From<u64> for Rank {
+    fn from(free: u64) -> Rank {
+        Rank { free, worker_bytes: 0 }
+    }
+}
+
+/// The free capacity of a worker at one moment. A worker that is not ready has none.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct Free {
+    ports: Option<u64>,
+    /// In the order of `WorkerSpec::gpus`.
+    gpus: Vec<FreeGpu>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+struct FreeGpu {
+    bytes: u64,
+    is_idle: bool,
+}
+
+pub(super) type Entries = SmallVec<[(Resource, Rank); 1]>;
+
+impl Free {
+    pub fn on(worker: &Worker) -> Free {
+        if worker.phase != WorkerPhase::Ready {
+            return Free::default();
+        }
+        let free = |gpu: &Gpu| match worker.offers(gpu) {
+            true => FreeGpu { bytes: gpu.free_bytes(), is_idle: gpu.is_idle() },
+            false => FreeGpu::default(),
+        };
+        Free { ports: Some(worker.free_ports()), gpus: worker.gpus.iter().map(free).collect() }
+    }
+
+    pub fn has_same_gpus(&self, other: &Free) -> bool {
+        self.gpus == other.gpus
+    }
+
+    pub fn port_entries(&self) -> Entries {
+        self.ports.iter().map(|ports| (Resource::Ports, Rank::from(*ports))).collect()
+    }
+
+    /// The entries for ports and GPUs. `spec` is that of the worker.
+    pub fn entries(&self, spec: &WorkerSpec) -> Entries {
+        let mut entries = self.port_entries();
+        let Some(most_bytes) = self.gpus.iter().map(|gpu| gpu.bytes).max() else { return entries };
+        let idle = self.gpus.iter().filter(|gpu| gpu.is_idle).count() as u64;
+        entries
+            .extend([(Resource::GpuBytes, most_bytes.into()), (Resource::IdleGpus, idle.into())]);
+        let worker_bytes = self.gpus.iter().map(|gpu| gpu.bytes).sum();
+        for (gpu, kind) in self.gpus.iter().zip(spec.gpu_kinds()) {
+            if gpu.is_idle {
+                let resource = Resource::Idle(kind);
+                match entries.iter_mut().find(|(other, _)| *other == resource) {
+                    Some((_, rank)) => rank.free += 1,
+                    None => entries.push((resource, Rank { free: 1, worker_bytes })),
+                }
+            } else if gpu.bytes > 0 {
+                entries.push((Resource::Shared(kind), Rank { free: gpu.bytes, worker_bytes }));
+            }
+        }
+        entries
+    }
+}

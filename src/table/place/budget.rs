@@ -1,0 +1,55 @@
+//! The limit on the work of one `Allocate` command.
+//!
+//! The table has no clock, so the searches count steps. A step takes about 0.1 µs in an optimised build. The counts
+//! decide where a search ends, so they are a part of the feature level.
+
+use crate::limits::PLACEMENT_STEPS_MAX;
+use crate::state::State;
+
+/// The steps to find a worker in the index and to compare its labels.
+pub(super) const LOOKUP_STEPS: u64 = 3;
+/// The steps to check a claim on a worker, without those for each GPU and port.
+pub(super) const WORKER_STEPS: u64 = 10;
+/// The steps to take one port on a copy of a worker.
+pub(super) const PORT_STEPS: u64 = 2;
+/// The steps to compare the model of a GPU with one name.
+pub(super) const MODEL_STEPS: u64 = 2;
+/// The number of ports that the search for contiguous ports examines in one step.
+pub(super) const SCANNED_PORTS_PER_STEP: u64 = 32;
+/// The number of links that are read or added up in one step.
+pub(super) const LINKS_PER_STEP: u64 = 64;
+
+/// The number of these steps in one step of [`EntryBudget`](crate::EntryBudget). A claim for ports that fits on the
+/// first worker takes fewer.
+const STEPS_PER_ENTRY_STEP: u64 = 16;
+
+pub(crate) struct Budget {
+    spent: u64,
+    limit: u64,
+}
+
+impl Budget {
+    /// Below feature level 4, only the limits of each claim apply.
+    pub fn new(state: &State) -> Budget {
+        let limit = if state.feature_level >= 4 { PLACEMENT_STEPS_MAX } else { u64::MAX };
+        Budget { spent: 0, limit }
+    }
+
+    /// The work that counts against the log entry.
+    pub fn work(&self) -> u64 {
+        self.spent / STEPS_PER_ENTRY_STEP
+    }
+
+    pub(super) fn spend(&mut self, steps: u64) {
+        self.spent += steps;
+    }
+
+    pub(super) fn is_spent(&self) -> bool {
+        self.spent >= self.limit
+    }
+
+    /// Whether a better result is worth more work. The second half of the budget is kept to find any result.
+    pub(super) fn is_ample(&self) -> bool {
+        self.spent < self.limit / 2
+    }
+}

@@ -1,0 +1,320 @@
+//! The placement of all claims of a request.
+//!
+//! The claims are placed one after the other, the most constrained one first ([`placement_order`]). If one of them then
+//! does not fit, [`Backtracking`] tries other workers and GPUs for the earlier ones, until the [`Budget`] is spent.
+//! Below feature level 4, the claims are placed in the order of the request, without backtracking.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+use portwarden_planted::{self as planted, Bug};
+use smallvec::SmallVec;
+
+use super::budget::{Budget, WORKER_STEPS};
+use super::gpus::{self, GpuSet};
+use super::ports::take_all_ports;
+use super::{Fit, Grant, Search, candidates, check_memory, finish_grant, on_worker, place};
+use crate::claim::{Claim, GpuChoice, GpuShare, Placement, Policy, Ports};
+use crate::gpu_filter::GpuFilter;
+use crate::name::WorkerName;
+use crate::refusal::Refusal;
+use crate::shortage::SearchLimit;
+use crate::state::State;
+use crate::worker::Worker;
+
+/// The positions of the claims, in the order in which they are placed.
+///
+/// A claim comes first if it names GPUs, ports or its worker. Then larger claims come before smaller ones.
+pub fn placement_order(state: &State, claims: &[Arc<Claim>]) -> SmallVec<[usize; 4]> {
+    let mut order: SmallVec<_> = (0..claims.len()).collect();
+    if state.feature_level >= 4 {
+        order.sort_by_key(|i: &usize| Reverse(constraints(&claims[*i])));
+    }
+    order
+}
+
+fn constraints(claim: &Claim) -> impl Ord {
+    let names_ports = claim.ports.iter().any(|ask| matches!(ask.ports, Ports::Specific(..)));
+    let contiguous = claim.ports.iter().filter_map(|ask| match ask.ports {
+        Ports::Contiguous(count) => Some(count),
+        _ => None,
+    });
+    let gpus = claim.gpus.as_deref().map(|gpus| {
+        let bytes = gpus.which.largest_share_bytes().unwrap_or(u64::MAX);
+        (gpus.filter != GpuFilter::default(), gpus.which.count(), bytes)
+    });
+    let names = (names_gpus(claim), names_ports, !claim.has_selector());
+    (names, gpus, contiguous.max(), claim.port_count(), claim.memory_bytes)
+}
+
+fn names_gpus(claim: &Claim) -> bool {
+    claim.gpus.as_ref().is_some_and(|gpus| matches!(gpus.which, GpuChoice::Indexes(_)))
+}
+
+fn is_same_request(a: &Claim, b: &Claim) -> bool {
+    (&a.placement, &a.ports, &a.gpus, a.memory_bytes)
+        == (&b.placement, &b.ports, &b.gpus, b.memory_bytes)
+}
+
+/// The position of a claim that does not fit, and the reason.
+type Refused = Box<(usize, Refusal)>;
+
+/// The placement of all claims of a request. Claims are named by their positions in the request.
+///
+/// A claim must see the ports and GPUs that earlier claims of its gang take. If it may use one of their workers,
+/// they first take their resources in a copy of the table. A single claim needs no copy, and neither does a gang
+/// that names different workers.
+#[derive(Default)]
+pub(crate) struct Plan {
+    /// A copy of the table in which the first claims have taken their resources, but have no allocations yet.
+    draft: Option<Box<State>>,
+    /// The resources of these first claims.
+    grants: SmallVec<[(usize, Grant); 1]>,
+    /// The fits of the remaining claims, each on another worker.
+    fits: SmallVec<[(usize, Fit); 1]>,
+}
+
+impl Plan {
+    /// Places all claims. If a claim has a selector, the index of free capacity must be up to date.
+    pub fn new(state: &State, claims: &[Arc<Claim>], budget: &mut Budget) -> Result<Plan, Refused> {
+        let order = placement_order(state, claims);
+        let mut plan = Plan::default();
+        for (placed, &i) in order.iter().enumerate() {
+            match place(plan.view_for(&claims[i], claims, state), &claims[i], budget) {
+                Ok(fit) => plan.fits.push((i, fit)),
+                Err(_) if placed > 0 && planted::is(Bug::GangInPart) => break,
+                Err(refusal) if placed == 0 || state.feature_level < 4 || is_uniform(claims) => {
+                    return Err(Box::new((i, refusal)));
+                }
+                Err(refusal) => {
+                    let mut search = Backtracking::new(state, claims, &order, budget)?;
+                    return search
+                        .plan()
+                        .ok_or_else(|| Box::new((i, refusal.ended_by(search.ended_by))));
+                }
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Returns the table in which the next claim is placed.
+    fn view_for<'a>(
+        &'a mut self,
+        next: &Claim,
+        claims: &[Arc<Claim>],
+        state: &'a State,
+    ) -> &'a State {
+        let may_share = |(_, fit): &(usize, Fit)| match &next.placement {
+            Placement::Worker(name) => *name == fit.worker,
+            Placement::Select { .. } => true,
+        };
+        if self.fits.iter().any(may_share) {
+            let draft = self.draft.get_or_insert_with(|| Box::new(state.clone()));
+            self.grants
+                .extend(self.fits.drain(..).map(|(i, fit)| (i, fit.take(draft, &claims[i]))));
+            if next.has_selector() {
+                draft.refresh_free_index();
+            }
+        }
+        self.draft.as_deref().unwrap_or(state)
+    }
+
+    /// Takes the resources of all claims, and returns them in the order of the request. This cannot fail.
+    pub fn take(self, state: &mut State, claims: &[Arc<Claim>]) -> SmallVec<[(usize, Grant); 1]> {
+        let Plan { draft, mut grants, fits } = self;
+        if let Some(draft) = draft {
+            *state = *draft;
+        }
+        grants.extend(fits.into_iter().map(|(i, fit)| (i, fit.take(state, &claims[i]))));
+        grants.sort_by_key(|(i, _)| *i);
+        grants
+    }
+}
+
+/// Whether all claims are equal, and a worker has room for the same number of them however they are arranged. Then
+/// backtracking cannot help.
+fn is_uniform(claims: &[Arc<Claim>]) -> bool {
+    let has_choices = claims[0].gpus.as_ref().is_some_and(|gpus| {
+        gpus.which.count() > 1 && (gpus.filter.linked || gpus.which.largest_share_bytes().is_some())
+    });
+    !has_choices && claims.iter().all(|claim| is_same_request(claim, &claims[0]))
+}
+
+/// A claim, and the workers on which it fits without the others.
+struct Member<'a> {
+    position: usize,
+    claim: &'a Claim,
+    workers: Vec<&'a Worker>,
+}
+
+/// A depth-first search for a worker and GPUs for each claim.
+///
+/// A claim needs no more candidates than the gang has claims, because the others leave one of these unused. Ports are
+/// not part of the search: all claims on a worker take theirs together, in the order of `take_all_ports`.
+struct Backtracking<'a> {
+    state: &'a State,
+    budget: &'a mut Budget,
+    members: Vec<Member<'a>>,
+    /// For each of the first members, the position in its `workers` and its GPUs.
+    chosen: Vec<(usize, GpuSet)>,
+    /// The limit that has kept the search from trying everything.
+    ended_by: Option<SearchLimit>,
+}
+
+impl<'a> Backtracking<'a> {
+    /// Finds the candidates of each claim. Fails if a claim does not even fit alone.
+    fn new(
+        state: &'a State,
+        claims: &'a [Arc<Claim>],
+        order: &[usize],
+        budget: &'a mut Budget,
+    ) -> Result<Self, Refused> {
+        let mut search =
+            Backtracking { state, budget, members: Vec::new(), chosen: Vec::new(), ended_by: None };
+        for &position in order {
+            let claim = &*claims[position];
+            let workers = match search.members.iter().find(|m| is_same_request(m.claim, claim)) {
+                Some(equal) => equal.workers.clone(),
+                None => search.workers_for(claim, claims.len()).map_err(|why| (position, why))?,
+            };
+            search.members.push(Member { position, claim, workers });
+        }
+        // `Offer::alternatives` does not tell GPUs apart by their indexes, so those claims stay first.
+        search.members.sort_by_key(|member| (!names_gpus(member.claim), member.workers.len()));
+        Ok(search)
+    }
+
+    fn workers_for(&mut self, claim: &'a Claim, most: usize) -> Result<Vec<&'a Worker>, Refusal> {
+        let selector = match &claim.placement {
+            Placement::Worker(name) => {
+                return Ok(vec![on_worker(self.state, name, claim, self.budget)?.worker]);
+            }
+            Placement::Select { selector, .. } => selector,
+        };
+        let mut names = candidates::in_order(self.state, claim, selector, self.budget);
+        let mut search = Search::new(self.state, claim, selector);
+        let matches = std::iter::from_fn(|| search.next_match(&mut names, self.budget));
+        let workers = matches.take(most).map(|found| found.worker).collect_vec();
+        self.ended_by = self.ended_by.or(search.ended_by);
+        if workers.is_empty() { Err(search.refusal(self.budget)) } else { Ok(workers) }
+    }
+
+    fn plan(&mut self) -> Option<Plan> {
+        if !self.has_enough_in_total() || !self.place_rest() {
+            return None;
+        }
+        let (mut draft, mut grants) = (Box::new(self.state.clone()), SmallVec::new());
+        for (name, worker) in by_name((0..self.members.len()).map(|i| self.worker_of(i))) {
+            let (packed, granted) = self.pack(worker, None)?;
+            draft.change_worker(name, |worker| *worker = packed);
+            grants.extend(granted);
+        }
+        Some(Plan { draft: Some(draft), grants, fits: SmallVec::new() })
+    }
+
+    /// Whether the candidates together have as much as the gang requests. This refuses most gangs that are too large
+    /// without a search.
+    fn has_enough_in_total(&self) -> bool {
+        let workers = by_name(self.members.iter().flat_map(|m| m.workers.iter().copied()));
+        let has = |wanted: fn(&Claim) -> u64, free: fn(&Worker) -> u64| {
+            let wanted: u64 = self.members.iter().map(|member| wanted(member.claim)).sum();
+            wanted <= workers.values().map(|worker| free(worker)).sum()
+        };
+        let whole_gpus = |claim: &Claim| match claim.gpus.as_deref().map(|gpus| &gpus.which) {
+            Some(GpuChoice::Count(count, GpuShare::Exclusive)) => u64::from(*count),
+            _ => 0,
+        };
+        has(whole_gpus, Worker::idle_gpus)
+            && has(Claim::port_count, Worker::free_ports)
+            && has(|claim| claim.memory_bytes, Worker::free_memory_bytes)
+    }
+
+    fn worker_of(&self, member: usize) -> &'a Worker {
+        self.members[member].workers[self.chosen[member].0]
+    }
+
+    /// The members that have chosen this worker.
+    fn on(&self, worker: &Worker) -> Vec<usize> {
+        (0..self.chosen.len()).filter(|i| std::ptr::eq(self.worker_of(*i), worker)).collect()
+    }
+
+    /// Places the members that have not chosen yet. Returns false, with `chosen` unchanged, if that fails.
+    fn place_rest(&mut self) -> bool {
+        let next = self.chosen.len();
+        let Some(&Member { claim, ref workers, .. }) = self.members.get(next) else { return true };
+        let mut workers = workers.iter().copied().enumerate().collect_vec();
+        if claim.placement.policy() == Policy::Spread {
+            workers.sort_by_cached_key(|(_, worker)| self.on(worker).len());
+        } else if let Some((before, _)) = self.chosen.last()
+            && is_same_request(self.members[next - 1].claim, claim)
+        {
+            // Equal claims are interchangeable, so one order of their workers is enough.
+            workers.drain(..*before);
+        }
+        for (at, worker) in workers {
+            if self.budget.is_spent() {
+                break;
+            }
+            if self.place_rest_from(claim, at, worker) {
+                return true;
+            }
+        }
+        if self.budget.is_spent() {
+            self.ended_by = Some(SearchLimit::Steps);
+        }
+        false
+    }
+
+    /// Tries the next member on one of its workers, with each set of GPUs.
+    fn place_rest_from(&mut self, claim: &'a Claim, at: usize, worker: &Worker) -> bool {
+        let Some((worker, _)) = self.pack(worker, Some(claim)) else { return false };
+        let offer = match gpus::offer(self.state, &worker, claim, self.budget) {
+            Ok(Some(offer)) if check_memory(&worker, claim).is_ok() => offer,
+            Ok(None) if check_memory(&worker, claim).is_ok() => return self.try_with(at, vec![]),
+            _ => return false,
+        };
+        let best = offer.choose(self.state, self.budget);
+        if self.try_with(at, best.clone()) {
+            return true;
+        }
+        let is_linked = |m: &Member| m.claim.gpus.as_ref().is_some_and(|gpus| gpus.filter.linked);
+        let links_matter = self.members.iter().any(is_linked);
+        let others = offer.alternatives(&best, links_matter, self.budget);
+        others.into_iter().any(|gpus| self.try_with(at, gpus))
+    }
+
+    fn try_with(&mut self, at: usize, gpus: GpuSet) -> bool {
+        self.chosen.push((at, gpus));
+        let is_placed = self.place_rest();
+        if !is_placed {
+            self.chosen.pop();
+        }
+        is_placed
+    }
+
+    /// Returns a copy of the worker on which the members that have chosen it hold their resources, and their grants.
+    /// The claim `next` takes only its ports. `None` if ports are missing.
+    fn pack(
+        &mut self,
+        worker: &Worker,
+        next: Option<&Claim>,
+    ) -> Option<(Worker, Vec<(usize, Grant)>)> {
+        let members = self.on(worker);
+        self.budget.spend(WORKER_STEPS * (1 + members.len() as u64));
+        let claims = members.iter().map(|i| self.members[*i].claim).chain(next).collect_vec();
+        let mut worker = worker.clone();
+        let ports = take_all_ports(&mut worker, &claims, self.budget).ok()?;
+        let grant = |(i, ports): (usize, _)| {
+            let Member { position, claim, .. } = self.members[i];
+            (position, finish_grant(&mut worker, claim, ports, &self.chosen[i].1))
+        };
+        let grants = members.into_iter().zip(ports).map(grant).collect();
+        Some((worker, grants))
+    }
+}
+
+fn by_name<'a>(workers: impl Iterator<Item = &'a Worker>) -> BTreeMap<&'a WorkerName, &'a Worker> {
+    workers.map(|worker| (&worker.name, worker)).collect()
+}

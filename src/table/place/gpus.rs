@@ -1,0 +1,346 @@
+//! The choice of GPUs on one worker.
+//!
+//! [`offer`] finds the GPUs that can serve a request, which is cheap. [`Offer::choose`] then ranks sets of them, only on
+//! the worker that gets the claim. These criteria apply in order:
+//!
+//! 1. The GPUs are of one model, and minor ones are used last ([`GpuRequest::avoids`]).
+//! 2. The set is as well connected as possible ([`super::connected`]).
+//! 3. `Binpack` prefers GPUs that are shared already, then the least scarce model.
+//! 4. Whole GPUs break as few links of other idle GPUs as possible.
+//! 5. `Binpack` prefers the least free memory, and `Spread` the most. For shares this counts before the broken links.
+//! 6. Lower indexes come first.
+//!
+//! Below feature level 4, only the last two apply, and a request accepts every GPU.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use itertools::Itertools as _;
+
+use super::budget::{Budget, LINKS_PER_STEP, MODEL_STEPS};
+use super::connected::Topology;
+use super::first_names;
+use crate::allocation::HeldGpu;
+use crate::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Policy};
+use crate::gpu_filter::GpuKind;
+use crate::name::InstanceName;
+use crate::shortage::{Inventory, Lack};
+use crate::state::State;
+use crate::worker::{Gpu, Worker};
+
+/// Positions in `Worker::gpus`.
+pub(super) type GpuSet = Vec<usize>;
+
+/// The criteria 3 to 5 for one GPU. The lowest sum is the best.
+type Cost = [i64; 4];
+
+/// The ways in which the best set of a worker falls short. Another worker may have a better one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(super) struct Flaws {
+    pub has_mixed_models: bool,
+    pub lacks_nvlink: bool,
+}
+
+/// The GPUs of a worker that can serve a request.
+pub(super) struct Offer<'a> {
+    worker: &'a Worker,
+    request: &'a GpuRequest,
+    policy: Policy,
+    /// The kind of each GPU of the worker. Empty below feature level 4.
+    kinds: Vec<GpuKind>,
+    topology: Topology,
+    /// The GPUs that the request accepts, and that have room for it.
+    usable: GpuSet,
+    /// The set is chosen within one of these parts of `usable`. There is at least one, and each is large enough.
+    groups: Vec<GpuSet>,
+    pub flaws: Flaws,
+}
+
+/// Checks that the worker has the GPUs for a claim. `None` if the claim requests none.
+pub(super) fn offer<'a>(
+    state: &State,
+    worker: &'a Worker,
+    claim: &'a Claim,
+    budget: &mut Budget,
+) -> Result<Option<Offer<'a>>, Lack> {
+    let Some(request) = claim.gpus.as_deref() else { return Ok(None) };
+    budget.spend(worker.gpus.len() as u64);
+    let kinds = worker.spec.gpu_kinds().filter(|_| state.feature_level >= 4).collect_vec();
+    let accepted = accepted(worker, &kinds, request, budget);
+    let usable = match &request.which {
+        GpuChoice::Indexes(shares) => with_indexes(worker, shares, &accepted)?,
+        GpuChoice::Count(count, share) => with_room(worker, *count, *share, accepted)?,
+    };
+    let mut offer = Offer {
+        worker,
+        request,
+        policy: request.policy.unwrap_or_else(|| claim.placement.policy()),
+        kinds,
+        topology: Topology::of(&worker.spec, budget),
+        usable,
+        groups: Vec::new(),
+        flaws: Flaws::default(),
+    };
+    offer.find_groups()?;
+    Ok(Some(offer))
+}
+
+/// The GPUs that the request accepts, whether they are free or not.
+pub(super) fn accepted(
+    worker: &Worker,
+    kinds: &[GpuKind],
+    request: &GpuRequest,
+    budget: &mut Budget,
+) -> GpuSet {
+    let mut accepted = Vec::from_iter(0..worker.gpus.len());
+    // CUDA gives a process only one MIG slice.
+    let wants_several = matches!(request.which, GpuChoice::Count(2.., _));
+    let mut same_kind = Vec::new();
+    for run in kinds.chunk_by(|a, b| a == b) {
+        budget.spend(request.filter.models.len() as u64 * MODEL_STEPS);
+        same_kind.extend(std::iter::repeat_n(request.accepts(&run[0]), run.len()));
+    }
+    accepted.retain(|at| {
+        let Some(is_accepted) = same_kind.get(*at) else { return true };
+        let gpu = &worker.spec.gpus[*at];
+        *is_accepted
+            && !(wants_several && gpu.is_slice() && !request.filter.names_slice(&gpu.model))
+    });
+    accepted
+}
+
+fn with_indexes(
+    worker: &Worker,
+    shares: &BTreeMap<u32, GpuShare>,
+    accepted: &[usize],
+) -> Result<GpuSet, Lack> {
+    let find = |(index, share): (&u32, &GpuShare)| {
+        let at = worker.gpus.iter().position(|gpu| gpu.index == *index);
+        let at = at.ok_or(Lack::NoGpu(*index))?;
+        if !accepted.contains(&at) {
+            return Err(Lack::GpuUnsuitable { index: *index, has: Inventory::of(worker) });
+        }
+        gpu_lack(worker, &worker.gpus[at], *share).map_or(Ok(at), Err)
+    };
+    shares.iter().map(find).collect()
+}
+
+fn with_room(
+    worker: &Worker,
+    wanted: u32,
+    share: GpuShare,
+    mut gpus: GpuSet,
+) -> Result<GpuSet, Lack> {
+    let (suitable, total) = (gpus.len() as u32, worker.gpus.len() as u32);
+    if suitable < wanted && suitable < total {
+        return Err(Lack::GpuModel { wanted, suitable, has: Inventory::of(worker) });
+    }
+    gpus.retain(|at| worker.offers(&worker.gpus[*at]) && worker.gpus[*at].fits(share));
+    if gpus.len() >= wanted as usize {
+        return Ok(gpus);
+    }
+    // With one GPU on the worker and one requested, the problem of that GPU is the clearest message.
+    if let ([only], 1) = (worker.gpus.as_slice(), wanted)
+        && let Some(lack) = gpu_lack(worker, only, share)
+    {
+        return Err(lack);
+    }
+    Err(Lack::Gpus {
+        wanted,
+        fitting: gpus.len() as u32,
+        total,
+        quarantined: worker.gpus.iter().filter(|gpu| !worker.offers(gpu)).count() as u32,
+        has: (suitable < total).then(|| Inventory::of(worker)),
+        most_free_bytes: worker.most_free_gpu_bytes(),
+        holders: first_names(worker.gpus.iter().flat_map(Gpu::holders).map(|(name, _)| name)),
+    })
+}
+
+impl Offer<'_> {
+    fn count(&self) -> usize {
+        self.request.which.count()
+    }
+
+    fn model(&self, at: usize) -> Option<(&str, bool)> {
+        self.kinds.get(at).map(|kind| (kind.model.as_str(), kind.is_minor))
+    }
+
+    fn is_avoided(&self, at: usize) -> bool {
+        self.kinds.get(at).is_some_and(|kind| self.request.avoids(kind))
+    }
+
+    fn find_groups(&mut self) -> Result<(), Lack> {
+        let (count, must_be_linked) = (self.count(), self.request.filter.linked);
+        if count == 1 || self.kinds.is_empty() {
+            self.groups = vec![self.usable.clone()];
+            return Ok(());
+        }
+        let if_enough = |gpus: &[usize]| {
+            let gpus = if must_be_linked { self.topology.linked(gpus, count) } else { gpus.into() };
+            (gpus.len() >= count).then_some(gpus)
+        };
+        let by_model =
+            self.usable.iter().copied().sorted_by_key(|at| self.model(*at)).collect_vec();
+        let models = by_model.chunk_by(|a, b| self.model(*a) == self.model(*b));
+        let mut groups = models.filter_map(if_enough).collect_vec();
+        let has_mixed_models = groups.is_empty();
+        if has_mixed_models {
+            let preferred = by_model.iter().copied().filter(|at| !self.is_avoided(*at));
+            let mixed = if_enough(&preferred.collect_vec()).or_else(|| if_enough(&by_model));
+            let (wanted, fitting) = (count as u32, self.usable.len() as u32);
+            groups.push(mixed.ok_or(Lack::GpuLinks { wanted, fitting })?);
+        }
+        let lacks_nvlink = groups.iter().all(|gpus| self.topology.linked(gpus, count).is_empty());
+        (self.groups, self.flaws) = (groups, Flaws { has_mixed_models, lacks_nvlink });
+        Ok(())
+    }
+
+    /// The cost of each GPU of the worker.
+    fn costs(&self, state: &State) -> Vec<Cost> {
+        let Offer { worker, kinds, policy, .. } = self;
+        let idle = worker.gpus.iter().positions(|gpu| gpu.is_idle() && worker.offers(gpu));
+        let idle = idle.collect_vec();
+        let is_share = self.request.which.largest_share_bytes().is_some();
+        let cost = |(at, gpu): (usize, &Gpu)| {
+            let free = gpu.free_bytes() as i64;
+            let (opens, scarcity, free) = match (policy, kinds.get(at)) {
+                (Policy::Spread, _) => (0, 0, -free),
+                (Policy::Binpack, None) => (0, 0, free),
+                (Policy::Binpack, Some(kind)) => {
+                    (gpu.is_idle().into(), state.scarcity(&kind.model) as i64, free)
+                }
+            };
+            let loss = if gpu.is_idle() { self.topology.loss(at, &idle) } else { 0 };
+            if is_share { [opens, scarcity, free, loss] } else { [opens, scarcity, loss, free] }
+        };
+        worker.gpus.iter().enumerate().map(cost).collect()
+    }
+
+    /// Returns the best set.
+    pub fn choose(&self, state: &State, budget: &mut Budget) -> GpuSet {
+        if self.usable.len() == self.count() {
+            return self.usable.clone();
+        }
+        let costs = self.costs(state);
+        let index = |at: usize| self.worker.gpus[at].index;
+        let rank = |set: &[usize]| {
+            let cost: Cost = std::array::from_fn(|i| set.iter().map(|at| costs[*at][i]).sum());
+            let avoided = set.iter().filter(|at| self.is_avoided(**at)).count();
+            let indexes: u32 = set.iter().map(|at| index(*at)).sum();
+            (avoided, Reverse(self.topology.score(set)), cost, indexes)
+        };
+        let (mut best, mut ranked) = (None::<(_, GpuSet)>, 0);
+        for group in &self.groups {
+            let mut gpus = group.clone();
+            gpus.sort_by_key(|at| (self.is_avoided(*at), costs[*at], index(*at)));
+            self.topology.visit_sets(&gpus, self.count(), budget, |set| {
+                ranked += 1;
+                let (rank, is_valid) = (rank(set), self.is_valid(set));
+                if is_valid && best.as_ref().is_none_or(|(best, _)| rank < *best) {
+                    best = Some((rank, set.to_vec()));
+                }
+                is_valid
+            });
+        }
+        budget.spend(ranked * (1 + self.count().pow(2) as u64 / LINKS_PER_STEP));
+        best.expect("each group has a valid set").1
+    }
+
+    fn is_valid(&self, set: &[usize]) -> bool {
+        !self.request.filter.linked || self.topology.is_linked(set)
+    }
+
+    /// The sets that leave other GPUs to the rest of a gang than `best` does, those of one model first. GPUs with the
+    /// same kind and free memory are interchangeable, unless `links_matter`. The list is incomplete if the budget is
+    /// spent.
+    pub fn alternatives(
+        &self,
+        best: &[usize],
+        links_matter: bool,
+        budget: &mut Budget,
+    ) -> Vec<GpuSet> {
+        let class = |at: &usize| {
+            let gpu = &self.worker.gpus[*at];
+            (self.kinds.get(*at), gpu.free_bytes(), gpu.is_idle(), links_matter.then_some(*at))
+        };
+        let usable = self.usable.iter().copied().sorted_by_key(class).collect_vec();
+        let (count, mut rest) = (self.count(), usable.len());
+        let mut sets = vec![GpuSet::new()];
+        for equal in usable.chunk_by(|a, b| class(a) == class(b)) {
+            rest -= equal.len();
+            let mut longer = Vec::new();
+            for set in &sets {
+                let missing = count - set.len();
+                let taken = (missing.saturating_sub(rest)..=missing.min(equal.len())).rev();
+                longer.extend(taken.map(|taken| [set, &equal[..taken]].concat()));
+            }
+            budget.spend(longer.len() as u64);
+            if budget.is_spent() {
+                return Vec::new();
+            }
+            sets = longer;
+        }
+        let best = best.iter().map(class).sorted().collect_vec();
+        sets.retain(|set| !set.iter().map(class).eq(best.iter().copied()) && self.is_valid(set));
+        sets.sort_by_key(|set| !set.iter().map(|at| self.model(*at)).all_equal());
+        sets
+    }
+
+    /// The GPUs that the request could get instead of those in `set`.
+    pub fn others(&self, set: &[usize]) -> GpuSet {
+        self.usable.iter().copied().filter(|at| !set.contains(at)).collect()
+    }
+
+    pub fn topology(&self) -> &Topology {
+        &self.topology
+    }
+}
+
+/// Takes the GPUs that were chosen for a claim.
+pub(super) fn take_gpus(
+    worker: &mut Worker,
+    holder: &InstanceName,
+    which: &GpuChoice,
+    chosen: &[usize],
+) -> Vec<HeldGpu> {
+    let take = |at: &usize| {
+        let gpu = &mut worker.gpus[*at];
+        let share = match which {
+            GpuChoice::Count(_, share) => *share,
+            GpuChoice::Indexes(shares) => shares[&gpu.index],
+        };
+        gpu.take(holder, share);
+        HeldGpu {
+            index: gpu.index,
+            uuid: worker.spec.gpus[*at].uuid.clone(),
+            memory_bytes: gpu.granted_bytes(share),
+            exclusive: share == GpuShare::Exclusive,
+        }
+    };
+    let mut held = chosen.iter().map(take).collect_vec();
+    held.sort_by_key(|gpu| gpu.index);
+    held
+}
+
+/// The reason why a GPU cannot be granted; `None` if it can.
+fn gpu_lack(worker: &Worker, gpu: &Gpu, share: GpuShare) -> Option<Lack> {
+    let index = gpu.index;
+    if let Some(quarantine) = worker.gpu_quarantine(index) {
+        return Some(Lack::GpuQuarantined { index, reason: quarantine.reason.clone() });
+    }
+    if gpu.fits(share) {
+        return None;
+    }
+    let holders = first_names(gpu.holders().map(|(name, _)| name));
+    Some(match share {
+        GpuShare::Exclusive => Lack::GpuBusy { index, holders },
+        GpuShare::MemoryBytes(_) if gpu.memory_bytes == 0 => Lack::GpuSizeUnknown { index },
+        GpuShare::MemoryBytes(wanted_bytes) => Lack::GpuMemory {
+            index,
+            wanted_bytes,
+            free_bytes: gpu.free_bytes(),
+            memory_bytes: gpu.capacity_bytes,
+            holders,
+        },
+    })
+}
