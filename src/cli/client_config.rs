@@ -4,8 +4,9 @@
 //! `portwarden up` writes the file, and every command that calls the cluster reads it. Commands that need no cluster, and
 //! `--help`, ignore it, so a broken file does not stop them.
 
-use std::fs;
+use std::fs::{self, Permissions};
 use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use portwarden_client::Client;
@@ -115,7 +116,7 @@ impl ClientConfig {
         if existing == text.as_bytes() {
             return Ok(None);
         }
-        fs::create_dir_all(paths::parent(path))?;
+        paths::create_public_dir(paths::parent(path))?;
         let is_own = existing.is_empty() || existing.starts_with(HEADER.as_bytes());
         let old = (!is_own).then(|| path.with_extension("toml.old"));
         if let Some(old) = &old {
@@ -123,14 +124,13 @@ impl ClientConfig {
         }
         // Every user of the host may read it: it has the paths of the credentials, and no secrets.
         write_file(path, &text, 0o644, true)?;
+        fs::set_permissions(path, Permissions::from_mode(0o644))?; // despite the umask
         Ok(old)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
     use super::*;
 
     #[test]

@@ -1,8 +1,9 @@
 //! The default paths of `client.toml`, of the data and the socket of `portwarden up`, and of the members that clients
 //! save: system-wide for root, and separate for each other user.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::{env, fs};
+use std::{env, fs, io};
 
 use itertools::Itertools as _;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
@@ -82,6 +83,15 @@ fn user_dir(variable: &str, below_home: &str) -> Option<PathBuf> {
 
 fn absolute_path(variable: &str) -> Option<PathBuf> {
     env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
+}
+
+/// Creates a directory that all users can enter, whatever the umask is. An existing one stays as it is.
+pub fn create_public_dir(dir: &Path) -> io::Result<()> {
+    if dir.exists() {
+        return Ok(());
+    }
+    fs::create_dir_all(dir)?;
+    fs::set_permissions(dir, fs::Permissions::from_mode(0o755))
 }
 
 /// The directory of a file; `.` for a name alone.

@@ -50,8 +50,8 @@ const DEFAULT_LOG_LEVEL: &str = "info,openraft=warn,openraft::core::heartbeat=er
                                  openraft::core::raft_core=error,\
                                  openraft::replication=error,\
                                  openraft::engine::handler::replication_handler=error";
-const BACKUP_EVERY: Duration = Duration::from_secs(3600);
-const BACKUP_KEEP: usize = 24;
+pub(super) const BACKUP_EVERY: Duration = Duration::from_secs(3600);
+pub(super) const BACKUP_KEEP: usize = 24;
 /// Timeout of a graceful shutdown: transfer the leadership, finish in-flight requests, stop Raft. After that the
 /// process exits anyway.
 const STOP_MAX: Duration = Duration::from_secs(20);
@@ -335,12 +335,13 @@ pub(super) struct UpNode<'a> {
     pub join: Option<&'a str>,
     /// The size that a new cluster maintains.
     pub sizing: Sizing,
+    pub backups: BackupPlan,
 }
 
 impl UpNode<'_> {
     /// Starts the node. `None`: SIGTERM or SIGINT came before the node had joined its cluster.
     pub async fn start(self) -> anyhow::Result<Option<Server>> {
-        let UpNode { data_dir, host, tls, join, sizing } = self;
+        let UpNode { data_dir, host, tls, join, sizing, backups } = self;
         let [clients, peers, http] = UP_PORTS.map(|port| Some(parse::with_port(host, port)));
         let bootstraps = join.is_none() && !DataDir::has_cluster(data_dir);
         let args = Args {
@@ -365,7 +366,8 @@ impl UpNode<'_> {
         };
         let settings = args.check()?;
         let listeners = Listeners { is_local: host == LOOPBACK, ..listen(&settings).await? };
-        let node = NodeConfig { initial_sizing: Some(sizing), ..settings.node };
+        let node =
+            NodeConfig { initial_sizing: Some(sizing), backups: Some(backups), ..settings.node };
         start(node, listeners).await
     }
 }

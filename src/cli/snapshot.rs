@@ -85,7 +85,9 @@ The new cluster refuses the fencing tokens of the old one. To get its new token,
 an instance retries its allocate request with the same uid. Access tokens are not
 restored either: begin with `portwarden token bootstrap`.
 
-Stop the old cluster first. Its nodes cannot join the new one.";
+Stop the old cluster first. Its nodes cannot join the new one.
+
+For a cluster of `portwarden up`, use `portwarden up --restore FILE` instead.";
 
 #[derive(Debug, clap::Args)]
 struct FileArg {

@@ -12,7 +12,9 @@
 //! The data directory is locked while the process runs. So a second `up` finds the first one, and `down` finds the
 //! process to stop. A start after a crash continues with the same data.
 
+mod install;
 mod machine;
+mod restore;
 mod socket;
 
 use std::convert::Infallible;
@@ -44,9 +46,12 @@ use super::globals::Globals;
 use super::logging::{LogFormat, log_to_stderr};
 use super::output::Format;
 use super::serve::{UP_PORTS, until_stopped};
-use super::service::stop_signals;
+use super::service::{notify_ready, stop_signals};
 use super::{agent, output, parse, paths};
 
+/// The defaults of `--voters` and `--replace-after`.
+const VOTERS: u32 = 3;
+const REPLACE_AFTER: &str = "10m";
 const CHECK_PAUSE: Duration = Duration::from_millis(50);
 const MEMBERS_CHECK_EVERY: Duration = Duration::from_secs(5);
 /// After this time, `up` mentions a possible reason why it is not ready.
@@ -67,6 +72,12 @@ Examples:
   # Join it from another machine, with a token from `portwarden join-token`
   portwarden up --address 10.0.0.2 --join 10.0.0.1 --join-token-file join.token
 
+  # Run it as a service, now and after each boot; all other flags work too
+  sudo portwarden up --install
+
+  # Begin again after the loss of the whole cluster
+  portwarden up --address 10.0.0.1 --restore FILE.backup
+
 The command stays in the foreground. It runs a node on the ports 7601, 7701 and
 7801, and registers this host as a worker with the ports 20000 to 23999 and its
 GPUs. `portwarden worker apply` changes them.
@@ -75,7 +86,8 @@ Only the first start uses --voters and --replace-after. Later, use
 `portwarden member size`.
 
 It also writes client.toml (see --client-config), from which all commands take
-their defaults. Later starts need no flags: they keep --address and --worker.
+their defaults. Later starts need no flags: they keep --address, --worker and
+the settings for backups.
 
 All users of this machine can then allocate, and change their own allocations.
 Root and the user of this command administer. Run it as root on a shared
@@ -96,11 +108,23 @@ pub struct Args {
     /// Directory for the data [default: /var/lib/portwarden for root, otherwise ~/.local/share/portwarden]
     #[arg(long, env = "PORTWARDEN_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// Run as a systemd service, now and after each boot
+    #[arg(long, conflicts_with_all = ["log_level", "log_format"])]
+    install: bool,
+    /// Directory for the scheduled backups, of which the newest 24 are kept [default: backups, in the data directory]
+    #[arg(long, value_name = "DIR", help_heading = "Backups")]
+    backup_dir: Option<PathBuf>,
+    /// Time between two backups; a backup is skipped if nothing has changed since the last [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, help_heading = "Backups")]
+    backup_every: Option<Duration>,
+    /// Bootstrap a new cluster, with a new CA, from this backup; the data directory must be empty
+    #[arg(long, value_name = "FILE", conflicts_with = "join", help_heading = "Backups")]
+    restore: Option<PathBuf>,
     /// Number of voters that the cluster maintains once more machines join; further ones are spares
     #[arg(
         long,
         value_name = "N",
-        default_value = "3",
+        default_value_t = VOTERS,
         value_parser = parse::voters,
         help_heading = "Automatic membership"
     )]
@@ -109,7 +133,7 @@ pub struct Args {
     #[arg(
         long,
         value_name = "DURATION",
-        default_value = "10m",
+        default_value = REPLACE_AFTER,
         value_parser = parse::replace_after,
         help_heading = "Automatic membership"
     )]
@@ -127,9 +151,19 @@ pub struct Args {
     log_format: LogFormat,
 }
 
+impl Args {
+    /// Returns true for flags that a running `up` cannot have followed.
+    fn needs_start(&self) -> bool {
+        self.install || self.restore.is_some()
+    }
+}
+
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let data_dir = args.data_dir.clone().map_or_else(paths::data_dir, Ok)?;
     log_to_stderr(&args.log_level, args.log_format)?;
+    if args.install {
+        install::check_possible()?;
+    }
     if let Some(pid) = DataDir::holder(&data_dir) {
         machine::check_unchanged(&args, &data_dir, pid)?;
         return already_runs(pid, &data_dir, globals.output);
@@ -145,7 +179,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let config_path =
         globals.client_config.clone().or_else(|| paths::client_configs().into_iter().next());
     let config_path = config_path.unwrap_or_default();
-    machine.check_earlier_cluster(&config_path)?;
+    match &args.restore {
+        Some(backup) => restore::run(backup, &machine)?,
+        None => machine.check_earlier_cluster(&config_path)?,
+    }
+    if args.install {
+        return install::run(&machine, &args, &globals).await;
+    }
     let replace_after = Millis(parse::ms(args.replace_after));
     let sizing = Sizing { voters: args.voters, replace_after };
     let server = match machine.start(args.join_token_file.as_deref(), sizing).await {
@@ -162,6 +202,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let client = machine.client()?;
     let socket = LocalSocket::bind(&socket_path)?.serve(client.clone(), machine.client_tls()?);
+    // `systemctl start` must not wait for a quorum, because the other machines may be started after it.
+    notify_ready();
     let host = Arc::new(Linux::new(Box::new(Driver::new(None))));
     let (worker, options) = (machine.worker(), machine.worker_options());
     let agent = Agent::new(client.clone(), host.clone(), worker.clone(), agent::INTERVAL, options);
@@ -216,7 +258,7 @@ fn already_runs(pid: u32, data_dir: &Path, format: Format) -> anyhow::Result<Exi
 /// Reports an `up` with other data, which usually belongs to another user. A machine needs only one.
 fn runs_for_another(socket: &Path, args: &Args, format: Format) -> anyhow::Result<ExitCode> {
     let runs = format!("portwarden is already running, with the socket {}", socket.display());
-    if args.address.is_some() || args.worker.is_some() {
+    if args.address.is_some() || args.worker.is_some() || args.needs_start() {
         let text =
             format!("{runs}: to change its settings, its user must first run `portwarden down`");
         return Err(CliError::Precondition(text).into());

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -98,7 +99,9 @@ pub fn restore(
     let parent = parent.unwrap_or(Path::new("."));
     fs::create_dir_all(parent).map_err(io(parent, "cannot create the directory"))?;
     // Fill a temporary directory, and rename it once it is complete.
-    let temporary = tempfile::Builder::new().prefix(".restore-").tempdir_in(parent);
+    let private = fs::Permissions::from_mode(0o700);
+    let temporary =
+        tempfile::Builder::new().prefix(".restore-").permissions(private).tempdir_in(parent);
     let temporary = temporary.map_err(io(parent, "cannot create a temporary directory"))?;
     let cluster = fill(state, temporary.path(), id, members)?;
     fs::rename(temporary.path(), dir).map_err(io(dir, "cannot rename the temporary directory"))?;

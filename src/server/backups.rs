@@ -96,6 +96,8 @@ impl Node {
     }
 }
 
+/// How often a starting node checks whether it can write its first backup.
+const START_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PREFIX: &str = "portwarden-";
 const SUFFIX: &str = ".backup";
 
@@ -139,7 +141,13 @@ pub(super) async fn run(node: Node, plan: BackupPlan) {
     while node.runs() {
         every.tick().await;
         let table: Arc<Table> = node.table();
-        let Some(cluster) = node.inner.cluster.get().map(String::from) else { continue };
+        // The first backup must not be an empty or an old table, and the next one only a whole interval later.
+        let is_complete = node.has_recovered() && table.applied.is_some();
+        let Some(cluster) = node.inner.cluster.get().filter(|_| is_complete).map(String::from)
+        else {
+            every.reset_after(START_CHECK_INTERVAL);
+            continue;
+        };
         let revision = table.state.revision;
         if last == Some(revision) {
             continue;

@@ -9,6 +9,7 @@ use portwarden_raft::{Member, NodeId};
 use portwarden_table::FEATURE_LEVEL;
 
 use super::Node;
+use super::wall_clock::wall_clock;
 
 /// Timeout of a probe to a member.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
@@ -92,6 +93,7 @@ impl Node {
             ]
             .concat(),
             replaced_in_ms: self.inner.leader.replacements.replaced_in_ms(),
+            clock_ms: wall_clock().0,
             acknowledged: 0,
             voter_certificate: String::new(),
             voter_peer: String::new(),

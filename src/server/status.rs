@@ -16,6 +16,8 @@ use super::{Deadline, Node};
 
 /// How long before its expiry the status mentions a certificate.
 const EXPIRY_NOTICE_DAYS: u64 = 30;
+/// The status mentions clocks that differ by more than this.
+const CLOCK_SKEW_NOTICE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// The response to a status request.
@@ -219,7 +221,7 @@ fn is_spare(sizing: Option<Sizing>, is_voter: bool, member: &Member) -> bool {
 /// The response of each member, if there is one.
 type Answers<'a> = [(NodeId, &'a Member, Option<peer::ProbeResponse>)];
 
-/// Describes missing TLS, certificates that expire soon, and an upgrade that is not complete.
+/// Describes missing TLS, certificates that expire soon, an upgrade that is not complete, and clocks that differ.
 fn notes(has_tls: bool, answers: &Answers<'_>) -> Vec<String> {
     let now_ms = wall_clock().0;
     let expiring = answers.iter().filter_map(|(id, _, answer)| {
@@ -231,7 +233,23 @@ fn notes(has_tls: bool, answers: &Answers<'_>) -> Vec<String> {
     let versions: BTreeSet<_> = versions.filter(|version| !version.is_empty()).collect();
     let versions = (versions.len() > 1)
         .then(|| format!("members run different versions: {}", versions.iter().join(", ")));
-    (!has_tls).then(|| no_tls.into()).into_iter().chain(expiring).chain(versions).collect()
+    let no_tls = (!has_tls).then(|| no_tls.into());
+    no_tls.into_iter().chain(expiring).chain(versions).chain(clock_note(answers)).collect()
+}
+
+/// Describes the two members whose clocks differ most, if that is too much.
+fn clock_note(answers: &Answers<'_>) -> Option<String> {
+    let clocks = answers.iter().filter_map(|(id, _, answer)| Some((answer.as_ref()?.clock_ms, id)));
+    let known = clocks.filter(|(clock_ms, _)| *clock_ms != 0);
+    let ((earliest_ms, behind), (latest_ms, ahead)) = known.minmax().into_option()?;
+    let skew_ms = latest_ms - earliest_ms;
+    (skew_ms > CLOCK_SKEW_NOTICE_MS).then(|| {
+        format!(
+            "the clock of member {ahead} is {} s ahead of that of member {behind}; synchronize them, because tokens \
+             and certificates expire by these clocks",
+            skew_ms / 1000
+        )
+    })
 }
 
 /// Describes the certificate of a member if it expires soon. An `expires_at_ms` of 0 means that there is none.
@@ -329,6 +347,19 @@ mod tests {
         };
         assert_eq!(notes_of("0.1.0"), Vec::<String>::new());
         assert_eq!(notes_of("0.2.0"), ["members run different versions: 0.1.0, 0.2.0"]);
+    }
+
+    #[test]
+    fn clocks_are_mentioned_if_they_differ_by_more_than_a_minute() {
+        let member = Member::default();
+        let note = |clocks_ms: [u64; 3]| {
+            let answer = |clock_ms| Some(peer::ProbeResponse { clock_ms, ..Default::default() });
+            let answers = (1..).zip(clocks_ms).map(|(id, ms)| (id, &member, answer(ms)));
+            notes(true, &answers.collect_vec()).concat()
+        };
+        assert_eq!(note([DAY_MS, DAY_MS + 60_000, 0]), "", "an older version sends 0");
+        let text = note([DAY_MS + 1, DAY_MS + 60_001, DAY_MS]);
+        assert!(text.contains("member 2 is 60 s ahead of that of member 3"), "{text}");
     }
 
     #[test]

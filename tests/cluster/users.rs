@@ -1,6 +1,7 @@
 //! Several Unix users on the machines of `portwarden up`, with all default paths. Each machine has a network namespace,
 //! and a mount namespace with its own accounts, `/etc`, `/run`, `/tmp` and `/var`.
 
+use std::fs::File;
 use std::process::Command;
 
 use serde_json::Value;
@@ -205,4 +206,84 @@ fn user_who_starts_up_administers_and_others_find_its_socket() {
     }
     machine.cli("root", "token list").ok();
     machine.cli("alice", "release of-bob --force").ok();
+}
+
+#[test]
+#[ignore = "needs root and ip"]
+fn lost_cluster_is_restored_while_programs_continue() {
+    let (_switch, hosts) = Host::network(2);
+    let machines: Vec<_> = hosts.into_iter().map(|host| Machine::new(host, 2001)).collect();
+    let [first, second] = &machines[..] else { unreachable!() };
+    let flags = ["--address 10.65.0.1 --worker w1", "--address 10.65.0.2 --worker w2"];
+    let backups = "--backup-dir /var/backups --backup-every 1s";
+    let lost = [first.up("root", &format!("{} {backups}", flags[0])), second.join(first, flags[1])];
+    let mut programs = [first.run("alice", "a"), second.run("bob", "b")];
+    let before = [first.get("alice", "a"), second.get("bob", "b")].map(Option::unwrap);
+    let newest = "$(ls /var/backups/*.backup | tail -n 1)";
+    wait_for("a backup with both allocations", || {
+        let backup = first.cli("root", &format!("snapshot inspect {newest} -o json")).json()?;
+        (backup["revision"].as_u64() >= before[1]["version"].as_u64()).then_some(())
+    });
+    second.sh("root", "ls /var/lib/portwarden/backups/*.backup").ok();
+    let ca = || first.sh("root", "cat /var/lib/portwarden/ca/ca.crt").stdout();
+    let old_ca = ca();
+    drop(lost);
+
+    let restore = format!("{} --restore {newest}", flags[0]);
+    first.cli("root", &format!("up {restore}")).refused(4, "move it away first");
+    for machine in &machines {
+        machine.sh("root", "rm -r /var/lib/portwarden").ok();
+    }
+    let _restored = [first.up("root", &restore), second.join(first, flags[1])];
+    assert_ne!(ca(), old_ca);
+    for (held, program) in before.iter().zip(&mut programs) {
+        let name = held["name"].as_str().expect("a name");
+        let after = second.get("carol", name).expect("the allocation");
+        assert_eq!([&after["ports"], &after["owner"]], [&held["ports"], &held["owner"]]);
+        program.assert_running();
+        assert_eq!(program.terminate(), 128 + 15);
+        second.cli("carol", &format!("get {name}")).refused(3, name);
+    }
+    second.cli("carol", "allocate c --worker w2 --ports 1").ok();
+}
+
+/// The backup of version 0.1.0 has feature level 2, and allocations without an owner.
+#[test]
+#[ignore = "needs root and ip"]
+fn anonymous_clients_are_admitted_until_feature_level_4() {
+    let machine = Machine::new(Host::new(), 2001);
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/0.1.0.tar.gz");
+    let mut extract = machine.command("root", "tar -xz -C /tmp backup.snap");
+    extract.stdin(File::open(archive).expect("the archive"));
+    assert!(extract.status().expect("tar runs").success());
+    let up = machine.up("root", "--worker local --restore /tmp/backup.snap");
+    let anonymous = |line| machine.cli("bob", &format!("{line} --endpoints 127.0.0.1:7601"));
+    anonymous("allocate of-nobody --worker local --ports 1").ok();
+    up.wait_for_stderr("admitted a client without an identity");
+    anonymous("token create t --role admin").refused(4, "access tokens need TLS");
+    machine.cli("bob", "allocate of-bob --worker local --ports 1").ok();
+
+    machine.cli("root", "member set-feature-level 4").ok();
+    anonymous("release of-bob --force").refused(1, "Unix socket");
+    machine.cli("bob", "release of-nobody --force").refused(1, "belongs to the administrators");
+    machine.cli("root", "release of-nobody --force").ok();
+}
+
+#[test]
+#[ignore = "needs root and ip"]
+fn installed_unit_starts_the_machine_with_its_settings() {
+    let machine = Machine::new(Host::new(), 2001);
+    let install = "up --install --worker w1 --voters 1 --replace-after 0 --data-dir '/var/my data'";
+    machine.cli("alice", install).refused(2, "needs root");
+    machine.cli("root", install).refused(4, "systemd does not run");
+    let systemd = "mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl";
+    machine.sh("root", systemd).ok();
+    let calls = machine.cli("root", install).stdout();
+    assert!(calls.starts_with("daemon-reload\nenable --now portwarden-up.service\n"), "{calls}");
+
+    let unit = machine.sh("root", "cat /etc/systemd/system/portwarden-up.service").stdout();
+    let flags = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/run/bin/portwarden up"));
+    let _up = machine.up("root", flags.expect("the command"));
+    machine.cli("alice", "allocate a --worker w1 --ports 1").ok();
+    assert_eq!(machine.cli("alice", "status -o json").ok()["sizing"]["voters"], 1);
 }

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, TcpListener, ToSocketAddrs as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use itertools::Itertools as _;
@@ -16,7 +17,7 @@ use portwarden_grpc::startup::Server;
 use portwarden_net::host_of;
 use portwarden_net::tls::{ClientTls, TlsFiles};
 use portwarden_proto::v1;
-use portwarden_server::Credentials;
+use portwarden_server::{BackupPlan, Credentials};
 use portwarden_storage::DataDir;
 use portwarden_table::Sizing;
 use serde::{Deserialize, Serialize};
@@ -26,7 +27,7 @@ use crate::agent::to_cli_error;
 use crate::certs::write;
 use crate::client_config::ClientConfig;
 use crate::error::{CliError, usage};
-use crate::serve::{LOOPBACK, UP_PORTS, UpNode};
+use crate::serve::{BACKUP_EVERY, BACKUP_KEEP, LOOPBACK, UP_PORTS, UpNode};
 use crate::{join_token, parse};
 
 /// The ports that instances get. They lie below the kernel's ephemeral port range.
@@ -43,9 +44,18 @@ struct Settings {
     /// The machine through which this one joins its cluster. `None`: this machine has bootstrapped the cluster.
     join: Option<String>,
     worker: Option<String>,
+    backup_dir: Option<PathBuf>,
+    backup_every_ms: Option<u64>,
 }
 
 impl Settings {
+    /// Replaces the settings for backups with those that the flags have.
+    fn with_backup_flags(self, args: &Args) -> io::Result<Settings> {
+        let dir = args.backup_dir.as_deref().map(std::path::absolute).transpose()?;
+        let backup_every_ms = args.backup_every.map(parse::ms).or(self.backup_every_ms);
+        Ok(Settings { backup_dir: dir.or(self.backup_dir), backup_every_ms, ..self })
+    }
+
     fn load(data_dir: &Path) -> anyhow::Result<Settings> {
         let path = data_dir.join(SETTINGS);
         let settings = match fs::read_to_string(&path) {
@@ -68,9 +78,11 @@ impl Settings {
 
 /// Fails if the process `pid`, which runs this machine, has other settings than the flags.
 pub fn check_unchanged(args: &Args, data_dir: &Path, pid: u32) -> anyhow::Result<()> {
-    let Settings { address, join: _, worker } = Settings::load(data_dir)?;
+    let stored = Settings::load(data_dir)?;
+    let needs_start = args.needs_start() || stored.clone().with_backup_flags(args)? != stored;
+    let Settings { address, worker, .. } = stored;
     let is_changed = |flag: &Option<String>, stored| flag.is_some() && *flag != stored;
-    if is_changed(&args.address, address) || is_changed(&args.worker, worker) {
+    if is_changed(&args.address, address) || is_changed(&args.worker, worker) || needs_start {
         let text = format!(
             "portwarden is already running with other settings (process {pid}): first run `portwarden down`"
         );
@@ -118,8 +130,8 @@ impl Machine {
             .into());
         }
         let join = args.join.clone().filter(|_| !has_cluster).or(stored.join.clone());
-        let address = args.address.clone().or(stored.address);
-        let worker = args.worker.clone().or(stored.worker);
+        let address = args.address.clone().or(stored.address.clone());
+        let worker = args.worker.clone().or(stored.worker.clone());
         let owner = DataDir::owner(&data_dir).unwrap_or_default();
         if owner > 1 && join.is_none() {
             return Err(usage(format!(
@@ -131,7 +143,7 @@ impl Machine {
         let credentials = Credentials::new(&data_dir);
         let needs_token =
             join.is_some() && !(credentials.has_certificates() && stored.join == join);
-        let settings = Settings { address, join, worker };
+        let settings = Settings { address, join, worker, ..stored }.with_backup_flags(args)?;
         let machine = Machine { data_dir, settings, credentials, needs_token };
         if let Some(file) = args.join_token_file.as_deref().filter(|_| !needs_token) {
             machine.check_token(file)?;
@@ -169,7 +181,8 @@ impl Machine {
         Err(CliError::Precondition(format!(
             "{data} has no data, but this machine was in a cluster with {other}, according to {config}. To join it again, \
              create a token there with `portwarden join-token create`, and pass --address, --join {other} and \
-             --join-token-file. To bootstrap a new cluster, first delete {config}"
+             --join-token-file. If the whole cluster is lost, pass a backup with --restore. To bootstrap an empty \
+             cluster, first delete {config}"
         ))
         .into())
     }
@@ -195,15 +208,30 @@ impl Machine {
         join_token_file: Option<&Path>,
         sizing: Sizing,
     ) -> anyhow::Result<Option<Server>> {
+        self.open(join_token_file).await?.close().await;
+        let tls = self.credentials.of_node();
+        let (host, join) = (self.host(), self.settings.join.as_deref());
+        let (data_dir, backups) = (&self.data_dir, self.backups());
+        UpNode { data_dir, host, tls, join, sizing, backups }.start().await
+    }
+
+    /// Locks the data directory, and stores everything in it that a start without flags needs.
+    pub async fn open(&self, join_token_file: Option<&Path>) -> anyhow::Result<DataDir> {
         let data = DataDir::open(&self.data_dir, 0)?;
         // The directory may come from an older version, or from the user.
         fs::set_permissions(&self.data_dir, fs::Permissions::from_mode(0o700))
             .with_context(|| format!("cannot make {} private", self.data_dir.display()))?;
         self.prepare(join_token_file).await?;
-        data.close().await;
-        let tls = self.credentials.of_node();
-        let (host, join) = (self.host(), self.settings.join.as_deref());
-        UpNode { data_dir: &self.data_dir, host, tls, join, sizing }.start().await
+        Ok(data)
+    }
+
+    fn backups(&self) -> BackupPlan {
+        let Settings { backup_dir, backup_every_ms, .. } = &self.settings;
+        BackupPlan {
+            dir: backup_dir.clone().unwrap_or_else(|| self.data_dir.join("backups")),
+            every: backup_every_ms.map_or(BACKUP_EVERY, |ms| Duration::from_millis(ms.max(1))),
+            keep: BACKUP_KEEP,
+        }
     }
 
     /// Stores the settings, and gets the certificates that this machine needs.

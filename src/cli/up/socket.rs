@@ -93,10 +93,7 @@ impl LocalSocket {
 /// Creates the directory of the socket, which all users can enter. Fails if it belongs to another user, who could replace
 /// the socket.
 fn create_dir(dir: &Path) -> anyhow::Result<()> {
-    if !dir.exists() {
-        fs::create_dir_all(dir)?;
-        fs::set_permissions(dir, Permissions::from_mode(0o755))?;
-    }
+    paths::create_public_dir(dir)?;
     let owner = Uid::from_raw(fs::symlink_metadata(dir)?.uid());
     ensure!(administers(owner), "the directory belongs to the user with the id {owner}");
     Ok(())
