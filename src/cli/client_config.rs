@@ -45,9 +45,8 @@ impl ClientConfig {
         let paths = given.map_or_else(paths::client_configs, |path| vec![path.into()]);
         for path in paths {
             let text = match fs::read_to_string(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound && given.is_none() => {
-                    continue;
-                }
+                // This includes the home directory of another user, which `su` can leave in `HOME`.
+                Err(_) if given.is_none() && !path.exists() => continue,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     Err("it does not exist; `portwarden up` writes this file".into())
                 }

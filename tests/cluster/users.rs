@@ -86,7 +86,10 @@ impl Machine {
 
     /// Starts a program, and waits until its allocation is confirmed.
     fn run(&self, user: &str, name: &str) -> Spawned {
-        let run = self.spawn(user, &format!("run {name} --ports 1 --listens none -- sleep 300"));
+        let run = self.spawn(
+            user,
+            &format!("run {name} --ports 1 --lease-ttl 6s --listens none -- sleep 300"),
+        );
         wait_for("the confirmation", || (self.get(user, name)?["phase"] == "BOUND").then_some(()));
         run
     }
@@ -108,6 +111,7 @@ impl Machine {
             format!("release {name} --force"),
             format!("release {name} --token {token}"),
             format!("confirm {name} --token {token}"),
+            format!("stop {name}"),
         ] {
             self.cli(user, &line).refused(1, &format!("unix:{user} cannot change {name}"));
         }
@@ -217,19 +221,21 @@ fn lost_cluster_is_restored_while_programs_continue() {
     let flags = ["--address 10.65.0.1 --worker w1", "--address 10.65.0.2 --worker w2"];
     let backups = "--backup-dir /var/backups --backup-every 1s";
     let lost = [first.up("root", &format!("{} {backups}", flags[0])), second.join(first, flags[1])];
-    let mut programs = [first.run("alice", "a"), second.run("bob", "b")];
-    let before = [first.get("alice", "a"), second.get("bob", "b")].map(Option::unwrap);
-    let newest = "$(ls /var/backups/*.backup | tail -n 1)";
-    wait_for("a backup with both allocations", || {
-        let backup = first.cli("root", &format!("snapshot inspect {newest} -o json")).json()?;
-        (backup["revision"].as_u64() >= before[1]["version"].as_u64()).then_some(())
+    let in_backup = first.run("alice", "a");
+    let version = first.get("alice", "a").expect("the allocation")["version"].as_u64();
+    wait_for("a backup with the allocation", || {
+        first.sh("root", "cp $(ls /var/backups/*.backup | tail -n 1) /tmp/backup");
+        let backup = first.cli("root", "snapshot inspect /tmp/backup -o json").json()?;
+        (backup["revision"].as_u64() >= version).then_some(())
     });
+    let mut programs = [in_backup, second.run("bob", "later")];
+    let before = [first.get("alice", "a"), second.get("bob", "later")].map(Option::unwrap);
     second.sh("root", "ls /var/lib/portwarden/backups/*.backup").ok();
     let ca = || first.sh("root", "cat /var/lib/portwarden/ca/ca.crt").stdout();
     let old_ca = ca();
     drop(lost);
 
-    let restore = format!("{} --restore {newest}", flags[0]);
+    let restore = format!("{} --restore /tmp/backup", flags[0]);
     first.cli("root", &format!("up {restore}")).refused(4, "move it away first");
     for machine in &machines {
         machine.sh("root", "rm -r /var/lib/portwarden").ok();
@@ -238,7 +244,7 @@ fn lost_cluster_is_restored_while_programs_continue() {
     assert_ne!(ca(), old_ca);
     for (held, program) in before.iter().zip(&mut programs) {
         let name = held["name"].as_str().expect("a name");
-        let after = second.get("carol", name).expect("the allocation");
+        let after = wait_for("the allocation", || second.get("carol", name));
         assert_eq!([&after["ports"], &after["owner"]], [&held["ports"], &held["owner"]]);
         program.assert_running();
         assert_eq!(program.terminate(), 128 + 15);

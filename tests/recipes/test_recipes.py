@@ -78,7 +78,7 @@ class Host:
         match = re.search(r'(?:portwarden run |Claim\(")([a-z-]+)-0\b', code)
         assert match is not None, code
         name = f"{match[1]}-{number}"
-        code = code.replace(f"{match[1]}-0", name).replace("http://127.0.0.1:7601", self.url)
+        code = code.replace(f"{match[1]}-0", name)
         shell = ["sh", "-ec"] if language == "sh" else [sys.executable, "-c"]
         log = self.directory / f"{name}.log"
         with open(log, "wb") as output:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from fake import Fake
 
-from portwarden_client import Claim, Client, Ports, _config
+from portwarden_client import AsyncClient, Claim, Client, Ports, _config
 
 WEB = Claim("web", ports=[Ports("http")])
 
@@ -48,3 +49,44 @@ def test_invalid_file_is_an_error_that_names_it(config: Path, text: str | None) 
         config.write_text(text)
     with pytest.raises(ValueError, match=str(config)):
         Client()
+
+
+def test_socket_is_preferred_and_needs_no_credentials(config: Path) -> None:
+    config.write_text('socket = "pw.sock"\nendpoints = ["a:1"]\nca = "ca.crt"\ncert = "a.crt"\n')
+    local = [f"unix:{config.with_name('pw.sock')}"]
+    assert _config.load() == _config.Config(local, None, (None, None, None), "")
+    assert _config.load(has_tls=True).endpoints == ["a:1"]
+
+
+def test_client_stays_at_the_socket_that_it_finds(
+    node: Fake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PORTWARDEN_CLIENT_CONFIG")
+    monkeypatch.setattr(_config, "_default_files", list)
+    monkeypatch.setattr(_config, "SYSTEM_SOCKET", tmp_path / "missing")
+    monkeypatch.setattr(_config, "USER_SOCKETS", (tmp_path, "*.sock"))
+    host, port = node.endpoint.rsplit(":", 1)
+    relayed = []
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while data := await reader.read(1 << 16):
+            relayed.append(data)
+            writer.write(data)
+        writer.close()
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        from_node, to_node = await asyncio.open_connection(host, int(port))
+        await asyncio.gather(copy(reader, to_node), copy(from_node, writer))
+
+    async def main() -> None:
+        server = await asyncio.start_unix_server(relay, tmp_path / "a.sock")
+        assert _config.load(has_token=True).endpoints == [_config.DEFAULT_ENDPOINT]
+        async with AsyncClient() as pw:
+            await pw.allocate(WEB)
+        with Client() as blocking:
+            await asyncio.to_thread(blocking.allocate, replace(WEB, name="other"))
+        server.close()
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+    asyncio.run(main())
+    assert b"".join(relayed).count(b"Allocator/Allocate ") == 2

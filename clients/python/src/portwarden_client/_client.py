@@ -34,7 +34,7 @@ def _settings(
     # The configured credentials belong to the configured cluster, so others never receive them.
     if endpoints is not None:
         return endpoints, Credentials(ca, cert, key, token, token_file)
-    config = _config.load()
+    config = _config.load(has_tls=bool(ca or cert), has_token=bool(token or token_file))
     return config.endpoints, config.credentials(ca, cert, key, token, token_file)
 
 
@@ -69,6 +69,7 @@ class Client:
     - `endpoints`: one or more nodes, as `http://host:port`, `https://host:port` or `host:port`. The
       client finds the other nodes of the cluster automatically. Without `endpoints`, it takes them
       and the credentials from the environment and from `client.toml`, like the command line.
+      `unix:/PATH` is the socket of `portwarden up`, at which the client needs no credentials.
     - `ca`: the file with the certificate of the CA, for TLS.
     - `token` or `token_file`: the access token.
     - `cert` and `key`: a client certificate, instead of a token.

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import socket
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from ._credentials import Credentials, File
+from ._endpoints import UNIX
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -17,6 +19,8 @@ else:
 
 DEFAULT_ENDPOINT = "127.0.0.1:7601"
 SYSTEM_FILE = Path("/etc/portwarden/client.toml")
+SYSTEM_SOCKET = Path("/run/portwarden/portwarden.sock")
+USER_SOCKETS = Path("/tmp"), "portwarden-*/portwarden.sock"
 
 
 @dataclass(frozen=True)
@@ -42,8 +46,11 @@ class Config:
         return Credentials(ca or self.ca, cert, key, token, token_file)
 
 
-def load() -> Config:
-    """Reads the environment and `client.toml`. Raises `ValueError` if the file is invalid."""
+def load(has_tls: bool = False, has_token: bool = False) -> Config:
+    """Reads the environment and `client.toml`. Raises `ValueError` if the file is invalid.
+
+    The socket of `portwarden up` is preferred, unless the caller has its own settings for TLS.
+    """
     path, table = _read_file()
 
     def text(name: str) -> str:
@@ -60,12 +67,33 @@ def load() -> Config:
         raise ValueError(f"cannot use {path}: endpoints must be a list of strings")
     listed = [one.strip() for one in (_variable("endpoints") or "").split(",") if one.strip()]
     identity = _variable("cert"), _variable("key"), _variable("token_file")
+    worker = _variable("worker") or text("worker")
+    if not (listed or has_tls or _variable("ca") or _variable("cert")):
+        local = file("socket")
+        # Any user can create a socket that this finds, so it must not get an access token.
+        if not (table or _variable("client_config") or has_token or any(identity)):
+            local = _find_socket()
+        listed = [f"{UNIX}{local.absolute()}"] if local else []
+    if listed and listed[0].startswith(UNIX):
+        return Config(listed, None, (None, None, _variable("token_file")), worker)
     return Config(
         endpoints=listed or endpoints or [DEFAULT_ENDPOINT],
         ca=_variable("ca") or file("ca"),
         identity=identity if any(identity) else (file("cert"), file("key"), file("token_file")),
-        worker=_variable("worker") or text("worker"),
+        worker=worker,
     )
+
+
+def _find_socket() -> Path | None:
+    """Returns the socket of a running `portwarden up`: that of root, or else that of any user."""
+    directory, pattern = USER_SOCKETS
+    for path in [SYSTEM_SOCKET, *sorted(directory.glob(pattern))]:
+        if os.path.exists(path):
+            with socket.socket(socket.AF_UNIX) as probe:
+                probe.setblocking(False)
+                if probe.connect_ex(str(path)) == 0:
+                    return path
+    return None
 
 
 def _variable(name: str) -> str | None:
@@ -79,7 +107,7 @@ def _read_file() -> tuple[Path, dict[str, Any]]:
         try:
             return path, tomllib.loads(path.read_text())
         except (OSError, ValueError) as error:
-            if given or not isinstance(error, FileNotFoundError):
+            if given or os.path.exists(path):
                 raise ValueError(f"cannot use {path}: {error}") from error
     return SYSTEM_FILE, {}
 
