@@ -67,6 +67,7 @@ The program has the terminal, the pipes and the job control that it has under
   - SIGTERM, SIGINT, SIGHUP and SIGQUIT to `run` go to every process of the
     program; SIGUSR1, SIGUSR2, SIGALRM and SIGWINCH to the program alone.
     SIGKILL kills only `run` and the program, and SIGSTOP stops only `run`.
+    `run` cannot signal processes of another user, such as those of `sudo`.
   - In a terminal, a signal to the whole job, as by `kill %1`, arrives twice.
     Ctrl-C arrives once. Without a terminal, the program has its own process
     group.

@@ -243,6 +243,7 @@ signal.pause()";
             cluster.list().pop().filter(|held| held["phase"] == "BOUND")
         });
         assert_eq!(run.terminate(), 128 + 15);
+        assert_eq!(held["program"], "python3");
         (held["name"].as_str().expect("a name").to_string(), run.stderr())
     };
     let (name, stderr) = stderr_with("0.0.0.0");

@@ -126,6 +126,9 @@ fn canhazgpu_8() {
     terminal.enter("sh -c 'echo inside=$PORTWARDEN_NAME; exec sleep 1000'");
     terminal.expect("inside=a");
     terminal.press(CTRL_C);
+    terminal.enter("suspend");
+    terminal.expect("Stopped");
+    terminal.enter("fg; echo status=$?");
     terminal.enter("exit 7");
     terminal.expect("status=7");
 

@@ -11,7 +11,9 @@
 //! other task.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
@@ -74,7 +76,7 @@ pub fn start(program: Program) -> io::Result<Child> {
     let child_signals = unix::signal(SignalKind::child())?;
     set_child_subreaper(Some(getpid()))?;
     let has_siblings = has_children();
-    let has_terminal = processes::has_controlling_terminal().map_err(io::Error::other)?;
+    let has_terminal = processes::foreground_group().is_some();
     let mut command = Command::new(&program.path);
     command.args(&program.args).envs(program.env);
     if !has_terminal {
@@ -158,11 +160,29 @@ impl Child {
         waitid(WaitId::Pid(self.pid), options).ok().flatten()
     }
 
-    /// The signal with which job control has stopped the program. SIGSTOP counts only as a reaction to Ctrl-Z, as in
-    /// `top`. Otherwise its sender continues the program by its pid, and a stopped supervisor would stay stopped.
+    /// The signal with which job control has stopped the program.
+    ///
+    /// SIGSTOP counts only as a reaction to Ctrl-Z, as in `top`, or for a shell that has taken over the terminal.
+    /// Otherwise its sender continues the program by its pid, and a stopped supervisor would stay stopped.
     pub fn suspended_by(&self) -> Option<Signal> {
         let signal = Signal::from_named_raw(self.stop_status()?.stopping_signal()?)?;
-        (self.has_terminal && (signal != Signal::STOP || self.is_suspending)).then_some(signal)
+        let is_job_control =
+            signal != Signal::STOP || self.is_suspending || is_foreground(self.pid);
+        (self.has_terminal && is_job_control).then_some(signal)
+    }
+
+    /// Stops this process, and returns when it continues. `fg` gives the terminal to the group of this process, so a
+    /// shell that had taken it over gets it back here.
+    pub fn stop_supervisor(&self, signal: Signal) {
+        let had_terminal = is_foreground(self.pid);
+        signals::raise_with_default_action(signal);
+        if had_terminal
+            && is_foreground(getpgrp())
+            && let Ok(terminal) = File::open("/dev/tty")
+        {
+            // SAFETY: the call accesses no memory.
+            unsafe { libc::tcsetpgrp(terminal.as_raw_fd(), self.pid.as_raw_pid()) };
+        }
     }
 
     /// Keeps all processes of the program stopped, also after `fg`.
@@ -265,6 +285,10 @@ impl Child {
     fn members<'a>(&'a self, all: &'a Processes) -> impl Iterator<Item = &'a Process> {
         all.iter().filter(|process| !process.dead && self.has_started(process.pid, all))
     }
+}
+
+fn is_foreground(group: Pid) -> bool {
+    processes::foreground_group() == Some(group.as_raw_pid())
 }
 
 fn has_children() -> bool {

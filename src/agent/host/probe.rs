@@ -44,8 +44,19 @@ const KINDS: [(SocketType, AddressFamily, &str); 4] = [
     (SocketType::DGRAM, AddressFamily::INET6, "UDP [::]"),
 ];
 
-/// Probes a port. This blocks: it makes system calls, and may scan all processes for the port's owner.
-pub fn probe(port: u16) -> Probe {
+/// Probes ports, one after the other. This blocks: it makes system calls, and may scan all processes for an owner.
+pub fn probe_each(ports: &[u16]) -> impl Iterator<Item = (u16, Probe)> {
+    // Without the permission to read the rules, the probe assumes that there are none.
+    let rules = Firewall::default().published().unwrap_or_default().to_vec();
+    ports.iter().map(move |&port| match probe(port) {
+        Probe::Free | Probe::Closing { .. } if rules.iter().any(|r| r.ports.contains(&port)) => {
+            (port, Probe::InUse("a firewall rule redirects its connections".into()))
+        }
+        probed => (port, probed),
+    })
+}
+
+fn probe(port: u16) -> Probe {
     let (mut closing, mut reusable) = (false, true);
     for (kind, family, shown) in KINDS {
         match try_bind(kind, family, port, false) {
@@ -64,12 +75,6 @@ pub fn probe(port: u16) -> Probe {
             }
             Err(error) => return Probe::Unknown(format!("{shown}: {}", io::Error::from(error))),
         }
-    }
-    // Without the permission to read the rules, the probe assumes that there are none.
-    let mut firewall = Firewall::default();
-    let rules = firewall.published().unwrap_or_default();
-    if rules.iter().any(|rule| rule.ports.contains(&port)) {
-        return Probe::InUse("a firewall rule redirects its connections".into());
     }
     if closing { Probe::Closing { reusable } } else { Probe::Free }
 }

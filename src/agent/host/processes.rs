@@ -163,8 +163,10 @@ pub fn hides_sockets(pid: u32) -> bool {
     descriptors.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
-pub fn has_controlling_terminal() -> ProcResult<bool> {
-    Ok(Proc::myself()?.stat()?.tty_nr != 0)
+/// The foreground process group of the controlling terminal; `None` without such a terminal.
+pub fn foreground_group() -> Option<i32> {
+    let stat = Proc::myself().ok()?.stat().ok()?;
+    (stat.tty_nr != 0).then_some(stat.tpgid)
 }
 
 /// Whether processes of other users are visible. The mount option `hidepid` of `/proc` may hide them.

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::{Job, RunError};
-use crate::host::probe::{Probe, probe};
+use crate::host::probe::{Probe, probe_each};
 use crate::warning::RepeatedWarning;
 
 /// Pause between two probes of a port with closing connections. The kernel has no notification for their end.
@@ -48,14 +48,22 @@ pub struct Probed {
 
 /// Probes ports by binding them, one after the other, until one is in use.
 pub async fn probe_ports(ports: &[u16]) -> io::Result<Probed> {
+    if ports.is_empty() {
+        return Ok(Probed::default());
+    }
+    let ports = ports.to_vec();
+    spawn_blocking(move || probe_blocking(&ports)).await.map_err(io::Error::other)
+}
+
+fn probe_blocking(ports: &[u16]) -> Probed {
     let mut probed = Probed::default();
-    for port in ports.iter().copied() {
-        match spawn_blocking(move || probe(port)).await.map_err(io::Error::other)? {
+    for (port, probe) in probe_each(ports) {
+        match probe {
             Probe::Free => {}
             Probe::Closing { reusable } => drop(probed.closing.insert(port, reusable)),
             Probe::InUse(why) => {
                 probed.in_use = Some(Conflict { port, why });
-                return Ok(probed);
+                break;
             }
             Probe::Unknown(why) => {
                 warn!(port, why, "cannot determine whether the port is free");
@@ -63,7 +71,7 @@ pub async fn probe_ports(ports: &[u16]) -> io::Result<Probed> {
             }
         }
     }
-    Ok(probed)
+    probed
 }
 
 /// Waits until the program can start on its ports, or until one of them must be replaced ([`Probed::in_use`]).

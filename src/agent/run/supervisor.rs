@@ -21,7 +21,7 @@ use super::readiness::{ReadinessCheck, Stage};
 use super::{Job, RunError, SUMMARY_TARGET, program};
 use crate::host::Host;
 use crate::host::child::Event;
-use crate::host::signals::{Signals, raise_with_default_action};
+use crate::host::signals::Signals;
 
 /// Time in which orphaned child processes may end without a signal. A `tee` in a script still has output to write.
 const ORPHAN_DELAY: Duration = Duration::from_millis(500);
@@ -281,7 +281,7 @@ impl<'a> Supervisor<'a> {
 async fn suspend(child: &mut Running, hold: &mut Hold) -> Result<(), RunError> {
     let Some(signal) = child.process().suspended_by() else { return Ok(()) };
     if !hold.stops_without_lease() {
-        raise_with_default_action(signal);
+        child.process().stop_supervisor(signal);
         child.process().resume();
         return Ok(());
     }
@@ -291,7 +291,7 @@ async fn suspend(child: &mut Running, hold: &mut Hold) -> Result<(), RunError> {
         hold.lease_remaining().as_secs()
     );
     let _frozen = child.process().freeze()?;
-    raise_with_default_action(signal);
+    child.process().stop_supervisor(signal);
     let checked = hold.check_after_suspension().await;
     match checked {
         // Another program may already have the ports and GPUs.
