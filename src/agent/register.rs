@@ -118,13 +118,15 @@ pub async fn attempt(
     Ok(())
 }
 
-/// Whether the agent can continue without the refused change. It can in two cases:
+/// Whether the agent can continue without the refused change. It can in these cases:
 ///
 /// - The change would take a port or GPU from an allocation. The reports of this agent are needed to free it.
 /// - The cluster is low on disk space.
+/// - The change needs an operator, such as that of a label which an operator has set.
 fn can_work_without(error: &ClientError) -> bool {
     let would_lose = |refused: &Refused| refused.is_for(Precondition::WouldLose);
     error.reason() == Some(Reason::LowSpace)
+        || error.code() == Some(Code::PermissionDenied)
         || matches!(error, ClientError::Refused(refused) if would_lose(refused))
 }
 

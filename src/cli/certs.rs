@@ -1,4 +1,4 @@
-//! `portwarden certs`: creates the certificates of a cluster.
+//! `portwarden certs`: creates and revokes the certificates of a cluster.
 //!
 //! `init` creates a certificate authority (CA). With its key, `node` and `client` then create a certificate for each
 //! node and each client. The key of the CA stays on the machine where these commands run.
@@ -14,8 +14,10 @@ use anyhow::Context as _;
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_identity::{Principal, Role, Scope};
 use portwarden_net::tls::{Authority, CA_LIFETIME, CERTIFICATE_LIFETIME, SigningError, new_key};
+use portwarden_proto::v1;
 use portwarden_runtime::write_file;
 use serde::Serialize;
+use serde_json::json;
 
 use super::error::{CliError, usage};
 use super::globals::Globals;
@@ -29,7 +31,8 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 #[command(after_long_help = "Examples:
   portwarden certs init
   portwarden certs node node1 10.0.0.1 node1.example.com
-  portwarden certs client alice --role admin")]
+  portwarden certs client alice --role admin
+  portwarden certs revoke alice")]
 pub struct Args {
     #[command(subcommand)]
     command: Command,
@@ -37,6 +40,30 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
+    #[command(flatten)]
+    Create(Create),
+    /// List the certificates of machines, and the revoked names
+    #[command(after_long_help = "Examples:
+  portwarden certs list
+
+A cluster of `portwarden up` accepts only the certificates in this list. Other
+clusters accept all certificates of their CA, except the revoked names.")]
+    List,
+    /// Revoke a name: within a second, all nodes refuse its certificates
+    #[command(after_long_help = "Examples:
+  portwarden certs revoke alice
+
+This cannot be undone: a new certificate needs another name. If the certificate
+belongs to a node, the cluster also removes that member. `portwarden member
+remove` removes a whole machine.")]
+    Revoke {
+        /// Name in the certificate
+        name: String,
+    },
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Create {
     /// Create the certificate authority (CA), which signs all other certificates
     #[command(after_long_help = "Examples:
   portwarden certs init
@@ -130,9 +157,56 @@ impl ScopeFlags {
     }
 }
 
-pub fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
-    let (written, next) = match args.command {
-        Command::Init(files) => {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    match args.command {
+        Command::Create(command) => create(command, &globals)?,
+        Command::List => {
+            let certificates = globals.client()?.certificates().await?;
+            output::print(globals.output, &certificates, || table(&certificates))?;
+        }
+        Command::Revoke { name } => revoke(&name, &globals).await?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn table(certificates: &[v1::Certificate]) -> String {
+    let rows = certificates.iter().map(|certificate| {
+        let v1::Certificate { name, revoked, machine, host, role, join_token, recorded_at_ms } =
+            certificate.clone();
+        let (role, recorded) = match revoked {
+            true => ("revoked".into(), String::new()),
+            false => (role, output::timestamp(recorded_at_ms)),
+        };
+        [name, role, machine, host, join_token, recorded].map(output::none_as_dash).to_vec()
+    });
+    output::table(&["NAME", "ROLE", "MACHINE", "HOST", "JOIN TOKEN", "RECORDED"], rows)
+}
+
+async fn revoke(name: &str, globals: &Globals) -> anyhow::Result<()> {
+    let client = globals.client()?;
+    let again = CliError::repeat_with("the same name".into());
+    let revoked = client.revoke_certificates(name).await.map_err(again)?;
+    if !revoked {
+        // The name of a machine differs from that of its certificates, which must not seem to be revoked.
+        let certificates = client.certificates().await?;
+        if let Some(found) = certificates.iter().find(|found| found.machine == name) {
+            return Err(CliError::Precondition(format!(
+                "nothing was revoked: {name} is a machine, whose certificates have the name {}; \
+                 `portwarden member remove {name}` removes it",
+                found.name
+            ))
+            .into());
+        }
+    }
+    output::print(globals.output, &json!({ "revoked": revoked }), || match revoked {
+        true => format!("revoked the certificates with the name {name}"),
+        false => format!("the cluster already refuses certificates with the name {name}"),
+    })
+}
+
+fn create(command: Create, globals: &Globals) -> anyhow::Result<()> {
+    let (written, next) = match command {
+        Create::Init(files) => {
             fs::create_dir_all(&files.dir)
                 .map_err(|error| usage(format!("--dir {}: {error}", files.dir.display())))?;
             let written = write_pair("ca", &files, CA_LIFETIME, Authority::create)?;
@@ -145,7 +219,7 @@ pub fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             );
             (written, next)
         }
-        Command::Node(Node { name, hosts, files }) => {
+        Create::Node(Node { name, hosts, files }) => {
             let next = format!(
                 "Copy these two files and ca.crt to the node, and add these flags to `portwarden serve`:\n  \
                  --ca ca.crt --cert {name}.crt --key {name}.key"
@@ -154,7 +228,7 @@ pub fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
                 Principal { name: name.into(), role: Role::Node, scope: Scope::default() };
             (issue(&principal, hosts, &files)?, next)
         }
-        Command::Client(Client { name, role, scope, files }) => {
+        Create::Client(Client { name, role, scope, files }) => {
             let next = format!(
                 "Copy these two files and ca.crt to the client, and add these flags to its commands:\n  \
                  --ca ca.crt --cert {name}.crt --key {name}.key"
@@ -168,8 +242,7 @@ pub fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         let (cert, key) = (cert.display(), key.display());
         let until = output::timestamp(*expires_at_ms);
         format!("wrote {cert} and {key}, valid until {until}\n\n{next}")
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// The JSON of all subcommands.

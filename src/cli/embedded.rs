@@ -62,6 +62,7 @@ pub(super) async fn start_with(
             lifecycle: lifecycle.clone(),
             backups: None,
             initial_sizing: None,
+            machine: None,
         };
         servers.push(Server::start(config, listeners).await?);
     }

@@ -16,14 +16,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use portwarden_agent::host::wall_clock_ms;
-use portwarden_client::{
-    Client, ClientError, ClientTls, Options, TOKEN_PREFIX, TokenFile, read_token,
-};
+use portwarden_client::{Client, ClientTls, Options, TOKEN_PREFIX, TokenFile, read_token};
 use portwarden_identity::Role;
 use portwarden_net::host_of;
 use portwarden_net::tls::{MachineCertificates, MachineRequest, find_authority, fingerprint};
 use portwarden_proto::v1;
-use portwarden_table::JOIN_TOKENS;
+use portwarden_table::{JOIN_TOKENS, WORKER_JOIN_TOKENS};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tonic::Code;
@@ -55,15 +53,19 @@ enum Command {
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   portwarden join-token create
-  portwarden join-token create --ttl 10m --file join.token
+  portwarden join-token create --role worker --ttl 10m --file join.token
 
 Then, on each new machine, with the token in a file:
   portwarden up --address 10.0.0.2 --join 10.0.0.1 --join-token-file join.token
 
 Any machine of the cluster can create the token, and --join can name any of
-them. Until the token expires, everybody who has it can become an admin of the
-cluster. `portwarden token revoke` ends it earlier.")]
+them. Until a token with the role node expires, everybody who has it can become
+an admin of the cluster. `portwarden token revoke` ends it earlier. Machines that
+have joined by then stay.")]
 struct Create {
+    /// Role of the machines that join
+    #[arg(long, value_enum, default_value_t)]
+    role: MachineRole,
     /// Time until the token expires, such as 10m or 1d
     #[arg(long, value_name = "DURATION", value_parser = parse::token_ttl, default_value = "1h")]
     ttl: Duration,
@@ -72,22 +74,34 @@ struct Create {
     file: Option<PathBuf>,
 }
 
+#[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
+enum MachineRole {
+    /// A node and a worker, whose root is an admin; at most 16 machines
+    #[default]
+    Node,
+    /// Only a worker, with no rights for other machines
+    Worker,
+}
+
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let Command::Create(args) = args.command;
     create(args, &globals).await?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn create(Create { ttl, file }: Create, globals: &Globals) -> anyhow::Result<()> {
+async fn create(Create { role, ttl, file }: Create, globals: &Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let ca = client.issue_certificates(Default::default()).await?.ca;
     let host = reachable_host(&client).await?;
-    revoke_expired(&client).await?;
     let shown = file.as_deref().unwrap_or(Path::new("join.token")).display().to_string();
     let secret = Secret::new(&prefix(&fingerprint(&parse_pem(&ca)?)), file)?;
+    let kind = match role {
+        MachineRole::Node => JOIN_TOKENS,
+        MachineRole::Worker => WORKER_JOIN_TOKENS,
+    };
     let token = v1::AccessToken {
-        name: format!("{JOIN_TOKENS}{}", &client.new_uid()[..8]),
-        role: Role::Reader.name().into(),
+        name: format!("{kind}{}", &client.new_uid()[..8]),
+        role: Role::Join.name().into(),
         expires_at_ms: wall_clock_ms() + parse::ms(ttl),
         ..Default::default()
     };
@@ -114,18 +128,6 @@ async fn reachable_host(client: &Client) -> anyhow::Result<String> {
         )
         .into()),
     }
-}
-
-/// Deletes old join tokens, because the cluster has a limit for all access tokens.
-async fn revoke_expired(client: &Client) -> Result<(), ClientError> {
-    let now = wall_clock_ms();
-    let tokens = client.tokens().await?.into_iter();
-    for token in tokens.filter(|token| token.name.starts_with(JOIN_TOKENS)) {
-        if token.expires_at_ms != 0 && token.expires_at_ms < now {
-            client.revoke_token(&token.name).await?;
-        }
-    }
-    Ok(())
 }
 
 fn prefix(ca_sha256: &str) -> String {
@@ -178,27 +180,33 @@ pub async fn redeem(
     let (tls, refresh_members_every) = (Some(ClientTls::trusting(ca)?), Duration::MAX);
     let options = Options { tls, token: Some(token), refresh_members_every, ..Options::default() };
     let client = Client::connect(vec![endpoint], options)?.failing_fast();
-    let MachineRequest { node: node_request, admin: admin_request, host: own_host } = request;
-    let request = v1::IssueCertificatesRequest {
-        join_token: join_token.clone(),
-        name: name.into(),
-        host: own_host,
-        node_request,
-        admin_request,
-    };
+    let request =
+        v1::IssueCertificatesRequest { join_token: join_token.clone(), ..message(name, request) };
     let issued = client.issue_certificates(request).await.map_err(|error| match error.code() {
         Some(Code::Unauthenticated) => CliError::Precondition(format!(
             "the join token has expired or was revoked; `portwarden join-token create` on {host} creates another one"
         )),
         _ => error.into(),
     })?;
-    let v1::IssueCertificatesResponse { ca, node, admin } = issued;
+    let v1::IssueCertificatesResponse { ca, node, client } = issued;
     if fingerprint(&parse_pem(&ca)?) != ca_sha256 {
         bail!(
             "the node at {host} has sent the certificate of another CA than that of the join token"
         );
     }
-    Ok(MachineCertificates { ca, node, admin })
+    Ok(MachineCertificates { ca, node, client })
+}
+
+/// The request for the certificates of the machine with this name, without a join token.
+pub fn message(name: &str, request: MachineRequest) -> v1::IssueCertificatesRequest {
+    let MachineRequest { node: node_request, client: client_request, host, worker: _ } = request;
+    v1::IssueCertificatesRequest {
+        join_token: String::new(),
+        name: name.into(),
+        host,
+        node_request,
+        client_request,
+    }
 }
 
 fn cannot_connect(host: &str, error: &std::io::Error) -> CliError {

@@ -188,7 +188,7 @@ pub enum Operator {
     Member(member::Args),
     /// Add machines to the cluster that `up` has started
     JoinToken(join_token::Args),
-    /// Create the certificates of nodes and clients
+    /// Create and revoke certificates
     Certs(certs::Args),
     /// Manage access tokens, for clients without a certificate
     Token(token::Args),
@@ -306,7 +306,7 @@ async fn run(cli: Cli) -> ExitCode {
             Operator::Worker(args) => worker::run(args, globals).await,
             Operator::Member(args) => member::run(args, globals).await,
             Operator::JoinToken(args) => join_token::run(args, globals).await,
-            Operator::Certs(args) => certs::run(args, globals),
+            Operator::Certs(args) => certs::run(args, globals).await,
             Operator::Token(args) => token::run(args, globals).await,
             Operator::Snapshot(args) => snapshot::run(args, globals).await,
             Operator::Recover(args) => recover::run(args, globals).await,

@@ -3,17 +3,21 @@
 //! The life of a node: it joins as a learner, which receives the log but does not vote. `promote` makes it a voter
 //! once it has caught up. `remove` removes it permanently: its id can never join again. In a cluster that maintains its
 //! `size`, the leader takes most of these steps itself.
+//!
+//! A member also has a name: that of its machine under `portwarden up`, and otherwise the name in its certificate.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use portwarden_client::{Client, ClientError};
-use portwarden_proto::v1;
-use tokio::time::sleep;
+use portwarden_proto::{Precondition, v1};
+use portwarden_table::WorkerName;
+use tokio::time::{Instant, sleep};
 
 use super::error::CliError;
 use super::globals::Globals;
+use super::worker::wait_until_empty;
 use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
@@ -22,7 +26,7 @@ use super::{output, parse};
   portwarden member add 4 --peer 10.0.0.4:7701 --client 10.0.0.4:7601
   portwarden member promote 4 --timeout 2m
   portwarden member transfer-leader 4
-  portwarden member remove 1
+  portwarden member remove gpu1
   portwarden member size --voters 3 --replace-after 10m
 
 To add a node, start it with `portwarden serve --id 4 --join HOST:PORT`. It
@@ -54,15 +58,23 @@ enum Command {
 If the node has not caught up in time, the command fails with exit code 4. The
 error contains the position of the node in the log.")]
     Promote(Id),
-    /// Remove a node permanently; a leader steps down first
+    /// Remove a machine or a node permanently; a leader steps down first
     #[command(after_long_help = "Examples:
-  portwarden member remove 1
-  # Even if the remaining voters have no live quorum
+  # Wait up to an hour until its programs have ended
+  portwarden member remove gpu1 --timeout 1h
+  # End its allocations at once
+  portwarden member remove gpu1 --force
+  # Only the node, even if the remaining voters have no live quorum
   portwarden member remove 1 --force
 
-The command also succeeds if the node was removed before. After --force, the
-cluster may accept no changes until a majority of the remaining voters is back.
-No data is lost.")]
+With a name, the command removes the whole machine, also one without a node. It
+drains the worker, removes the member and the worker, and revokes their
+certificates.
+
+With an id, it removes the node, and revokes the certificates that `portwarden
+up` has issued to it. The worker and its allocations stay. This also succeeds if
+the node was removed before. After --force, the cluster may accept no changes
+until a majority of the remaining voters is back. No data is lost.")]
     Remove(Remove),
     /// Transfer the leadership to another node
     #[command(after_long_help = "Examples:
@@ -101,9 +113,39 @@ struct Size {
 
 #[derive(Debug, clap::Args)]
 struct Id {
-    /// Id of the node
-    #[arg(value_parser = parse::id())]
-    id: u64,
+    /// Name or id of the member
+    #[arg(value_parser = target)]
+    member: Target,
+}
+
+/// A member on the command line. A number is always an id.
+#[derive(Debug, Clone)]
+enum Target {
+    Id(u64),
+    Name(String),
+}
+
+fn target(text: &str) -> Result<Target, String> {
+    match text.parse() {
+        Ok(0) => Err("an id must be 1 or more".into()),
+        Ok(id) => Ok(Target::Id(id)),
+        Err(_) => parse::name::<WorkerName>(text).map(Target::Name),
+    }
+}
+
+impl Target {
+    /// Returns the id. A machine that has lost its disk has two members for a while, and the name means the newer one.
+    async fn id(self, client: &Client) -> anyhow::Result<u64> {
+        let name = match self {
+            Target::Id(id) => return Ok(id),
+            Target::Name(name) => name,
+        };
+        let members = client.members().await?.into_iter();
+        let id = members.filter(|member| member.name == name).map(|member| member.id).max();
+        let missing =
+            || format!("there is no member {name}: `portwarden member list` shows the names");
+        Ok(id.ok_or_else(|| CliError::NotFound(missing()))?)
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -128,10 +170,10 @@ struct Add {
 
 #[derive(Debug, clap::Args)]
 struct Remove {
-    /// Id of the node
-    #[arg(value_parser = parse::id())]
-    id: u64,
-    /// Remove it even if the remaining voters have no live quorum
+    /// Name of the machine, or id of the node
+    #[arg(value_parser = target)]
+    member: Target,
+    /// End the allocations of the machine; with an id, remove the node even if the remaining voters have no live quorum
     #[arg(long)]
     force: bool,
 }
@@ -161,9 +203,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Command::Add(Add { id, peer, client: endpoint }) => {
             client.member_add(id, &peer, &endpoint).await.map_err(again())?
         }
-        Command::Promote(Id { id }) => promote(&client, id).await.map_err(again())?,
-        Command::Remove(Remove { id, force }) => {
+        Command::Promote(Id { member }) => {
+            promote(&client, member.id(&client).await?).await.map_err(again())?
+        }
+        Command::Remove(Remove { member: Target::Id(id), force }) => {
             client.member_remove(id, force).await.map_err(again())?
+        }
+        Command::Remove(Remove { member: Target::Name(name), force }) => {
+            remove_machine(&client, name, force, Instant::now() + globals.timeout()).await?
         }
         Command::SetFeatureLevel(Level { level }) => {
             let level = client.set_feature_level(level).await.map_err(again())?;
@@ -171,10 +218,35 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             output::print(globals.output, &json, || format!("feature level {level}"))?;
             return Ok(ExitCode::SUCCESS);
         }
-        Command::TransferLeader(Id { id }) => client.transfer_leader(id).await.map_err(again())?,
+        Command::TransferLeader(Id { member }) => {
+            client.transfer_leader(member.id(&client).await?).await.map_err(again())?
+        }
     };
     output::print(globals.output, &members, || output::members_table(&members))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Removes a machine. Waits until `deadline` for its allocations to end.
+async fn remove_machine(
+    client: &Client,
+    name: String,
+    force: bool,
+    deadline: Instant,
+) -> anyhow::Result<Vec<v1::Member>> {
+    let mut removed = client.machine_remove(&name, force).await;
+    if matches!(&removed, Err(ClientError::Refused(refused)) if refused.is_for(Precondition::WorkerInUse))
+    {
+        output::note(&format!("worker {name} is draining; --force ends its allocations at once"));
+        let left = wait_until_empty(client, &name, deadline).await?;
+        if !left.is_empty() {
+            let left = left.into_iter().map(|allocation| allocation.name).collect();
+            return Err(CliError::StillHeld { worker: name, left }.into());
+        }
+        removed = client.machine_remove(&name, force).await;
+    }
+    let members = removed.map_err(CliError::repeat_with("the same arguments".into()))?;
+    output::note(&format!("removed the machine {name}"));
+    Ok(members)
 }
 
 /// Promotes a learner. While the leader waits for it to catch up, a progress bar shows its position in the log.

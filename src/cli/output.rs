@@ -343,7 +343,7 @@ pub fn handle_text(liveness: &v1::Liveness) -> String {
     }
 }
 
-fn none_as_dash(text: String) -> String {
+pub fn none_as_dash(text: String) -> String {
     if text.is_empty() { "-".into() } else { text }
 }
 
@@ -517,7 +517,8 @@ pub fn sizing_text(sizing: Option<&v1::Sizing>) -> String {
 }
 
 pub fn members_table(members: &[v1::Member]) -> String {
-    let header = ["ID", "ROLE", "STATE", "ENDPOINT", "PEER ENDPOINT", "APPLIED", "LAG", "VERSION"];
+    let header =
+        ["ID", "NAME", "ROLE", "STATE", "ENDPOINT", "PEER ENDPOINT", "APPLIED", "LAG", "VERSION"];
     let known = |m: &v1::Member, n: u64| match m.state.as_str() {
         "unreachable" => "-".to_string(),
         _ => n.to_string(),
@@ -531,6 +532,7 @@ pub fn members_table(members: &[v1::Member]) -> String {
     let rows = members.iter().map(|m| {
         vec![
             m.id.to_string(),
+            none_as_dash(m.name.clone()),
             if m.spare { "spare".into() } else { m.role.clone() },
             state(m),
             none_as_dash(m.endpoint.clone()),

@@ -336,12 +336,14 @@ pub(super) struct UpNode<'a> {
     /// The size that a new cluster maintains.
     pub sizing: Sizing,
     pub backups: BackupPlan,
+    /// The name of this machine.
+    pub machine: String,
 }
 
 impl UpNode<'_> {
     /// Starts the node. `None`: SIGTERM or SIGINT came before the node had joined its cluster.
     pub async fn start(self) -> anyhow::Result<Option<Server>> {
-        let UpNode { data_dir, host, tls, join, sizing, backups } = self;
+        let UpNode { data_dir, host, tls, join, sizing, backups, machine } = self;
         let [clients, peers, http] = UP_PORTS.map(|port| Some(parse::with_port(host, port)));
         let bootstraps = join.is_none() && !DataDir::has_cluster(data_dir);
         let args = Args {
@@ -366,8 +368,12 @@ impl UpNode<'_> {
         };
         let settings = args.check()?;
         let listeners = Listeners { is_local: host == LOOPBACK, ..listen(&settings).await? };
-        let node =
-            NodeConfig { initial_sizing: Some(sizing), backups: Some(backups), ..settings.node };
+        let node = NodeConfig {
+            initial_sizing: Some(sizing),
+            backups: Some(backups),
+            machine: Some(machine),
+            ..settings.node
+        };
         start(node, listeners).await
     }
 }
@@ -525,6 +531,7 @@ impl Args {
                 lifecycle,
                 backups: self.check_backups()?,
                 initial_sizing: self.check_sizing()?,
+                machine: None,
             },
             clients,
             peers,

@@ -115,6 +115,9 @@ fn documented_command_lines_parse() {
         "certs init --dir c --days 36500 --force",
         "certs node n1 10.0.0.1 ::1 node_1.example.com. --dir c",
         "certs client gpu1 --role agent",
+        "certs revoke gpu1",
+        "member remove gpu1 --force",
+        "join-token create --role worker",
         "token create a --role scheduler --names team-a- --worker w --ttl 36500d --file f",
         "token list",
         "token revoke a",
@@ -462,6 +465,8 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("certs init --days 0", "1..=36500"),
         ("certs init --days 36501", "1..=36500"),
         ("certs node n1", "HOST"),
+        ("member promote 0", "1 or more"),
+        ("join-token create --role admin", "node, worker"),
         ("certs node n1 10.0.0.1:7601", "without a port"),
         ("certs node ca 10.0.0.1", "not \"ca\""),
         ("certs node ../n1 10.0.0.1", "63 characters"),
@@ -688,6 +693,7 @@ fn json_of_a_worker_has_the_documented_fields() {
 fn json_of_the_status_has_the_documented_fields() {
     let member = v1::Member {
         id: 1,
+        name: "gpu1".into(),
         role: "voter".into(),
         state: "leader".into(),
         endpoint: "a:1".into(),
@@ -717,7 +723,7 @@ fn json_of_the_status_has_the_documented_fields() {
     let shown = serde_json::to_value(output::Status(&status)).unwrap();
     let expected = json!({
         "cluster_id": "c", "leader": 1, "revision": 4,
-        "members": [{"id": 1, "role": "voter", "state": "leader", "endpoint": "a:1",
+        "members": [{"id": 1, "name": "gpu1", "role": "voter", "state": "leader", "endpoint": "a:1",
                      "applied": 5, "lag": 0, "peer_endpoint": "a:2", "version": "0.1.0",
                      "pending": false, "spare": false, "replaced_in_ms": 7}],
         "problems": ["p"], "notes": ["n"],

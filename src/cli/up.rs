@@ -6,8 +6,8 @@
 //! The first machine bootstraps a cluster. It listens on loopback, or with `--address` on a real address, and always uses
 //! TLS (`src/server/credentials.rs`). Local users connect to a Unix socket instead (`up/socket.rs`).
 //!
-//! Further machines join it with a join token (`join_token.rs`). Later starts need no flags,
-//! because the data directory has their settings (`up/machine.rs`).
+//! Further machines join it with a join token (`join_token.rs`). With a token for workers, they run no node
+//! (`up/worker.rs`). Later starts need no flags, because the data directory has their settings (`up/machine.rs`).
 //!
 //! The data directory is locked while the process runs. So a second `up` finds the first one, and `down` finds the
 //! process to stop. A start after a crash continues with the same data.
@@ -16,6 +16,7 @@ mod install;
 mod machine;
 mod restore;
 mod socket;
+mod worker;
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -37,8 +38,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
-use self::machine::Machine;
 pub(super) use self::machine::copy_settings;
+use self::machine::{Machine, Started};
 use self::socket::LocalSocket;
 use super::client_config::ClientConfig;
 use super::error::CliError;
@@ -188,8 +189,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     }
     let replace_after = Millis(parse::ms(args.replace_after));
     let sizing = Sizing { voters: args.voters, replace_after };
-    let server = match machine.start(args.join_token_file.as_deref(), sizing).await {
-        Ok(Some(server)) => server,
+    let started = match machine.start(args.join_token_file.as_deref(), sizing).await {
+        Ok(Some(started)) => started,
         Ok(None) => return Ok(ExitCode::SUCCESS),
         Err(error) => {
             let other = find_other().filter(|_| is_port_in_use(&error));
@@ -223,10 +224,25 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         follow_members(&client, &machine, config, &config_path).await
     };
     tokio::select! {
-        ended = until_stopped(vec![server], None) => ended,
+        ended = run_until_stopped(started, &machine, &client) => ended,
         failed = agent_failure(agent) => Err(failed),
         Err(failed) = announce => Err(failed),
         never = socket => match never {},
+    }
+}
+
+/// Returns after SIGTERM or SIGINT, or once the machine was removed from its cluster.
+async fn run_until_stopped(
+    started: Started,
+    machine: &Machine,
+    client: &Client,
+) -> anyhow::Result<ExitCode> {
+    match started {
+        Started::Node(server) => until_stopped(vec![server], None).await,
+        Started::Worker(_locked) => tokio::select! {
+            () = stop_signals(1)? => Ok(ExitCode::SUCCESS),
+            refused = worker::maintain(machine, client) => Err(refused),
+        },
     }
 }
 
@@ -312,12 +328,12 @@ fn name_port_owner(error: anyhow::Error, host: &str) -> anyhow::Error {
 
 /// Runs the agent. Returns only if it cannot work on this host.
 ///
-/// If somebody removes the worker, or moves it to another machine, the node continues without the agent.
+/// If somebody removes the worker, or moves it to another machine, the rest continues without the agent.
 async fn agent_failure(agent: impl Future<Output = Result<(), AgentError>>) -> anyhow::Error {
     match agent.await {
         Ok(()) => {}
         Err(why @ (AgentError::Removed { .. } | AgentError::Taken { .. })) => {
-            error!("this host is no longer a worker, and only the node continues: {why}");
+            error!("this host is no longer a worker, and its agent has stopped: {why}");
         }
         Err(why @ AgentError::OtherMachine { .. }) => {
             return machine::name_taken(&why);
@@ -369,7 +385,7 @@ async fn follow_members(
 ) -> anyhow::Result<Infallible> {
     loop {
         sleep(MEMBERS_CHECK_EVERY).await;
-        let Ok(members) = client.members().await else { continue };
+        let Ok(members) = client.member_endpoints().await else { continue };
         let config = machine.client_config(written.clone(), &members);
         if config != written && ClientConfig::load(Some(path)).is_ok_and(|found| found == written) {
             store(&config, path);
@@ -411,6 +427,7 @@ fn announce(
             false => "",
         };
         let more = match config.ca.is_some() {
+            _ if machine.is_worker() => "portwarden join-token create, on a machine with a node",
             true => "portwarden join-token create",
             false => "portwarden down; portwarden up --address IP_OF_THIS_MACHINE",
         };

@@ -535,7 +535,7 @@ async fn allocations_on(client: &Client, worker: &str) -> Result<Vec<v1::Allocat
 /// Waits until a worker has no allocations, or until `deadline`. Returns the allocations that are left.
 ///
 /// Follows the changes of the worker, and prints the remaining allocations on stderr when their number changes.
-async fn wait_until_empty(
+pub(super) async fn wait_until_empty(
     client: &Client,
     worker: &str,
     deadline: Instant,

@@ -755,6 +755,12 @@ impl Client {
         Ok(self.members_and_sizing().await?.members)
     }
 
+    /// Returns the members with their roles and endpoints only. One node answers from its own log, so this is cheap.
+    pub async fn member_endpoints(&self) -> Result<Vec<v1::Member>, ClientError> {
+        let request = v1::ListMembersRequest { endpoints_only: true };
+        Ok(self.call(methods::MEMBERS, request).await?.members)
+    }
+
     /// Returns the members, and the number of voters that the cluster maintains automatically.
     pub async fn members_and_sizing(&self) -> Result<v1::ListMembersResponse, ClientError> {
         self.call(methods::MEMBERS, v1::ListMembersRequest::default()).await
@@ -767,6 +773,36 @@ impl Client {
         request: v1::IssueCertificatesRequest,
     ) -> Result<v1::IssueCertificatesResponse, ClientError> {
         self.call(methods::ISSUE_CERTIFICATES, request).await
+    }
+
+    /// Gets new certificates for a machine whose keys the cluster has recorded.
+    pub async fn renew_certificates(
+        &self,
+        request: v1::IssueCertificatesRequest,
+    ) -> Result<v1::IssueCertificatesResponse, ClientError> {
+        self.call(methods::RENEW_CERTIFICATES, request).await
+    }
+
+    /// Returns the recorded certificates and the revoked names, in order of name.
+    pub async fn certificates(&self) -> Result<Vec<v1::Certificate>, ClientError> {
+        let mut all: Vec<v1::Certificate> = Vec::new();
+        loop {
+            let after = all.last().map(|last| last.name.clone()).unwrap_or_default();
+            let page = self
+                .call(methods::LIST_CERTIFICATES, v1::ListCertificatesRequest { after })
+                .await?;
+            if page.certificates.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page.certificates);
+        }
+    }
+
+    /// Revokes all certificates with this name, and removes the member that has them. Returns false if the cluster
+    /// already refused the name.
+    pub async fn revoke_certificates(&self, name: &str) -> Result<bool, ClientError> {
+        let request = v1::RevokeCertificatesRequest { name: name.into() };
+        Ok(self.call(methods::REVOKE_CERTIFICATES, request).await?.revoked)
     }
 
     /// Adds a node as a learner, which receives the log and does not vote. `peer` and `client` are
@@ -821,7 +857,28 @@ impl Client {
         force: bool,
     ) -> Result<Vec<v1::Member>, ClientError> {
         self.while_lagging(async |client| {
-            client.call(methods::MEMBER_REMOVE, v1::RemoveMemberRequest { id, force }).await
+            client
+                .call(
+                    methods::MEMBER_REMOVE,
+                    v1::RemoveMemberRequest { id, force, name: String::new() },
+                )
+                .await
+        })
+        .await
+    }
+
+    /// Removes a machine: its member, its certificates and its worker. While the worker has allocations, the cluster only
+    /// drains it, and refuses the call with `WORKER_IN_USE`.
+    ///
+    /// With `force` the cluster ends the allocations. The client then does not retry the call after a lost response.
+    pub async fn machine_remove(
+        &self,
+        name: &str,
+        force: bool,
+    ) -> Result<Vec<v1::Member>, ClientError> {
+        self.while_lagging(async |client| {
+            let method = if force { methods::FORCE_MACHINE_REMOVE } else { methods::MEMBER_REMOVE };
+            client.call(method, v1::RemoveMemberRequest { id: 0, force, name: name.into() }).await
         })
         .await
     }

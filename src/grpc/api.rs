@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 
-use portwarden_identity::{Principal, Role};
+use portwarden_identity::{CertificateId, Principal, Role};
 use portwarden_net::connections::Caller;
 use portwarden_proto::v1;
 use portwarden_runtime::guard;
@@ -134,13 +134,15 @@ async fn expire_views(api: Weak<Inner>) {
 #[derive(Debug, Clone)]
 pub struct Context {
     pub caller: Caller,
+    /// The certificate that has identified the caller. The leader checks it again.
+    pub certificate: Option<CertificateId>,
     pub deadline: Deadline,
 }
 
 impl Context {
     /// The context of a request of the node itself, or of a caller that the node did not identify.
     pub fn unchecked(deadline: Deadline) -> Context {
-        Context { caller: Caller::Unchecked, deadline }
+        Context { caller: Caller::Unchecked, certificate: None, deadline }
     }
 
     /// Converts an allocation for the caller. Only callers that can change the allocation see its fencing token.

@@ -12,16 +12,19 @@
 //!   the last [`TOKEN_CHECK_TTL`]. For other calls, such as stale reads, no check is necessary: the node has no data
 //!   that is newer than the revocation.
 //!
-//! Concurrent calls share one request to the leader. Streams check their token again every [`STREAM_CHECK_INTERVAL`].
+//! The table also decides whether a certificate is accepted. A refused one is treated like an unknown token. An accepted
+//! one needs no request to the leader, because the leader checks it again when it runs the call.
+//!
+//! Concurrent calls share one request to the leader. Streams check their credential again every [`STREAM_CHECK_INTERVAL`].
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use portwarden_identity::{Principal, Role};
+use portwarden_identity::{CertificateId, Principal, Role};
 use portwarden_net::connections::Caller;
 use portwarden_runtime::guard;
-use portwarden_server::Deadline;
+use portwarden_server::{Deadline, why_refused};
 use portwarden_table::{OWNERS_LEVEL, TokenHash};
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -35,19 +38,21 @@ use super::errors;
 
 /// How long ago the node may have asked the leader about revoked tokens.
 const TOKEN_CHECK_TTL: Duration = Duration::from_millis(500);
-/// How often a stream checks whether its token is still valid.
+/// How often a stream checks whether its token or its certificate is still valid.
 const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The caller of a request, and the access token that it has shown.
+/// The caller of a request, and the access token or the certificate that has identified it.
 #[derive(Debug, Clone)]
 pub(super) struct Identity {
     pub caller: Caller,
     token: Option<TokenHash>,
+    pub certificate: Option<CertificateId>,
 }
 
 impl Identity {
     /// The identity of all callers of a listener without TLS.
-    pub const UNCHECKED: Identity = Identity { caller: Caller::Unchecked, token: None };
+    pub const UNCHECKED: Identity =
+        Identity { caller: Caller::Unchecked, token: None, certificate: None };
 }
 
 /// Returns the SHA-256 of the access token in a request, if it has one.
@@ -64,6 +69,7 @@ impl Api {
         &self,
         shown: &Caller,
         user: Option<&Arc<Principal>>,
+        certificate: Option<&CertificateId>,
         headers: &HeaderMap,
         deadline: Deadline,
     ) -> Result<Identity, Status> {
@@ -71,7 +77,7 @@ impl Api {
             (Caller::Unchecked, _) => Ok(Identity::UNCHECKED),
             (_, Some(token)) => {
                 let caller = Caller::Known(self.find_token(&token, deadline).await?);
-                Ok(Identity { caller, token: Some(token) })
+                Ok(Identity { caller, token: Some(token), certificate: None })
             }
             (Caller::Anonymous, None) if self.is_local() => self.admit_anonymous(deadline).await,
             (Caller::Anonymous, None) => Err(Status::unauthenticated(
@@ -80,7 +86,13 @@ impl Api {
             )),
             (Caller::Known(certified), None) => {
                 let caller = user.map_or_else(|| certified.clone(), |user| self.limit_user(user));
-                Ok(Identity { caller: Caller::Known(caller), token: None })
+                let (caller, certificate) = (Caller::Known(caller), certificate.cloned());
+                let identity = Identity { caller, token: None, certificate };
+                if self.check_valid(&identity).is_err() {
+                    self.confirm_tokens(Instant::now(), deadline).await?;
+                    self.check_valid(&identity)?;
+                }
+                Ok(identity)
             }
         }
     }
@@ -153,16 +165,23 @@ impl Api {
         }
         let recently = Instant::now().checked_sub(TOKEN_CHECK_TTL).unwrap_or_else(Instant::now);
         self.confirm_tokens(recently, deadline).await?;
-        match self.is_valid(identity) {
-            true => Ok(()),
-            false => Err(token_refused()),
-        }
+        self.check_valid(identity)
     }
 
-    /// Returns whether the token still identifies this caller. It can also have been created again with another role.
-    fn is_valid(&self, Identity { caller, token }: &Identity) -> bool {
-        let find = |token: &TokenHash| self.inner.node.token_caller(token);
-        token.as_ref().is_none_or(|token| find(token).as_ref() == caller.principal())
+    /// Checks that the credential still identifies this caller. A token can also have been created again with another role.
+    pub(super) fn check_valid(&self, identity: &Identity) -> Result<(), Status> {
+        let node = &self.inner.node;
+        match (&identity.token, &identity.certificate) {
+            (Some(token), _)
+                if node.token_caller(token).as_ref() != identity.caller.principal() =>
+            {
+                Err(token_refused())
+            }
+            (_, Some(certificate)) if !node.accepts(certificate) => {
+                Err(certificate_refused(certificate))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns once this node has all tokens that the leader had at the time `since`.
@@ -173,7 +192,7 @@ impl Api {
             return Ok(());
         }
         let Ok(_turn) = timeout_at(deadline, check.turn.lock()).await else {
-            return Err(errors::not_ready("the leader did not confirm the access token in time"));
+            return Err(errors::not_ready("the leader did not confirm the credential in time"));
         };
         // Another call may have asked the leader in the meantime.
         if is_confirmed() {
@@ -187,20 +206,27 @@ impl Api {
     }
 
     /// Waits until a stream must end although its client still reads it, and returns the reason: this node stops, or
-    /// the token of the client has expired or was revoked.
+    /// the credential of the client has expired or was revoked.
     pub(super) async fn wait_for_stream_end(self, identity: Identity) -> Status {
-        let token_ended = async {
-            while identity.token.is_none() || self.is_valid(&identity) {
-                sleep(STREAM_CHECK_INTERVAL).await;
+        let refused = async {
+            loop {
+                match self.check_valid(&identity) {
+                    Ok(()) => sleep(STREAM_CHECK_INTERVAL).await,
+                    Err(why) => return why,
+                }
             }
         };
         tokio::select! {
             () = self.stopping() => errors::not_ready("this node is stopping"),
-            () = token_ended => token_refused(),
+            why = refused => why,
         }
     }
 }
 
 fn token_refused() -> Status {
     Status::unauthenticated("the access token is wrong, was revoked or has expired")
+}
+
+pub(super) fn certificate_refused(certificate: &CertificateId) -> Status {
+    Status::unauthenticated(why_refused(certificate))
 }

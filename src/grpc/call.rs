@@ -84,7 +84,8 @@ impl Api {
                 self.check_token(&call.identity, deadline).await?;
             }
             call.wait_for_large_response().await?;
-            let context = Context { caller: caller.clone(), deadline };
+            let certificate = call.identity.certificate.clone();
+            let context = Context { caller: caller.clone(), certificate, deadline };
             self.dispatch(method, message, &*parsed, &context).await
         });
         let result = self.admit(method, urgent, call, run).await;
@@ -104,7 +105,9 @@ impl Api {
         let run = pin!(async {
             authorize(&call.identity.caller, method)?;
             self.check_token(&call.identity, call.deadline).await?;
-            start.await
+            let stream = start.await?;
+            // This node may have caught up with the leader only now.
+            self.check_valid(&call.identity).map(|()| stream)
         });
         self.admit(method, false, call, run).await
     }

@@ -6,13 +6,10 @@ use std::future::ready;
 
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
-use portwarden_identity::Role;
-use portwarden_net::tls::{MachineCertificates, MachineRequest, unique_name};
 use portwarden_proto::{methods, v1};
-use portwarden_server::leader::membership::{MEMBERS_MAX, MemberChange, NotChanged};
-use portwarden_server::{CertifyError, Deadline, MemberReport, StatusReport};
-use portwarden_table::{Invalid, Millis, Sizing, TokenHash};
-use sha2::{Digest as _, Sha256};
+use portwarden_server::leader::membership::{MemberChange, NotChanged};
+use portwarden_server::{Deadline, MemberReport, StatusReport};
+use portwarden_table::{Invalid, Millis, Sizing, WorkerName};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::address::check_host_port;
@@ -35,6 +32,7 @@ fn member(report: MemberReport) -> v1::Member {
         lag,
         version,
         pending: report.pending,
+        name: report.name,
         spare: report.spare,
         replaced_in_ms: report.replaced_in.map(|Millis(ms)| ms),
     }
@@ -166,12 +164,51 @@ member_change!(AddMember, v1::AddMemberRequest, methods::MEMBER_ADD, |request| {
 member_change!(PromoteMember, v1::MemberRequest, methods::MEMBER_PROMOTE, |request| {
     Ok(MemberChange::Promote { id: request.id })
 });
-member_change!(RemoveMember, v1::RemoveMemberRequest, methods::MEMBER_REMOVE, |request| {
-    Ok(MemberChange::Remove { id: request.id, force: request.force })
-});
 member_change!(TransferLeader, v1::MemberRequest, methods::TRANSFER_LEADER, |request| {
     Ok(MemberChange::Transfer { id: request.id })
 });
+
+pub(super) struct RemoveMember;
+
+pub(super) enum Removed {
+    Member(u64),
+    Machine(WorkerName),
+}
+
+impl Method for RemoveMember {
+    type Request = v1::RemoveMemberRequest;
+    type Response = v1::ListMembersResponse;
+    /// The second part is `force`.
+    type Parsed = (Removed, bool);
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::MEMBER_REMOVE;
+
+    fn parse(
+        v1::RemoveMemberRequest { id, force, name }: &Self::Request,
+    ) -> Result<Self::Parsed, tonic::Status> {
+        let removed = match (*id, name.as_str()) {
+            (0, "") => Err(Invalid::new("id", 0, "1 or more")),
+            (id, "") => Ok(Removed::Member(id)),
+            (0, name) => WorkerName::parse(name).map(Removed::Machine),
+            (id, _) => Err(Invalid::new("id", id, "0 if the request has a name")),
+        };
+        Ok((removed.map_err(errors::invalid)?, *force))
+    }
+
+    async fn run(
+        api: &Api,
+        (removed, force): &Self::Parsed,
+        context: &Context,
+    ) -> Result<Encoded<v1::ListMembersResponse>, Failure> {
+        let (node, caller, deadline) =
+            (&api.inner.node, context.caller.principal(), context.deadline);
+        let done = match removed {
+            Removed::Member(id) => node.remove_member(*id, *force, caller, deadline).await,
+            Removed::Machine(name) => node.remove_machine(name, *force, caller, deadline).await,
+        };
+        done.map_err(not_changed)?;
+        Ok(members(node.status(deadline).await))
+    }
+}
 
 pub(super) struct SetFeatureLevel;
 
@@ -222,80 +259,20 @@ impl Method for SetSizing {
     }
 }
 
-/// Signs the certificates of a machine that joins. The leader does this, because it is a voter and has all join tokens.
-pub(super) struct IssueCertificates;
-
-/// A machine with a join token.
-pub(super) struct JoiningMachine {
-    token: TokenHash,
-    name: String,
-    request: MachineRequest,
-}
-
-impl Method for IssueCertificates {
-    type Request = v1::IssueCertificatesRequest;
-    type Response = v1::IssueCertificatesResponse;
-    /// `None`: the caller only needs the certificate of the CA.
-    type Parsed = Option<JoiningMachine>;
-    const METHOD: methods::Method<Self::Request, Self::Response> = methods::ISSUE_CERTIFICATES;
-
-    fn parse(request: &v1::IssueCertificatesRequest) -> Result<Self::Parsed, tonic::Status> {
-        if *request == v1::IssueCertificatesRequest::default() {
-            return Ok(None);
-        }
-        let v1::IssueCertificatesRequest { join_token, name, host, node_request, admin_request } =
-            request.clone();
-        let request = MachineRequest { node: node_request, admin: admin_request, host };
-        Ok(Some(JoiningMachine { token: Sha256::digest(join_token).into(), name, request }))
-    }
-
-    async fn run(
-        api: &Api,
-        machine: &Self::Parsed,
-        context: &Context,
-    ) -> Result<Encoded<v1::IssueCertificatesResponse>, Failure> {
-        let node = &api.inner.node;
-        node.read(context.deadline).await.map_err(Failure::Call)?;
-        let machine = match machine {
-            None => None,
-            Some(JoiningMachine { token, name, request }) => {
-                let caller = node.token_caller(token);
-                if caller.is_none_or(|caller| caller.role != Role::Join) {
-                    let why = "the certificates of a machine need a valid join token";
-                    return Err(Failure::Status(tonic::Status::permission_denied(why)));
-                }
-                if node.membership().members.len() >= MEMBERS_MAX {
-                    return Err(Failure::Status(errors::membership(&NotChanged::TooMany)));
-                }
-                Some((unique_name(name), request.clone()))
-            }
-        };
-        let signed = node.certify(machine).await;
-        let MachineCertificates { ca, node, admin } = signed.map_err(|error| {
-            let why = error.to_string();
-            Failure::Status(match error {
-                CertifyError::NoKey(_) => errors::not_ready(&why),
-                CertifyError::Refused(_) => tonic::Status::invalid_argument(why),
-                CertifyError::NoCa | CertifyError::Unusable(_) => {
-                    tonic::Status::failed_precondition(why)
-                }
-            })
-        })?;
-        Ok(Encoded::new(&v1::IssueCertificatesResponse { ca, node, admin }))
-    }
-}
-
 fn address(field: &str, text: &str) -> Result<String, tonic::Status> {
     check_host_port(field, text).map_err(errors::invalid)?;
     Ok(text.into())
 }
 
 async fn change(api: &Api, requested: MemberChange, deadline: Deadline) -> Result<(), Failure> {
-    match api.inner.node.change_members(requested, deadline).await {
-        Ok(()) => Ok(()),
-        Err(NotChanged::Call(error)) => Err(Failure::Call(error)),
-        Err(NotChanged::Refused(why)) => Err(Failure::Status(errors::refusal(*why))),
-        Err(why) => Err(Failure::Status(errors::membership(&why))),
+    api.inner.node.change_members(requested, deadline).await.map_err(not_changed)
+}
+
+pub(super) fn not_changed(why: NotChanged) -> Failure {
+    match why {
+        NotChanged::Call(error) => Failure::Call(error),
+        NotChanged::Refused(why) => Failure::Status(errors::refusal(*why)),
+        why => Failure::Status(errors::membership(&why)),
     }
 }
 

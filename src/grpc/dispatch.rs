@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::api::{Api, Context};
+use super::authentication::certificate_refused;
 use super::errors;
 use super::method::{Failure, ParsedCall};
 
@@ -78,6 +79,22 @@ impl Api {
         }
     }
 
+    /// Runs a request that has reached the presumed leader. The node that has identified the caller may not have received
+    /// the revocation of its certificate yet.
+    pub(super) async fn run_as_leader(
+        &self,
+        call: &dyn ParsedCall,
+        context: &Context,
+    ) -> Result<Bytes, Failure> {
+        if let Some(certificate) = &context.certificate {
+            let accepted = self.inner.node.confirm_certificate(certificate, context.deadline).await;
+            if !accepted.map_err(Failure::Call)? {
+                return Err(Failure::Status(certificate_refused(certificate)));
+            }
+        }
+        call.run(self, context).await
+    }
+
     /// Makes one attempt at the presumed leader.
     async fn attempt(
         &self,
@@ -88,10 +105,12 @@ impl Api {
     ) -> Attempt {
         let node = &self.inner.node;
         match node.route(context.deadline).await {
-            Ok(None) => Attempt::local(method, node.id(), call.run(self, context).await),
+            Ok(None) => Attempt::local(method, node.id(), self.run_as_leader(call, context).await),
             Ok(Some(peer)) => {
                 let (caller, deadline) = (context.caller.principal(), context.deadline);
-                let sent = node.forward(peer, method.path, request.clone(), caller, deadline);
+                let certificate = context.certificate.as_ref();
+                let sent =
+                    node.forward(peer, method.path, request.clone(), caller, certificate, deadline);
                 // The box keeps a whole gRPC client out of the future of the calls that run here.
                 Attempt::forwarded(method, peer, Box::pin(sent).await)
             }

@@ -116,6 +116,11 @@ pub fn refusal(refusal: Refusal) -> Status {
             let details = ErrorDetails::with_resource_info("token", &**name, "", text.as_str());
             Status::with_error_details(Code::AlreadyExists, text, details)
         }
+        Refusal::MachineTaken(name) => {
+            let details =
+                ErrorDetails::with_resource_info("machine", name.as_str(), "", text.as_str());
+            Status::with_error_details(Code::AlreadyExists, text, details)
+        }
         Refusal::Bootstrapped => precondition(Precondition::Bootstrapped, "cluster"),
         Refusal::NeedsFeatureLevel { .. } => precondition(Precondition::FeatureLevel, "cluster"),
         Refusal::LeaseFull { lease, limit } => {
@@ -353,8 +358,10 @@ pub fn page_expired() -> Status {
 /// Converts the refusal of a membership change into a status.
 pub fn membership(why: &NotChanged) -> Status {
     let text = why.to_string();
-    if let NotChanged::NoMember(id) = why {
-        return not_found("member", &id.to_string(), &text);
+    match why {
+        NotChanged::NoMember(id) => return not_found("member", &id.to_string(), &text),
+        NotChanged::NoMachine(name) => return not_found("machine", name.as_str(), &text),
+        _ => {}
     }
     let mut details = ErrorDetails::with_precondition_failure_violation(
         Precondition::Membership,

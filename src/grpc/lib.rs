@@ -29,6 +29,7 @@ mod authentication;
 mod batch;
 mod bodies;
 mod call;
+mod certificates;
 mod cluster;
 mod convert;
 mod deadline;

@@ -244,7 +244,7 @@ pub(super) struct Accepted {
 pub(super) async fn propose(
     api: &Api,
     command: Command,
-    Context { caller, deadline }: &Context,
+    Context { caller, deadline, .. }: &Context,
 ) -> Result<Accepted, Failure> {
     let node = &api.inner.node;
     let answers = node.propose_all(vec![command], caller.principal(), *deadline).await;

@@ -76,7 +76,8 @@ impl Services {
         let arrived = Instant::now();
         let deadline = arrived + timeout_of(headers);
 
-        let identity = self.api.identify(shown, user, headers, deadline).await;
+        let certificate = connection.and_then(|connection| connection.certificate.as_ref());
+        let identity = self.api.identify(shown, user, certificate, headers, deadline).await;
         let identity = identity.inspect_err(|status| {
             self.api.inner.denials.record(path, &Caller::Anonymous, address, status);
         })?;

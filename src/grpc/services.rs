@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use portwarden_identity::Principal;
+use portwarden_identity::{CertificateId, Principal};
 use portwarden_net::connections::Caller;
 use portwarden_server::{Deadline, LocalCalls};
 use prost::bytes::Bytes;
@@ -17,7 +17,7 @@ use super::api::{Api, Context};
 use super::method::{Failure, Handler, LargeRead, ReadMethod, WriteMethod};
 use super::revision::NEWEST_REVISION;
 use super::telemetry::span;
-use super::{allocator, batch, cluster, leases, tokens, workers};
+use super::{allocator, batch, certificates, cluster, leases, tokens, workers};
 
 /// The services for clients. The peer protocol has its own listener.
 pub(super) const SERVICES: [&str; 5] = [
@@ -63,7 +63,10 @@ const HANDLERS: &[Handler] = &[
     Handler::of::<cluster::TransferLeader>(),
     Handler::of::<cluster::SetFeatureLevel>(),
     Handler::of::<cluster::SetSizing>(),
-    Handler::of::<cluster::IssueCertificates>(),
+    Handler::of::<certificates::Issue>(),
+    Handler::of::<certificates::Renew>(),
+    Handler::of::<certificates::Revoke>(),
+    Handler::of::<ReadMethod<certificates::List>>(),
     Handler::of::<WriteMethod<tokens::Create>>(),
     Handler::of::<WriteMethod<tokens::Bootstrap>>(),
     Handler::of::<WriteMethod<tokens::Revoke>>(),
@@ -84,6 +87,7 @@ impl LocalCalls for Api {
         request: Bytes,
         request_id: &str,
         caller: Option<Arc<Principal>>,
+        certificate: Option<CertificateId>,
         deadline: Deadline,
     ) -> Result<Bytes, Status> {
         let handler = handler(path)
@@ -92,8 +96,8 @@ impl LocalCalls for Api {
         let caller = caller.map_or(Caller::Unchecked, Caller::Known);
         let span = span(path, request_id, &caller, true);
         let call = self.parse(handler, request, deadline).await?;
-        let context = Context { caller, deadline };
-        let run = call.run(self, &context).instrument(span);
+        let context = Context { caller, certificate, deadline };
+        let run = self.run_as_leader(&*call, &context).instrument(span);
         run.await.map_err(Failure::into_status)
     }
 }

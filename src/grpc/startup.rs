@@ -391,7 +391,9 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
     let render = move |ConnectInfo(connection): ConnectInfo<connections::ConnectInfo>,
                        headers: HeaderMap| {
         let user = token_of(&headers).and_then(|token| known.token_caller(&token));
-        let caller = user.map_or_else(|| connection.caller.clone(), Caller::Known);
+        let is_revoked = connection.certificate.as_ref().is_some_and(|shown| !known.accepts(shown));
+        let shown = if is_revoked { Caller::Anonymous } else { connection.caller.clone() };
+        let caller = user.map_or(shown, Caller::Known);
         let response = match caller.is_allowed(Role::Reader) {
             true => {
                 connection.set_proven(&caller);

@@ -114,6 +114,7 @@ impl TestNode {
             lifecycle: Lifecycle::default(),
             backups: None,
             initial_sizing: None,
+            machine: None,
         };
         // The directory must outlive this handle, because a test may keep only the address of the node.
         tokio::spawn(async move {

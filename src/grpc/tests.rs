@@ -677,15 +677,15 @@ async fn forwarded_call_is_not_forwarded_again() {
     let deadline = Instant::now() + TIMEOUT;
     let path = methods::GET.info.path;
     let request = Bytes::from(get("a").encode_to_vec());
-    let answer = api.call(path, request.clone(), "id", None, deadline).await.unwrap();
+    let answer = api.call(path, request.clone(), "id", None, None, deadline).await.unwrap();
     let response = v1::GetResponse::decode(answer).unwrap();
     assert_eq!(response.allocation.unwrap().name, "a");
 
     let follower = TestNode::without_leader().await.api;
-    let status = follower.call(path, request, "id", None, deadline).await.unwrap_err();
+    let status = follower.call(path, request, "id", None, None, deadline).await.unwrap_err();
     assert!(errors::is_not_leader(&status));
     let invalid = Bytes::from_static(b"\xff");
-    let status = api.call(path, invalid, "id", None, deadline).await.unwrap_err();
+    let status = api.call(path, invalid, "id", None, None, deadline).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
 }
 
@@ -696,7 +696,7 @@ async fn each_unary_method_has_a_handler() {
     let deadline = Instant::now() + Duration::from_secs(10);
     let streams = [methods::WATCH.info, methods::SNAPSHOT.info];
     for method in methods::ALL {
-        let error = api.call(method.path, Bytes::new(), "id", None, deadline).await.err();
+        let error = api.call(method.path, Bytes::new(), "id", None, None, deadline).await.err();
         let has_handler = error.is_none_or(|status| status.code() != Code::Unimplemented);
         assert_eq!(has_handler, !streams.contains(method), "{}", method.path);
     }
@@ -1038,5 +1038,5 @@ async fn only_refused_urgent_calls_postpone_the_expiry_of_leases() {
 async fn newest_revision_is_no_method_for_clients() {
     let path = methods::NEWEST_REVISION.info.path;
     assert!(services::handler(path).is_none());
-    api().await.call(path, Bytes::new(), "id", None, Instant::now() + TIMEOUT).await.unwrap();
+    api().await.call(path, Bytes::new(), "id", None, None, Instant::now() + TIMEOUT).await.unwrap();
 }

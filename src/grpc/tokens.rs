@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use portwarden_identity::{Principal, Role, Scope};
 use portwarden_proto::{methods, v1};
-use portwarden_table::{AccessToken, Command, Invalid, Millis, Outcome, State, TokenHash};
+use portwarden_table::{
+    AccessToken, Command, Invalid, JOIN_TOKENS, Millis, Outcome, State, TokenHash,
+};
 use tonic::Status;
 
 use super::api::{Api, Context};
@@ -33,17 +35,33 @@ fn hash(bytes: &[u8]) -> Result<TokenHash, Status> {
     })
 }
 
+/// Returns the role that the table stores for a token. The name tells a join token from a reader there.
+fn stored_role(token: &v1::AccessToken) -> Result<Role, (&'static str, String, &'static str)> {
+    let name = || token.name.clone();
+    match (Role::from_name(&token.role), token.name.starts_with(JOIN_TOKENS)) {
+        (Some(Role::Join), false) => Err(("name", name(), "a name that begins with join:")),
+        (Some(Role::Join), true) if token.expires_at_ms == 0 => {
+            Err(("expires_at_ms", "0".into(), "set for a join token"))
+        }
+        (Some(Role::Join), true) => Ok(Role::Reader),
+        (_, true) => Err((
+            "name",
+            name(),
+            "a name that does not begin with join:, which is reserved for `portwarden join-token create`",
+        )),
+        (Some(role), false) if role.is_for_clients() => Ok(role),
+        _ => Err(("role", token.role.clone(), "reader, scheduler, agent, operator or admin")),
+    }
+}
+
 fn command(token: &v1::AccessToken, hash: TokenHash, bootstrap: bool) -> Result<Command, Status> {
     let invalid = |(field, value, limit): (&str, String, String)| {
         // The scope has other names in the message.
         let field = if field == "names" { "name_prefix" } else { field };
         errors::invalid(Invalid::new(field, value, limit).within("token"))
     };
-    let role = Role::from_name(&token.role).filter(|role| role.is_for_clients());
-    let role = role.ok_or_else(|| {
-        let limit = "reader, scheduler, agent, operator or admin";
-        invalid(("role", token.role.clone(), limit.into()))
-    })?;
+    let role = stored_role(token)
+        .map_err(|(field, value, limit)| invalid((field, value, limit.into())))?;
     let (names, worker) = (token.name_prefix.as_str().into(), token.worker.as_str().into());
     let principal = Principal::new(&token.name, role, Scope { names, worker });
     let principal = principal.and_then(Principal::for_credential).map_err(invalid)?;

@@ -118,6 +118,16 @@ pub(super) fn watch_event(
             let kind = if *revoked { "token_revoked" } else { "token_created" };
             v1::WatchEvent { reason: name.to_string(), ..shown(kind) }
         }
+        Event::CertificatesRecorded(record) => {
+            let v1::Certificate { name, role, host, .. } = super::certificates::message(record);
+            v1::WatchEvent {
+                reason: format!("{name}, a {role} at {host}"),
+                ..shown("certificates_recorded")
+            }
+        }
+        Event::CertificatesRevoked(name) => {
+            v1::WatchEvent { reason: name.to_string(), ..shown("certificates_revoked") }
+        }
         Event::FeatureLevel(level) => {
             v1::WatchEvent { reason: format!("level {level}"), ..shown("feature_level") }
         }

@@ -37,7 +37,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::{self, Stream};
 use metrics::{counter, gauge};
-use portwarden_identity::{Principal, Role};
+use portwarden_identity::{CertificateId, Principal, Role};
 use portwarden_runtime::guard;
 use portwarden_transport::coalesce::Coalesced;
 use rustix::net::sockopt::set_tcp_user_timeout;
@@ -51,7 +51,7 @@ use tracing::{debug, warn};
 use super::budget::{ConnectionBudget, NodeBudget};
 use super::handshakes::{Accepted, HANDSHAKES_MAX, Handshakes, source_of};
 use super::pool::{Pool, Slot};
-use super::tls::{ServerTls, Socket};
+use super::tls::{ServerTls, Socket, id_of};
 
 /// Maximum number of open client connections. If the process can open fewer than twice as many files, the limit is
 /// half of those.
@@ -372,6 +372,8 @@ pub struct ConnectInfo {
     pub tcp: TcpConnectInfo,
     /// The identity in the certificate of the client.
     pub caller: Caller,
+    /// The certificate of the client. The cluster can revoke it while the connection is open.
+    pub certificate: Option<CertificateId>,
     /// The Unix user for whom the client [relays](super::relay) this connection. The requests have its identity.
     pub user: Option<Arc<Principal>>,
     pub has_tls: bool,
@@ -430,8 +432,17 @@ impl Connection {
         let until = Instant::now() + limit;
         let (tcp, has_agreed_on_http2) =
             (socket.tcp().connect_info(), socket.has_agreed_on_http2());
+        let certificate = socket.peer_certificate().and_then(id_of);
         let (has_tls, open) = (matches!(socket, Socket::Tls(_)), Arc::new(open));
-        let info = ConnectInfo { tcp, caller, user: None, has_tls, has_agreed_on_http2, open };
+        let info = ConnectInfo {
+            tcp,
+            caller,
+            certificate,
+            user: None,
+            has_tls,
+            has_agreed_on_http2,
+            open,
+        };
         Connection {
             socket: Coalesced::new(socket),
             info,

@@ -1,6 +1,6 @@
 //! Converts between the identities of `portwarden_identity` and their messages.
 
-use portwarden_identity::{Identity, Principal, Role, Scope};
+use portwarden_identity::{CertificateId, Identity, Principal, Role, Scope};
 
 use crate::{peer, v1};
 
@@ -25,6 +25,20 @@ impl TryFrom<&peer::Principal> for Principal {
         let (names, worker) = (message.names.as_str().into(), message.worker.as_str().into());
         Principal::new(&message.name, role, Scope { names, worker })
             .map_err(|(field, value, limit)| format!("{field}: {value:?} must be {limit}"))
+    }
+}
+
+impl From<&CertificateId> for peer::Certificate {
+    fn from(CertificateId { name, fingerprint }: &CertificateId) -> Self {
+        peer::Certificate { name: name.to_string(), fingerprint: fingerprint.to_vec().into() }
+    }
+}
+
+/// A malformed fingerprint becomes one that no certificate has.
+impl From<&peer::Certificate> for CertificateId {
+    fn from(peer::Certificate { name, fingerprint }: &peer::Certificate) -> Self {
+        let fingerprint = fingerprint[..].try_into().unwrap_or_default();
+        CertificateId { name: name.as_str().into(), fingerprint }
     }
 }
 

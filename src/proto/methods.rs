@@ -148,9 +148,15 @@ methods! {
         SetFeatureLevelRequest => SetFeatureLevelResponse;
     SET_SIZING: Idempotent, Normal, Admin, "Cluster/SetSizing", SetSizingRequest => Sizing;
     SNAPSHOT: Read, Normal, Admin, "Cluster/Snapshot", SnapshotRequest => SnapshotChunk;
-    // The cluster stores no certificates, so a retry has no second effect.
-    ISSUE_CERTIFICATES: Read, Normal, Join, "Cluster/IssueCertificates",
+    ISSUE_CERTIFICATES: Idempotent, Normal, Join, "Cluster/IssueCertificates",
         IssueCertificatesRequest => IssueCertificatesResponse;
+    // The record of a machine does not change when its certificates are renewed.
+    RENEW_CERTIFICATES: Read, Normal, Agent, "Cluster/RenewCertificates",
+        IssueCertificatesRequest => IssueCertificatesResponse;
+    LIST_CERTIFICATES: Read, Normal, Admin, "Cluster/ListCertificates",
+        ListCertificatesRequest => ListCertificatesResponse;
+    REVOKE_CERTIFICATES: Idempotent, Urgent, Admin, "Cluster/RevokeCertificates",
+        RevokeCertificatesRequest => RevokeCertificatesResponse;
 
     TOKEN_CREATE: Idempotent, Normal, Admin, "Tokens/Create", CreateTokenRequest => CreateTokenResponse;
     TOKEN_BOOTSTRAP: Idempotent, Normal, Bootstrap, "Tokens/Bootstrap",
@@ -181,6 +187,10 @@ pub const FORCE_RELEASE: Method<ReleaseRequest, ReleaseResponse> = RELEASE.varia
 /// allocations.
 pub const FORCE_WORKER_REMOVE: Method<RemoveRequest, RemoveResponse> =
     WORKER_REMOVE.variant(Effect::Once);
+
+/// [`MEMBER_REMOVE`] with a name and `force`, which also removes a worker.
+pub const FORCE_MACHINE_REMOVE: Method<RemoveMemberRequest, ListMembersResponse> =
+    MEMBER_REMOVE.variant(Effect::Once);
 
 impl Command {
     /// Returns the unary method for this command of a batch.

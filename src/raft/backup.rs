@@ -142,6 +142,7 @@ pub async fn restore_into(
             incarnation: incarnation.into(),
             // The snapshot has the feature level.
             begins_at_level: 0,
+            fingerprint: None,
             certificate: String::new(),
         };
         (*member, record)

@@ -27,7 +27,7 @@
 //! secrets, but only the node itself has the key of its certificate. A member is not bound yet if an operator has
 //! just added it, or if the cluster has just begun to use TLS. Its calls are then accepted if its address shows the
 //! same certificate as the caller. A certificate that belongs to no member only permits joining, and a probe without
-//! effect.
+//! effect. In a cluster that records its certificates, the membership also has the key of each member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -36,6 +36,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::type_config::alias::WatchReceiverOf;
+use portwarden_identity::{CertificateId, KeyFingerprint};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer::{self as proto, Header};
 use portwarden_runtime::guard;
@@ -234,7 +235,7 @@ pub(super) struct Identities {
     /// The nodes through which this node enters a cluster, see [`Identities::enter_through`].
     entry: Arc<OnceLock<BTreeMap<NodeId, String>>>,
     /// The certificates of voters that this node's log does not have as voters yet. Another voter has confirmed them.
-    confirmed: Arc<Mutex<BTreeMap<NodeId, String>>>,
+    confirmed: Arc<Mutex<BTreeMap<NodeId, CertificateId>>>,
 }
 
 /// The verified process of each member: the one that responded at the member's address.
@@ -271,9 +272,9 @@ struct ProbeTurns {
 }
 
 impl Identities {
-    /// Whether this node has applied its own removal from the cluster.
-    pub fn was_removed(&self) -> bool {
-        self.roster.get().is_some_and(|roster| roster.was_removed(self.local.node_id))
+    /// Whether this node has applied the removal of a member.
+    pub fn was_removed(&self, id: NodeId) -> bool {
+        self.roster.get().is_some_and(|roster| roster.was_removed(id))
     }
 
     pub fn new(local: LocalIdentity, cluster: ClusterCell) -> Self {
@@ -439,10 +440,37 @@ impl Identities {
         *self.roster.get()?.metrics.borrow_watched().membership_config.log_id()
     }
 
-    /// The name in the certificate of a voter. Empty if the node is no voter, or if no certificate is bound to it yet.
-    pub fn voter_certificate(&self, id: NodeId) -> String {
+    /// The name in the certificate of a voter, and its fingerprint. The name is empty if the node is no voter, or if no
+    /// certificate is bound to it yet.
+    pub fn voter_certificate(&self, id: NodeId) -> (String, Option<KeyFingerprint>) {
         let member = self.member(id).filter(|_| self.is_voter(id));
-        member.map(|member| member.certificate).unwrap_or_default()
+        member.map(|member| (member.certificate, member.fingerprint)).unwrap_or_default()
+    }
+
+    /// Whether a member can have this certificate. That is certain once the membership has the fingerprints of all.
+    pub fn may_be_member(&self, certificate: &CertificateId) -> bool {
+        let may_have =
+            |member: &Member| member.fingerprint.is_none_or(|held| held == certificate.fingerprint);
+        let has_holder = |members: &Membership| members.nodes().any(|(_, member)| may_have(member));
+        self.roster.get().is_none_or(|roster| roster.with_members(has_holder))
+    }
+
+    /// Refuses a certificate that has the name of a member and another key. The holder of the key of the CA can sign one.
+    pub fn check_key(
+        &self,
+        CertificateId { name, fingerprint }: &CertificateId,
+    ) -> Result<(), Refusal> {
+        let has_other_key = |member: &Member| {
+            member.fingerprint.is_some_and(|held| held != *fingerprint)
+                && member.certificate == **name
+        };
+        let is_forged =
+            |members: &Membership| members.nodes().any(|(_, member)| has_other_key(member));
+        if self.roster.get().is_some_and(|roster| roster.with_members(is_forged)) {
+            let why = format!("the cluster has recorded another key for the certificate {name}");
+            return refuse(RefusalKind::SenderCertificate, why);
+        }
+        Ok(())
     }
 
     /// The ids and peer addresses of the nodes that can confirm that a node is a voter.
@@ -457,12 +485,12 @@ impl Identities {
     }
 
     /// Whether another voter has confirmed that the node is a voter with this certificate.
-    pub fn is_confirmed_voter(&self, id: NodeId, certificate: &str) -> bool {
+    pub fn is_confirmed_voter(&self, id: NodeId, certificate: &CertificateId) -> bool {
         guard(&self.confirmed).get(&id).is_some_and(|held| held == certificate)
     }
 
-    pub fn set_confirmed_voter(&self, id: NodeId, certificate: &str) {
-        guard(&self.confirmed).insert(id, certificate.into());
+    pub fn set_confirmed_voter(&self, id: NodeId, certificate: &CertificateId) {
+        guard(&self.confirmed).insert(id, certificate.clone());
     }
 
     /// The peer address at which a node must run that calls with this id. `None` if this node does not know one.
@@ -561,7 +589,7 @@ impl Identities {
             );
             return refuse(RefusalKind::ReceiverIncarnation, why);
         }
-        if self.roster.get().is_some_and(|roster| roster.was_removed(*from)) {
+        if self.was_removed(*from) {
             let why = format!(
                 "node {from} was removed from the cluster{}, and its id is never used again: a node \
                  that is to join needs an empty data directory and a new id",

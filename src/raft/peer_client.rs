@@ -40,7 +40,7 @@ use openraft::raft::{
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{OptionalSend, RPCTypes};
 use portwarden_identity::Role;
-use portwarden_net::tls::NodeTls;
+use portwarden_net::tls::{NodeTls, id_of};
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::append_response::Result as AppendResult;
 use portwarden_proto::peer::peer_client::PeerClient as Rpc;
@@ -205,6 +205,19 @@ impl PeerNetwork {
         }
     }
 
+    /// Raft connects only to the keys of members. Otherwise a former voter with the key of the CA could take the address of
+    /// a member, and acknowledge entries in its name. The other lanes must also reach nodes that are no members yet.
+    fn dial_for(&self, lane: Lane) -> Dial {
+        let Some(tls) = self.dial.tls.clone().filter(|_| lane == Lane::Raft) else {
+            return self.dial.clone();
+        };
+        let identities = self.identities.clone();
+        let client = tls.client.only_to(move |shown| {
+            id_of(shown).is_some_and(|shown| identities.may_be_member(&shown))
+        });
+        Dial::tcp(Some(NodeTls { client, ..tls }))
+    }
+
     /// Records that a member did not accept entries. Logs each reason once, because Raft retries several times a
     /// second. A member that starts accepts none for a moment, so this is logged only after [`FAILURE_REPORT_DELAY`].
     fn append_failed(&self, member: NodeId, why: &Rejected) {
@@ -346,7 +359,7 @@ impl PeerNetwork {
 
     /// Checks whether this node has applied its own removal from the cluster.
     pub fn check_removed(&self) {
-        if self.identities.was_removed() {
+        if self.identities.was_removed(self.identities.local.node_id) {
             self.note_removed();
         }
     }
@@ -621,7 +634,7 @@ impl PeerNetwork {
         let mut channels = guard(&self.channels);
         let channel = match channels.entry((lane, peer_addr.into())) {
             Entry::Occupied(held) => held.get().clone(),
-            Entry::Vacant(place) => place.insert(connect(peer_addr, &self.dial)?).clone(),
+            Entry::Vacant(place) => place.insert(connect(peer_addr, &self.dial_for(lane))?).clone(),
         };
         Ok(Rpc::new(channel)
             .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)

@@ -13,7 +13,7 @@
 //! |---|---|
 //! | a voter | call all methods, in its own name |
 //! | a learner | probe, forward reads, and in a cluster of `portwarden up` renew the certificates of its machine |
-//! | a node that is no member | join as a learner, and send a probe without effect |
+//! | a node that is no member | join as a learner, unless its certificate is revoked, and send a probe without effect |
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -31,7 +31,7 @@ use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError,
     TransferLeaderRequest, VoteRequest,
 };
-use portwarden_identity::Role;
+use portwarden_identity::{CertificateId, Role};
 use portwarden_net::connections::{Caller, ConnectInfo};
 use portwarden_proto::methods::{self, ISSUE_CERTIFICATES, NEWEST_REVISION};
 use portwarden_proto::peer as proto;
@@ -69,6 +69,8 @@ use super::types::{LogId, NodeId, Snapshot, TypeConfig, Vote};
 const SESSION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of the log messages about the progress of a snapshot.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// How often an open stream of entries checks whether its sender was removed.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of streams for which one caller has not sent the whole first message yet.
 const FIRST_MESSAGES_MAX: usize = 8;
 /// Maximum number of concurrent calls with the same certificate, if it belongs to no member.
@@ -105,11 +107,11 @@ pub trait PeerHooks: Send + Sync + 'static {
     /// Returns the state of this node.
     async fn probe(&self, request: proto::ProbeRequest) -> proto::ProbeResponse;
 
-    /// Adds the calling node to the cluster. `certificate` is the name in its certificate, and empty without TLS.
+    /// Adds the calling node to the cluster. It has no certificate if the cluster does not use TLS.
     async fn join(
         &self,
         request: proto::JoinRequest,
-        certificate: &str,
+        certificate: Option<&CertificateId>,
     ) -> Result<proto::JoinResponse, Status>;
 
     /// Signs new certificates for the calling member, whose certificate has this name. The response has the key of the CA
@@ -263,14 +265,29 @@ impl PeerService {
         let raft = self.raft.get().cloned();
         raft.ok_or_else(|| Status::unavailable("this node is not part of a cluster yet"))
     }
+
+    /// Returns the certificate of the caller, unless it is forged. `None` if the listener has no TLS.
+    fn certificate_of<T>(&self, request: &Request<T>) -> Result<Option<CertificateId>, Status> {
+        let connection = request.extensions().get::<ConnectInfo>();
+        let Some(connection) =
+            connection.filter(|connection| connection.caller != Caller::Unchecked)
+        else {
+            return Ok(None);
+        };
+        let missing = || Status::unauthenticated("the caller has no certificate");
+        let certificate = connection.certificate.clone().ok_or_else(missing)?;
+        self.network.identities.check_key(&certificate).map_err(refused)?;
+        Ok(Some(certificate))
+    }
 }
 
-/// Returns the name in the certificate of the caller. `None` if the listener has no TLS.
-fn certificate_of<T>(request: &Request<T>) -> Result<Option<Arc<str>>, Status> {
-    match request.extensions().get::<ConnectInfo>().map(|connection| &connection.caller) {
-        None | Some(Caller::Unchecked) => Ok(None),
-        Some(Caller::Known(caller)) => Ok(Some(caller.name.clone())),
-        Some(Caller::Anonymous) => Err(Status::unauthenticated("the caller has no certificate")),
+/// Returns once this node has applied the removal of a member.
+async fn wait_for_removal(network: PeerNetwork, member: NodeId) {
+    loop {
+        tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
+        if network.identities.was_removed(member) {
+            return;
+        }
     }
 }
 
@@ -278,15 +295,17 @@ fn certificate_of<T>(request: &Request<T>) -> Result<Option<Arc<str>>, Status> {
 /// sender. If not, the call must have no effect yet: [`check_process`] decides.
 fn check_header(
     network: &PeerNetwork,
-    certificate: Option<&str>,
+    certificate: Option<&CertificateId>,
     header: Option<&proto::Header>,
     strict: Strictness,
 ) -> Result<bool, Status> {
     let identities = &network.identities;
     let is_sender = match (certificate, header) {
-        (Some(name), Some(proto::Header { from, from_session, .. })) => identities
-            .is_bound(*from, name)
-            .map(|bound| bound || identities.is_verified(*from, from_session, name)),
+        (Some(CertificateId { name, .. }), Some(proto::Header { from, from_session, .. })) => {
+            identities
+                .is_bound(*from, name)
+                .map(|bound| bound || identities.is_verified(*from, from_session, name))
+        }
         _ => Ok(true),
     };
     if let Err(refusal) = identities.check(header, strict) {
@@ -309,7 +328,7 @@ fn check_header(
 /// a header.
 async fn admit_member(
     network: &PeerNetwork,
-    certificate: Option<&str>,
+    certificate: Option<&CertificateId>,
     header: Option<&proto::Header>,
 ) -> Result<(), Status> {
     check_header(network, certificate, header, Strictness::Member)?;
@@ -325,13 +344,13 @@ async fn admit_member(
 /// Like [`admit_member`], for the calls of candidates and leaders. With TLS, the sender must be a voter.
 async fn admit_voter(
     network: &PeerNetwork,
-    certificate: Option<&str>,
+    certificate: Option<&CertificateId>,
     header: Option<&proto::Header>,
 ) -> Result<(), Status> {
     admit_member(network, certificate, header).await?;
     match (certificate, header) {
-        (Some(name), Some(header)) if !network.identities.is_voter(header.from) => {
-            confirm_voter(network, header.from, name).await
+        (Some(certificate), Some(header)) if !network.identities.is_voter(header.from) => {
+            confirm_voter(network, header.from, certificate).await
         }
         _ => Ok(()),
     }
@@ -345,18 +364,18 @@ async fn admit_voter(
 /// accepted. With TLS, another voter must confirm the sender.
 async fn check_process(
     network: &PeerNetwork,
-    certificate: Option<&str>,
+    certificate: Option<&CertificateId>,
     header: &proto::Header,
 ) -> Result<(), Status> {
     let identities = &network.identities;
     let proto::Header { from, from_session: calling, .. } = header;
-    let name = certificate.unwrap_or_default();
+    let name = certificate.map_or("", |certificate| &certificate.name);
     if identities.is_verified(*from, calling, name) {
         return Ok(());
     }
     let Some(recorded) = identities.address(*from) else {
         return match certificate {
-            Some(name) => confirm_voter(network, *from, name).await,
+            Some(certificate) => confirm_voter(network, *from, certificate).await,
             None => Ok(()),
         };
     };
@@ -443,19 +462,27 @@ async fn does_voter_confirm(
 ///
 /// This is necessary if the log of this node does not have the sender as a voter. A member that was just promoted can
 /// become the leader before this node has received its promotion, and must then be able to send it.
-async fn confirm_voter(network: &PeerNetwork, from: NodeId, name: &str) -> Result<(), Status> {
-    let identities = &network.identities;
-    if identities.is_confirmed_voter(from, name) {
+async fn confirm_voter(
+    network: &PeerNetwork,
+    from: NodeId,
+    certificate: &CertificateId,
+) -> Result<(), Status> {
+    let (identities, CertificateId { name, fingerprint }) = (&network.identities, certificate);
+    if identities.is_confirmed_voter(from, certificate) {
         return Ok(());
     }
     // All callers with this certificate share one turn, whatever ids they forge.
     let turn = identities.wait_for_turn(0, name).await;
-    if identities.is_confirmed_voter(from, name) {
+    if identities.is_confirmed_voter(from, certificate) {
         return Ok(());
     }
-    let is_voter = |answer: &proto::ProbeResponse| answer.voter_certificate == name;
+    let is_voter = |answer: &proto::ProbeResponse| {
+        let recorded = &answer.voter_fingerprint;
+        answer.voter_certificate == **name
+            && (recorded.is_empty() || recorded[..] == fingerprint[..])
+    };
     if !turn.others_probed && does_voter_confirm(network, from, is_voter).await {
-        identities.set_confirmed_voter(from, name);
+        identities.set_confirmed_voter(from, certificate);
         return Ok(());
     }
     Err(unverified(format!(
@@ -479,11 +506,12 @@ fn unverified(why: String) -> Status {
 /// connect to it.
 fn bound_certificate(
     network: &PeerNetwork,
-    certificate: Option<Arc<str>>,
+    certificate: Option<CertificateId>,
     header: Option<&proto::Header>,
 ) -> Result<Arc<str>, Status> {
-    check_header(network, certificate.as_deref(), header, Strictness::Member)?;
-    let name = certificate.ok_or_else(|| Status::unavailable("this cluster does not use TLS"))?;
+    check_header(network, certificate.as_ref(), header, Strictness::Member)?;
+    let name =
+        certificate.ok_or_else(|| Status::unavailable("this cluster does not use TLS"))?.name;
     let from = sender(header);
     match network.identities.is_bound(from, &name).map_err(refused)? {
         true => Ok(name),
@@ -555,6 +583,7 @@ fn for_non_members(answer: proto::ProbeResponse) -> proto::ProbeResponse {
         session: answer.session,
         feature_level_max: answer.feature_level_max,
         voter_certificate: answer.voter_certificate,
+        voter_fingerprint: answer.voter_fingerprint,
         voter_peer: answer.voter_peer,
         voter_peer_at: answer.voter_peer_at,
         formation: answer.formation,
@@ -582,9 +611,9 @@ impl Drop for LeaderStream {
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn vote(&self, request: Request<proto::VoteRequest>) -> Reply<proto::VoteResponse> {
-        let certificate = certificate_of(&request)?;
+        let certificate = self.certificate_of(&request)?;
         let message = request.into_inner();
-        admit_voter(&self.network, certificate.as_deref(), message.header.as_ref()).await?;
+        admit_voter(&self.network, certificate.as_ref(), message.header.as_ref()).await?;
         let raft = self.raft()?;
         let candidate = sender(message.header.as_ref());
         let vote = read_vote(&self.network, candidate, message.vote).map_err(malformed)?;
@@ -625,14 +654,15 @@ impl Peer for PeerService {
         let end = raft_stopped(raft.clone());
         let (network, log) = (self.network.clone(), self.log.clone());
         let first_messages = self.first_messages.clone();
-        let certificate = certificate_of(&request)?;
+        let certificate = self.certificate_of(&request)?;
         let mut messages = request.into_inner();
         let answers = stream::once(async move {
-            let permit = first_messages.acquire(certificate.clone()).await;
+            let permit =
+                first_messages.acquire(certificate.as_ref().map(|shown| shown.name.clone())).await;
             let first = messages.message().await?;
             drop(permit);
             let Some(first) = first else { return Ok(stream::empty().boxed()) };
-            admit_voter(&network, certificate.as_deref(), first.header.as_ref()).await?;
+            admit_voter(&network, certificate.as_ref(), first.header.as_ref()).await?;
             let leader = sender(first.header.as_ref());
             let (reader, gone) = oneshot::channel();
             let ended_normally = Arc::<AtomicBool>::default();
@@ -659,6 +689,8 @@ impl Peer for PeerService {
                 ready(request.ok())
             });
             let requests = requests.take_until(raft_stopped(raft.clone())).take_until(gone);
+            // A former leader could otherwise claim a later term on a stream that it has kept open.
+            let requests = requests.take_until(wait_for_removal(network.clone(), leader));
             let mut incarnation = network.identities.local.incarnation.clone();
             let answers = raft.stream_append(requests).map(move |answer| {
                 let _held = &stream;
@@ -673,13 +705,13 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<proto::SnapshotRequest>>,
     ) -> Reply<proto::SnapshotResponse> {
-        let certificate = certificate_of(&request)?;
+        let certificate = self.certificate_of(&request)?;
         let mut messages = request.into_inner();
         let first = messages.message().await?.and_then(|message| message.part);
         let Some(Part::Head(head)) = first else {
             return Err(malformed("the first message of a snapshot must be its head".into()));
         };
-        admit_voter(&self.network, certificate.as_deref(), head.header.as_ref()).await?;
+        admit_voter(&self.network, certificate.as_ref(), head.header.as_ref()).await?;
         let raft = self.raft()?;
         let leader = sender(head.header.as_ref());
         let vote = read_vote(&self.network, leader, head.vote).map_err(malformed)?;
@@ -691,6 +723,13 @@ impl Peer for PeerService {
 
         let snapshot = receive(self.snapshots.clone(), messages, head.length, announced).await;
         let snapshot = snapshot.inspect_err(|why| warn!(%why, "could not receive a snapshot"))?;
+        // The sender may have been removed during the transfer.
+        check_header(
+            &self.network,
+            certificate.as_ref(),
+            head.header.as_ref(),
+            Strictness::Member,
+        )?;
         let answer = raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         let answer = answer.map_err(stopped)?;
         Ok(Response::new(proto::SnapshotResponse { vote: Some(wire_vote(&answer.vote)) }))
@@ -700,9 +739,9 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::TransferRequest>,
     ) -> Reply<proto::TransferResponse> {
-        let certificate = certificate_of(&request)?;
+        let certificate = self.certificate_of(&request)?;
         let message = request.into_inner();
-        admit_voter(&self.network, certificate.as_deref(), message.header.as_ref()).await?;
+        admit_voter(&self.network, certificate.as_ref(), message.header.as_ref()).await?;
         let raft = self.raft()?;
         let leader = sender(message.header.as_ref());
         // Raft refuses the request if this node follows another leader.
@@ -728,17 +767,18 @@ impl Peer for PeerService {
     }
 
     async fn probe(&self, request: Request<proto::ProbeRequest>) -> Reply<proto::ProbeResponse> {
-        let certificate = certificate_of(&request)?;
+        let certificate = self.certificate_of(&request)?;
         let message = request.into_inner();
         let (network, header) = (&self.network, message.header.as_ref());
         let strict = if message.removed { Strictness::Member } else { Strictness::Probe };
-        let is_sender = check_header(network, certificate.as_deref(), header, strict)?;
+        let is_sender = check_header(network, certificate.as_ref(), header, strict)?;
         if let Some(header) = header.filter(|_| is_sender && message.removed) {
             let why = "this node was removed from the cluster";
             network.note_claim(Claim::Removed, header.from, why);
         }
         let session = network.identities.local.session.clone();
-        let voter_certificate = network.identities.voter_certificate(message.voter);
+        let (voter_certificate, voter_fingerprint) =
+            network.identities.voter_certificate(message.voter);
         let (voter_peer, voter_peer_at) = network.identities.voter_address(message.voter);
         let last_acknowledged = network.acknowledged(sender(message.header.as_ref()));
         let last_acknowledged = last_acknowledged.as_ref().map(wire_log_id);
@@ -746,6 +786,7 @@ impl Peer for PeerService {
         let answer = proto::ProbeResponse {
             session,
             voter_certificate,
+            voter_fingerprint: voter_fingerprint.map_or_else(Vec::new, Vec::from).into(),
             voter_peer,
             voter_peer_at: voter_peer_at.as_ref().map(wire_log_id),
             last_acknowledged,
@@ -755,11 +796,11 @@ impl Peer for PeerService {
     }
 
     async fn join(&self, request: Request<proto::JoinRequest>) -> Reply<proto::JoinResponse> {
-        let certificate = certificate_of(&request)?;
+        let certificate = self.certificate_of(&request)?;
         let message = request.into_inner();
         let checked = self.network.identities.check(message.header.as_ref(), Strictness::Probe);
         checked.map_err(refused)?;
-        let joined = self.hooks.join(message, certificate.as_deref().unwrap_or_default()).await?;
+        let joined = self.hooks.join(message, certificate.as_ref()).await?;
         Ok(Response::new(joined))
     }
 
@@ -767,9 +808,9 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::ForwardRequest>,
     ) -> Reply<proto::ForwardResponse> {
-        let certificate = certificate_of(&request)?;
+        let certificate = self.certificate_of(&request)?;
         let (message, came) = (request.into_inner(), Instant::now());
-        admit_member(&self.network, certificate.as_deref(), message.header.as_ref()).await?;
+        admit_member(&self.network, certificate.as_ref(), message.header.as_ref()).await?;
         let from = sender(message.header.as_ref());
         if certificate.is_some()
             && !self.network.identities.is_voter(from)
@@ -787,9 +828,9 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::GiveUpRequest>,
     ) -> Reply<proto::GiveUpResponse> {
-        let certificate = certificate_of(&request)?;
+        let certificate = self.certificate_of(&request)?;
         let message = request.into_inner();
-        admit_member(&self.network, certificate.as_deref(), message.header.as_ref()).await?;
+        admit_member(&self.network, certificate.as_ref(), message.header.as_ref()).await?;
         self.hooks.give_up(&message);
         Ok(Response::new(proto::GiveUpResponse {}))
     }
@@ -798,7 +839,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::CertifyRequest>,
     ) -> Reply<proto::CertifyResponse> {
-        let certificate = certificate_of(&request)?;
+        let certificate = self.certificate_of(&request)?;
         let message = request.into_inner();
         let name = bound_certificate(&self.network, certificate, message.header.as_ref())?;
         let is_voter = self.network.identities.is_voter(sender(message.header.as_ref()));

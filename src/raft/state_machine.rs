@@ -222,6 +222,7 @@ impl StateMachine {
             }
             for (id, member) in new.nodes() {
                 state.remember_member(*id, &member.incarnation);
+                state.remember_certificate(*id, &member.certificate);
             }
             *membership = StoredMembership::new(Some(at), new);
         }

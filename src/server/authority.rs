@@ -4,25 +4,39 @@
 //! can sign the certificates of new machines, and the key survives the loss of a machine. Voters send each other the key
 //! over the peer protocol. It is in no log entry, and therefore in no snapshot and no backup.
 //!
+//! From feature level 4 on, the leader records the certificates of a new machine in the table before it returns them.
+//!
 //! Other clusters get their certificates from an operator. Their nodes do not have these files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use portwarden_net::tls::{Authority, MachineCertificates, MachineRequest, SigningError, TlsError};
+use portwarden_identity::Role;
+use portwarden_net::tls::{
+    Authority, MachineCertificates, MachineRequest, SigningError, TlsError, unique_name,
+};
 use portwarden_proto::peer;
 use portwarden_runtime::blocking;
+use portwarden_table::{
+    CertificateRecord, Certificates, Command, RecordKey, TokenHash, WORKER_JOIN_TOKENS, WorkerName,
+};
 use tonic::Status;
+use tracing::warn;
 
+use super::leader::membership::{MEMBERS_MAX, NotChanged};
 use super::wall_clock::wall_clock;
-use super::{Node, NodeId};
+use super::{Deadline, Node, NodeId};
 
 /// The directory for `ca.crt` and `ca.key` in the data directory.
 pub(super) const CA_DIR: &str = "ca";
 
 /// How long another node can take to sign certificates.
 const CERTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum number of records of one machine that are compared with a request. A machine gets a further record only if it
+/// loses its keys.
+const RECORDS_COMPARED_MAX: usize = 16;
 
 /// Why a node cannot sign certificates.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +52,14 @@ pub enum CertifyError {
     Unusable(TlsError),
     #[error("cannot sign the certificates: {0}")]
     Refused(#[from] SigningError),
+    #[error("the cluster has no record of these keys, so they need a valid join token")]
+    NoToken,
+    #[error(
+        "the leader has not recorded the certificates of the members yet; all of them must respond"
+    )]
+    NoRecords,
+    #[error(transparent)]
+    NotRecorded(#[from] NotChanged),
 }
 
 /// The certificates of a machine, and the key of the CA if this node is a voter.
@@ -51,25 +73,77 @@ impl Node {
         self.inner.config.data_dir.join(CA_DIR)
     }
 
-    /// Signs the certificates of a machine, which get this name. Without a machine, the result only has the certificate
-    /// of the CA.
-    pub async fn certify(
+    /// Runs `use_ca` with the CA of the cluster.
+    async fn with_ca<T: Send + 'static>(
         &self,
-        machine: Option<(String, MachineRequest)>,
-    ) -> Result<MachineCertificates, CertifyError> {
+        use_ca: impl FnOnce(Authority) -> Result<T, SigningError> + Send + 'static,
+    ) -> Result<T, CertifyError> {
         let (dir, id) = (self.ca_dir(), self.id());
+        let used = blocking(move || Ok(use_ca(load(&dir, id)?)?));
+        used.await.unwrap_or(Err(CertifyError::NoKey(id)))
+    }
+
+    /// Returns the certificate of the CA in PEM format.
+    pub async fn ca_certificate(&self) -> Result<String, CertifyError> {
+        self.with_ca(|ca| Ok(ca.certificate().into())).await
+    }
+
+    /// Signs the certificates of a machine, which get this name.
+    async fn certify(
+        &self,
+        name: &str,
+        request: &MachineRequest,
+    ) -> Result<MachineCertificates, CertifyError> {
+        let (name, request) = (name.to_string(), request.clone());
         let now = Duration::from_millis(wall_clock().0);
-        let signed = blocking(move || {
-            let ca = load(&dir, id)?;
-            Ok(match machine {
-                Some((name, request)) => ca.certify_machine(&name, &request, now)?,
-                None => {
-                    let (ca, node, admin) = (ca.certificate().into(), String::new(), String::new());
-                    MachineCertificates { ca, node, admin }
-                }
-            })
-        });
-        signed.await.unwrap_or(Err(CertifyError::NoKey(id)))
+        self.with_ca(move |ca| ca.certify_machine(&name, &request, now)).await
+    }
+
+    /// Signs the certificates of a machine, on the leader. If its keys are recorded, the certificates get the recorded name.
+    /// Otherwise it needs a join token, which decides whether it gets a node.
+    pub async fn issue_certificates(
+        &self,
+        machine: &WorkerName,
+        request: &MachineRequest,
+        token: &TokenHash,
+        deadline: Deadline,
+    ) -> Result<MachineCertificates, CertifyError> {
+        let state = self.read(deadline).await.map_err(NotChanged::Call)?;
+        if let Some((name, request)) = find_recorded(state.certificates(), machine, request) {
+            return self.certify(name, &request).await;
+        }
+        let token = self.token_caller(token).filter(|caller| caller.role == Role::Join);
+        let token = token.ok_or(CertifyError::NoToken)?;
+        if self.inner.certificates.lacks_records(&state) {
+            return Err(CertifyError::NoRecords);
+        }
+        let worker = token.name.starts_with(WORKER_JOIN_TOKENS).then(|| machine.to_string());
+        if worker.is_none() && self.membership_view().members().len() >= MEMBERS_MAX {
+            return Err(NotChanged::TooMany.into());
+        }
+        let (name, request) =
+            (unique_name(machine.as_str()), MachineRequest { worker, ..request.clone() });
+        let certificates = self.certify(&name, &request).await?;
+        if state.certificates().has_records() {
+            let [node, client] = request.fingerprints(&name)?;
+            let record = CertificateRecord {
+                name: name.as_str().into(),
+                machine: Some(machine.clone()),
+                node,
+                client,
+                host: request.host.clone(),
+                join_token: Some(token.name.clone()),
+                ..CertificateRecord::default()
+            };
+            self.write(
+                Command::RecordCertificates { records: vec![record] },
+                Some(&token),
+                deadline,
+            )
+            .await?;
+        }
+        warn!(name, host = request.host, token = %token.name, "issued the certificates of a new machine");
+        Ok(certificates)
     }
 
     /// Handles the request of a member. `name` is the name in its certificate, which the membership binds to it.
@@ -80,12 +154,14 @@ impl Node {
         is_voter: bool,
     ) -> Result<peer::CertifyResponse, Status> {
         let peer::CertifyRequest { node, admin, host, header: _ } = request;
-        let request = MachineRequest { node: node.into(), admin: admin.into(), host };
-        let signed = self.certify(Some((name.into(), request))).await;
-        let MachineCertificates { ca, node, admin } = signed.map_err(|error| match error {
-            CertifyError::Refused(_) => Status::invalid_argument(error.to_string()),
-            _ => Status::unavailable(error.to_string()),
-        })?;
+        let request =
+            MachineRequest { node: node.into(), client: admin.into(), host, worker: None };
+        let signed = self.certify(name, &request).await;
+        let MachineCertificates { ca, node, client: admin } =
+            signed.map_err(|error| match error {
+                CertifyError::Refused(_) => Status::invalid_argument(error.to_string()),
+                _ => Status::unavailable(error.to_string()),
+            })?;
         let ca_key = match is_voter {
             true => fs::read_to_string(self.ca_dir().join("ca.key"))
                 .map_err(|error| Status::unavailable(format!("cannot read the key: {error}")))?,
@@ -107,12 +183,12 @@ impl Node {
             let request = peer::CertifyRequest {
                 header: None,
                 node: request.node.clone().into(),
-                admin: request.admin.clone().into(),
+                admin: request.client.clone().into(),
                 host: request.host.clone(),
             };
             match self.inner.network.certify(id, &member.peer, request, CERTIFY_TIMEOUT).await {
                 Ok(peer::CertifyResponse { ca, node, admin, ca_key }) => {
-                    let certificates = MachineCertificates { ca, node, admin };
+                    let certificates = MachineCertificates { ca, node, client: admin };
                     let ca_key = Some(ca_key).filter(|key| !key.is_empty());
                     return Ok(Certified { certificates, ca_key });
                 }
@@ -129,6 +205,21 @@ impl Node {
     pub(super) fn is_voter(&self) -> bool {
         self.membership_view().voters().contains(&self.id())
     }
+}
+
+/// Finds the record with the keys of a request. Returns its name, and the request with the recorded role.
+fn find_recorded<'a>(
+    certificates: &'a Certificates,
+    machine: &WorkerName,
+    request: &MachineRequest,
+) -> Option<(&'a str, MachineRequest)> {
+    let records = certificates.find(RecordKey::Machine(machine.clone()));
+    records.take(RECORDS_COMPARED_MAX).find_map(|record| {
+        let worker = record.node.is_none().then(|| machine.to_string());
+        let request = MachineRequest { worker, ..request.clone() };
+        let has_keys = request.fingerprints(&record.name).ok()? == [record.node, record.client];
+        has_keys.then_some((&*record.name, request))
+    })
 }
 
 fn load(dir: &Path, id: NodeId) -> Result<Authority, CertifyError> {

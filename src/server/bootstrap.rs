@@ -72,6 +72,7 @@ pub(super) async fn create_cluster(
                 client: client.into(),
                 incarnation: incarnation.into(),
                 begins_at_level: 0,
+                fingerprint: None,
                 certificate,
             };
             if *id == config.id {

@@ -27,6 +27,8 @@ pub struct NodeConfig {
     pub backups: Option<BackupPlan>,
     /// The number of voters that a new cluster maintains automatically, if this node is one of those that bootstrap it.
     pub initial_sizing: Option<Sizing>,
+    /// The name of this machine, if `portwarden up` runs the node. Its cluster then records its certificates.
+    pub machine: Option<String>,
 }
 
 /// How a node gets into a cluster.

@@ -6,6 +6,7 @@
 //! | `ca/ca.key` | its key, if the node of this machine is a voter, or was one |
 //! | `tls/node.crt`, `tls/node.key` | for the node |
 //! | `tls/admin.crt`, `tls/admin.key` | for the commands on this machine, with the role `admin` |
+//! | `tls/agent.crt`, `tls/agent.key` | in place of the last two rows, on a machine that is only a worker |
 //!
 //! The keys of the machine are created here and stay here. Its certificates are replaced before they expire, and when the
 //! address of the machine has changed. The name in them never changes, because the cluster binds it to the node.
@@ -14,10 +15,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use portwarden_identity::CertificateId;
 use portwarden_net::host_of;
 use portwarden_net::tls::{
     Authority, CA_LIFETIME, ClientTls, MachineCertificates, MachineRequest, ServerTls,
-    SigningError, TlsError, TlsFiles, is_valid_during, new_key, signing_request, unique_name,
+    SigningError, TlsError, TlsFiles, id_in_file, is_valid_during, new_key, signing_request,
+    unique_name,
 };
 use portwarden_runtime::write_file;
 use rcgen::KeyPair;
@@ -95,26 +98,39 @@ impl Credentials {
         Ok(())
     }
 
-    /// The files for the node.
-    pub fn of_node(&self) -> TlsFiles {
-        let ca = self.ca.join("ca.crt");
-        TlsFiles { ca, cert: self.tls.join("node.crt"), key: self.tls.join("node.key") }
+    fn files(&self, name: &str) -> TlsFiles {
+        let [cert, key] =
+            ["crt", "key"].map(|extension| self.tls.join(name).with_extension(extension));
+        TlsFiles { ca: self.ca.join("ca.crt"), cert, key }
     }
 
-    /// The files for the commands on this machine.
-    pub fn of_admin(&self) -> TlsFiles {
-        let ca = self.ca.join("ca.crt");
-        TlsFiles { ca, cert: self.tls.join("admin.crt"), key: self.tls.join("admin.key") }
+    /// The files for the node.
+    pub fn of_node(&self) -> TlsFiles {
+        self.files("node")
+    }
+
+    /// The files for the agent and the commands on this machine.
+    pub fn of_client(&self) -> TlsFiles {
+        self.files(if self.is_worker() { "agent" } else { "admin" })
     }
 
     /// Loads the certificate for the agent of this machine.
-    pub fn load_admin(&self) -> Result<ClientTls> {
-        let TlsFiles { ca, cert, key } = self.of_admin();
+    pub fn load_client(&self) -> Result<ClientTls> {
+        let TlsFiles { ca, cert, key } = self.of_client();
         Ok(ClientTls::load(ca, Some((cert, key)))?)
     }
 
+    pub(super) fn client_id(&self) -> Option<CertificateId> {
+        id_in_file(&self.of_client().cert)
+    }
+
+    /// Returns whether this machine has joined its cluster without a node.
+    pub fn is_worker(&self) -> bool {
+        self.files("agent").cert.exists()
+    }
+
     pub fn has_certificates(&self) -> bool {
-        self.of_node().cert.exists()
+        self.of_node().cert.exists() || self.is_worker()
     }
 
     fn has_ca_key(&self) -> bool {
@@ -122,8 +138,12 @@ impl Credentials {
     }
 
     /// Whether the machine needs new certificates for this address.
-    fn are_due(&self, host: &str) -> bool {
-        !is_valid_during(&self.of_node().cert, host, now()..now() + RENEW_BEFORE)
+    pub fn are_due(&self, host: &str) -> bool {
+        let (files, host) = match self.is_worker() {
+            true => (self.of_client(), None),
+            false => (self.of_node(), Some(host)),
+        };
+        !is_valid_during(&files.cert, host, now()..now() + RENEW_BEFORE)
     }
 
     /// Creates the CA of the cluster, unless an earlier start has done so.
@@ -155,14 +175,18 @@ impl Credentials {
     pub fn request(&self, host: &str) -> Result<MachineRequest> {
         fs::create_dir_all(&self.tls).map_err(failed(&self.tls))?;
         let node = signing_request(&key(&self.of_node().key)?)?;
-        let admin = signing_request(&key(&self.of_admin().key)?)?;
-        Ok(MachineRequest { node, admin, host: host.into() })
+        let client = signing_request(&key(&self.of_client().key)?)?;
+        Ok(MachineRequest { node, client, host: host.into(), worker: None })
     }
 
     /// Deletes the CA and the certificate that an earlier start may have created, before this machine joins a cluster. If
     /// the machine stops before [`Credentials::store_first`], it needs its token again.
     pub fn discard(&self) {
-        for file in [self.of_node().cert, self.ca.join("ca.crt"), self.ca.join("ca.key")] {
+        let (agent, admin) = (self.files("agent"), self.files("admin"));
+        let _ = fs::rename(agent.key, admin.key); // the next certificate can have either role
+        for file in
+            [self.of_node().cert, agent.cert, self.ca.join("ca.crt"), self.ca.join("ca.key")]
+        {
             let _ = fs::remove_file(file); // usually there is none
         }
     }
@@ -171,12 +195,22 @@ impl Credentials {
     pub fn store_first(&self, new: &MachineCertificates) -> Result<()> {
         fs::create_dir_all(&self.ca).map_err(failed(&self.ca))?;
         write(&self.ca.join("ca.crt"), &new.ca, 0o644)?;
+        if new.node.is_empty() {
+            let (agent, admin) = (self.files("agent"), self.files("admin"));
+            let key = fs::read_to_string(&admin.key).map_err(failed(&admin.key))?;
+            write(&agent.key, &key, 0o600)?;
+            self.store(new)?;
+            return fs::remove_file(&admin.key).map_err(failed(&admin.key));
+        }
         self.store(new)
     }
 
     /// Replaces the certificates. The certificate of the node is written last, because [`Credentials::are_due`] reads it.
-    fn store(&self, new: &MachineCertificates) -> Result<()> {
-        write(&self.of_admin().cert, &new.admin, 0o644)?;
+    pub fn store(&self, new: &MachineCertificates) -> Result<()> {
+        if new.node.is_empty() {
+            return write(&self.files("agent").cert, &new.client, 0o644);
+        }
+        write(&self.files("admin").cert, &new.client, 0o644)?;
         write(&self.of_node().cert, &new.node, 0o644)
     }
 

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use fail::fail_point;
-use portwarden_identity::Principal;
+use portwarden_identity::{CertificateId, Principal};
 use portwarden_proto::peer;
 use portwarden_raft::{NodeId, PeerHooks};
 use portwarden_runtime::guard;
@@ -39,6 +39,7 @@ impl Node {
         method: &str,
         request: Bytes,
         caller: Option<&Arc<Principal>>,
+        certificate: Option<&CertificateId>,
         deadline: Deadline,
     ) -> Result<Result<Bytes, tonic::Status>, ForwardError> {
         let membership = self.inner.metrics().membership_config;
@@ -46,7 +47,9 @@ impl Node {
             return Err(ForwardError::NotSent(format!("node {to} is not a member")));
         };
         fail_point!("forward-before-send", |_| Err(ForwardError::NotSent("a failpoint".into())));
-        let request = forwarded(method, request, caller, deadline);
+        let certificate = certificate.map(Into::into);
+        let request =
+            peer::ForwardRequest { certificate, ..forwarded(method, request, caller, deadline) };
         let remaining = deadline.saturating_duration_since(Instant::now());
         let sent = self.inner.network.forward(to, &member.peer, request);
         let answer = match timeout(remaining, sent).await {
@@ -81,6 +84,7 @@ fn forwarded(
         request_id: portwarden_net::request_id::id(),
         call: 0,
         caller: caller.map(|caller| (&**caller).into()),
+        certificate: None,
     }
 }
 
@@ -170,8 +174,16 @@ impl PeerHooks for Hooks {
         // The deadline counts from the arrival of the call, so it includes the time to identify the caller.
         let deadline =
             arrived + Duration::from_millis(request.remaining_ms).min(FORWARDED_CALL_TIMEOUT);
-        let peer::ForwardRequest { header, method, request, request_id, call, caller, .. } =
-            &request;
+        let peer::ForwardRequest {
+            header,
+            method,
+            request,
+            request_id,
+            call,
+            caller,
+            certificate,
+            ..
+        } = &request;
         tokio::task::yield_now().await;
         let running = self.abandoned.begin(identify(header.as_ref(), *call));
         let result = match self.calls.get() {
@@ -180,8 +192,11 @@ impl PeerHooks for Hooks {
             }
             Some(calls) => match caller.as_ref().map(Principal::try_from).transpose() {
                 Ok(caller) => {
-                    let caller = caller.map(Arc::new);
-                    calls.call(method, request.clone(), request_id, caller, deadline).await
+                    let (caller, certificate) =
+                        (caller.map(Arc::new), certificate.as_ref().map(Into::into));
+                    calls
+                        .call(method, request.clone(), request_id, caller, certificate, deadline)
+                        .await
                 }
                 Err(why) => Err(tonic::Status::invalid_argument(why)),
             },
@@ -218,7 +233,7 @@ impl PeerHooks for Hooks {
     async fn join(
         &self,
         request: peer::JoinRequest,
-        certificate: &str,
+        certificate: Option<&CertificateId>,
     ) -> Result<peer::JoinResponse, tonic::Status> {
         let starting = || tonic::Status::unavailable("this node is starting");
         self.node().ok_or_else(starting)?.handle_join(request, certificate).await
@@ -264,6 +279,7 @@ mod tests {
             _: Bytes,
             _: &str,
             _: Option<Arc<Principal>>,
+            _: Option<CertificateId>,
             deadline: Deadline,
         ) -> Result<Bytes, tonic::Status> {
             *self.0.lock().unwrap() = Some(deadline);
@@ -293,6 +309,7 @@ mod tests {
             _: Bytes,
             _: &str,
             _: Option<Arc<Principal>>,
+            _: Option<CertificateId>,
             _: Deadline,
         ) -> Result<Bytes, tonic::Status> {
             self.0.fetch_add(1, Ordering::Relaxed);

@@ -23,6 +23,7 @@
 mod authority;
 pub mod backups;
 mod bootstrap;
+mod certificates;
 mod compaction;
 mod config;
 mod credentials;
@@ -49,6 +50,7 @@ pub mod watch;
 pub use portwarden_raft::NodeId;
 
 pub use self::authority::CertifyError;
+pub use self::certificates::why_refused;
 pub use self::config::{BackupPlan, ClusterStart, Lifecycle, NodeConfig, Upkeep};
 pub use self::credentials::{Credentials, CredentialsError};
 pub use self::health::digests::DISAGREES_EXIT;

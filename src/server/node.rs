@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
-use portwarden_identity::Principal;
+use portwarden_identity::{CertificateId, KeyFingerprint, Principal};
 use portwarden_net::tls::ServerTls;
 use portwarden_raft::NodeId;
 use portwarden_raft::{self as raft, ClusterCell, PeerNetwork, Raft, TableView};
@@ -24,6 +24,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
+use crate::certificates::CertificateCache;
 use crate::config::NodeConfig;
 use crate::health::digests::ConsistencyCheck;
 use crate::health::disk_space::{self, Space};
@@ -51,6 +52,7 @@ pub trait LocalCalls: Send + Sync + 'static {
         request: Bytes,
         request_id: &str,
         caller: Option<Arc<Principal>>,
+        certificate: Option<CertificateId>,
         deadline: Deadline,
     ) -> Result<Bytes, tonic::Status>;
 }
@@ -70,6 +72,9 @@ pub(crate) struct Inner {
     pub network: PeerNetwork,
     /// The certificate of this node. Empty if it does not use TLS.
     pub tls: OnceLock<ServerTls>,
+    /// The certificate of the commands on this machine, if `portwarden up` has created one.
+    pub client_fingerprint: Option<KeyFingerprint>,
+    pub certificates: CertificateCache,
     pub peer_listener: PeerListener,
     pub proposer: proposer::Proposer,
     pub reads: reads::Reads,

@@ -96,6 +96,12 @@ impl Node {
             clock_ms: wall_clock().0,
             acknowledged: 0,
             voter_certificate: String::new(),
+            voter_fingerprint: Default::default(),
+            machine: self.inner.tls.get().map(|tls| peer::Machine {
+                name: self.inner.config.machine.clone().unwrap_or_default(),
+                node: tls.id().fingerprint.to_vec().into(),
+                client: self.inner.client_fingerprint.map_or_else(Vec::new, Vec::from).into(),
+            }),
             voter_peer: String::new(),
             voter_peer_at: None,
             last_acknowledged: None,

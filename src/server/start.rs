@@ -21,6 +21,7 @@ use tokio::sync::Semaphore;
 use tonic::transport::server::Connected;
 use tracing::error;
 
+use super::certificates::CertificateCache;
 use super::config::{ClusterStart, NodeConfig};
 use super::credentials::Credentials;
 use super::critical_task::spawn_critical;
@@ -110,16 +111,21 @@ impl Node {
         let timers = timer_queue::Timers::new(config.lifecycle.clone());
         let hub = watch::Hub::default();
         let sweeper = sweeper::samples::Sweeper::default();
+        let credentials = Credentials::new(&config.data_dir);
+        let certificates =
+            CertificateCache::new(config.machine.is_some() && credentials.has_certificates());
         let observers = observers::Observers(vec![
             Arc::new(applied.clone()),
             Arc::new(consistency.clone()),
             Arc::new(timers.clone()),
             Arc::new(sweeper.clone()),
+            Arc::new(certificates.clone()),
             Arc::new(hub.clone()),
         ]);
         let (machine, view) = StateMachine::open(snapshots.clone(), Arc::new(observers))?;
         // Watchers cannot resume before the snapshot: its changes are not known one by one.
         hub.installed(&view.table().state);
+        certificates.installed(&view.table().state);
         let space = disk_space::Space::new(&config.data_dir, config.upkeep.low_space_bytes);
 
         let calls = Arc::new(OnceLock::new());
@@ -166,6 +172,8 @@ impl Node {
                 view,
                 network,
                 tls: OnceLock::new(),
+                client_fingerprint: credentials.client_id().map(|id| id.fingerprint),
+                certificates,
                 peer_listener: PeerListener {
                     calls,
                     stop: stop_peers,
@@ -197,7 +205,6 @@ impl Node {
             }),
         };
         let _ = hooks.node.set(Arc::downgrade(&node.inner));
-        let credentials = Credentials::new(&node.inner.config.data_dir);
         if credentials.has_certificates() {
             spawn_critical("the certificates", credentials.maintain(node.clone()));
         }

@@ -10,6 +10,7 @@ use portwarden_table::{FEATURE_LEVEL, Millis, Phase, Sizing};
 use tokio::time::Instant;
 
 use super::health::lag::LAG_PROBLEM_ENTRIES;
+use super::leader::machines::name_of;
 use super::probe::PROBE_TIMEOUT;
 use super::wall_clock::wall_clock;
 use super::{Deadline, Node};
@@ -47,6 +48,8 @@ pub struct StatusReport {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MemberReport {
     pub id: NodeId,
+    /// The name of its machine, or else the name in its certificate. Empty without TLS.
+    pub name: String,
     /// `voter` or `learner`.
     pub role: &'static str,
     /// `leader`, `follower`, `candidate` or `unreachable`.
@@ -102,6 +105,7 @@ impl Node {
                 let is_voter = voters.contains(&id);
                 MemberReport {
                     id,
+                    name: name_of(table.state.certificates(), member).into(),
                     role: if is_voter { "voter" } else { "learner" },
                     state: match answer.as_ref().map(|a| a.state.as_str()) {
                         None => "unreachable",
@@ -158,8 +162,10 @@ impl Node {
         let membership = self.inner.metrics().membership_config;
         let voters: Vec<NodeId> = membership.membership().voter_ids().collect();
         let sizing = self.inner.view.with_table(|table| table.state.sizing());
+        let certificates = self.certificates();
         let members = membership.nodes().map(|(id, member)| MemberReport {
             id: *id,
+            name: name_of(&certificates, member).into(),
             role: if voters.contains(id) { "voter" } else { "learner" },
             state: "",
             endpoint: member.client.clone(),

@@ -1,5 +1,6 @@
 //! Access tokens, by which callers identify themselves.
 
+use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -25,16 +26,18 @@ pub struct AccessToken {
 
 /// The names of join tokens begin with this.
 pub const JOIN_TOKENS: &str = "join:";
+/// The names of join tokens for machines without a node begin with this.
+pub const WORKER_JOIN_TOKENS: &str = "join:worker:";
 
 impl AccessToken {
     /// Returns the caller that the token identifies.
     ///
     /// Version 0.1.0 does not have the role `join`, and must be able to read the same log. So the table stores a join
-    /// token as that of a reader, and its name tells the two apart. Its caller can change nothing, and so is never in
-    /// the log.
+    /// token as that of a reader that expires, and its name tells the two apart.
     pub fn caller(&self) -> Arc<Principal> {
-        let is_join_token =
-            self.principal.role == Role::Reader && self.principal.name.starts_with(JOIN_TOKENS);
+        let is_join_token = self.principal.role == Role::Reader
+            && self.principal.name.starts_with(JOIN_TOKENS)
+            && self.expires_at.is_some();
         match is_join_token {
             true => Arc::new(Principal { role: Role::Join, ..(*self.principal).clone() }),
             false => self.principal.clone(),
@@ -63,6 +66,12 @@ impl AccessTokens {
     /// The tokens in the order of their names.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<AccessToken>> {
         self.by_name.values()
+    }
+
+    /// The tokens whose names are those of join tokens.
+    pub fn for_joining(&self) -> impl Iterator<Item = &Arc<AccessToken>> {
+        let found = self.by_name.range::<_, str>((Included(JOIN_TOKENS), Unbounded));
+        found.take_while(|(name, _)| name.starts_with(JOIN_TOKENS)).map(|(_, token)| token)
     }
 
     pub fn len(&self) -> usize {

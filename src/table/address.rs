@@ -2,9 +2,11 @@
 
 use core::net::IpAddr;
 
+use imbl::OrdSet;
 use smol_str::SmolStr;
 
 use super::name::WorkerName;
+use super::worker::RangeSpec;
 
 /// A port range of a worker together with the worker's address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,6 +16,24 @@ pub struct Site {
     pub first: u16,
     pub last: u16,
     pub worker: WorkerName,
+}
+
+impl Site {
+    pub(super) fn overlaps(&self, range: &RangeSpec) -> bool {
+        range.first.get() <= self.last && self.first <= range.last.get()
+    }
+}
+
+/// The sites at an address, from an index of sites.
+pub(super) fn at<'a>(
+    index: &'a OrdSet<Site>,
+    address: &str,
+) -> impl Iterator<Item = &'a Site> + use<'a> {
+    comparable(address).into_iter().flat_map(|address| {
+        let lowest =
+            Site { address: address.clone(), first: 0, last: 0, worker: WorkerName::lowest() };
+        index.range(lowest..).take_while(move |site| site.address == address)
+    })
 }
 
 /// Returns an address in a normal form, in which equal addresses are equal texts. An IPv4-mapped IPv6 address

@@ -6,12 +6,13 @@ use imbl::OrdMap;
 
 use super::access::AccessTokens;
 use super::allocation::{Allocation, Lease, Tombstone};
+use super::certificates::Certificates;
 use super::claim::GpuShare;
 use super::demand::Demand;
 use super::fence::{Fence, Fingerprint};
 use super::invariants::check_invariants;
 use super::limits::TOMBSTONES_MAX;
-use super::name::{InstanceName, LeaseId, Millis, Revision, WorkerName};
+use super::name::{InstanceName, LabelKey, LeaseId, Millis, Revision, WorkerName};
 use super::ports::{PastPortState, Pool, Quarantine};
 use super::sizing::Sizing;
 use super::state::State;
@@ -147,6 +148,14 @@ impl StateBuilder {
 
     pub fn demand(&mut self, demand: Demand) {
         self.state.demand = demand;
+    }
+
+    pub fn certificates(&mut self, certificates: Certificates) {
+        self.state.certificates = certificates;
+    }
+
+    pub fn operator_labels(&mut self, keys: Vec<LabelKey>) {
+        self.state.operator_labels = keys.into();
     }
 
     pub fn member(&mut self, id: u64, incarnation: &str) {

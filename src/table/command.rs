@@ -9,8 +9,9 @@ use std::sync::Arc;
 use portwarden_identity::Principal;
 use strum::{IntoStaticStr, VariantNames};
 
-use super::access::TokenHash;
+use super::access::{TokenHash, WORKER_JOIN_TOKENS};
 use super::allocation::Liveness;
+use super::certificates::CertificateRecord;
 use super::claim::Claim;
 use super::limits::{NAME_MAX_BYTES, REASON_MAX_BYTES};
 use super::name::{
@@ -20,6 +21,7 @@ use super::outcome::Outcome;
 use super::refusal::Refusal;
 use super::rules::access::Target;
 use super::rules::allocate::check_claims;
+use super::rules::certificates::{check_name, check_records};
 use super::rules::change::{Actor, Change};
 use super::rules::cluster::Checkpoint;
 use super::rules::quarantines::{
@@ -187,7 +189,8 @@ pub enum Command {
         expires_at: Option<Millis>,
         bootstrap: bool,
     },
-    /// Removes the access token with this name.
+    /// Removes the access token with this name. For a join token, this also revokes the certificates of the machines that
+    /// have not joined with it.
     RevokeAccessToken {
         name: Arc<str>,
     },
@@ -195,6 +198,15 @@ pub enum Command {
     SetSizing {
         sizing: Sizing,
         initial: bool,
+    },
+    /// Adds certificates to those that the cluster accepts: first those of all members, and then those of each machine
+    /// that has a join token.
+    RecordCertificates {
+        records: Vec<CertificateRecord>,
+    },
+    /// Makes the cluster refuse all certificates with this name.
+    RevokeCertificates {
+        name: Arc<str>,
     },
 }
 
@@ -316,9 +328,16 @@ impl Command {
             Command::RevokeLease { id } => (2, Urgent, Steady, 0, None, Lease(*id)),
             Command::Checkpoint(_) => (2, Normal, Steady, 0, None, Cluster),
             Command::SetFeatureLevel { .. } => (2, Normal, Steady, 0, None, Cluster),
-            Command::CreateAccessToken { .. } => (2, Normal, Steady, 0, None, Cluster),
+            Command::CreateAccessToken { principal, .. } => {
+                let is_for_workers = principal.name.starts_with(WORKER_JOIN_TOKENS);
+                (if is_for_workers { 4 } else { 2 }, Normal, Steady, 0, None, Cluster)
+            }
             Command::RevokeAccessToken { .. } => (2, Urgent, Steady, 0, None, Cluster),
             Command::SetSizing { .. } => (3, Normal, Steady, 0, None, Cluster),
+            Command::RecordCertificates { records } => {
+                (4, Normal, Steady, 8 * records.len(), None, Cluster)
+            }
+            Command::RevokeCertificates { .. } => (4, Urgent, Steady, 0, None, Cluster),
         };
         let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
         Properties { feature_level, lane, growth, weight_bytes, under, target }
@@ -359,6 +378,8 @@ impl Command {
             } => check_text("reason", reason, REASON_MAX_BYTES),
             Command::UpdateWorker { patch, .. } => patch.validate(),
             Command::SetSizing { sizing, initial: _ } => sizing.validate(),
+            Command::RecordCertificates { records } => check_records(records),
+            Command::RevokeCertificates { name } => check_name(name),
             Command::SetWorkerPhase { phase, by, .. } => check_phase_change(*by, *phase),
             Command::CreateAccessToken { principal, .. } if !principal.role.is_for_clients() => {
                 let limit = "reader, scheduler, agent, operator or admin";
@@ -458,6 +479,8 @@ impl Command {
             }
             Command::RevokeAccessToken { name } => change.revoke_access_token(name),
             Command::SetSizing { sizing, initial } => change.set_sizing(*sizing, *initial),
+            Command::RecordCertificates { records } => change.record_certificates(records),
+            Command::RevokeCertificates { name } => change.revoke_certificates(name),
         }
     }
 }

@@ -17,6 +17,7 @@ use super::allocation::{
     Allocation, ChangeKind, Handle, HeldGpu, HeldPort, LastChange, Lease, Liveness, ReleaseReason,
     Stop, Tombstone,
 };
+use super::certificates::CertificateRecord;
 use super::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Placement, PortRequest, Ports};
 use super::demand::Demand;
 use super::gpu_filter::GpuFilter;
@@ -56,6 +57,8 @@ pub fn digest(state: &State) -> Digest {
         access_tokens,
         sizing,
         demand,
+        certificates,
+        operator_labels,
         indexes: _,
     } = state;
     let mut sink = Sink { hash: Sha256::new(), level: *feature_level };
@@ -102,6 +105,18 @@ pub fn digest(state: &State) -> Digest {
             sink.number(*amount);
         });
     }
+    for record in certificates.records_after("") {
+        sink.text("certificates");
+        sink.certificate_record(record);
+    }
+    for name in certificates.revoked_after("") {
+        sink.text("revoked");
+        sink.text(name);
+    }
+    for key in operator_labels {
+        sink.text("operator label");
+        sink.text(key.as_str());
+    }
     // A table without members has the same digest as before this field existed.
     if !members.is_empty() {
         sink.each(members.iter(), |sink, (id, incarnation)| {
@@ -145,6 +160,28 @@ impl Sink {
         self.optional(*expires_at, |sink, at| sink.number(at.0));
         self.number(created_at.0);
         self.caller(created_by);
+    }
+
+    fn certificate_record(&mut self, record: &CertificateRecord) {
+        let CertificateRecord {
+            name,
+            machine,
+            node,
+            client,
+            host,
+            join_token,
+            member,
+            recorded_at,
+        } = record;
+        self.text(name);
+        self.optional(machine.as_ref(), |sink, machine| sink.text(machine.as_str()));
+        for fingerprint in [node, client] {
+            self.optional(*fingerprint, |sink, fingerprint| sink.hash.update(fingerprint));
+        }
+        self.text(host);
+        self.caller(join_token);
+        self.optional(*member, Sink::number);
+        self.number(recorded_at.0);
     }
 
     fn each<T>(

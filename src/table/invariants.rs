@@ -19,7 +19,8 @@ use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_
 use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
 use super::state::{
-    FEATURE_LEVEL, FEATURE_LEVEL_MIN, Indexes, State, namespace_key, scopes, sites, uuids,
+    FEATURE_LEVEL, FEATURE_LEVEL_MIN, Indexes, State, advertised_sites, namespace_key, scopes,
+    sites, uuids,
 };
 use super::worker::{Worker, WorkerPhase};
 
@@ -51,6 +52,11 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
     }
     if !state.demand.is_valid() || level < 4 && state.demand != Demand::default() {
         return Err(format!("the demand for GPU models is invalid at feature level {level}"));
+    }
+    if level < 4 && state.certificates.len() + state.operator_labels.len() > 0 {
+        return Err(format!(
+            "there are certificates or labels of operators at feature level {level}"
+        ));
     }
     check_indexes(state)?;
     check_sites(state)
@@ -392,6 +398,7 @@ fn check_indexes(state: &State) -> Result<(), String> {
         gpu_owner: gpu_owner.into_iter().collect(),
         namespaces,
         sites: state.workers.values().flat_map(|worker| sites(worker)).collect(),
+        advertised: state.workers.values().flat_map(|worker| advertised_sites(worker)).collect(),
         not_ready,
         stale: OrdMap::new(),
         stale_scopes: 0,

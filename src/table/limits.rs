@@ -86,6 +86,10 @@ pub const CONTAINER_ID_MAX_BYTES: usize = 64;
 pub const TOMBSTONES_MAX: usize = 10_000;
 /// Most access tokens in the cluster. All of them fit into one response.
 pub const ACCESS_TOKENS_MAX: usize = 4096;
+/// Most machines with recorded certificates, or most revoked names. All of them fit into one block of a snapshot.
+pub const CERTIFICATES_MAX: usize = 20_000;
+/// Most label keys that operators have set on workers.
+pub const OPERATOR_LABELS_MAX: usize = 10_000;
 /// Most ended pairs of name and uid in the fence, which protects against late copies of requests.
 pub const ENDED_UIDS_MAX: usize = 65_536;
 /// Most workers in one explanation.

@@ -6,6 +6,7 @@ use smallvec::SmallVec;
 
 use super::access::AccessToken;
 use super::allocation::{Allocation, Lease, ReleaseReason};
+use super::certificates::CertificateRecord;
 use super::name::{Revision, WorkerName};
 use super::refusal::Refusal;
 use super::sizing::Sizing;
@@ -69,6 +70,10 @@ pub enum Outcome {
     },
     /// The setting after the command.
     Sizing(Sizing),
+    /// `changed` is false if the certificates were already recorded, or already revoked.
+    Certificates {
+        changed: bool,
+    },
 }
 
 impl Outcome {
@@ -93,6 +98,7 @@ impl Outcome {
             | Outcome::FeatureLevel(_)
             | Outcome::AccessToken(_)
             | Outcome::AccessTokenRevoked { .. }
+            | Outcome::Certificates { .. }
             | Outcome::Sizing(_) => &[],
         }
     }
@@ -129,6 +135,9 @@ pub enum Event {
         revoked: bool,
     },
     Sizing(Sizing),
+    CertificatesRecorded(Arc<CertificateRecord>),
+    /// The cluster no longer accepts certificates with this name.
+    CertificatesRevoked(Arc<str>),
 }
 
 impl Event {
@@ -145,6 +154,8 @@ impl Event {
             | Event::LeaseEnded { .. }
             | Event::FeatureLevel(_)
             | Event::AccessToken { .. }
+            | Event::CertificatesRecorded(_)
+            | Event::CertificatesRevoked(_)
             | Event::Sizing(_) => None,
         }
     }

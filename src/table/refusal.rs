@@ -79,6 +79,11 @@ pub enum Refusal {
     #[error("there is another access token with the name or the secret of {name}")]
     AccessTokenTaken { name: Arc<str> },
     #[error(
+        "another machine has the name {0}: pass another name with --worker, or first remove that machine \
+         (portwarden member remove {0})"
+    )]
+    MachineTaken(WorkerName),
+    #[error(
         "the first access token of this cluster exists already: an admin can create further ones"
     )]
     Bootstrapped,

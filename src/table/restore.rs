@@ -12,6 +12,7 @@
 //!   ended since.
 //! - **Members.** The new cluster may use all node ids again.
 //! - **Access tokens.** The new cluster has none: some may have been revoked since the backup.
+//! - **Certificates.** It has no records of them either, for the same reason. Revoked names stay revoked.
 
 use portwarden_planted::{self as planted, Bug};
 
@@ -49,6 +50,7 @@ impl State {
         state.revision = revision;
         state.members = Default::default();
         state.access_tokens = Default::default();
+        state.certificates = self.certificates.without_records();
         state.fence.refuse_before(revision);
         for worker in self.workers.values() {
             let worker = Worker::clone(worker);

@@ -13,8 +13,9 @@ use imbl::{OrdMap, OrdSet};
 use smol_str::SmolStr;
 
 use super::access::AccessTokens;
-use super::address::{Site, comparable};
+use super::address::{self, Site, comparable};
 use super::allocation::{Allocation, Lease, Phase, Tombstone};
+use super::certificates::{CertificateRecord, Certificates};
 use super::demand::Demand;
 use super::fence::Fence;
 use super::free::{Entries, Free, Rank, Resource};
@@ -56,6 +57,9 @@ pub struct State {
     pub(super) sizing: Option<Sizing>,
     /// Empty below feature level 4.
     pub(super) demand: Demand,
+    pub(super) certificates: Certificates,
+    /// The label keys that an operator has set on any worker. Agents cannot set them.
+    pub(super) operator_labels: OrdSet<LabelKey>,
     pub(super) indexes: Indexes,
 }
 
@@ -93,6 +97,8 @@ pub(super) struct Indexes {
     pub namespaces: OrdSet<(String, u64, WorkerName)>,
     /// The port ranges of all workers, ordered by address. It does not contain loopback addresses.
     pub sites: OrdSet<Site>,
+    /// The same for the addresses that workers advertise.
+    pub advertised: OrdSet<Site>,
     /// The number of workers that are not `Ready`.
     pub not_ready: u64,
     /// The allocations in the phase `Reserved`.
@@ -132,6 +138,8 @@ impl Default for State {
             access_tokens: AccessTokens::default(),
             sizing: None,
             demand: Demand::default(),
+            certificates: Certificates::default(),
+            operator_labels: OrdSet::new(),
             indexes: Indexes::default(),
         }
     }
@@ -152,6 +160,8 @@ impl PartialEq for State {
             access_tokens,
             sizing,
             demand,
+            certificates,
+            operator_labels,
             indexes: _,
         } = self;
         *feature_level == other.feature_level
@@ -165,6 +175,8 @@ impl PartialEq for State {
             && *access_tokens == other.access_tokens
             && *sizing == other.sizing
             && *demand == other.demand
+            && *certificates == other.certificates
+            && *operator_labels == other.operator_labels
     }
 }
 
@@ -200,6 +212,15 @@ impl State {
     pub fn remember_member(&mut self, id: u64, incarnation: &str) {
         if self.members.get(&id).is_none_or(String::is_empty) {
             self.members.insert(id, incarnation.into());
+        }
+    }
+
+    /// Records that a member has the certificate with this name. Like [`State::remember_member`], this is not a change of
+    /// the table.
+    pub fn remember_certificate(&mut self, id: u64, name: &str) {
+        if let Some(record) = self.certificates.record(name).filter(|held| held.member < Some(id)) {
+            let record = CertificateRecord { member: Some(id), ..CertificateRecord::clone(record) };
+            self.certificates.put(record);
         }
     }
 
@@ -246,6 +267,15 @@ impl State {
     /// The number of voters that the leader keeps. `None`: it changes the voters only if an operator requests it.
     pub fn sizing(&self) -> Option<Sizing> {
         self.sizing
+    }
+
+    pub fn certificates(&self) -> &Certificates {
+        &self.certificates
+    }
+
+    /// The label keys that only operators can set, in ascending order.
+    pub fn operator_labels(&self) -> impl Iterator<Item = &LabelKey> {
+        self.operator_labels.iter()
     }
 
     pub fn fence(&self) -> &Fence {
@@ -347,25 +377,22 @@ impl State {
         name: &WorkerName,
         spec: &'a WorkerSpec,
     ) -> Option<(&'a RangeSpec, &Site)> {
-        let address = comparable(&spec.address)?;
         let before = self.worker(name).map(|worker| &worker.spec);
         if before
             .is_some_and(|before| before.address == spec.address && before.ranges == spec.ranges)
         {
             return None;
         }
-        let lowest = Site { address, first: 0, last: 0, worker: WorkerName::lowest() };
-        let here = self
-            .indexes
-            .sites
-            .range::<_, Site>(&lowest..)
-            .take_while(|s| s.address == lowest.address);
+        let here = address::at(&self.indexes.sites, &spec.address);
         here.filter(|site| site.worker != *name).find_map(|site| {
-            let overlaps = |range: &&RangeSpec| {
-                range.first.get() <= site.last && site.first <= range.last.get()
-            };
-            spec.ranges.iter().find(overlaps).map(|range| (range, site))
+            spec.ranges.iter().find(|range| site.overlaps(range)).map(|range| (range, site))
         })
+    }
+
+    /// The port ranges of all workers that have or advertise this address.
+    pub(super) fn sites_at(&self, address: &str) -> impl Iterator<Item = &Site> {
+        let Indexes { sites, advertised, .. } = &self.indexes;
+        address::at(sites, address).chain(address::at(advertised, address))
     }
 
     /// Adds or replaces a worker, and updates the indexes.
@@ -516,6 +543,9 @@ impl Indexes {
             for site in sites(old) {
                 self.sites.remove(&site);
             }
+            for site in advertised_sites(old) {
+                self.advertised.remove(&site);
+            }
         }
         if let Some(new) = new {
             for uuid in uuids(&new.spec) {
@@ -529,6 +559,7 @@ impl Indexes {
                 self.namespaces.insert(namespace_key(identity, &new.name));
             }
             self.sites.extend(sites(new));
+            self.advertised.extend(advertised_sites(new));
         }
     }
 
@@ -631,7 +662,16 @@ fn scope_count(worker: &Worker) -> usize {
 
 /// The port ranges of a worker with its address. Empty if the address is not compared between workers.
 pub(super) fn sites(worker: &Worker) -> impl Iterator<Item = Site> + '_ {
-    comparable(&worker.spec.address).into_iter().flat_map(move |address| {
+    sites_with(&worker.spec.address, worker)
+}
+
+/// Like [`sites`], with the address that the worker advertises.
+pub(super) fn advertised_sites(worker: &Worker) -> impl Iterator<Item = Site> + '_ {
+    sites_with(&worker.spec.advertise_address, worker)
+}
+
+fn sites_with<'a>(address: &str, worker: &'a Worker) -> impl Iterator<Item = Site> + use<'a> {
+    comparable(address).filter(|address| !address.is_empty()).into_iter().flat_map(move |address| {
         worker.spec.ranges.iter().map(move |range| Site {
             address: address.clone(),
             first: range.first.get(),

@@ -56,22 +56,46 @@ pub fn invalid(file: &Path, problem: impl fmt::Display) -> TlsError {
 
 /// The client side of TLS. It checks that the server's certificate is valid for the host name, and shows its own
 /// certificate if it has one.
-#[derive(Debug, Clone)]
-pub struct ClientTls(Arc<Reloaded<TlsConnector>>);
+#[derive(Clone)]
+pub struct ClientTls {
+    connector: Arc<Reloaded<TlsConnector>>,
+    accepts: Option<Arc<ServerCheck>>,
+}
+
+/// Decides about the certificate of a server, after the usual checks.
+type ServerCheck = dyn Fn(&CertificateDer<'_>) -> bool + Send + Sync;
+
+impl fmt::Debug for ClientTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ClientTls").field(&self.connector).finish()
+    }
+}
 
 impl ClientTls {
+    fn new(connector: Arc<Reloaded<TlsConnector>>) -> ClientTls {
+        ClientTls { connector, accepts: None }
+    }
+
     /// Reads the certificates of the CA, and the client's own certificate with its key.
     pub fn load(ca: PathBuf, own: Option<(PathBuf, PathBuf)>) -> Result<ClientTls, TlsError> {
         let mut files = vec![ca.clone()];
         files.extend(own.iter().flat_map(|(cert, key)| [cert.clone(), key.clone()]));
-        Reloaded::new(files, move || connector(read_roots(&ca)?, own.as_ref())).map(ClientTls)
+        Reloaded::new(files, move || connector(read_roots(&ca)?, own.as_ref())).map(ClientTls::new)
     }
 
     /// Trusts only this CA, and shows no certificate.
     pub fn trusting(ca: CertificateDer<'static>) -> Result<ClientTls, TlsError> {
         let mut roots = RootCertStore::empty();
         roots.add(ca).map_err(|error| invalid(Path::new("the certificate of the CA"), error))?;
-        Reloaded::new(Vec::new(), move || connector(roots.clone(), None)).map(ClientTls)
+        Reloaded::new(Vec::new(), move || connector(roots.clone(), None)).map(ClientTls::new)
+    }
+
+    /// Makes [`ClientTls::connect`] fail unless `accepts` returns true for the certificate of the server.
+    pub fn only_to(
+        self,
+        accepts: impl Fn(&CertificateDer<'_>) -> bool + Send + Sync + 'static,
+    ) -> ClientTls {
+        ClientTls { accepts: Some(Arc::new(accepts)), ..self }
     }
 
     /// Performs the handshake with the server at `host`, which is a DNS name or an IP address. The caller must set a
@@ -83,7 +107,15 @@ impl ClientTls {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        self.0.current().connect(server_name(host)?, io).await
+        let stream = self.connector.current().connect(server_name(host)?, io).await?;
+        let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        match self.accepts.as_ref().is_none_or(|accepts| shown.is_some_and(|shown| accepts(shown)))
+        {
+            true => Ok(stream),
+            false => {
+                Err(io::Error::other("the cluster has not recorded the certificate of this server"))
+            }
+        }
     }
 
     /// Like [`ClientTls::connect`], with [`RELAY_PROTOCOL`] instead of HTTP/2.
@@ -92,7 +124,7 @@ impl ClientTls {
         host: &str,
         tcp: TcpStream,
     ) -> io::Result<client::TlsStream<TcpStream>> {
-        let connector = self.0.current();
+        let connector = self.connector.current();
         connector.with_alpn(vec![RELAY_PROTOCOL.to_vec()]).connect(server_name(host)?, tcp).await
     }
 }
@@ -206,6 +238,14 @@ impl Socket {
         match self {
             Socket::Plain(_) => false,
             Socket::Tls(tls) => tls.get_ref().1.alpn_protocol() == Some(b"h2"),
+        }
+    }
+
+    /// Returns the certificate that the other side has shown.
+    pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
+        match self {
+            Socket::Plain(_) => None,
+            Socket::Tls(tls) => tls.get_ref().1.peer_certificates()?.first(),
         }
     }
 }

@@ -32,6 +32,7 @@ fn create_data_of_first_level(cluster: &Cluster) {
             lifecycle: Lifecycle::default(),
             backups: None,
             initial_sizing: None,
+            machine: None,
         };
         let server = Server::start(config, listeners).await.expect("it starts");
         server.enter_cluster().await.expect("the cluster begins");

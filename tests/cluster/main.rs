@@ -30,6 +30,7 @@ mod levels;
 mod lifecycle;
 mod load;
 mod lossy_fs;
+mod machines;
 mod members;
 mod monitoring;
 mod moves;

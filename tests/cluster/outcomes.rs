@@ -64,6 +64,7 @@ async fn start<'a>() -> Nodes<'a> {
             lifecycle: Lifecycle::default(),
             backups: None,
             initial_sizing: None,
+            machine: None,
         };
         servers.push(Server::start(config, listeners).await.unwrap());
     }
@@ -276,7 +277,7 @@ fn request_is_forwarded_only_once() {
         let deadline = tokio::time::Instant::now() + LONG;
         let path = "/portwarden.v1.Allocator/Allocate";
         let answer =
-            one.forward(two.id(), path, request.encode_to_vec().into(), None, deadline).await;
+            one.forward(two.id(), path, request.encode_to_vec().into(), None, None, deadline).await;
         let status = answer.expect("an answer").expect_err("a refusal");
         assert_eq!(reason(&status), Some(Reason::NotLeader), "{status:?}");
         assert_eq!(forwards.load(Ordering::Acquire), 1, "only the first node forwards the request");

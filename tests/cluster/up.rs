@@ -80,27 +80,27 @@ impl Host {
         command
     }
 
-    fn spawn(&self, args: &[&str]) -> Spawned {
+    pub fn spawn(&self, args: &[&str]) -> Spawned {
         Spawned::start(&self.files, args.join(" "), self.command(args))
     }
 
-    fn cli(&self, args: &[&str]) -> CliOutput {
+    pub fn cli(&self, args: &[&str]) -> CliOutput {
         CliOutput::of(args, &mut self.command(args))
     }
 
     /// Starts portwarden, and waits until it can be used.
-    fn up(&self) -> Spawned {
+    pub fn up(&self) -> Spawned {
         self.up_with("up")
     }
 
-    fn up_with(&self, line: &str) -> Spawned {
+    pub fn up_with(&self, line: &str) -> Spawned {
         let up = self.spawn(&line.split(' ').collect::<Vec<_>>());
         wait_for("the next steps", || up.stdout().contains("portwarden run web").then_some(()));
         up
     }
 
     /// Starts a program that listens on one port, and waits until it has its allocation.
-    fn run(&self, name: &str) -> (Spawned, Value) {
+    pub fn run(&self, name: &str) -> (Spawned, Value) {
         self.run_with(name, &[])
     }
 
@@ -152,7 +152,7 @@ fn up_run_and_down_need_no_further_flags() {
 }
 
 /// Starts the first machine on its real address, and creates a join token. Returns the token too.
-fn first(host: &Host) -> (Spawned, String) {
+pub fn first(host: &Host) -> (Spawned, String) {
     let up = host.up_with("up --address 10.65.0.1 --worker w1 --voters 1");
     let created = host.cli(&["join-token", "create"]);
     created.ok();
@@ -162,7 +162,7 @@ fn first(host: &Host) -> (Spawned, String) {
 }
 
 /// The command that joins a machine to the cluster of `member`. Writes the token to a file.
-fn join(host: &Host, number: usize, member: &str, token: &str) -> String {
+pub fn join(host: &Host, number: usize, member: &str, token: &str) -> String {
     let file = host.files.dir().join("join.token");
     fs::write(&file, token).expect("a file");
     let file = file.display();

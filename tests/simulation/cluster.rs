@@ -183,6 +183,7 @@ impl NodeSlot {
             lifecycle: settings.lifecycle.clone(),
             backups: None,
             initial_sizing: settings.sizing,
+            machine: None,
         };
         let (net, host, disk) = (world.net.clone(), self.host, self.disk.clone());
         self.stop = Rc::default();

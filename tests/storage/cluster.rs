@@ -59,7 +59,11 @@ impl PeerHooks for Hooks {
         proto::ProbeResponse { pristine: true, ..Default::default() }
     }
 
-    async fn join(&self, _: proto::JoinRequest, _: &str) -> Result<proto::JoinResponse, Status> {
+    async fn join(
+        &self,
+        _: proto::JoinRequest,
+        _: Option<&portwarden_identity::CertificateId>,
+    ) -> Result<proto::JoinResponse, Status> {
         Err(Status::unimplemented("not used by these tests"))
     }
 
@@ -170,6 +174,7 @@ fn member(node: &Node) -> Member {
         client,
         incarnation,
         begins_at_level: table::FEATURE_LEVEL,
+        fingerprint: None,
         certificate: String::new(),
     }
 }

@@ -16,8 +16,8 @@ use portwarden_storage::SnapshotStore;
 use portwarden_storage::codec::*;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
-    Claim, Command, FEATURE_LEVEL, GpuFilter, GpuLinks, Link, Millis, Placement, Ports, Sizing,
-    State, Token, WorkerPatch, WorkerSpec, digest,
+    CertificateRecord, Claim, Command, FEATURE_LEVEL, GpuFilter, GpuLinks, Link, Millis, Placement,
+    Ports, Sizing, State, Token, WorkerPatch, WorkerSpec, digest,
 };
 use proptest::prelude::*;
 
@@ -42,7 +42,15 @@ fn later_commands() -> Vec<(Command, &'static str)> {
             allocate,
             "450401fd0068e5cf8b01000001050101610275310001770001000201000001025434090100000000000000fcc02709000000",
         ),
+        (record_certificates(), "450401fd0068e5cf8b0100000119010161010177000001680001020000"),
+        (Command::RevokeCertificates { name: "a".into() }, "450401fd0068e5cf8b010000011a016100"),
     ]
+}
+
+fn record_certificates() -> Command {
+    let (name, machine, host) = ("a".into(), "w".parse().ok(), "h".into());
+    let record = CertificateRecord { name, machine, host, member: Some(2), ..Default::default() };
+    Command::RecordCertificates { records: vec![record] }
 }
 
 /// Commands with links between GPUs, and with conditions on GPUs.
@@ -88,6 +96,7 @@ fn membership() -> MembershipRecord {
         client: format!("node{id}:7601"),
         incarnation: if id == 5 { String::new() } else { format!("incarnation-{id}") },
         begins_at_level: 0,
+        fingerprint: None,
         certificate: String::new(),
     };
     MembershipRecord {
@@ -236,6 +245,19 @@ fn adoptions_and_stop_marks_are_stored() {
     let state = samples::state_at_level(4, &commands);
     assert_eq!(state.allocations_after(None).filter(|held| held.stop.is_some()).count(), 2);
     assert_eq!(decode(&blocks(&state)), Ok(state));
+}
+
+#[test]
+fn certificates_survive_snapshots_and_memberships() {
+    let revoke = Command::RevokeCertificates { name: "b".into() };
+    let state = samples::state_at_level(4, &[revoke, record_certificates()]);
+    assert!(state.certificates().has_records());
+    assert_eq!(decode(&blocks(&state)), Ok(state));
+
+    let mut record = membership();
+    record.nodes.values_mut().for_each(|member| member.fingerprint = Some([7; 32]));
+    let entry = Payload::Membership(record);
+    assert_eq!(decode_payload(&encode_payload(&entry)), Ok(entry));
 }
 
 #[test]

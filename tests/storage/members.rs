@@ -10,6 +10,7 @@ fn membership() -> MembershipRecord {
         client: "q".into(),
         incarnation: "i".into(),
         begins_at_level: 0,
+        fingerprint: None,
         certificate: "n".into(),
     };
     MembershipRecord { configs: vec![[1].into()], nodes: [(1, member)].into() }

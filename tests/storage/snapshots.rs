@@ -24,6 +24,7 @@ fn head(index: u64) -> SnapshotHead {
         client: format!("p{id}:2"),
         incarnation: format!("incarnation-{id}"),
         begins_at_level: 0,
+        fingerprint: None,
         certificate: format!("node{id}"),
     };
     SnapshotHead {

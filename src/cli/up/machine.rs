@@ -15,12 +15,13 @@ use portwarden_agent::{AgentError, WorkerOptions, check_owner};
 use portwarden_client::{Client, Options};
 use portwarden_grpc::startup::Server;
 use portwarden_net::host_of;
-use portwarden_net::tls::{ClientTls, TlsFiles};
+use portwarden_net::tls::{ClientTls, MachineCertificates, TlsFiles};
 use portwarden_proto::v1;
 use portwarden_server::{BackupPlan, Credentials};
 use portwarden_storage::DataDir;
 use portwarden_table::Sizing;
 use serde::{Deserialize, Serialize};
+use tracing::warn;
 
 use super::{Args, worker_of_host};
 use crate::agent::to_cli_error;
@@ -46,6 +47,9 @@ struct Settings {
     worker: Option<String>,
     backup_dir: Option<PathBuf>,
     backup_every_ms: Option<u64>,
+    /// The endpoints of all nodes, on a machine that has no node itself.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    nodes: Vec<String>,
 }
 
 impl Settings {
@@ -107,6 +111,12 @@ pub fn name_taken(why: &AgentError) -> anyhow::Error {
     CliError::Conflict(format!("{why}; pass another name with --worker")).into()
 }
 
+/// The part of a running machine that has its data directory open.
+pub enum Started {
+    Node(Server),
+    Worker(Box<DataDir>),
+}
+
 pub struct Machine {
     pub data_dir: PathBuf,
     settings: Settings,
@@ -140,6 +150,13 @@ impl Machine {
             )));
         }
         address.as_deref().map_or(Ok(()), check_address)?;
+        if let Some(name) = stored.worker.as_ref().filter(|_| stored.worker != worker) {
+            return Err(CliError::Precondition(format!(
+                "--worker: this machine has the name {name}, which its cluster has recorded; another name needs an \
+                 empty data directory"
+            ))
+            .into());
+        }
         let credentials = Credentials::new(&data_dir);
         let needs_token =
             join.is_some() && !(credentials.has_certificates() && stored.join == join);
@@ -171,8 +188,10 @@ impl Machine {
             return Ok(());
         }
         let own = parse::with_port(self.host(), UP_PORTS[0]);
-        let endpoints = ClientConfig::written_by_up(client_config).map(|config| config.endpoints);
-        let endpoints = endpoints.filter(|endpoints| endpoints.len() > 1).unwrap_or_default();
+        let ClientConfig { socket, endpoints, key, .. } =
+            ClientConfig::written_by_up(client_config).unwrap_or_default();
+        let was_worker = socket.is_some() && key.is_none();
+        let endpoints = if was_worker || endpoints.len() > 1 { endpoints } else { Vec::new() };
         let Some(other) = endpoints.iter().find(|endpoint| **endpoint != own) else {
             return Ok(());
         };
@@ -201,18 +220,27 @@ impl Machine {
         self.settings.worker.clone().unwrap_or_else(worker_of_host)
     }
 
-    /// Starts the node. `sizing` is for a new cluster. `None`: SIGTERM or SIGINT came before the node had joined its
-    /// cluster.
+    pub fn is_worker(&self) -> bool {
+        self.credentials.is_worker()
+    }
+
+    /// Starts the node, if this machine has one. `sizing` is for a new cluster. `None`: SIGTERM or SIGINT came before the
+    /// node had joined its cluster.
     pub async fn start(
         &self,
         join_token_file: Option<&Path>,
         sizing: Sizing,
-    ) -> anyhow::Result<Option<Server>> {
-        self.open(join_token_file).await?.close().await;
+    ) -> anyhow::Result<Option<Started>> {
+        let data = self.open(join_token_file).await?;
+        if self.is_worker() {
+            return Ok(Some(Started::Worker(data.into())));
+        }
+        data.close().await;
         let tls = self.credentials.of_node();
         let (host, join) = (self.host(), self.settings.join.as_deref());
         let (data_dir, backups) = (&self.data_dir, self.backups());
-        UpNode { data_dir, host, tls, join, sizing, backups }.start().await
+        let node = UpNode { data_dir, host, tls, join, sizing, backups, machine: self.worker() };
+        Ok(node.start().await?.map(Started::Node))
     }
 
     /// Locks the data directory, and stores everything in it that a start without flags needs.
@@ -234,21 +262,42 @@ impl Machine {
         }
     }
 
+    /// Gets certificates with the join token, unless this machine does not need it.
+    ///
+    /// A machine that is no member always tries the token, because its certificates may have been revoked or have expired.
+    async fn redeem(&self, file: Option<&Path>) -> anyhow::Result<Option<MachineCertificates>> {
+        let (credentials, Some(member)) = (&self.credentials, &self.settings.join) else {
+            return Ok(None);
+        };
+        if !self.needs_token && (file.is_none() || DataDir::has_cluster(&self.data_dir)) {
+            return Ok(None);
+        }
+        let file = file.ok_or_else(|| {
+            usage(
+                "--join and --join-token-file are required, because this machine has not joined its cluster yet; \
+                 `portwarden join-token create` on a machine of the cluster creates a token",
+            )
+        })?;
+        match join_token::redeem(file, member, &self.worker(), credentials.request(self.host())?)
+            .await
+        {
+            Ok(issued) => {
+                credentials.discard();
+                Ok(Some(issued))
+            }
+            // Later starts can have the flags of the first one.
+            Err(error) if !self.needs_token && self.is_worker() => {
+                warn!("this machine keeps its certificate: {error:#}");
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     /// Stores the settings, and gets the certificates that this machine needs.
     async fn prepare(&self, join_token_file: Option<&Path>) -> anyhow::Result<()> {
         let (host, worker, credentials) = (self.host(), self.worker(), &self.credentials);
-        let mut issued = None;
-        if let Some(member) = self.settings.join.as_ref().filter(|_| self.needs_token) {
-            let file = join_token_file.ok_or_else(|| {
-                usage(
-                    "--join and --join-token-file are required, because this machine has not joined its cluster yet; \
-                     `portwarden join-token create` on a machine of the cluster creates a token",
-                )
-            })?;
-            let request = credentials.request(host)?;
-            issued = Some(join_token::redeem(file, member, &worker, request).await?);
-            credentials.discard();
-        }
+        let issued = self.redeem(join_token_file).await?;
         // `keep_worker` stores the name once the cluster has accepted it.
         let stored = Settings::load(&self.data_dir)?.worker;
         Settings { worker: stored, ..self.settings.clone() }.store(&self.data_dir)?;
@@ -258,7 +307,10 @@ impl Machine {
             (None, None) => credentials.create_ca()?,
         }
         credentials.renew(&worker, host)?;
-        if self.settings.join.is_some() && !DataDir::has_cluster(&self.data_dir) {
+        if self.settings.join.is_some()
+            && !DataDir::has_cluster(&self.data_dir)
+            && !self.is_worker()
+        {
             self.check_worker().await?;
         }
         Ok(())
@@ -276,21 +328,34 @@ impl Machine {
 
     /// Stores the name of the worker, so that it stays the same if the name of the host changes.
     pub fn keep_worker(&self, name: &str) -> anyhow::Result<()> {
-        Settings { worker: Some(name.into()), ..self.settings.clone() }.store(&self.data_dir)
+        Settings { worker: Some(name.into()), ..Settings::load(&self.data_dir)? }
+            .store(&self.data_dir)
+    }
+
+    /// Stores the endpoints of the nodes, so that a later start does not need the machine of `--join`.
+    pub fn keep_nodes(&self, nodes: Vec<String>) -> anyhow::Result<()> {
+        Settings { nodes, ..Settings::load(&self.data_dir)? }.store(&self.data_dir)
+    }
+
+    /// The endpoint of this machine's node, if it has one.
+    fn own_endpoint(&self) -> Option<String> {
+        (!self.is_worker()).then(|| parse::with_port(self.host(), UP_PORTS[0]))
     }
 
     /// Creates a client for the node of this machine. While the node is a learner, it forwards no changes. So the client
     /// also has the machine through which this one has joined.
     pub fn client(&self) -> anyhow::Result<Client> {
         let tls = Some(self.client_tls()?);
-        let hosts = [Some(self.host()), self.settings.join.as_deref()].into_iter().flatten();
-        let endpoints = hosts.map(|host| parse::with_port(host, UP_PORTS[0])).collect();
+        let joined = self.settings.join.iter().map(|host| parse::with_port(host, UP_PORTS[0]));
+        let known =
+            self.own_endpoint().into_iter().chain(joined).chain(self.settings.nodes.clone());
+        let endpoints = known.unique().collect();
         Ok(Client::connect(endpoints, Options { tls, ..Options::default() })?)
     }
 
     /// Loads the certificate with which the agent and the socket of this machine connect.
     pub fn client_tls(&self) -> anyhow::Result<ClientTls> {
-        Ok(self.credentials.load_admin()?)
+        Ok(self.credentials.load_client()?)
     }
 
     /// The settings of a new worker. An existing worker keeps its own, except that its address follows `--address`.
@@ -307,11 +372,15 @@ impl Machine {
         if self.address().is_none() {
             return local;
         }
-        let own = parse::with_port(self.host(), UP_PORTS[0]);
         let others = members.iter().map(|member| member.endpoint.clone());
-        let known = [own].into_iter().chain(others).filter(|endpoint| !endpoint.is_empty());
+        let known =
+            self.own_endpoint().into_iter().chain(others).filter(|endpoint| !endpoint.is_empty());
         let endpoints = known.unique().collect();
-        let TlsFiles { ca, cert, key } = self.credentials.of_admin();
+        // Root is no administrator on a worker, and uses only the socket. `check_earlier_cluster` needs the endpoints.
+        if self.is_worker() {
+            return ClientConfig { endpoints, ..local };
+        }
+        let TlsFiles { ca, cert, key } = self.credentials.of_client();
         ClientConfig { endpoints, ca: Some(ca), cert: Some(cert), key: Some(key), ..local }
     }
 }

@@ -8,19 +8,20 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use itertools::Itertools as _;
-use portwarden_identity::{Principal, Role, Scope};
+use portwarden_identity::{CertificateId, KeyFingerprint, Principal, Role, Scope};
 use portwarden_transport::tls::{TlsError, invalid, read, read_certificates, read_own};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateSigningRequestParams,
     DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
+    PKCS_ECDSA_P256_SHA256, PublicKey, PublicKeyData, SanType,
 };
 use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::server::ParsedCertificate;
 
+use super::principal::key_fingerprint;
 use super::server::read_validity;
-use super::{PrincipalError, organization, principal_of, scope_uris};
+use super::{PrincipalError, id_of, organization, principal_of, scope_uris};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// How long a CA is valid, unless an operator chooses another time.
@@ -91,7 +92,7 @@ impl Authority {
         Ok(certificate)
     }
 
-    /// Signs the two certificates of a machine. Both have this name.
+    /// Signs the certificates of a machine, which get this name.
     pub fn certify_machine(
         &self,
         name: &str,
@@ -101,20 +102,17 @@ impl Authority {
         if ServerName::try_from(request.host.as_str()).is_err() {
             return Err(SigningError::Host(request.host.clone()));
         }
-        let sign = |role, request: &[u8], hosts| {
-            // The node decides about all fields, and takes only the key from the request.
-            let key = CertificateSigningRequestParams::from_der(&request.into())?.public_key;
-            let principal = Principal { name: name.into(), role, scope: Scope::default() };
-            Ok::<_, SigningError>(
-                self.certify(&principal, hosts, &key, now, CERTIFICATE_LIFETIME)?.pem(),
-            )
+        let sign = |(principal, key): Subject, hosts| {
+            let signed = self.certify(&principal, hosts, &key, now, CERTIFICATE_LIFETIME);
+            signed.map(|certificate| certificate.pem())
         };
-        let node = sign(Role::Node, &request.node, vec![request.host.clone()])?;
+        let (node, client) = request.subjects(name)?;
+        let node = node.map(|node| sign(node, vec![request.host.clone()])).transpose()?;
         Ok(MachineCertificates {
             ca: self.certificate.clone(),
             // A machine that joins compares the CA in this chain with its join token.
-            node: node + &self.certificate,
-            admin: sign(Role::Admin, &request.admin, Vec::new())?,
+            node: node.map(|node| node + &self.certificate).unwrap_or_default(),
+            client: sign(client, Vec::new())?,
         })
     }
 
@@ -129,19 +127,51 @@ impl Authority {
 pub struct MachineRequest {
     /// For the certificate of its node.
     pub node: Vec<u8>,
-    /// For the client certificate of its administrator, with the role `admin`.
-    pub admin: Vec<u8>,
-    /// The host name or IP address at which others reach the node.
+    /// For the certificate of its agent and its commands.
+    pub client: Vec<u8>,
+    /// The host name or IP address at which others reach the machine.
     pub host: String,
+    /// Set by the cluster if the machine is only this worker. It then gets the role `agent` in place of `admin`, and no
+    /// certificate for a node.
+    pub worker: Option<String>,
+}
+
+/// The caller and the key in a certificate.
+type Subject = (Principal, PublicKey);
+
+impl MachineRequest {
+    /// The subjects of the certificates of the node and of the client. Only the keys come from the signing requests.
+    fn subjects(&self, name: &str) -> Result<(Option<Subject>, Subject), SigningError> {
+        let subject = |role, worker: &str, request: &[u8]| {
+            let key = CertificateSigningRequestParams::from_der(&request.into())?.public_key;
+            let scope = Scope { worker: worker.into(), ..Scope::default() };
+            Ok::<_, SigningError>((Principal { name: name.into(), role, scope }, key))
+        };
+        Ok(match &self.worker {
+            Some(worker) => (None, subject(Role::Agent, worker, &self.client)?),
+            None => (
+                Some(subject(Role::Node, "", &self.node)?),
+                subject(Role::Admin, "", &self.client)?,
+            ),
+        })
+    }
+
+    /// The fingerprints that the certificates of the node and of the client have if they get this name.
+    pub fn fingerprints(&self, name: &str) -> Result<[Option<KeyFingerprint>; 2], SigningError> {
+        let (node, client) = self.subjects(name)?;
+        let of =
+            |(principal, key): Subject| key_fingerprint(&principal, &key.subject_public_key_info());
+        Ok([node.map(of), Some(of(client))])
+    }
 }
 
 /// The certificates of a machine in PEM format.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MachineCertificates {
     pub ca: String,
-    /// The certificate of the CA follows that of the node.
+    /// The certificate of the CA follows that of the node. Empty if the machine is only a worker.
     pub node: String,
-    pub admin: String,
+    pub client: String,
 }
 
 /// Returns a name for the certificates of a machine. No other machine has it, even if both have the same host name.
@@ -159,13 +189,20 @@ pub fn signing_request(key: &KeyPair) -> Result<Vec<u8>, SigningError> {
     Ok(CertificateParams::default().serialize_request(key)?.der().to_vec())
 }
 
+/// Reads the name and the fingerprint of the certificate in a file.
+pub fn id_in_file(file: &Path) -> Option<CertificateId> {
+    id_of(read_certificates(file).ok()?.first()?)
+}
+
 /// Returns whether the certificate in a file can be read, belongs to this host, and is valid during the whole time. The
-/// limits are Unix times.
-pub fn is_valid_during(file: &Path, host: &str, time: Range<Duration>) -> bool {
+/// certificate of a client has no host. The limits are Unix times.
+pub fn is_valid_during(file: &Path, host: Option<&str>, time: Range<Duration>) -> bool {
     let validity = || {
         let certificate = read_certificates(file).ok()?.into_iter().next()?;
-        let parsed = ParsedCertificate::try_from(&certificate).ok()?;
-        verify_server_name(&parsed, &ServerName::try_from(host).ok()?).ok()?;
+        if let Some(host) = host {
+            let parsed = ParsedCertificate::try_from(&certificate).ok()?;
+            verify_server_name(&parsed, &ServerName::try_from(host).ok()?).ok()?;
+        }
         read_validity(&certificate).ok()
     };
     validity().is_some_and(|[from, until]| {

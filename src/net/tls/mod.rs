@@ -23,8 +23,8 @@ pub use portwarden_transport::tls::{ClientTls, Socket, TlsError};
 
 pub use self::authority::{
     Authority, CA_LIFETIME, CERTIFICATE_LIFETIME, MachineCertificates, MachineRequest,
-    SigningError, is_valid_during, new_key, signing_request, unique_name,
+    SigningError, id_in_file, is_valid_during, new_key, signing_request, unique_name,
 };
 pub use self::pinned::{find_authority, fingerprint};
-pub use self::principal::{PrincipalError, organization, principal_of, scope_uris};
+pub use self::principal::{PrincipalError, id_of, organization, principal_of, scope_uris};
 pub use self::server::{NodeTls, ServerTls, TlsFiles};

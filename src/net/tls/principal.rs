@@ -7,7 +7,8 @@
 //! | Subject Alternative Name, URI | its [`Scope`]: `portwarden:names:PREFIX`, `portwarden:worker:NAME` |
 
 use itertools::Itertools as _;
-use portwarden_identity::{Principal, Role, Scope};
+use portwarden_identity::{CertificateId, KeyFingerprint, Principal, Role, Scope};
+use sha2::{Digest as _, Sha256};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
@@ -62,6 +63,23 @@ pub fn principal_of(certificate: &CertificateDer<'_>) -> Result<Principal, Princ
         invalid((ORGANIZATION, role.chars().take(ROLE_SHOWN_CHARS).collect(), limit))
     })?;
     Principal::new(name, role, scope).and_then(Principal::for_credential).map_err(invalid)
+}
+
+/// Reads the name and the fingerprint of a certificate. `None` if it identifies no caller.
+pub fn id_of(certificate: &CertificateDer<'_>) -> Option<CertificateId> {
+    let principal = principal_of(certificate).ok()?;
+    let (_, parsed) = parse_x509_certificate(certificate).ok()?;
+    let fingerprint = key_fingerprint(&principal, parsed.public_key().raw);
+    Some(CertificateId { name: principal.name, fingerprint })
+}
+
+/// Computes the fingerprint of a certificate for this caller. `public_key` is a SubjectPublicKeyInfo in DER format. The
+/// table stores the result, so it must never change.
+pub(super) fn key_fingerprint(principal: &Principal, public_key: &[u8]) -> KeyFingerprint {
+    let Principal { name, role, scope: Scope { names, worker } } = principal;
+    // None of the texts can contain a line break.
+    let caller = format!("{name}\n{}\n{names}\n{worker}\n", role.name());
+    Sha256::new().chain_update(caller).chain_update(public_key).finalize().into()
 }
 
 /// The number of characters of an unknown role that the error shows.

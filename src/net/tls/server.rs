@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use portwarden_identity::{Principal, Role};
+use portwarden_identity::{CertificateId, Principal, Role};
 use portwarden_transport::reloaded::Reloaded;
 use portwarden_transport::tls::{
     ClientTls, RELAY_PROTOCOL, TlsError, invalid, provider, read_own, read_roots, tls13,
@@ -22,7 +22,7 @@ use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::{TlsAcceptor, server};
 use x509_parser::parse_x509_certificate;
 
-use super::principal_of;
+use super::{id_of, principal_of};
 use crate::host_of;
 
 /// The PEM files of a node.
@@ -76,7 +76,7 @@ pub struct ServerTls {
 #[derive(Clone)]
 struct Acceptor {
     tls: TlsAcceptor,
-    name: Arc<str>,
+    id: CertificateId,
     expires_at: SystemTime,
 }
 
@@ -111,7 +111,11 @@ impl ServerTls {
 
     /// Returns the name in the certificate of the node.
     pub fn name(&self) -> Arc<str> {
-        self.acceptor.current().name
+        self.id().name
+    }
+
+    pub fn id(&self) -> CertificateId {
+        self.acceptor.current().id
     }
 
     /// Returns when the certificate of the node expires.
@@ -128,17 +132,18 @@ fn acceptor(files: &TlsFiles) -> Result<Acceptor, TlsError> {
     let own = read_own(cert, key)?;
     let shown = own.end_entity_cert().map_err(|error| invalid(cert, error))?;
     let [_, expires_at] = read_validity(shown).map_err(|problem| invalid(cert, problem))?;
-    let Principal { name, role, .. } = principal_of(shown).map_err(|error| invalid(cert, error))?;
+    let Principal { role, .. } = principal_of(shown).map_err(|error| invalid(cert, error))?;
     if role != Role::Node {
         return Err(TlsError::NotOfNode { cert: cert.clone(), role: role.name() });
     }
+    let id = id_of(shown).ok_or_else(|| invalid(cert, "it has no public key"))?;
     let mut config = tls13(ServerConfig::builder_with_provider(provider()))
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), RELAY_PROTOCOL.to_vec()];
     // A client could resume its session after its certificate has expired. So it gets no tickets for that.
     config.send_tls13_tickets = 0;
-    Ok(Acceptor { tls: TlsAcceptor::from(Arc::new(config)), name, expires_at })
+    Ok(Acceptor { tls: TlsAcceptor::from(Arc::new(config)), id, expires_at })
 }
 
 /// Returns the first and the last moment at which a certificate is valid.

@@ -22,7 +22,7 @@ use tokio_rustls::{client, server};
 
 use super::{
     Authority, CERTIFICATE_LIFETIME, ClientTls, MachineRequest, NodeTls, ServerTls, TlsFiles,
-    find_authority, fingerprint, is_valid_during, new_key, organization, principal_of,
+    find_authority, fingerprint, id_of, is_valid_during, new_key, organization, principal_of,
     signing_request,
 };
 
@@ -202,7 +202,8 @@ fn machine_gets_certificates_only_for_its_host() {
     let ca = Authority::load(dir.path()).unwrap();
     let request = || signing_request(&new_key().unwrap()).unwrap();
     let certify = |host: &str| {
-        let request = MachineRequest { node: request(), admin: request(), host: host.into() };
+        let request =
+            MachineRequest { node: request(), client: request(), host: host.into(), worker: None };
         ca.certify_machine("gpu1", &request, now)
     };
     let signed = certify("10.0.0.1").unwrap();
@@ -217,9 +218,9 @@ fn machine_gets_certificates_only_for_its_host() {
         ("10.0.0.1", now - day..end, false),
         ("10.0.0.2", now..end, false),
     ] {
-        assert_eq!(is_valid_during(&file, host, time.clone()), expected, "{host} {time:?}");
+        assert_eq!(is_valid_during(&file, Some(host), time.clone()), expected, "{host} {time:?}");
     }
-    for (pem, role) in [(signed.node, Role::Node), (signed.admin, Role::Admin)] {
+    for (pem, role) in [(signed.node, Role::Node), (signed.client, Role::Admin)] {
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         let principal = Principal::new("gpu1", role, Scope::default()).unwrap();
         assert_eq!(principal_of(&certificate), Ok(principal));
@@ -227,6 +228,20 @@ fn machine_gets_certificates_only_for_its_host() {
     for host in ["", "*", "*.example.com", "10.0.0.1:7601", "a,b"] {
         assert!(certify(host).is_err(), "{host}");
     }
+
+    // The cluster records fingerprints before a certificate is used. The same key has another one with another role.
+    let id = |pem: &str| id_of(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?);
+    let of_node =
+        MachineRequest { node: request(), client: request(), host: "h".into(), worker: None };
+    let of_worker = MachineRequest { worker: Some("w".into()), ..of_node.clone() };
+    let [of_node, of_worker] = [of_node, of_worker].map(|request| {
+        let signed = ca.certify_machine("gpu1", &request, now).unwrap();
+        let shown = [signed.node, signed.client].map(|pem| id(&pem).map(|id| id.fingerprint));
+        assert_eq!(shown, request.fingerprints("gpu1").unwrap());
+        shown
+    });
+    assert!(of_node[0].is_some() && of_worker[0].is_none());
+    assert_ne!(of_node[1], of_worker[1]);
 }
 
 /// Replaces the CA and all certificates, one file at a time. After each file, a new connection succeeds.

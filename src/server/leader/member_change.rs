@@ -1,7 +1,7 @@
 //! The membership changes that can be requested, and why the leader refuses them.
 
 use portwarden_raft::NodeId;
-use portwarden_table::{Millis, Refusal};
+use portwarden_table::{Millis, Refusal, WorkerName};
 
 use crate::outcome::CallError;
 
@@ -36,6 +36,10 @@ pub enum NotChanged {
     Call(#[from] CallError),
     #[error("there is no member {0}")]
     NoMember(NodeId),
+    #[error(
+        "there is no machine {0}: `portwarden member list` and `portwarden worker list` show the names"
+    )]
+    NoMachine(WorkerName),
     #[error("id {0} belonged to an earlier member and is never used again: choose another id")]
     IdUsed(NodeId),
     #[error(
@@ -51,7 +55,7 @@ pub enum NotChanged {
     )]
     CertificateUsed { id: NodeId, certificate: String },
     #[error(
-        "the cluster has {MEMBERS_MAX} members, which is the maximum: a further machine only needs an agent (portwarden agent), and no node; a node can take the place of a member that you remove (portwarden member remove)"
+        "the cluster has {MEMBERS_MAX} members, which is the maximum: a further machine needs no node, and can join as a worker (portwarden join-token create --role worker) or run an agent (portwarden agent); a node can take the place of a member that you remove (portwarden member remove)"
     )]
     TooMany,
     #[error(
@@ -88,4 +92,10 @@ pub enum NotChanged {
     LevelUnknown { id: NodeId, asked: u32, known: u32 },
     #[error(transparent)]
     Refused(Box<Refusal>),
+}
+
+impl From<Refusal> for NotChanged {
+    fn from(refusal: Refusal) -> NotChanged {
+        NotChanged::Refused(refusal.into())
+    }
 }

@@ -23,6 +23,7 @@ use futures::future::join_all;
 use itertools::Itertools as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, ServerState};
+use portwarden_identity::CertificateId;
 use portwarden_proto::peer;
 use portwarden_raft::{Member, NodeId};
 use portwarden_table::{Command, Invalid, Millis, Refusal, Sizing};
@@ -35,7 +36,7 @@ use super::membership_view::{LIVENESS_TIMEOUT, MembershipView};
 use crate::outcome::{CallError, write_error};
 use crate::probe::PROBE_TIMEOUT;
 use crate::ticks::ticks;
-use crate::{Deadline, Node, bootstrap};
+use crate::{Deadline, Node, bootstrap, why_refused};
 
 /// How often the leader checks the membership for unfinished changes and incomplete records.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -95,8 +96,17 @@ impl Node {
             MemberChange::Add { id, peer, client, incarnation, certificate } => {
                 let cluster_id = self.inner.cluster.get().unwrap_or_default().into();
                 let begins_at_level = 0;
-                let member =
-                    Member { cluster_id, peer, client, incarnation, begins_at_level, certificate };
+                let fingerprint =
+                    self.certificates().record(&certificate).and_then(|held| held.node);
+                let member = Member {
+                    cluster_id,
+                    peer,
+                    client,
+                    incarnation,
+                    begins_at_level,
+                    certificate,
+                    fingerprint,
+                };
                 self.add(id, member, deadline).await
             }
             MemberChange::Promote { id } => self.promote(id, deadline).await,
@@ -472,11 +482,11 @@ impl Node {
     }
 
     /// Handles the request of a node that wants to join. A follower responds with the address of the leader. The
-    /// caller has checked the header. `certificate` is the name in the node's certificate, and empty without TLS.
+    /// caller has checked the header.
     pub(crate) async fn handle_join(
         &self,
         request: peer::JoinRequest,
-        certificate: &str,
+        certificate: Option<&CertificateId>,
     ) -> Result<peer::JoinResponse, Status> {
         let peer::JoinRequest { header, peer, client, feature_level_max } = request;
         let header = header.unwrap_or_default();
@@ -504,6 +514,15 @@ impl Node {
                 membership_view.member(leader).map_err(|error| not_now(&error))?.peer.clone();
             return Ok(peer::JoinResponse { leader_peer, id: 0 });
         }
+        if let Some(certificate) = certificate
+            && !self
+                .confirm_certificate(certificate, deadline)
+                .await
+                .map_err(|error| not_now(&error))?
+        {
+            return Err(Status::failed_precondition(why_refused(certificate)));
+        }
+        let certificate = certificate.map_or("", |certificate| &certificate.name);
         let incarnation = header.from_incarnation;
         let id = match header.from {
             0 => self.id_for(&incarnation, &peer),
@@ -754,6 +773,9 @@ pub(crate) async fn maintain(node: Node) {
                 Ok(()) => info!(?ids, "members have joined or have new client addresses"),
                 Err(error) => warn!(?ids, %error, "cannot update the records of members yet"),
             }
+        }
+        if let Err(error) = node.maintain_machines(deadline).await {
+            tracing::debug!(%error, "cannot update the certificates of machines yet");
         }
     }
 }

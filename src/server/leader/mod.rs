@@ -1,6 +1,7 @@
 //! Work that only the leader does: it expires leases and unconfirmed allocations, judges the reports of agents, and
 //! changes the membership.
 
+pub(crate) mod machines;
 mod member_change;
 pub mod membership;
 pub(crate) mod membership_view;

@@ -247,7 +247,9 @@ impl TimerQueue {
             Event::Stopping(_)
             | Event::FeatureLevel(_)
             | Event::AccessToken { .. }
-            | Event::Sizing(_) => {}
+            | Event::Sizing(_)
+            | Event::CertificatesRecorded(_)
+            | Event::CertificatesRevoked(_) => {}
             Event::Worker(worker) => {
                 self.mark_seen(&worker.name);
                 self.track_worker(worker);

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use portwarden_identity::KeyFingerprint;
+
 /// Identifies a log entry: its index, and the term and the node id of the leader that proposed it. It is
 /// encoded as it is, so its fields never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::Decode)]
@@ -44,6 +46,9 @@ pub struct Member {
     /// The name in the certificate of the member. Only this certificate can speak for the member. Empty
     /// if the cluster has no TLS, and until the leader has read the name. After that it never changes.
     pub certificate: String,
+    /// The fingerprint of that certificate, in a cluster that records its certificates. The table has it too, but a node
+    /// must check its peers before it has applied its log.
+    pub fingerprint: Option<KeyFingerprint>,
 }
 
 /// The default is valid in a first membership, because the test suite of openraft builds memberships from it.
@@ -51,7 +56,15 @@ impl Default for Member {
     fn default() -> Member {
         let [cluster_id, peer, client, incarnation, certificate] = Default::default();
         let begins_at_level = portwarden_table::FEATURE_LEVEL_MIN;
-        Member { cluster_id, peer, client, incarnation, begins_at_level, certificate }
+        Member {
+            cluster_id,
+            peer,
+            client,
+            incarnation,
+            begins_at_level,
+            certificate,
+            fingerprint: None,
+        }
     }
 }
 

@@ -205,6 +205,7 @@ impl Change<'_> {
         let revoked = self.state.access_tokens.remove(name);
         if revoked {
             self.events.push(Event::AccessToken { name: name.clone(), revoked });
+            self.revoke_unused_certificates(name);
         }
         Ok(Outcome::AccessTokenRevoked { revoked })
     }

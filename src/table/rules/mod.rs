@@ -8,8 +8,10 @@
 
 pub(crate) mod access;
 mod adopt;
+pub(crate) mod agents;
 pub(crate) mod allocate;
 pub(crate) mod allocations;
+pub(crate) mod certificates;
 pub(crate) mod change;
 pub(crate) mod cluster;
 pub(crate) mod leases;

@@ -17,15 +17,10 @@ impl Change<'_> {
         name: &WorkerName,
         spec: &WorkerSpec,
     ) -> Result<Outcome, Refusal> {
-        if let Some(worker) = self.state.worker(name) {
-            // A registration without an identity, for example by an operator, keeps the one that the agent
-            // sent.
-            let identity = spec.identity.clone().or_else(|| worker.spec.identity.clone());
-            return self.replace_spec(name, WorkerSpec { identity, ..spec.clone() });
-        }
-        self.check_owners(name, spec)?;
-        check_room("workers", self.state.worker_count(), 1, WORKERS_MAX)?;
-        Ok(self.put_worker(Worker::new(name.clone(), spec.clone(), self.revision)))
+        // A registration without an identity, for example by an operator, keeps the one that the agent sent.
+        let held = || self.state.worker(name)?.spec.identity.clone();
+        let identity = spec.identity.clone().or_else(held);
+        self.set_spec(name, WorkerSpec { identity, ..spec.clone() })
     }
 
     pub(crate) fn update(
@@ -35,7 +30,24 @@ impl Change<'_> {
     ) -> Result<Outcome, Refusal> {
         let spec = patch.onto(&self.worker(name)?.spec);
         spec.validate()?;
-        self.replace_spec(name, spec)
+        self.set_spec(name, spec)
+    }
+
+    fn set_spec(&mut self, name: &WorkerName, spec: WorkerSpec) -> Result<Outcome, Refusal> {
+        let spec = self.restrict_agent(name, spec)?;
+        let label_keys = self.new_operator_labels(name, &spec)?;
+        let outcome = match self.state.worker(name) {
+            Some(_) => self.replace_spec(name, spec)?,
+            None => self.add_worker(name, spec)?,
+        };
+        self.state.operator_labels.extend(label_keys);
+        Ok(outcome)
+    }
+
+    fn add_worker(&mut self, name: &WorkerName, spec: WorkerSpec) -> Result<Outcome, Refusal> {
+        self.check_owners(name, &spec)?;
+        check_room("workers", self.state.worker_count(), 1, WORKERS_MAX)?;
+        Ok(self.put_worker(Worker::new(name.clone(), spec, self.revision)))
     }
 
     /// Replaces the spec of a worker. The change is refused if it would remove a port or GPU that is held, or
@@ -201,16 +213,21 @@ impl Change<'_> {
                     self.free(&held, why, false);
                 }
             }
-        } else if let Some((example, ())) = worker.allocations.get_min() {
-            return Err(Refusal::WorkerInUse {
-                worker: name.clone(),
-                count: worker.allocations.len() as u64,
-                example: example.clone(),
-            });
+        } else {
+            worker.check_unused()?;
         }
         self.state.drop_worker(name);
         self.events.push(Event::WorkerRemoved(name.clone()));
         Ok(Outcome::WorkerRemoved { removed: true })
+    }
+}
+
+impl Worker {
+    /// Fails if the worker has allocations.
+    pub fn check_unused(&self) -> Result<(), Refusal> {
+        let Some((example, ())) = self.allocations.get_min() else { return Ok(()) };
+        let (worker, count) = (self.name.clone(), self.allocations.len() as u64);
+        Err(Refusal::WorkerInUse { worker, count, example: example.clone() })
     }
 }
 

@@ -213,14 +213,16 @@ fn access_token_is_created_once_and_revoked() {
 }
 
 #[test]
-fn name_of_a_reader_can_make_its_token_a_join_token() {
-    let mut t = Table::default();
-    for (name, role, identifies) in [
-        ("join:1", Role::Reader, Role::Join),
-        ("join:2", Role::Admin, Role::Admin),
-        ("joiner", Role::Reader, Role::Reader),
+fn name_of_a_reader_that_expires_can_make_its_token_a_join_token() {
+    let (mut t, soon) = (Table::default(), Some(Millis(1)));
+    for (name, role, expires_at, identifies) in [
+        ("join:1", Role::Reader, soon, Role::Join),
+        ("join:2", Role::Admin, soon, Role::Admin),
+        ("join:ci", Role::Reader, None, Role::Reader),
+        ("joiner", Role::Reader, soon, Role::Reader),
     ] {
-        t.ok(create(&caller(name, role, "", ""), name.as_bytes()[5], false));
+        let (principal, hash) = (caller(name, role, "", ""), [name.as_bytes()[5]; 32]);
+        t.ok(Command::CreateAccessToken { principal, hash, expires_at, bootstrap: false });
         let token = t.state.access_tokens().with_name(name).unwrap();
         assert_eq!((token.principal.role, token.caller().role), (role, identifies), "{name}");
     }

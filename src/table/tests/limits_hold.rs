@@ -1,6 +1,8 @@
 //! Tests of all limits: a value at its limit is accepted, and a higher one is refused.
 
 use super::limits::*;
+use portwarden_identity::{Principal, Role, Scope};
+
 use super::*;
 use crate::rules::change::check_room;
 
@@ -446,4 +448,25 @@ fn limits_of_programs_stops_and_adoptions_are_enforced() {
     ] {
         assert_eq!(claim.validate().unwrap_err().field, field);
     }
+}
+
+#[test]
+fn certificates_and_label_keys_of_operators_are_limited() {
+    let mut t = Table::with_ports(40000);
+    t.state.certificates.revoked = (1..CERTIFICATES_MAX).map(|n| n.to_string()).collect();
+    let revoke = |name: &str| Command::RevokeCertificates { name: name.into() };
+    t.ok(revoke("a"));
+    assert!(matches!(t.refused(revoke("b")), Refusal::TableFull { limit: CERTIFICATES_MAX, .. }));
+
+    let keys = (1..OPERATOR_LABELS_MAX).map(|n| LabelKey::parse(&format!("other{n}")).unwrap());
+    t.state.operator_labels = keys.collect();
+    let operator = Principal::new("o", Role::Operator, Scope::default()).unwrap();
+    let origin = Origin { caller: Some(operator.into()), ..ORIGIN };
+    let label = |count| {
+        let patch = WorkerPatch { labels: Some(many_labels(count)), ..Default::default() };
+        Command::UpdateWorker { name: worker("w"), patch }
+    };
+    t.apply_from(&origin, label(1)).unwrap();
+    let refusal = t.apply_from(&origin, label(2)).unwrap_err();
+    assert!(matches!(refusal, Refusal::TableFull { limit: OPERATOR_LABELS_MAX, .. }));
 }

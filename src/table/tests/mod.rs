@@ -215,6 +215,7 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
         Ok(Outcome::FeatureLevel(level)) => format!("level {level}"),
         Ok(Outcome::AccessToken(token)) => format!("access token {}", token.principal.name),
         Ok(Outcome::AccessTokenRevoked { revoked }) => format!("revoked {revoked}"),
+        Ok(Outcome::Certificates { changed }) => format!("certificates changed {changed}"),
         Ok(Outcome::Sizing(sizing)) => format!("sizing {sizing}"),
         Err(refusal) => {
             let debug = format!("{refusal:?}");

@@ -299,8 +299,11 @@ impl Model {
             Command::SetFeatureLevel { level: ..FEATURE_LEVEL } => Err("FeatureLevelPassed"),
             Command::SetFeatureLevel { level: FEATURE_LEVEL } => Ok("level"),
             Command::SetFeatureLevel { .. } => Err("FeatureLevelUnknown"),
-            Command::CreateAccessToken { .. } | Command::RevokeAccessToken { .. } => {
-                unreachable!("the model has no access tokens")
+            Command::CreateAccessToken { .. }
+            | Command::RevokeAccessToken { .. }
+            | Command::RecordCertificates { .. }
+            | Command::RevokeCertificates { .. } => {
+                unreachable!("the model has no credentials")
             }
             Command::SetSizing { sizing, initial } => {
                 if !initial || self.sizing.is_none() {

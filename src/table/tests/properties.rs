@@ -568,6 +568,7 @@ fn is_in_table(
             | Outcome::LeaseEnded(None)
             | Outcome::CheckpointLogged
             | Outcome::AccessToken(_)
+            | Outcome::Certificates { .. }
             | Outcome::AccessTokenRevoked { .. },
         )
         | Err(_) => {

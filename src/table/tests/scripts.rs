@@ -6,7 +6,8 @@
 //! [`Line`] is the syntax. In addition:
 //!
 //! - `!` marks a command that must be refused, and `(…)` hides the output of one that only prepares the table.
-//! - The prefix `leader:` sends a command as the leader instead of an operator.
+//! - The prefix `leader:` sends a command as the leader instead of an operator. The prefixes `agent:` and
+//!   `operator:` send it as an identified caller with this role.
 //! - The tag `[gang]` keeps the claim of an `allocate`, and sends it together with that of the next one.
 //!
 //! Each command passes the checks of [`Table`]. It prints its outcome, and below it the revision and the events.
@@ -16,6 +17,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use goldenscript::Context;
+use portwarden_identity::{CertificateId, Principal, Role, Scope};
 
 use super::*;
 
@@ -35,6 +37,37 @@ enum Line {
     },
     SetWorkerPhase(String, String),
     VerifyWorker(String),
+    /// `labels` is a list such as `"a=1,b=2"`. `first_port` moves the range `service`, which then has 10 ports.
+    UpdateWorker {
+        name: String,
+        #[arg(key)]
+        labels: Option<String>,
+        #[arg(key)]
+        address: Option<String>,
+        #[arg(key)]
+        advertise: Option<String>,
+        #[arg(key)]
+        first_port: Option<u16>,
+    },
+    CreateJoinToken(String),
+    RevokeAccessToken(String),
+    /// A fingerprint is one repeated byte. Without `node`, the machine is only a worker.
+    RecordCertificates {
+        name: String,
+        #[arg(key)]
+        machine: String,
+        #[arg(key)]
+        node: Option<u8>,
+        #[arg(key)]
+        client: u8,
+        #[arg(key)]
+        token: Option<String>,
+    },
+    RevokeCertificates(String),
+    /// Adds a member with this id and this certificate to the membership.
+    Member(u64, String),
+    /// Prints whether the cluster accepts a certificate with this name and fingerprint.
+    Accepts(String, u8),
     /// Without `worker`, the claim selects among all workers. `port` requests a specific port.
     Allocate {
         name: String,
@@ -118,9 +151,10 @@ impl goldenscript::Runner for Runner {
     type Command = Line;
 
     fn run(&mut self, line: &Line, context: &Context) -> Result<String, Box<dyn Error>> {
-        let by = match context.prefix.as_deref() {
-            None => Actor::Operator,
-            Some("leader") => Actor::Leader(LEADER),
+        let (by, role) = match context.prefix.as_deref() {
+            None => (Actor::Operator, None),
+            Some("leader") => (Actor::Leader(LEADER), None),
+            Some(role @ ("agent" | "operator")) => (Actor::Operator, Role::from_name(role)),
             Some(other) => return Err(format!("unknown prefix {other}").into()),
         };
         let state = &self.table.state;
@@ -138,6 +172,52 @@ impl goldenscript::Runner for Runner {
                 Command::SetWorkerPhase { name: worker(name), phase: phase.ok_or("no phase")?, by }
             }
             Line::VerifyWorker(name) => Command::VerifyWorker { name: worker(name), by },
+            Line::UpdateWorker { name, labels, address, advertise, first_port } => {
+                let label = |text: &str| {
+                    let (key, value) = text.split_once('=').expect("KEY=VALUE");
+                    (key.parse().expect("a key"), value.parse().expect("a value"))
+                };
+                let patch = WorkerPatch {
+                    labels: labels.as_ref().map(|list| list.split(',').map(label).collect()),
+                    address: address.clone(),
+                    advertise_address: advertise.clone(),
+                    ranges: first_port
+                        .map(|first| spec(&[("service", first, first + 9)], &[]).ranges),
+                    ..WorkerPatch::default()
+                };
+                Command::UpdateWorker { name: worker(name), patch }
+            }
+            Line::CreateJoinToken(name) => Command::CreateAccessToken {
+                principal: caller(name, Role::Reader),
+                hash: [state.revision.0 as u8; 32],
+                expires_at: Some(Millis(1)),
+                bootstrap: false,
+            },
+            Line::RevokeAccessToken(name) => {
+                Command::RevokeAccessToken { name: name.as_str().into() }
+            }
+            Line::RecordCertificates { name, machine, node, client, token } => {
+                let record = CertificateRecord {
+                    name: name.as_str().into(),
+                    machine: Some(worker(machine)),
+                    node: node.map(|byte| [byte; 32]),
+                    client: Some([*client; 32]),
+                    join_token: token.as_deref().map(Arc::from),
+                    ..CertificateRecord::default()
+                };
+                Command::RecordCertificates { records: vec![record] }
+            }
+            Line::RevokeCertificates(name) => {
+                Command::RevokeCertificates { name: name.as_str().into() }
+            }
+            Line::Member(id, certificate) => {
+                self.table.state.remember_certificate(*id, certificate);
+                return Ok(String::new());
+            }
+            Line::Accepts(name, byte) => {
+                let shown = CertificateId { name: name.as_str().into(), fingerprint: [*byte; 32] };
+                return Ok(format!("{name} {byte}: {}", state.certificates().accepts(&shown)));
+            }
             Line::Allocate { name, worker, ports, port, gpu_gib, lease, uid } => {
                 let mut asked = match worker {
                     Some(worker) => claim(name, worker),
@@ -202,13 +282,19 @@ impl goldenscript::Runner for Runner {
             }
             Line::Show => return Ok(describe_table(state)?),
         };
-        let outcome = answer(&Ok(self.table.apply(command)?));
+        let origin = Origin { caller: role.map(|role| caller(role.name(), role)), ..ORIGIN };
+        let outcome = answer(&Ok(self.table.apply_from(&origin, command)?));
         let events: Vec<_> = self.table.events.iter().map(describe_event).collect();
         Ok(match events.is_empty() {
             true => format!("{outcome} (no change)"),
             false => format!("{outcome}\n  @{} {}", self.table.state.revision, events.join("; ")),
         })
     }
+}
+
+/// A caller without a scope.
+fn caller(name: &str, role: Role) -> Arc<Principal> {
+    Arc::new(Principal { name: name.into(), role, scope: Scope::default() })
 }
 
 fn describe_event(event: &Event) -> String {
@@ -221,6 +307,9 @@ fn describe_event(event: &Event) -> String {
         Event::LeaseGranted(lease) => format!("lease {} granted for {}", lease.id, lease.ttl),
         Event::LeaseEnded { lease, expired: true } => format!("lease {} expired", lease.id),
         Event::LeaseEnded { lease, expired: false } => format!("lease {} revoked", lease.id),
+        Event::CertificatesRecorded(record) => format!("recorded {}", record.name),
+        Event::CertificatesRevoked(name) => format!("revoked {name}"),
+        Event::AccessToken { name, revoked: true } => format!("token {name} revoked"),
         other => format!("{other:?}"),
     }
 }
@@ -231,6 +320,9 @@ fn describe_table(state: &State) -> Result<String, std::fmt::Error> {
         write!(text, "worker {} {}", worker.name, worker.phase.name())?;
         if worker.phase_before != worker.phase {
             write!(text, ", returns to {}", worker.phase_before.name())?;
+        }
+        for (key, value) in &worker.spec.labels {
+            write!(text, ", {key}={value}")?;
         }
         writeln!(text, ", {} ports free", worker.free_ports())?;
     }

@@ -6,6 +6,7 @@ use bincode::{BorrowDecode, Encode};
 use portwarden_identity::{Role, Scope};
 use portwarden_table::{self as table, LeaseId, Millis, Port, Revision, Token};
 
+use super::certificates::CertificateRecord;
 use super::claim::Claim;
 use super::convert::{Checked, each, optional, port};
 use super::worker::{Identity, WorkerPatch, WorkerPhase, WorkerSpec};
@@ -126,6 +127,12 @@ pub enum Command<'a> {
         name: &'a str,
         token: u64,
         reason: &'a str,
+    },
+    RecordCertificates {
+        records: Vec<CertificateRecord<'a>>,
+    },
+    RevokeCertificates {
+        name: &'a str,
     },
 }
 
@@ -467,6 +474,10 @@ impl<'a> From<&'a table::Command> for Command<'a> {
             table::Command::SetSizing { sizing, initial } => {
                 Command::SetSizing { sizing: (*sizing).into(), initial: *initial }
             }
+            table::Command::RecordCertificates { records } => {
+                Command::RecordCertificates { records: records.iter().map(Into::into).collect() }
+            }
+            table::Command::RevokeCertificates { name } => Command::RevokeCertificates { name },
         }
     }
 }
@@ -607,6 +618,12 @@ impl Command<'_> {
             }
             Command::SetSizing { sizing, initial } => {
                 table::Command::SetSizing { sizing: sizing.restore(), initial }
+            }
+            Command::RecordCertificates { records } => table::Command::RecordCertificates {
+                records: each(records, CertificateRecord::restore)?,
+            },
+            Command::RevokeCertificates { name } => {
+                table::Command::RevokeCertificates { name: name.into() }
             }
         })
     }

@@ -13,6 +13,7 @@ use super::command::{Command, Principal};
 use super::convert::InvalidData;
 use crate::codec::metadata::{self, MembershipRecord};
 use crate::codec::small_list::{read_length, write_length};
+use crate::codec::version::Since;
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub struct Membership<'a> {
@@ -29,6 +30,7 @@ struct Member<'a> {
     incarnation: &'a str,
     begins_at_level: u32,
     certificate: &'a str,
+    fingerprint: Since<4, Option<[u8; 32]>>,
 }
 
 impl<'a> From<&'a MembershipRecord> for Membership<'a> {
@@ -45,6 +47,7 @@ impl<'a> From<&'a MembershipRecord> for Membership<'a> {
                     incarnation: &record.incarnation,
                     begins_at_level: record.begins_at_level,
                     certificate: &record.certificate,
+                    fingerprint: Since(record.fingerprint),
                 })
                 .collect(),
         }
@@ -66,6 +69,7 @@ impl Membership<'_> {
                         incarnation: member.incarnation.into(),
                         begins_at_level: member.begins_at_level,
                         certificate: member.certificate.into(),
+                        fingerprint: member.fingerprint.0,
                     };
                     (member.id, record)
                 })

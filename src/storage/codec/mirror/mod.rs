@@ -7,6 +7,7 @@
 //!
 //! Fields and variants are never reordered or removed. The rules for new ones are in [`super`].
 
+mod certificates;
 mod claim;
 mod command;
 mod convert;

@@ -7,6 +7,7 @@ use bincode::{BorrowDecode, Encode};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_table::{self as table, LeaseId, Millis, Revision, Token};
 
+use super::certificates::CertificateRecord;
 use super::claim::Claim;
 use super::command::{Liveness, Principal, Sizing};
 use super::convert::{Checked, InvalidData, each, mirror_enum, optional};
@@ -48,6 +49,7 @@ impl SnapshotHead<'_> {
 /// 7. The fence with the ended uids. Omitted if it is empty.
 /// 8. The access tokens, sorted by name. Omitted if there never were any.
 /// 9. The number of voters that the leader keeps. Omitted if it was never set, and below feature level 3.
+/// 10. The certificates and the label keys of operators. Omitted if there are none, and below feature level 4.
 #[derive(Debug, Encode, BorrowDecode)]
 #[allow(clippy::large_enum_variant)] // one exists at a time, and most are allocations
 pub enum Record<'a> {
@@ -81,6 +83,11 @@ pub enum Record<'a> {
         tokens: Vec<AccessToken<'a>>,
     },
     Sizing(Sizing),
+    Restrictions {
+        records: Vec<CertificateRecord<'a>>,
+        revoked: Vec<&'a str>,
+        operator_labels: Vec<&'a str>,
+    },
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -401,10 +408,10 @@ fn fetch(allocations: &[&Arc<table::Allocation>]) {
     }
 }
 
-/// The records after the allocations: the tombstones, the members, the fence, the access tokens and the size.
+/// The records after the allocations: the tombstones, and the lists of [`has_lists`].
 pub fn records_after(state: &table::State) -> impl Iterator<Item = Record<'_>> {
     let tombstones = state.tombstones().map(|d| Record::Tombstone(Tombstone::from(d)));
-    let [members, fence, tokens, _] = has_lists(state);
+    let [members, fence, tokens, _, restrictions] = has_lists(state);
     let members = members.then(|| Record::Members(state.members().collect()));
     let fence = fence.then(|| self::fence(state.fence()));
     let tokens = tokens.then(|| Record::AccessTokens {
@@ -412,16 +419,24 @@ pub fn records_after(state: &table::State) -> impl Iterator<Item = Record<'_>> {
         tokens: state.access_tokens().iter().map(|token| AccessToken::from(&**token)).collect(),
     });
     let sizing = state.sizing().map(|sizing| Record::Sizing(sizing.into()));
-    tombstones.chain(members).chain(fence).chain(tokens).chain(sizing)
+    let certificates = state.certificates();
+    let restrictions = restrictions.then(|| Record::Restrictions {
+        records: certificates.records_after("").map(|record| (&**record).into()).collect(),
+        revoked: certificates.revoked_after("").map(|name| &**name).collect(),
+        operator_labels: state.operator_labels().map(table::LabelKey::as_str).collect(),
+    });
+    tombstones.chain(members).chain(fence).chain(tokens).chain(sizing).chain(restrictions)
 }
 
-/// Whether a snapshot of this table has a list of members, a fence, a list of access tokens and a size.
-fn has_lists(state: &table::State) -> [bool; 4] {
+/// Whether a snapshot of this table has a list of members, a fence, a list of access tokens, a size and restrictions.
+fn has_lists(state: &table::State) -> [bool; 5] {
     [
         state.members().next().is_some(),
         *state.fence() != table::Fence::default(),
         *state.access_tokens() != table::AccessTokens::default(),
         state.sizing().is_some(),
+        *state.certificates() != table::Certificates::default()
+            || state.operator_labels().next().is_some(),
     ]
 }
 
@@ -716,6 +731,8 @@ pub struct PartialState {
     tokens: bool,
     /// The size was read.
     sizing: bool,
+    /// The restrictions were read.
+    restrictions: bool,
 }
 
 impl Record<'_> {
@@ -746,6 +763,7 @@ pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> C
                 fence: false,
                 tokens: false,
                 sizing: false,
+                restrictions: false,
             });
             return Ok(());
         }
@@ -765,6 +783,7 @@ pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> C
         fence,
         tokens,
         sizing,
+        restrictions,
     } = progress;
     let Counts { leases, workers, allocations, tombstones } = left;
     // A record may appear only after all records of the kinds before it.
@@ -779,9 +798,11 @@ pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> C
         Record::Fence { .. } => ("a list of ended uids", None, 4),
         Record::AccessTokens { .. } => ("a list of access tokens", None, 4),
         Record::Sizing(_) => ("a size", None, 4),
+        Record::Restrictions { .. } => ("a list of restrictions", None, 4),
     };
-    // The size is the last record.
-    if before[..kinds_before].iter().any(|due| *due > 0) || *sizing {
+    // Only the restrictions can follow the size, and they are the last record.
+    let is_late = *restrictions || *sizing && !matches!(record, Record::Restrictions { .. });
+    if before[..kinds_before].iter().any(|due| *due > 0) || is_late {
         return out_of_place(what);
     }
     if let Some(due) = due {
@@ -852,6 +873,13 @@ pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> C
             *sizing = true;
             restore.sizing(held.restore());
         }
+        Record::Restrictions { records, revoked, operator_labels } => {
+            *restrictions = true;
+            let records = each(records, CertificateRecord::restore)?;
+            let revoked = revoked.into_iter().map(Arc::from).collect();
+            restore.certificates(table::Certificates::restore(records, revoked)?);
+            restore.operator_labels(each(operator_labels, |key| Ok(table::LabelKey::parse(key)?))?);
+        }
     }
     Ok(())
 }
@@ -866,7 +894,7 @@ impl PartialState {
                  tombstones are missing"
             )));
         }
-        let lists = [self.members, self.fence, self.tokens, self.sizing];
+        let lists = [self.members, self.fence, self.tokens, self.sizing, self.restrictions];
         let lists = lists.map(u8::from).iter().sum::<u8>();
         if self.lists != Some(lists) {
             return Err(InvalidData("a list after the tombstones is missing".into()));

@@ -1,0 +1,180 @@
+//! The methods of `portwarden.v1.Cluster` that issue, list and revoke certificates.
+//!
+//! The leader runs all of them, because it is a voter with the key of the CA, and has all join tokens.
+
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+use portwarden_net::tls::{MachineCertificates, MachineRequest};
+use portwarden_proto::{methods, v1};
+use portwarden_server::CertifyError;
+use portwarden_table::{CertificateRecord, Command, State, TokenHash, WorkerName};
+use sha2::{Digest as _, Sha256};
+use tonic::Status;
+
+use super::api::{Api, Context};
+use super::cluster::not_changed;
+use super::errors;
+use super::method::{Encoded, Failure, Freshness, Method, Read};
+
+/// Maximum number of certificates in one response.
+const LISTED_MAX: usize = 100;
+
+/// A machine that requests certificates.
+pub(super) struct Applicant {
+    name: WorkerName,
+    request: MachineRequest,
+    token: TokenHash,
+}
+
+impl Applicant {
+    fn parse(request: &v1::IssueCertificatesRequest) -> Result<Applicant, Status> {
+        let v1::IssueCertificatesRequest { join_token, name, host, node_request, client_request } =
+            request.clone();
+        let name = WorkerName::parse(&name).map_err(errors::invalid)?;
+        let request =
+            MachineRequest { node: node_request, client: client_request, host, worker: None };
+        Ok(Applicant { name, request, token: Sha256::digest(join_token).into() })
+    }
+
+    async fn certify(
+        &self,
+        api: &Api,
+        context: &Context,
+    ) -> Result<Encoded<v1::IssueCertificatesResponse>, Failure> {
+        let Applicant { name, request, token } = self;
+        let issued =
+            api.inner.node.issue_certificates(name, request, token, context.deadline).await;
+        let MachineCertificates { ca, node, client } = issued.map_err(not_certified)?;
+        Ok(Encoded::new(&v1::IssueCertificatesResponse { ca, node, client }))
+    }
+}
+
+fn not_certified(error: CertifyError) -> Failure {
+    let why = error.to_string();
+    Failure::Status(match error {
+        CertifyError::NotRecorded(error) => return not_changed(error),
+        CertifyError::NoKey(_) | CertifyError::NoRecords => errors::not_ready(&why),
+        CertifyError::NoToken => Status::permission_denied(why),
+        CertifyError::Refused(_) => Status::invalid_argument(why),
+        CertifyError::NoCa | CertifyError::Unusable(_) => Status::failed_precondition(why),
+    })
+}
+
+pub(super) struct Issue;
+
+impl Method for Issue {
+    type Request = v1::IssueCertificatesRequest;
+    type Response = v1::IssueCertificatesResponse;
+    /// `None`: the caller only needs the certificate of the CA.
+    type Parsed = Option<Applicant>;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::ISSUE_CERTIFICATES;
+
+    fn parse(request: &Self::Request) -> Result<Self::Parsed, Status> {
+        (*request != Self::Request::default()).then(|| Applicant::parse(request)).transpose()
+    }
+
+    async fn run(
+        api: &Api,
+        machine: &Self::Parsed,
+        context: &Context,
+    ) -> Result<Encoded<Self::Response>, Failure> {
+        if let Some(machine) = machine {
+            return machine.certify(api, context).await;
+        }
+        api.inner.node.read(context.deadline).await.map_err(Failure::Call)?;
+        let ca = api.inner.node.ca_certificate().await.map_err(not_certified)?;
+        Ok(Encoded::new(&v1::IssueCertificatesResponse { ca, ..Default::default() }))
+    }
+}
+
+pub(super) struct Renew;
+
+impl Method for Renew {
+    type Request = v1::IssueCertificatesRequest;
+    type Response = v1::IssueCertificatesResponse;
+    type Parsed = Applicant;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::RENEW_CERTIFICATES;
+
+    fn parse(request: &Self::Request) -> Result<Applicant, Status> {
+        // No token has this hash, so the call records nothing.
+        Ok(Applicant { token: TokenHash::default(), ..Applicant::parse(request)? })
+    }
+
+    async fn run(
+        api: &Api,
+        machine: &Applicant,
+        context: &Context,
+    ) -> Result<Encoded<Self::Response>, Failure> {
+        machine.certify(api, context).await
+    }
+}
+
+pub(super) struct Revoke;
+
+impl Method for Revoke {
+    type Request = v1::RevokeCertificatesRequest;
+    type Response = v1::RevokeCertificatesResponse;
+    type Parsed = Arc<str>;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::REVOKE_CERTIFICATES;
+
+    fn parse(request: &Self::Request) -> Result<Arc<str>, Status> {
+        let name: Arc<str> = request.name.as_str().into();
+        Command::RevokeCertificates { name: name.clone() }.validate().map_err(errors::invalid)?;
+        Ok(name)
+    }
+
+    async fn run(
+        api: &Api,
+        name: &Arc<str>,
+        context: &Context,
+    ) -> Result<Encoded<Self::Response>, Failure> {
+        let (node, caller) = (&api.inner.node, context.caller.principal());
+        let revoked = node.revoke_certificates(name.clone(), caller, context.deadline).await;
+        Ok(Encoded::new(&v1::RevokeCertificatesResponse { revoked: revoked.map_err(not_changed)? }))
+    }
+}
+
+pub(super) fn message(record: &CertificateRecord) -> v1::Certificate {
+    let CertificateRecord { name, machine, node, host, join_token, recorded_at, .. } = record;
+    v1::Certificate {
+        name: name.to_string(),
+        revoked: false,
+        machine: machine.as_ref().map(ToString::to_string).unwrap_or_default(),
+        host: host.clone(),
+        role: if node.is_some() { "node" } else { "worker" }.into(),
+        join_token: join_token.as_deref().unwrap_or_default().into(),
+        recorded_at_ms: recorded_at.0,
+    }
+}
+
+pub(super) struct List;
+
+impl Read for List {
+    type Request = v1::ListCertificatesRequest;
+    type Response = v1::ListCertificatesResponse;
+    /// The last name of the previous page.
+    type Query = String;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::LIST_CERTIFICATES;
+
+    fn query(request: &Self::Request) -> Result<(Freshness, String), Status> {
+        Ok((Freshness::Linearizable, request.after.clone()))
+    }
+
+    fn answer(
+        _: &Api,
+        view: &State,
+        after: &String,
+        _: &Context,
+    ) -> Result<Self::Response, Status> {
+        let recorded = view.certificates().records_after(after).map(|record| message(record));
+        let revoked = view.certificates().revoked_after(after);
+        let revoked = revoked.map(|name| v1::Certificate {
+            name: name.to_string(),
+            revoked: true,
+            ..Default::default()
+        });
+        let all = recorded.merge_by(revoked, |a, b| a.name < b.name);
+        Ok(v1::ListCertificatesResponse { certificates: all.take(LISTED_MAX).collect() })
+    }
+}

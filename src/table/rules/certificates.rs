@@ -1,0 +1,126 @@
+//! Rules for the certificates that the cluster accepts.
+//!
+//! - The first records are those of all members, in one command. From then on, the cluster accepts no other
+//!   certificate, so it never loses its last record.
+//! - Each later record needs a join token. It ends with this token, unless its machine has joined by then.
+//! - A machine that joins as a worker gets the rights for that worker. So its name must not belong to another machine.
+
+use std::sync::Arc;
+
+use super::change::{Change, check_room};
+use crate::certificates::{CertificateRecord, RecordKey};
+use crate::limits::{ADDRESS_MAX_BYTES, CERTIFICATES_MAX, NAME_MAX_BYTES};
+use crate::name::{Invalid, WorkerName, check_text};
+use crate::outcome::{Event, Outcome};
+use crate::refusal::Refusal;
+use crate::worker::WorkerPhase;
+
+impl Change<'_> {
+    /// Records the certificates of machines. A retry changes nothing.
+    pub(crate) fn record_certificates(
+        &mut self,
+        records: &[CertificateRecord],
+    ) -> Result<Outcome, Refusal> {
+        let held = &self.state.certificates;
+        let is_held = |new: &CertificateRecord| {
+            let held = held.record(&new.name);
+            held.is_some_and(|held| (held.node, held.client) == (new.node, new.client))
+        };
+        if records.iter().all(is_held) {
+            return Ok(Outcome::Certificates { changed: false });
+        }
+        records.iter().try_for_each(|record| self.check_new_record(record))?;
+        check_room("certificates", held.len(), records.len(), CERTIFICATES_MAX)?;
+        for record in records {
+            let record = CertificateRecord { recorded_at: self.at, ..record.clone() };
+            self.events.push(Event::CertificatesRecorded(self.state.certificates.put(record)));
+        }
+        Ok(Outcome::Certificates { changed: true })
+    }
+
+    fn check_new_record(&self, record: &CertificateRecord) -> Result<(), Refusal> {
+        let held = &self.state.certificates;
+        let denied =
+            |what: &str| Err(Refusal::Denied { caller: record.name.clone(), what: what.into() });
+        let exists = |token: &Arc<str>| self.state.access_tokens.with_name(token).is_some();
+        match (&record.join_token, held.has_records()) {
+            (None, false) => return Ok(()),
+            (Some(_), false) => return denied("cannot be recorded before the members"),
+            (token, true) if !token.as_ref().is_some_and(exists) => {
+                return denied("needs a valid join token");
+            }
+            (_, true) if held.record(&record.name).is_some() => {
+                return denied("is recorded with other keys");
+            }
+            (_, true) => {}
+        }
+        // A node's machine is an admin, and can have the name of the machine that it replaces.
+        match record.machine.as_ref().filter(|_| record.node.is_none()) {
+            Some(name) if self.is_machine(name) => Err(Refusal::MachineTaken(name.clone())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether a machine has certificates for this worker, or reports for it.
+    fn is_machine(&self, name: &WorkerName) -> bool {
+        let mut records = self.state.certificates.find(RecordKey::Machine(name.clone()));
+        records.next().is_some()
+            || self.has_agent(name, &[WorkerPhase::Lost, WorkerPhase::Unverified])
+    }
+
+    /// Returns whether the worker exists, has an agent, and is in none of these phases.
+    fn has_agent(&self, name: &WorkerName, except: &[WorkerPhase]) -> bool {
+        let worker = self.state.worker(name);
+        worker.is_some_and(|worker| worker.has_agent() && !except.contains(&worker.phase))
+    }
+
+    /// Revokes all certificates with this name.
+    pub(crate) fn revoke_certificates(&mut self, name: &Arc<str>) -> Result<Outcome, Refusal> {
+        let held = &mut self.state.certificates;
+        if !held.accepts_name(name) {
+            return Ok(Outcome::Certificates { changed: false });
+        }
+        if !held.has_records() {
+            check_room("certificates", held.len(), 1, CERTIFICATES_MAX)?;
+            held.revoked.insert(name.clone());
+        } else if held.records_after("").all(|record| record.name == *name) {
+            return Err(Invalid::new(
+                "name",
+                name,
+                "the name of another machine, because this is the last one",
+            )
+            .into());
+        }
+        held.remove(name);
+        self.events.push(Event::CertificatesRevoked(name.clone()));
+        Ok(Outcome::Certificates { changed: true })
+    }
+
+    /// Revokes the certificates that were issued for a join token, except those of machines that have joined.
+    pub(super) fn revoke_unused_certificates(&mut self, token: &Arc<str>) {
+        let has_joined = |record: &CertificateRecord| match (&record.node, &record.machine) {
+            (None, Some(worker)) => self.has_agent(worker, &[WorkerPhase::Unverified]),
+            _ => record.member.is_some(),
+        };
+        let issued = self.state.certificates.find(RecordKey::JoinToken(token.clone()));
+        let unused: Vec<_> = issued.filter(|record| !has_joined(record)).cloned().collect();
+        for record in unused {
+            // The last record stays.
+            let _ = self.revoke_certificates(&record.name);
+        }
+    }
+}
+
+pub(crate) fn check_records(records: &[CertificateRecord]) -> Result<(), Invalid> {
+    records.iter().try_for_each(|record| {
+        check_name(&record.name)?;
+        check_text("host", &record.host, ADDRESS_MAX_BYTES)
+    })
+}
+
+pub(crate) fn check_name(name: &str) -> Result<(), Invalid> {
+    match name.is_empty() {
+        true => Err(Invalid::new("name", "", "the name in a certificate")),
+        false => check_text("name", name, NAME_MAX_BYTES),
+    }
+}
