@@ -5,7 +5,9 @@ use std::fmt;
 use itertools::Itertools as _;
 use smol_str::SmolStr;
 
-use super::limits::{GPU_MEMORY_MAX_BYTES, GPU_MODELS_PER_CLAIM_MAX, GPU_TEXT_MAX_BYTES};
+use super::limits::{
+    GPU_MEMORY_MAX_BYTES, GPU_MODELS_MAX_BYTES, GPU_MODELS_PER_CLAIM_MAX, GPU_TEXT_MAX_BYTES,
+};
 use super::name::{Invalid, check_count, check_text};
 use super::shortage::rounded_size;
 use super::worker::{GpuSpec, WorkerSpec};
@@ -35,11 +37,20 @@ impl GpuFilter {
                 return Err(Invalid::new(field, name, "a name with a letter or a digit"));
             }
         }
+        if self.model_bytes() > GPU_MODELS_MAX_BYTES {
+            let limit = format!("at most {GPU_MODELS_MAX_BYTES} bytes in all");
+            return Err(Invalid::new("gpus.models", self.models.join(","), limit));
+        }
         if self.min_memory_bytes > GPU_MEMORY_MAX_BYTES {
             let limit = format!("at most {GPU_MEMORY_MAX_BYTES} bytes (16 TiB)");
             return Err(Invalid::new("gpus.min_memory_bytes", self.min_memory_bytes, limit));
         }
         Ok(())
+    }
+
+    /// The length of all names. The work to compare them with a model is proportional to it.
+    pub(super) fn model_bytes(&self) -> usize {
+        self.models.iter().map(String::len).sum()
     }
 
     /// Whether the filter names a model or a size.

@@ -40,6 +40,8 @@ pub const PORTS_PER_ALLOCATE_MAX: usize = 16_384;
 pub const GPUS_PER_CLAIM_MAX: usize = 64;
 /// Most GPU models that one claim names.
 pub const GPU_MODELS_PER_CLAIM_MAX: usize = 16;
+/// Most bytes of all GPU models that one claim names.
+pub const GPU_MODELS_MAX_BYTES: usize = 256;
 /// Most ranges on one worker.
 pub const RANGES_MAX: usize = 16;
 /// Most reserved ports on one worker.

@@ -3,6 +3,7 @@
 //! The table has no clock, so the searches count steps. A step takes about 0.1 µs in an optimised build. The counts
 //! decide where a search ends, so they are a part of the feature level.
 
+use crate::gpu_filter::GpuFilter;
 use crate::limits::PLACEMENT_STEPS_MAX;
 use crate::state::State;
 
@@ -12,8 +13,6 @@ pub(super) const LOOKUP_STEPS: u64 = 3;
 pub(super) const WORKER_STEPS: u64 = 10;
 /// The steps to take one port on a copy of a worker.
 pub(super) const PORT_STEPS: u64 = 2;
-/// The steps to compare the model of a GPU with one name.
-pub(super) const MODEL_STEPS: u64 = 2;
 /// The number of ports that the search for contiguous ports examines in one step.
 pub(super) const SCANNED_PORTS_PER_STEP: u64 = 32;
 /// The number of links that are read or added up in one step.
@@ -22,6 +21,11 @@ pub(super) const LINKS_PER_STEP: u64 = 64;
 /// The number of these steps in one step of [`EntryBudget`](crate::EntryBudget). A claim for ports that fits on the
 /// first worker takes fewer.
 const STEPS_PER_ENTRY_STEP: u64 = 16;
+
+/// The steps to compare one model with the names in a filter.
+pub(super) fn model_steps(filter: &GpuFilter) -> u64 {
+    filter.model_bytes().div_ceil(2) as u64
+}
 
 pub(crate) struct Budget {
     spent: u64,

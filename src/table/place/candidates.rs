@@ -18,7 +18,7 @@ use imbl::OrdSet;
 use itertools::{Either, Itertools as _};
 use smallvec::{SmallVec, smallvec};
 
-use super::budget::{Budget, LOOKUP_STEPS, MODEL_STEPS};
+use super::budget::{Budget, LOOKUP_STEPS, model_steps};
 use crate::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Policy};
 use crate::free::{Rank, Resource};
 use crate::gpu_filter::GpuKind;
@@ -82,7 +82,7 @@ fn tier_of_any_kind(claim: &Claim) -> Tier {
 
 fn kind_steps(state: &State, request: &GpuRequest, scopes: usize) -> u64 {
     let kinds = state.indexes.gpu_kinds.len().min(GPU_KINDS_MAX) as u64;
-    kinds * (scopes as u64 * LOOKUP_STEPS + request.filter.models.len() as u64 * MODEL_STEPS)
+    kinds * (scopes as u64 * LOOKUP_STEPS + model_steps(&request.filter))
 }
 
 /// Whether a GPU of this kind can be large enough for a share of the request.

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
 
-use super::budget::{Budget, LINKS_PER_STEP, MODEL_STEPS};
+use super::budget::{Budget, LINKS_PER_STEP, model_steps};
 use super::connected::Topology;
 use super::first_names;
 use crate::allocation::HeldGpu;
@@ -92,21 +92,19 @@ pub(super) fn accepted(
     request: &GpuRequest,
     budget: &mut Budget,
 ) -> GpuSet {
-    let mut accepted = Vec::from_iter(0..worker.gpus.len());
+    let all = Vec::from_iter(0..worker.gpus.len());
+    if kinds.is_empty() {
+        return all;
+    }
     // CUDA gives a process only one MIG slice.
     let wants_several = matches!(request.which, GpuChoice::Count(2.., _));
-    let mut same_kind = Vec::new();
-    for run in kinds.chunk_by(|a, b| a == b) {
-        budget.spend(request.filter.models.len() as u64 * MODEL_STEPS);
-        same_kind.extend(std::iter::repeat_n(request.accepts(&run[0]), run.len()));
-    }
-    accepted.retain(|at| {
-        let Some(is_accepted) = same_kind.get(*at) else { return true };
-        let gpu = &worker.spec.gpus[*at];
-        *is_accepted
-            && !(wants_several && gpu.is_slice() && !request.filter.names_slice(&gpu.model))
-    });
-    accepted
+    let class = |at: &usize| (&kinds[*at], wants_several && worker.spec.gpus[*at].is_slice());
+    let mut is_accepted = |(kind, must_be_named): (&GpuKind, bool)| {
+        budget.spend(model_steps(&request.filter) * if must_be_named { 3 } else { 1 });
+        request.accepts(kind) && (!must_be_named || request.filter.names_slice(&kind.model))
+    };
+    let runs = all.chunk_by(|a, b| class(a) == class(b));
+    runs.filter(|run| is_accepted(class(&run[0]))).flatten().copied().collect()
 }
 
 fn with_indexes(
@@ -272,11 +270,11 @@ impl Offer<'_> {
             for set in &sets {
                 let missing = count - set.len();
                 let taken = (missing.saturating_sub(rest)..=missing.min(equal.len())).rev();
+                budget.spend(taken.clone().count() as u64);
+                if budget.is_spent() {
+                    return Vec::new();
+                }
                 longer.extend(taken.map(|taken| [set, &equal[..taken]].concat()));
-            }
-            budget.spend(longer.len() as u64);
-            if budget.is_spent() {
-                return Vec::new();
             }
             sets = longer;
         }

@@ -37,6 +37,9 @@ fn one_claim(change: impl FnOnce(&mut Claim)) -> Command {
 fn gpu_filter_limits_are_enforced() {
     let asked = |filter| allocate(&[claim("a", "w").gpus_alone(1).filter(filter)]);
     holds("gpus.models", GPU_MODELS_PER_CLAIM_MAX, |n| asked(models(&"a,".repeat(n))));
+    holds("gpus.models", GPU_MODELS_MAX_BYTES, |n| {
+        asked(models(&[100, 100, n - 200].map(|length| "a".repeat(length)).join(",")))
+    });
     holds("gpus.models[0]", GPU_TEXT_MAX_BYTES, |n| asked(models(&"a".repeat(n))));
     holds("gpus.min_memory_bytes", GPU_MEMORY_MAX_BYTES as usize, |n| {
         asked(GpuFilter { min_memory_bytes: n as u64, ..GpuFilter::default() })
