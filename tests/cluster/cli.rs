@@ -170,13 +170,13 @@ fn json_output_has_the_documented_shapes() {
         (
             "release b --force --reason test",
             json!({
-                "released": "bool", "allocation": allocation(), "revision": "number",
+                "released": "bool", "allocation": allocation(), "revision": "number", "lingering": "bool",
             }),
         ),
         (
             "release b --token 1",
             json!({
-                "released": "bool", "allocation": "map?", "revision": "number",
+                "released": "bool", "allocation": "map?", "revision": "number", "lingering": "bool",
             }),
         ),
         ("member list", json!([member()])),

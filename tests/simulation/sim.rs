@@ -305,10 +305,13 @@ impl Sim {
         let checked = checked.and(views.iter().try_for_each(|view| self.check_replacement(view)));
         self.trace.note(self.world.now(), &trace_lines);
         for message in self.invariants.tables.changes() {
-            let events = message.events.iter();
-            for held in
-                events.filter(|e| e.r#type == "reclaimed").filter_map(|e| e.allocation.as_ref())
-            {
+            for event in &message.events {
+                let Some(held) = &event.allocation else { continue };
+                // Released ports are still closing, but a GPU is free at once.
+                let frees_gpu = event.r#type == "released" && !held.gpus.is_empty();
+                if event.r#type != "reclaimed" && !frees_gpu {
+                    continue;
+                }
                 self.sites.iter().try_for_each(|site| site.kernel.check_ended(held))?;
             }
             self.recorder.put(|at| Record::Watched { at, watcher: LOG_WATCHER, message });

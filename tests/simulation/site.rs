@@ -193,15 +193,15 @@ impl Kernel {
         None
     }
 
-    /// Checks an allocation that the cluster has reclaimed: its instance must not run any more. Either the
-    /// agent saw it end, or its holder gave up the lease.
+    /// Checks an allocation that the cluster has reclaimed, or whose GPU it has freed: its instance must not run
+    /// any more. The agent or its holder saw it end, or its holder gave up the lease.
     pub fn check_ended(&self, reclaimed: &v1::Allocation) -> Result<(), String> {
         let machine = self.machine();
         let own = (reclaimed.name.clone(), reclaimed.token);
         let runs = |p: &Running| p.confirmed && p.of.as_ref() == Some(&own);
         match machine.worker == reclaimed.worker && machine.processes.values().any(runs) {
             true => Err(format!(
-                "reclaimed while running: {} (token {}) of {} on ports {:?}",
+                "freed while running: {} (token {}) of {} on ports {:?}",
                 own.0, own.1, machine.worker, reclaimed.ports
             )),
             false => Ok(()),

@@ -245,12 +245,21 @@ def handler(fake: Fake) -> type[BaseHTTPRequestHandler]:
             self.send_response(200)
             self.end_headers()
             self.close_connection = True
+            if held := fake.held.get(query.get("namePrefix", "")):
+                return self.send_end_of(held)
             while fake.events:
                 event = fake.events.pop(0)
                 if event is None:
                     return
                 self.wfile.write(event)
                 time.sleep(0.01)
+
+        def send_end_of(self, held: Json) -> None:
+            """Serves the watch of a holder, which leaves the planned events to other watches."""
+            while held["name"] in fake.held:
+                time.sleep(0.01)
+            event = json.dumps({"revision": fake.revision, "type": "released", "allocation": held})
+            self.wfile.write(f"id: {fake.revision}\nevent: released\ndata: {event}\n\n".encode())
 
     return Handler
 

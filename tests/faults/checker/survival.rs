@@ -3,7 +3,7 @@
 //! - A grant that a client has seen is in all later responses, until a client or an operator may have ended
 //!   it. The rule only judges *permanent* grants ([`inspect::is_permanent`]), because a timer or evidence can end
 //!   the others at any time.
-//! - A released grant never appears again.
+//! - A released grant never appears again, unless the response to the release shows that it lingers.
 //! - A lease lives for its whole duration, counted from the start of the last request that renewed it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,7 +149,9 @@ fn lists(request: &v1::ListRequest, allocation: &v1::Allocation) -> bool {
 fn reappeared(history: &History) -> Vec<String> {
     let mut gone: BTreeMap<&str, Vec<(Nanos, u64, u64)>> = BTreeMap::new();
     for op in &history.ops {
-        if let (Request::Release(request), End::Ok(Response::Release(r))) = (&op.request, &op.end) {
+        if let (Request::Release(request), End::Ok(Response::Release(r))) = (&op.request, &op.end)
+            && !r.lingering
+        {
             gone.entry(&request.name).or_default().push((op.returned, r.revision, op.id));
         }
     }
