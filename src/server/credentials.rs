@@ -146,6 +146,12 @@ impl Credentials {
         !is_valid_during(&files.cert, host, now()..now() + RENEW_BEFORE)
     }
 
+    /// Whether the certificates are invalid now, and this machine cannot sign new ones. No node then accepts it.
+    pub fn have_expired(&self) -> bool {
+        let is_valid = is_valid_during(&self.of_client().cert, None, now()..now());
+        self.has_certificates() && !is_valid && !self.has_ca_key()
+    }
+
     /// Creates the CA of the cluster, unless an earlier start has done so.
     pub fn create_ca(&self) -> Result<()> {
         if self.ca.join("ca.crt").exists() {

@@ -6,7 +6,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::UNIX_EPOCH;
 
+use portwarden_net::tls::{Authority, CERTIFICATE_LIFETIME, ServerTls};
+use portwarden_server::Credentials;
 use serde_json::Value;
 
 use crate::spawned::{Spawned, server};
@@ -210,8 +213,32 @@ fn machines_join_with_a_token_and_voters_get_the_key_of_the_ca() {
     // A voter signs the certificate for the new address of a learner.
     assert_eq!(third.terminate(), 0, "{}", third.stderr());
     ip(&format!("-n {} address add 10.65.0.13/24 dev eth0", hosts[2].namespace.0));
-    let _third = hosts[2].up_with("up --address 10.65.0.13");
+    let mut third = hosts[2].up_with("up --address 10.65.0.13");
     assert!(!key(2).exists(), "a learner does not get the key");
+
+    // Its certificates expire while it is off. With a token, it continues as the same member.
+    assert_eq!(third.terminate(), 0, "{}", third.stderr());
+    expire_certificates(&hosts[2], "10.65.0.13", &hosts[0]);
+    hosts[2].cli(&["up"]).refused(2, "the certificate of this machine has expired");
+    let again = join(&hosts[2], 3, "10.65.0.1", &token).replace("10.65.0.3", "10.65.0.13");
+    let _third = hosts[2].up_with(&again);
+    wait_for("a healthy cluster", || {
+        (hosts[0].cli(&["status", "--check", "--members"]).code() == 0).then_some(())
+    });
+    let members = hosts[2].cli(&["member", "list", "-o", "json"]).ok();
+    assert_eq!(members.as_array().map(Vec::len), Some(3), "{members}");
+    assert_eq!(members[2]["id"], 3);
+}
+
+/// Replaces the certificates of a host with the same ones from two years ago. `voter` has the key of the CA.
+fn expire_certificates(host: &Host, address: &str, voter: &Host) {
+    let credentials = Credentials::new(&host.files.dir().join("data"));
+    let ca = Authority::load(&voter.files.dir().join("data/ca")).expect("the CA");
+    let name = ServerTls::load(credentials.of_node()).expect("a certificate").name();
+    let request = credentials.request(address).expect("the keys");
+    let then = UNIX_EPOCH.elapsed().expect("the time") - 2 * CERTIFICATE_LIFETIME;
+    let expired = ca.certify_machine(&name, &request, then).expect("certificates");
+    credentials.store(&expired).expect("the files");
 }
 
 #[test]

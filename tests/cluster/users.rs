@@ -77,9 +77,9 @@ impl Machine {
         up
     }
 
-    /// Starts portwarden with a join token of the machine at 10.65.0.1.
-    fn join(&self, first: &Machine, flags: &str) -> Spawned {
-        let token = first.cli("root", "join-token create").stdout();
+    /// Starts portwarden with a join token of the machine at 10.65.0.1. `role` is `node` or `worker`.
+    fn join(&self, first: &Machine, role: &str, flags: &str) -> Spawned {
+        let token = first.cli("root", &format!("join-token create --role {role}")).stdout();
         self.sh("root", &format!("echo {} >/tmp/join.token", token.trim())).ok();
         self.up("root", &format!("{flags} --join 10.65.0.1 --join-token-file /tmp/join.token"))
     }
@@ -149,7 +149,7 @@ fn users_share_a_machine_and_then_a_cluster() {
     assert_eq!(alone.terminate(), 0, "{}", alone.stderr());
     let _first = first.up("root", "--address 10.65.0.1");
     // The node of this machine stays a learner. Its alice has the user id of bob on the first machine.
-    let _second = second.join(first, "--address 10.65.0.2 --worker w2");
+    let _second = second.join(first, "node", "--address 10.65.0.2 --worker w2");
     let mut elsewhere = second.run("alice", "elsewhere");
     assert_eq!(first.own_names("alice"), ["elsewhere", "of-alice"]);
     second.assert_cannot_change("carol", &held);
@@ -215,34 +215,39 @@ fn user_who_starts_up_administers_and_others_find_its_socket() {
 #[test]
 #[ignore = "needs root and ip"]
 fn lost_cluster_is_restored_while_programs_continue() {
-    let (_switch, hosts) = Host::network(2);
+    let (_switch, hosts) = Host::network(3);
     let machines: Vec<_> = hosts.into_iter().map(|host| Machine::new(host, 2001)).collect();
-    let [first, second] = &machines[..] else { unreachable!() };
-    let flags = ["--address 10.65.0.1 --worker w1", "--address 10.65.0.2 --worker w2"];
-    let backups = "--backup-dir /var/backups --backup-every 1s";
-    let lost = [first.up("root", &format!("{} {backups}", flags[0])), second.join(first, flags[1])];
-    let in_backup = first.run("alice", "a");
-    let version = first.get("alice", "a").expect("the allocation")["version"].as_u64();
-    wait_for("a backup with the allocation", || {
+    let [first, second, worker] = &machines[..] else { unreachable!() };
+    let start = |more: &str| {
+        let flags = |number| format!("--address 10.65.0.{number} --worker w{number}");
+        let up = first.up("root", &format!("{} {more}", flags(1)));
+        [up, second.join(first, "node", &flags(2)), worker.join(first, "worker", &flags(3))]
+    };
+    let lost = start("--backup-dir /var/backups --backup-every 1s");
+    let in_backup = [first.run("alice", "a"), second.run("bob", "b")];
+    let version = first.get("bob", "b").expect("the allocation")["version"].as_u64();
+    wait_for("a backup with both allocations", || {
         first.sh("root", "cp $(ls /var/backups/*.backup | tail -n 1) /tmp/backup");
         let backup = first.cli("root", "snapshot inspect /tmp/backup -o json").json()?;
         (backup["revision"].as_u64() >= version).then_some(())
     });
-    let mut programs = [in_backup, second.run("bob", "later")];
-    let before = [first.get("alice", "a"), second.get("bob", "later")].map(Option::unwrap);
+    let programs = in_backup.into_iter().chain([worker.run("carol", "later")]);
+    let before = ["a", "b", "later"].map(|name| first.get("root", name).expect("an allocation"));
     second.sh("root", "ls /var/lib/portwarden/backups/*.backup").ok();
     let ca = || first.sh("root", "cat /var/lib/portwarden/ca/ca.crt").stdout();
     let old_ca = ca();
     drop(lost);
 
-    let restore = format!("{} --restore /tmp/backup", flags[0]);
-    first.cli("root", &format!("up {restore}")).refused(4, "move it away first");
+    first.cli("root", "up --restore /tmp/backup").refused(4, "move it away first");
     for machine in &machines {
         machine.sh("root", "rm -r /var/lib/portwarden").ok();
     }
-    let _restored = [first.up("root", &restore), second.join(first, flags[1])];
+    let _restored = start("--restore /tmp/backup");
     assert_ne!(ca(), old_ca);
-    for (held, program) in before.iter().zip(&mut programs) {
+    // On a machine without a node, root is a user like the others, and can become them only there.
+    worker.cli("root", "token list").refused(1, "has the role scheduler");
+    worker.cli("alice", "release a --force").refused(1, "can use only worker w3");
+    for (held, mut program) in before.iter().zip(programs) {
         let name = held["name"].as_str().expect("a name");
         let after = wait_for("the allocation", || second.get("carol", name));
         assert_eq!([&after["ports"], &after["owner"]], [&held["ports"], &held["owner"]]);

@@ -121,7 +121,7 @@ pub struct Machine {
     pub data_dir: PathBuf,
     settings: Settings,
     credentials: Credentials,
-    /// The machine has no certificates of the cluster that it joins.
+    /// The machine has no valid certificates of the cluster that it joins.
     needs_token: bool,
 }
 
@@ -139,7 +139,10 @@ impl Machine {
             ))
             .into());
         }
-        let join = args.join.clone().filter(|_| !has_cluster).or(stored.join.clone());
+        let credentials = Credentials::new(&data_dir);
+        let has_expired = credentials.have_expired();
+        let join =
+            args.join.clone().filter(|_| !has_cluster || has_expired).or(stored.join.clone());
         let address = args.address.clone().or(stored.address.clone());
         let worker = args.worker.clone().or(stored.worker.clone());
         let owner = DataDir::owner(&data_dir).unwrap_or_default();
@@ -157,12 +160,12 @@ impl Machine {
             ))
             .into());
         }
-        let credentials = Credentials::new(&data_dir);
-        let needs_token =
-            join.is_some() && !(credentials.has_certificates() && stored.join == join);
+        let has_joined = credentials.has_certificates() && stored.join == join;
+        let needs_token = join.is_some() && (!has_joined || has_expired);
         let settings = Settings { address, join, worker, ..stored }.with_backup_flags(args)?;
         let machine = Machine { data_dir, settings, credentials, needs_token };
-        if let Some(file) = args.join_token_file.as_deref().filter(|_| !needs_token) {
+        if let Some(file) = args.join_token_file.as_deref().filter(|_| has_cluster || !needs_token)
+        {
             machine.check_token(file)?;
         }
         Ok(machine)
@@ -273,10 +276,14 @@ impl Machine {
             return Ok(None);
         }
         let file = file.ok_or_else(|| {
-            usage(
-                "--join and --join-token-file are required, because this machine has not joined its cluster yet; \
-                 `portwarden join-token create` on a machine of the cluster creates a token",
-            )
+            let why = match credentials.have_expired() {
+                true => "the certificate of this machine has expired, unless its clock is wrong",
+                false => "this machine has not joined its cluster yet",
+            };
+            usage(format!(
+                "--join and --join-token-file are required, because {why}; `portwarden join-token create` on a machine \
+                 of the cluster creates a token"
+            ))
         })?;
         match join_token::redeem(file, member, &self.worker(), credentials.request(self.host())?)
             .await
