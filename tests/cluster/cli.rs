@@ -98,7 +98,7 @@ fn member() -> Value {
         "id": "number", "role": "string", "state": "string", "endpoint": "string",
         "applied": "number", "lag": "number",
         "peer_endpoint": "string", "version": "string", "pending": "bool", "spare": "bool",
-        "replaced_in_ms": "number?",
+        "replaced_in_ms": "number?", "name": "string?",
     })
 }
 
