@@ -1,6 +1,6 @@
 //! The rule for adoption: the grant of ports and GPUs to an instance that already uses them (decision 22).
 //!
-//! Such an instance was started before portwarden was installed, or after the backup from which the cluster was
+//! The instance was started before portwarden was installed, or after the backup from which the cluster was
 //! restored. Its claim names the worker, the ports and the GPUs, and has a liveness handle. The allocation is `Bound`
 //! from the start.
 //!

@@ -190,7 +190,7 @@ struct GpuStreak {
 #[derive(Debug, Clone, Copy)]
 struct Streak {
     version: Revision,
-    /// A port was seen in use before. That selects the rule, so a change starts the count again.
+    /// A port was seen in use before. Another rule applies then, so a change starts the count again.
     was_open: bool,
     samples: u32,
     since: Instant,
