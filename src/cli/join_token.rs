@@ -34,6 +34,8 @@ use super::{output, parse};
 
 /// Timeout of the first connection to the cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of the request for certificates. It is long because a whole fleet may join at once.
+const ISSUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -179,7 +181,8 @@ pub async fn redeem(
     let token = TokenFile::load(file.into()).map_err(|error| bad(error.to_string()))?;
     let (tls, refresh_members_every) = (Some(ClientTls::trusting(ca)?), Duration::MAX);
     let options = Options { tls, token: Some(token), refresh_members_every, ..Options::default() };
-    let client = Client::connect(vec![endpoint], options)?.failing_fast();
+    let client =
+        Client::connect(vec![endpoint], options)?.failing_fast().with_timeout(ISSUE_TIMEOUT);
     let request =
         v1::IssueCertificatesRequest { join_token: join_token.clone(), ..message(name, request) };
     let issued = client.issue_certificates(request).await.map_err(|error| match error.code() {

@@ -54,6 +54,8 @@ use super::{agent, output, parse, paths};
 const VOTERS: u32 = 3;
 const REPLACE_AFTER: &str = "10m";
 const CHECK_PAUSE: Duration = Duration::from_millis(50);
+/// The longest pause between two checks whether the worker is ready.
+const READY_CHECK_PAUSE: Duration = Duration::from_secs(2);
 const MEMBERS_CHECK_EVERY: Duration = Duration::from_secs(5);
 /// After this time, `up` mentions a possible reason why it is not ready.
 const SLOW_START: Duration = Duration::from_secs(10);
@@ -351,7 +353,8 @@ async fn wait_until_ready(
     here: &v1::Identity,
 ) -> v1::Worker {
     use v1::WorkerPhase::{Lost, Unverified};
-    let mut warn_at = Some(Instant::now() + SLOW_START);
+    let started = Instant::now();
+    let mut warn_at = Some(started + SLOW_START);
     loop {
         if warn_at.take_if(|at| Instant::now() > *at).is_some() {
             warn!(
@@ -371,7 +374,8 @@ async fn wait_until_ready(
         if let Some(worker) = found.filter(is_ready) {
             return worker;
         }
-        sleep(CHECK_PAUSE).await;
+        // Machines that start together must not overload the nodes for which they wait.
+        sleep((started.elapsed() / 4).clamp(CHECK_PAUSE, READY_CHECK_PAUSE)).await;
     }
 }
 

@@ -31,7 +31,9 @@ pub async fn maintain(machine: &Machine, client: &Client) -> anyhow::Error {
                 }
                 reported = text;
             }
-            Err(error) if error.code() == Some(Code::Unauthenticated) => return error.into(),
+            Err(error) if error.code() == Some(Code::Unauthenticated) => {
+                return anyhow::anyhow!("{error}");
+            }
             // The agent logs it if the cluster is unreachable.
             Err(_) => {}
         }
