@@ -38,7 +38,7 @@ fn read(bytes: &[u8]) -> Result<State, String> {
 
 #[test]
 fn snapshot_contains_all_former_members() {
-    let mut state = State::default();
+    let mut state = State::at_level(3);
     let written = |state: &State| {
         let mut bytes = Vec::new();
         let sink = |block: &[u8]| {
