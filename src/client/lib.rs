@@ -755,7 +755,7 @@ impl Client {
         Ok(self.members_and_sizing().await?.members)
     }
 
-    /// Returns the members with their roles and endpoints only. One node answers from its own log, so this is cheap.
+    /// Returns the members with their roles and endpoints only. The node answers from its own log, so this is cheap.
     pub async fn member_endpoints(&self) -> Result<Vec<v1::Member>, ClientError> {
         let request = v1::ListMembersRequest { endpoints_only: true };
         Ok(self.call(methods::MEMBERS, request).await?.members)

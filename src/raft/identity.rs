@@ -447,7 +447,7 @@ impl Identities {
         member.map(|member| (member.certificate, member.fingerprint)).unwrap_or_default()
     }
 
-    /// Whether a member can have this certificate. That is certain once the membership has the fingerprints of all.
+    /// Whether a member can have this certificate. The answer is certain once the membership has the fingerprints of all.
     pub fn may_be_member(&self, certificate: &CertificateId) -> bool {
         let may_have =
             |member: &Member| member.fingerprint.is_none_or(|held| held == certificate.fingerprint);
