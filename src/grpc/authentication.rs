@@ -230,3 +230,27 @@ fn token_refused() -> Status {
 pub(super) fn certificate_refused(certificate: &CertificateId) -> Status {
     Status::unauthenticated(why_refused(certificate))
 }
+
+#[cfg(test)]
+mod tests {
+    use portwarden_table::{Command, State};
+
+    use super::*;
+    use crate::testing::TestNode;
+
+    #[tokio::test]
+    async fn ordinary_users_can_only_read_below_feature_level_4() {
+        let node = TestNode::restored(&State::at_level(OWNERS_LEVEL - 1)).await;
+        let machine = Arc::new(Principal::new("gpu1", Role::Admin, Default::default()).unwrap());
+        let role_of = async |name, administers| {
+            let user = machine.user(name, administers).map(Arc::new);
+            let (shown, headers) = (Caller::Known(machine.clone()), HeaderMap::new());
+            let identity = node.api.identify(&shown, user.as_ref(), None, &headers, Instant::now());
+            identity.await.unwrap().caller.principal().unwrap().role
+        };
+        assert_eq!(role_of("unix:bob", false).await, Role::Reader);
+        assert_eq!(role_of("unix:root", true).await, Role::Admin);
+        node.apply(Command::SetFeatureLevel { level: OWNERS_LEVEL }).await;
+        assert_eq!(role_of("unix:bob", false).await, Role::Scheduler);
+    }
+}

@@ -8,7 +8,8 @@
 //! - A caller with a worker can change only this worker, and allocations on it.
 //! - A lease belongs to the caller that created it. Operators can use all leases.
 //! - From feature level 4 on, a Unix user can change only the allocations and leases that it has created, unless it is
-//!   an operator. Its name is the same on all machines, so its scope also limits the leases that it can revoke.
+//!   an operator.
+//! - From feature level 4 on, a caller can revoke a lease only if all allocations on it are in its scope.
 //!
 //! [`Origin::caller`]: crate::Origin
 
@@ -114,9 +115,10 @@ impl Access<'_> {
         }
     }
 
-    /// Checks that a user of one machine does not end the allocations that the same user has on another one.
+    /// Checks that the allocations on a lease are in the scope of the caller. The lease may have no owner, or belong to
+    /// the same user on another machine.
     fn allocations_on(&self, id: LeaseId) -> Result<(), Refusal> {
-        let lease = self.state.lease(id).filter(|_| self.state.limits_to_own(self.caller));
+        let lease = self.state.lease(id).filter(|_| self.state.feature_level >= OWNERS_LEVEL);
         let mut names = lease.into_iter().flat_map(|lease| lease.allocations.keys());
         names.try_for_each(|name| self.instance(name))
     }

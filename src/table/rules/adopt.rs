@@ -11,10 +11,12 @@
 //! - A GPU may be quarantined. The quarantine stays until the agent's samples show that its cause is gone, because
 //!   the cause may be a fault and not this instance.
 //!
-//! It never takes anything from another allocation. So a false claim is harmless: the agent reports that the handle is
-//! gone, and the leader reclaims the allocation.
+//! The table cannot check the handle, so the claim may be false. An adoption therefore never takes anything from another
+//! allocation. And only an operator can adopt on a cordoned or draining worker, or a GPU that an operator has quarantined.
 
 use std::sync::Arc;
+
+use portwarden_identity::Role;
 
 use super::allocations::check_handle;
 use super::change::{Change, check_room};
@@ -43,8 +45,9 @@ impl Change<'_> {
         check_handle(&before, handle)
             .map_err(|e| Invalid { field: "adopt.boot_id".into(), ..e })?;
 
+        let is_operator = self.caller.is_none_or(|caller| caller.role.allows(Role::Operator));
         let mut draft = self.state.clone();
-        draft.put_worker(opened_for(claim, &before));
+        draft.put_worker(opened_for(claim, &before, is_operator));
         let fit = place(&draft, claim, &mut Budget::new(&draft))?;
         let grant = fit.take(&mut draft, claim);
         let taken = draft.worker(name).expect("the claim was placed on it");
@@ -65,9 +68,16 @@ impl Change<'_> {
 }
 
 /// Returns a copy of the worker on which an ordinary placement grants everything that the claim may adopt.
-fn opened_for(claim: &Claim, worker: &Worker) -> Worker {
-    let mut worker = Worker { phase: WorkerPhase::Ready, ..worker.clone() };
-    worker.quarantined_gpus.clear();
+fn opened_for(claim: &Claim, before: &Worker, is_operator: bool) -> Worker {
+    let mut worker = before.clone();
+    if is_operator || !matches!(before.phase, WorkerPhase::Cordoned | WorkerPhase::Draining) {
+        worker.phase = WorkerPhase::Ready;
+    }
+    for (index, quarantine) in before.gpu_quarantines() {
+        if is_operator || quarantine.source != Source::Operator {
+            worker.quarantined_gpus.remove(&index);
+        }
+    }
     for request in &claim.ports {
         let Ports::Specific(first, count) = request.ports else { continue };
         for number in first.run_of(count).map(|port| port.get()) {

@@ -159,6 +159,47 @@ fn user_revokes_only_its_own_leases_within_its_scope() {
 }
 
 #[test]
+fn lease_without_an_owner_gives_no_access_outside_the_scope() {
+    let mut t = Table::with_ports(40009);
+    let lease = t.lease();
+    t.grant(claim("a-1", "w").count(1).on(lease));
+    t.denied(&caller("x", Role::Agent, "", ""), revoke(lease));
+    t.denied(&team("b"), revoke(lease));
+    t.ok_as(&team("a"), revoke(lease));
+}
+
+#[test]
+fn only_an_operator_adopts_what_an_operator_has_taken_out_of_use() {
+    let adopt_gpu = |index| {
+        let whole = GpuChoice::indexes([index], GpuShare::Exclusive);
+        allocate(&[claim("a", "w").gpus(whole).adopts("b")])
+    };
+    let table_after = |command| {
+        let mut t = Table::default();
+        t.ok(register("w", spec(&[("service", 40000, 40009)], &[8])));
+        t.ok(command);
+        t
+    };
+    let (bob, root) = (user("bob", Role::Admin), user("root", Role::Admin));
+    for command in [
+        phase("w", WorkerPhase::Cordoned),
+        phase("w", WorkerPhase::Draining),
+        quarantine_gpus("w", &[0]),
+    ] {
+        let mut t = table_after(command);
+        for caller in [&bob, &caller("w", Role::Agent, "", "")] {
+            assert!(t.apply_as(caller, adopt_gpu(0)).is_err(), "{caller:?}");
+        }
+        t.ok_as(&root, adopt_gpu(0));
+    }
+
+    // The process of a user causes a quarantine, and outlives a restore.
+    let mut t = table_after(observe_gpus("w", &[0], ""));
+    t.state = t.state.restored(Millis(0));
+    t.ok_as(&bob, adopt_gpu(0));
+}
+
+#[test]
 fn users_are_ordinary_schedulers_below_level_4() {
     let mut t = Table { state: State::at_level(3), ..Table::default() };
     t.ok(register("w", spec(&[("service", 40000, 40009)], &[])));
