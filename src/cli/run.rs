@@ -47,10 +47,12 @@ on stderr, and starts the program. It confirms the allocation once the program
 listens, and releases it when all processes of the program have ended.
 
 {port}, {ports}, {port:NAME}, {address} and {cidfile} are replaced in the
-arguments. The environment has PORT (the first port), PORTS, PORT_<NAME>,
-PORTWARDEN_NAME, PORTWARDEN_TOKEN, PORTWARDEN_WORKER, PORTWARDEN_ADDRESS, and
-the granted GPUs in CUDA_VISIBLE_DEVICES (NVIDIA) and ROCR_VISIBLE_DEVICES
-(AMD).
+arguments, except after a $. The environment has PORT (the first port), PORTS,
+PORT_<NAME>, PORTWARDEN_NAME, PORTWARDEN_TOKEN, PORTWARDEN_WORKER and
+PORTWARDEN_ADDRESS. The granted GPUs are in CUDA_VISIBLE_DEVICES,
+NVIDIA_VISIBLE_DEVICES and CUDA_DEVICE_ORDER (NVIDIA), or ROCR_VISIBLE_DEVICES,
+HIP_VISIBLE_DEVICES and AMD_VISIBLE_DEVICES (AMD). Set other variables before
+`portwarden`, and not after `--`.
 
 A container is not a child of `docker run` or `podman run`. With {cidfile},
 --container or --cgroup, the allocation is held until the container has ended.
@@ -68,12 +70,15 @@ The program has the terminal, the pipes and the job control that it has under
     program; SIGUSR1, SIGUSR2, SIGALRM and SIGWINCH to the program alone.
     SIGKILL kills only `run` and the program, and SIGSTOP stops only `run`.
     `run` cannot signal processes of another user, such as those of `sudo`.
+    They keep the allocation until they have ended.
   - In a terminal, a signal to the whole job, as by `kill %1`, arrives twice.
     Ctrl-C arrives once. Without a terminal, the program has its own process
     group.
+  - A suspended job reacts to `portwarden stop` only when it resumes.
   - On a worker without an agent, a job that is suspended for longer than its
     lease is killed when it resumes.
-  - A pipe of the program stays open until `run` ends.
+  - A pipe of the program stays open until `run` ends. A closed stdin, stdout or
+    stderr becomes /dev/null, and an ignored SIGPIPE has its default action.
 
 The exit code is that of the program, or 128 + n if signal n ended it.
 Otherwise:

@@ -31,7 +31,8 @@ const QUIET_TIMEOUT: Duration = Duration::from_secs(1);
 
 `portwarden run` sends SIGTERM to its program at once, and SIGKILL after its
 --stop-timeout. Other holders receive the event `stopping`. The ports and GPUs
-stay allocated until the instance has ended.
+stay allocated until the instance has ended. A job that is suspended with Ctrl-Z
+reacts only after `fg` or `bg`.
 
 Without a name, the command stops every allocation that matches the other flags.
 It shows them and asks first; scripts must pass --yes.

@@ -356,13 +356,10 @@ async fn wait_until_ready(
     let started = Instant::now();
     let mut warn_at = Some(started + SLOW_START);
     loop {
-        if warn_at.take_if(|at| Instant::now() > *at).is_some() {
-            warn!(
-                "portwarden cannot be used yet: either an earlier warning has the reason, or too few machines of the \
-                 cluster run"
-            );
-        }
         let found = client.worker_get(name, None).await.ok().and_then(|answer| answer.worker);
+        if warn_at.take_if(|at| Instant::now() > *at).is_some() {
+            warn!("portwarden cannot be used yet: {}", why_not_ready(name, found.as_ref()));
+        }
         let is_ready = |worker: &v1::Worker| {
             let is_here = |spec: &v1::WorkerSpec| {
                 spec.identity.as_ref() == Some(here)
@@ -376,6 +373,18 @@ async fn wait_until_ready(
         }
         // Machines that start together must not overload the nodes for which they wait.
         sleep((started.elapsed() / 4).clamp(CHECK_PAUSE, READY_CHECK_PAUSE)).await;
+    }
+}
+
+fn why_not_ready(name: &str, worker: Option<&v1::Worker>) -> String {
+    match worker.map(v1::Worker::phase) {
+        Some(v1::WorkerPhase::Unverified) => format!(
+            "worker {name} is UNVERIFIED after the restore, because a GPU has a process without an \
+             allocation, or no driver reports its processes; adopt what runs there, then run \
+             `portwarden worker verify {name}`"
+        ),
+        _ => "either an earlier warning has the reason, or too few machines of the cluster run"
+            .into(),
     }
 }
 
@@ -456,6 +465,13 @@ mod tests {
     use portwarden_table::WorkerName;
 
     use super::*;
+
+    #[test]
+    fn unverified_worker_is_explained_with_its_remedy() {
+        let worker = v1::Worker { phase: v1::WorkerPhase::Unverified.into(), ..Default::default() };
+        assert!(why_not_ready("w", Some(&worker)).contains("`portwarden worker verify w`"));
+        assert!(why_not_ready("w", None).contains("too few machines"));
+    }
 
     #[test]
     fn every_host_name_becomes_a_valid_worker_name() {

@@ -4,8 +4,8 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::run::{get, run_server, wait_until_bound};
-use crate::spawned::{Spawned, foreign_listener, free_ports, is_listened_on};
+use crate::run::{child_of, get, run_server, wait_until_bound};
+use crate::spawned::{Spawned, foreign_listener, free_ports, is_listened_on, send};
 use crate::support::{CliOutput, Cluster, port, wait_for};
 
 /// Runs a command line whose words have no spaces.
@@ -48,6 +48,33 @@ fn gpu_is_granted_again_only_after_its_holder_has_ended() {
     wait_for("b to end", || get(&cluster, "b").is_none().then_some(()));
     cli(&cluster, "allocate c --gpus 1").ok();
     assert_eq!(cli(&cluster, "release c --force --now -o json").ok()["lingering"], false);
+}
+
+/// The orphan has neither the process group nor the environment of the program, like a daemon below `sudo`.
+#[test]
+#[ignore = "slow"]
+fn orphan_keeps_the_gpu_while_run_waits_for_it() {
+    let (cluster, _agent, first) = cluster_with_agent();
+    let script = "trap '' TERM; env -i setsid sleep 120 & echo $!; wait";
+    let flags = ["run", "a", "--worker=w", "--gpus=1", "--stop-timeout=10m"];
+    let mut run = Spawned::cli(&cluster, &[&flags[..], &["--", "sh", "-c", script]].concat());
+    wait_until_bound(&cluster, "a");
+    let orphan = wait_for("the pid of the orphan", || run.stdout().trim().parse().ok());
+    send(child_of(run.pid()), "KILL");
+    run.wait_for_stderr("stopping its orphaned child processes");
+
+    // The reports that prove the end of this later process would also have proven that of the program.
+    let mut sleep = Command::new("sleep");
+    sleep.arg("600");
+    let mut sleep = Spawned::start(&cluster, "sleep".into(), sleep);
+    cli(&cluster, &format!("adopt b --worker w --pid {} --port {first}", sleep.pid())).ok();
+    sleep.kill();
+    wait_for("b to end", || get(&cluster, "b").is_none().then_some(()));
+    assert_eq!(get(&cluster, "a").expect("it is held")["phase"], "BOUND");
+
+    send(orphan, "KILL");
+    assert_eq!(run.ended(), 128 + 9, "{}", run.stderr());
+    assert_eq!(get(&cluster, "a"), None);
 }
 
 /// The steps of "Adopt a running process" in docs/operations.md.

@@ -131,6 +131,7 @@ fn run_exits_with_the_code_of_its_program() {
     ] {
         let mut run = run_program(&cluster, "a", &["--ports", "1"], program);
         assert_eq!(run.ended(), code, "{program:?}: {}", run.stderr());
+        assert_eq!(run.stderr().contains("was killed: signal: 9 (SIGKILL)"), code == 128 + 9);
         assert_nothing_left(&cluster);
     }
     let sleep = ["sh", "-c", "exec sleep 1000"];

@@ -59,7 +59,7 @@ pub struct Child {
     pid: Pid,
     handle: v1::Process,
     instance: Instance,
-    exit_code: Option<u8>,
+    exit_status: Option<ExitStatus>,
     child_signals: unix::Signal,
     has_terminal: bool,
     /// This process had children before the program, for example after `2> >(tee log)` in a shell.
@@ -96,7 +96,7 @@ pub fn start(program: Program) -> io::Result<Child> {
         pid: Pid::from_child(&process),
         handle: v1::Process { pid: process.id(), start_ticks },
         instance: program.instance,
-        exit_code: None,
+        exit_status: None,
         child_signals,
         has_terminal,
         has_siblings,
@@ -113,15 +113,32 @@ impl Child {
 
     /// Whether the program itself has ended. Processes that it has started may still run.
     pub fn has_ended(&self) -> bool {
-        self.exit_code.is_some()
+        self.exit_status.is_some()
+    }
+
+    /// The status of a program that has died of a signal which the supervisor has not received, as after a crash or
+    /// from the OOM killer. Like a shell, this omits SIGINT and SIGPIPE.
+    pub fn unexpected_death(&self) -> Option<ExitStatus> {
+        let received = self.termination.map(|(received, _)| received.signal.as_raw());
+        let signal = self.exit_status?.signal()?;
+        let is_expected =
+            matches!(signal, libc::SIGINT | libc::SIGPIPE) || Some(signal) == received;
+        self.exit_status.filter(|_| !is_expected)
+    }
+
+    /// The living process of the program that was started first.
+    pub fn oldest_process(&self) -> Option<v1::Process> {
+        let all = scan();
+        let oldest = self.members(&all).min_by_key(|process| process.start_ticks)?;
+        Some(v1::Process { pid: oldest.pid, start_ticks: oldest.start_ticks })
     }
 
     /// Waits until the program has ended or is suspended. Cancel-safe.
     pub async fn next_event(&mut self) -> Event {
         loop {
             self.reap();
-            if let Some(code) = self.exit_code {
-                return Event::Ended(code);
+            if let Some(status) = self.exit_status {
+                return Event::Ended(exit_code(status));
             }
             if self.suspended_by().is_some() {
                 return Event::Suspended;
@@ -149,7 +166,7 @@ impl Child {
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
             // A frozen process reports its stop here, too.
             if pid == self.pid && !status.stopped() {
-                self.exit_code.get_or_insert(exit_code(ExitStatus::from_raw(status.as_raw())));
+                self.exit_status.get_or_insert(ExitStatus::from_raw(status.as_raw()));
             }
         }
     }

@@ -203,10 +203,12 @@ pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<Stop
 /// The handle of this process. It stands for the program, which may still be starting or belong to another user. The
 /// next confirmation replaces it.
 fn own_handle() -> std::io::Result<v1::Liveness> {
+    Ok(v1::Liveness { boot_id: boot_id()?, handle: Some(Handle::Process(own_process()?)) })
+}
+
+pub(super) fn own_process() -> std::io::Result<v1::Process> {
     let pid = std::process::id();
-    let process =
-        v1::Process { pid, start_ticks: start_ticks(pid).map_err(std::io::Error::other)? };
-    Ok(v1::Liveness { boot_id: boot_id()?, handle: Some(Handle::Process(process)) })
+    Ok(v1::Process { pid, start_ticks: start_ticks(pid).map_err(std::io::Error::other)? })
 }
 
 /// The claim for exactly the ports and GPUs of an allocation.

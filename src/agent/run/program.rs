@@ -129,14 +129,14 @@ fn all_ports(held: &v1::Allocation) -> String {
     held.ports.iter().map(|port| port.number.to_string()).collect::<Vec<_>>().join(",")
 }
 
-/// Replaces each placeholder in an argument. Other braces stay as they are.
+/// Replaces each placeholder in an argument. Other braces stay as they are, and so does `${port}` for a shell.
 fn fill(argument: &[u8], mut with: impl FnMut(Placeholder<'_>) -> Vec<u8>) -> Vec<u8> {
     let mut filled = Vec::with_capacity(argument.len());
     let mut rest = argument;
     while let Some(start) = rest.iter().position(|byte| *byte == b'{') {
         let (before, from) = rest.split_at(start);
         filled.extend_from_slice(before);
-        let end = from.iter().position(|byte| *byte == b'}');
+        let end = from.iter().position(|byte| *byte == b'}').filter(|_| !before.ends_with(b"$"));
         match end.and_then(|end| Some((end, placeholder(&from[1..end])?))) {
             Some((end, placeholder)) => {
                 filled.extend(with(placeholder));
@@ -288,6 +288,7 @@ mod tests {
             ("{{port}}", "{40001}"),
             ("--cidfile={cidfile}", "--cidfile=/tmp/cid"),
             ("--host={address}", "--host=10.0.0.2"),
+            ("${address}:${port:-80} $ {port}", "${address}:${port:-80} $ 40001"),
             ("plain", "plain"),
         ] {
             assert_eq!(filled(argument), expected, "{argument}");
@@ -374,6 +375,7 @@ mod tests {
         assert!(check("{port} {port:http} {ports} {other}", &ports).is_ok());
         assert!(check("{port:htpp}", &ports).unwrap_err().contains("htpp"));
         assert!(check("{port}", &[]).is_err());
+        assert!(check("port=80; echo ${port}", &[]).is_ok());
         let named = |name: &str| v1::PortRequest { name: name.into(), ..Default::default() };
         let rivals = [named("ray-gcs"), named(""), named("ray_gcs"), named("")];
         assert!(check("x", &rivals).unwrap_err().contains("PORT_RAY_GCS"));

@@ -11,17 +11,19 @@ use std::time::Duration;
 
 use portwarden_client::{StartAttempt, StartError};
 use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::container::Running;
 use super::hold::{Hold, StopReason};
+use super::monitor::own_process;
 use super::ports::{self, Conflict, port_numbers, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
 use super::{Job, RunError, SUMMARY_TARGET, program};
-use crate::host::Host;
 use crate::host::child::Event;
 use crate::host::signals::Signals;
+use crate::host::{Host, liveness_of};
 
 /// Time in which orphaned child processes may end without a signal. A `tee` in a script still has output to write.
 const ORPHAN_DELAY: Duration = Duration::from_millis(500);
@@ -29,6 +31,8 @@ const ORPHAN_DELAY: Duration = Duration::from_millis(500);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// SIGKILL is repeated, because a process may have forked after the last scan.
 const KILL_INTERVAL: Duration = Duration::from_millis(200);
+/// Longest wait for the cluster to record another handle. Signals are not forwarded meanwhile.
+const HANDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct Supervisor<'a> {
     host: Arc<dyn Host>,
@@ -95,12 +99,22 @@ impl<'a> Supervisor<'a> {
         }
         let mut child = self.start(hold)?;
         let mut readiness = ReadinessCheck::new(self.host.clone(), self.job.ready, &held);
-        let outcome = match self.wait_until_ready(&mut child, &mut readiness, hold).await {
+        let started = self.wait_until_ready(&mut child, &mut readiness, hold).await;
+        let was_ready = matches!(started, Ok(None));
+        let outcome = match started {
             Ok(Some(outcome)) => Ok(outcome),
             Ok(None) => self.keep_running(&mut child, hold).await.map(Outcome::Exited),
             Err(error) => Err(error),
         };
-        self.end_all(&mut child, hold).await;
+        if let Some(status) = child.process().unexpected_death() {
+            warn!("the program was killed: {status}");
+        }
+        self.end_all(&mut child, hold, was_ready).await;
+        if self.processes_left {
+            // They have another user, as below `sudo`, or wait for a device. They keep the allocation after `run`.
+            let oldest = child.process().oldest_process();
+            replace_handle(&child, hold, oldest, HANDLE_TIMEOUT).await;
+        }
         let may_restart = !self.processes_left && self.signals.last_termination().is_none();
         let conflict = match outcome? {
             Outcome::PortTaken(conflict) => conflict,
@@ -232,7 +246,10 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Ends all remaining processes of the program, with SIGTERM and after the grace period with SIGKILL.
-    async fn end_all(&mut self, child: &mut Running, hold: &Hold) {
+    ///
+    /// The agent cannot relate an orphan with another environment to the program. So if the processes take a while,
+    /// `run` itself becomes the handle of a program that `was_ready`: it is the parent of all orphans.
+    async fn end_all(&mut self, child: &mut Running, hold: &mut Hold, was_ready: bool) {
         let had_ended = child.has_ended();
         if had_ended && self.wait_until_all_ended(child, hold, ORPHAN_DELAY).await {
             return;
@@ -240,7 +257,16 @@ impl<'a> Supervisor<'a> {
         if child.terminate(self.job.stop_grace) && had_ended {
             warn!("the program has ended; stopping its orphaned child processes");
         }
-        if self.wait_until_all_ended(child, hold, self.job.stop_grace).await {
+        let kill_at = Instant::now() + self.job.stop_grace;
+        let grace = || kill_at.saturating_duration_since(Instant::now());
+        if self.wait_until_all_ended(child, hold, ORPHAN_DELAY.min(grace())).await {
+            return;
+        }
+        if was_ready {
+            let at_most = HANDLE_TIMEOUT.min(grace()).min(hold.time_until_kill());
+            replace_handle(child, hold, own_process().ok(), at_most).await;
+        }
+        if self.wait_until_all_ended(child, hold, grace()).await {
             return;
         }
         warn!("killing the remaining processes of the program");
@@ -274,6 +300,20 @@ impl<'a> Supervisor<'a> {
                 () = sleep(left) => {}
             }
         }
+    }
+}
+
+/// Lets the agent watch another process instead of the program. A container stays the handle of its allocation.
+async fn replace_handle(
+    child: &Running,
+    hold: &mut Hold,
+    process: Option<v1::Process>,
+    at_most: Duration,
+) {
+    let process = process.filter(|_| !child.is_contained());
+    if let Some(liveness) = process.and_then(|it| liveness_of(Handle::Process(it)).ok()) {
+        let result = timeout(at_most, hold.confirm(Some(liveness))).await;
+        info!(?process, ?result, "tried to replace the handle of the allocation");
     }
 }
 
