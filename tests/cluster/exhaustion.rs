@@ -1,11 +1,15 @@
-//! Valid callers whose requests cost a node far more than their size. None may add 100 MiB to a node.
+//! Valid callers whose requests cost a node far more than their size. None may add 100 MiB to a node, or
+//! keep it busy with one log entry.
 
 use std::process::Command;
 
-use portwarden_proto::v1;
+use portwarden_proto::v1::batch_command::Command::Allocate;
+use portwarden_proto::v1::claim::Placement;
+use portwarden_proto::v1::port_request::Ports;
+use portwarden_proto::{Reason, v1};
 
-use crate::support::{Cluster, connect_client, processor_bound};
-use crate::wire::{claim, spec};
+use crate::support::{Cluster, connect_client, processor_bound, wait_for};
+use crate::wire::{claim, ports, spec};
 
 /// Runs an attack on a cluster of one node, and asserts that its peak memory grows by less than 100 MiB.
 fn assert_small(cluster: &Cluster, attack: impl FnOnce()) {
@@ -69,4 +73,31 @@ fn json_with_empty_claims_needs_little_memory() {
             "{errors}"
         );
     });
+}
+
+#[test]
+fn batch_of_expensive_claims_is_spread_over_several_log_entries() {
+    let cluster = Cluster::start(1);
+    let (runtime, client) = connect_client(&cluster);
+    let hopeless = |number| {
+        let claims = vec![v1::Claim {
+            placement: Some(Placement::Select(v1::Selection::default())),
+            ports: vec![ports(Ports::Specific(9))],
+            ..claim(&format!("claim-{number}"), "", 1)
+        }];
+        Allocate(v1::AllocateRequest { claims, dry_run: false })
+    };
+    runtime.block_on(async {
+        let workers = (0..200).map(async |number| {
+            let spec = v1::WorkerSpec { address: format!("10.0.0.{number}"), ..spec(40_009) };
+            client.worker_register(&format!("w{number}"), spec).await.expect("a worker")
+        });
+        futures::future::join_all(workers).await;
+        // The client retries the deferred claims, so each gets its real answer.
+        for result in client.batcher().run((0..256).map(hopeless).collect()).await {
+            assert_eq!(result.expect_err("no worker has port 9").reason(), Some(Reason::Capacity));
+        }
+    });
+    let deferred = r#"portwarden_commands_applied_total{command="allocate",outcome="overloaded"}"#;
+    wait_for("the metric", || cluster.metric(0, deferred).filter(|count| *count > 0.0));
 }
