@@ -9,8 +9,8 @@
 //!   time, they wait for each other instead of ending each other's handshakes.
 //!
 //! While a connection waits for a slot, the listener accepts no others. So a source that stalls its handshakes would slow
-//! down every client. Once a source has an eighth of the slots, and its oldest handshake has taken longer than
-//! [`EVICTION_DELAY`], its further connections are closed at once.
+//! down every client. If no slot is free, a new connection is closed at once if its source has an eighth of the slots,
+//! and its oldest handshake has taken longer than [`EVICTION_DELAY`].
 
 use std::collections::BTreeSet;
 use std::io;
@@ -69,8 +69,8 @@ impl Drop for Running<'_> {
     }
 }
 
-/// The source for which a connection counts: an IPv4 address, or the /64 network of an IPv6 address. One host can use
-/// all addresses of such a network.
+/// The source for which a connection counts: an IPv4 address, or the /64 network of an IPv6 address. A host can use
+/// all addresses of its network.
 pub(super) fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -89,12 +89,13 @@ impl Handshakes {
         }
     }
 
-    /// Counts a new handshake for its source. Returns `None` if the source has its share, and is stalling.
+    /// Counts a new handshake for its source. Returns `None` if it would wait, and its source is stalling others.
     fn admit(&self, source: IpAddr) -> Option<Running<'_>> {
         let (now, mut running) = (Instant::now(), guard(&self.running));
         let mut earlier = running.iter().filter(|(from, ..)| *from == source).peekable();
         let is_stalling = earlier.peek().is_some_and(|(_, at, _)| now - *at > EVICTION_DELAY);
-        if is_stalling && earlier.count() >= self.source_share {
+        if self.free.available_permits() == 0 && is_stalling && earlier.count() >= self.source_share
+        {
             return None;
         }
         let key = (source, now, self.next_number.fetch_add(1, Ordering::Relaxed));
@@ -196,6 +197,8 @@ mod tests {
         let _slow = admit("10.0.0.1");
         sleep(2 * EVICTION_DELAY).await;
         burst.pop();
+        assert!(admit("fd00::2").is_some(), "there are free slots");
+        let _all = handshakes.free.try_acquire_many(16).unwrap();
         assert!(admit("fd00::2").is_none(), "the network has its share");
         assert!(admit("fd00:0:0:1::1").is_some() && admit("::ffff:10.0.0.1").is_some());
         burst.pop();
