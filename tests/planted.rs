@@ -22,7 +22,7 @@ fn replica_with_bug_exits(choose: impl Fn(usize) -> usize) {
     buggy.args(cluster.serve_args(differing)).env(portwarden_planted::CHOSEN, "depends-on-process");
     cluster.spawn_as(differing, buggy);
     if differing == leader {
-        // A restarted leader is a follower. It leads again only if the others pause for a moment.
+        // A restarted leader is a follower.
         make_leader(&cluster, differing);
     }
     cluster.cli(&["worker", "quarantine", "w", "--port", "40050", "--reason", "seen"]).ok();
@@ -57,20 +57,12 @@ fn replica_with_bug_exits(choose: impl Fn(usize) -> usize) {
     }
 }
 
-/// Makes a node the leader, by pausing each other leader until a new one is elected.
+/// Transfers the leadership to a node, once it has caught up.
 fn make_leader(cluster: &Cluster, wanted: usize) {
+    let id = cluster.nodes[wanted].id.to_string();
     wait_for("the wanted leader", || {
-        let leader = cluster.leader();
-        if leader == wanted {
-            return Some(());
-        }
-        cluster.pause(leader);
-        wait_for("another leader", || {
-            let leads = |at| cluster.metric(at, "portwarden_is_leader") == Some(1.0);
-            (0..3).find(|at| *at != leader && leads(*at))
-        });
-        cluster.resume(leader);
-        None
+        let transfer = cluster.cli(&["member", "transfer-leader", &id]);
+        (transfer.code() == 0 && cluster.leader() == wanted).then_some(())
     });
 }
 
