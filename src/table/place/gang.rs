@@ -151,8 +151,8 @@ struct Member<'a> {
 
 /// A depth-first search for a worker and GPUs for each claim.
 ///
-/// A claim needs no more candidates than the gang has claims, because the others leave one of these unused. Ports are
-/// not part of the search: all claims on a worker take theirs together, in the order of `take_all_ports`.
+/// In a gang of n claims, n candidate workers for each claim are enough: the other claims can occupy at most n - 1.
+/// Ports are not part of the search. All claims on a worker take theirs together, in the order of `take_all_ports`.
 struct Backtracking<'a> {
     state: &'a State,
     budget: &'a mut Budget,
