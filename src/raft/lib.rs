@@ -34,6 +34,7 @@ mod claims;
 mod config;
 mod convert;
 mod flow;
+mod heartbeats;
 mod identity;
 mod log;
 mod peer_client;

@@ -72,7 +72,7 @@ pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a follower can take to write entries to its disk. openraft's own timeout is one heartbeat interval, which
 /// is too short for a slow disk. The HTTP/2 pings detect a dead peer earlier.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of different reasons that are logged for a member that accepts no entries, until it accepts some.
 const REASONS_MAX: usize = 8;
 /// `status` reports a member that has accepted no entries for this time. With a shorter time it would report every

@@ -57,6 +57,7 @@ use tracing::{info, warn};
 use super::claims::Claim;
 use super::config::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES};
 use super::convert::{self, Malformed, read_entry, read_log_id, wire_log_id, wire_vote};
+use super::heartbeats;
 use super::identity::{self, RefusalKind, Strictness};
 use super::peer_client::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, PeerNetwork,
@@ -679,7 +680,7 @@ impl Peer for PeerService {
                 let vote = read_vote(&votes, leader, message.vote.take())?;
                 read_append(vote, message)
             };
-            let requests = wait_for_log_space(messages, log)
+            let requests = wait_for_log_space(messages, log.clone())
                 .map(move |message| message.and_then(|message| read(message).map_err(malformed)));
             // A malformed request ends the stream. The leader notices that responses are missing.
             let requests = requests.scan((), |(), request| {
@@ -692,7 +693,7 @@ impl Peer for PeerService {
             // A former leader could otherwise claim a later term on a stream that it has kept open.
             let requests = requests.take_until(wait_for_removal(network.clone(), leader));
             let mut incarnation = network.identities.local.incarnation.clone();
-            let answers = raft.stream_append(requests).map(move |answer| {
+            let answers = heartbeats::respond(raft, log, requests).await.map(move |answer| {
                 let _held = &stream;
                 Ok(wire_answer(answer.map_err(stopped)?, std::mem::take(&mut incarnation)))
             });
