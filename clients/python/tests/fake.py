@@ -53,6 +53,7 @@ class Fake:
         self.headers: list[Json] = []
         self.events: list[bytes | None] = []
         self.lock = threading.Lock()
+        self.has_stopped = threading.Event()
         self.state = state or self
         self.revision = 1
         self.held: dict[str, Json] = {}
@@ -257,7 +258,8 @@ def handler(fake: Fake) -> type[BaseHTTPRequestHandler]:
         def send_end_of(self, held: Json) -> None:
             """Serves the watch of a holder, which leaves the planned events to other watches."""
             while held["name"] in fake.held:
-                time.sleep(0.01)
+                if fake.has_stopped.wait(0.01):
+                    return
             event = json.dumps({"revision": fake.revision, "type": "released", "allocation": held})
             self.wfile.write(f"id: {fake.revision}\nevent: released\ndata: {event}\n\n".encode())
 
@@ -273,6 +275,7 @@ def running(*fakes: Fake) -> Iterator[None]:
         yield
     finally:
         for fake, thread in zip(fakes, threads):
+            fake.has_stopped.set()
             fake.server.shutdown()
             thread.join()
             fake.server.server_close()

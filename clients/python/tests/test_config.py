@@ -10,6 +10,7 @@ import pytest
 from fake import Fake
 
 from portwarden_client import AsyncClient, Claim, Client, Ports, _config
+from portwarden_client._credentials import Sources
 
 WEB = Claim("web", ports=[Ports("http")])
 
@@ -27,12 +28,15 @@ def test_hold_uses_the_cluster_and_the_worker_of_this_machine(node: Fake, config
 
 def test_environment_overrides_the_file(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config.write_text('endpoints = ["a:1"]\nca = "ca.crt"\ncert = "a.crt"\nkey = "/a.key"\n')
-    ca, identity = config.with_name("ca.crt"), (config.with_name("a.crt"), Path("/a.key"), None)
-    assert _config.load() == _config.Config(["a:1"], ca, identity, "")
+    ca = config.with_name("ca.crt")
+    saved = Sources(ca, config.with_name("a.crt"), Path("/a.key"))
+    assert _config.load(Sources()) == _config.Config(["a:1"], saved, "")
     monkeypatch.setenv("PORTWARDEN_ENDPOINTS", "b:1, c:1,")
     monkeypatch.setenv("PORTWARDEN_TOKEN_FILE", "token")
     monkeypatch.setenv("PORTWARDEN_WORKER", "gpu2")
-    assert _config.load() == _config.Config(["b:1", "c:1"], ca, (None, None, "token"), "gpu2")
+    variables = Sources(ca, token_file="token")
+    assert _config.load(Sources()) == _config.Config(["b:1", "c:1"], variables, "gpu2")
+    assert _config.load(Sources(token="given")).credentials == Sources(ca, token="given")
 
 
 def test_given_endpoints_get_no_configured_credentials(node: Fake, config: Path) -> None:
@@ -54,8 +58,8 @@ def test_invalid_file_is_an_error_that_names_it(config: Path, text: str | None) 
 def test_socket_is_preferred_and_needs_no_credentials(config: Path) -> None:
     config.write_text('socket = "pw.sock"\nendpoints = ["a:1"]\nca = "ca.crt"\ncert = "a.crt"\n')
     local = [f"unix:{config.with_name('pw.sock')}"]
-    assert _config.load() == _config.Config(local, None, (None, None, None), "")
-    assert _config.load(has_tls=True).endpoints == ["a:1"]
+    assert _config.load(Sources()) == _config.Config(local, Sources(), "")
+    assert _config.load(Sources(ca="own.crt")).endpoints == ["a:1"]
 
 
 def test_client_stays_at_the_socket_that_it_finds(
@@ -80,7 +84,7 @@ def test_client_stays_at_the_socket_that_it_finds(
 
     async def main() -> None:
         server = await asyncio.start_unix_server(relay, tmp_path / "a.sock")
-        assert _config.load(has_token=True).endpoints == [_config.DEFAULT_ENDPOINT]
+        assert _config.load(Sources(token="secret")).endpoints == [_config.DEFAULT_ENDPOINT]
         async with AsyncClient() as pw:
             await pw.allocate(WEB)
         with Client() as blocking:

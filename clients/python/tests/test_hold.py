@@ -146,6 +146,7 @@ def test_async_hold_is_released_when_its_task_is_cancelled(node: Fake) -> None:
         async with AsyncClient(node.url, timeout=2) as pw:
             task = asyncio.create_task(hold(pw))
             while not node.held:
+                assert not task.done()
                 await asyncio.sleep(0.01)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):

@@ -9,9 +9,8 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
 from typing import Any, Generic, TypeVar, overload
 
-from . import _config
 from ._core import LEASE_TTL, AsyncHeld, Core
-from ._credentials import Credentials, File
+from ._credentials import File, Sources
 from ._leases import Lease
 from ._transport import AsyncTransport, BlockingTransport, blocking, run
 from ._watch import Watch
@@ -21,21 +20,6 @@ T = TypeVar("T")
 S = TypeVar("S")
 
 TIMEOUT = 10.0
-
-
-def _settings(
-    endpoints: str | Sequence[str] | None,
-    ca: File | None,
-    cert: File | None,
-    key: File | None,
-    token: str | None,
-    token_file: File | None,
-) -> tuple[str | Sequence[str], Credentials]:
-    # The configured credentials belong to the configured cluster, so others never receive them.
-    if endpoints is not None:
-        return endpoints, Credentials(ca, cert, key, token, token_file)
-    config = _config.load(has_tls=bool(ca or cert), has_token=bool(token or token_file))
-    return config.endpoints, config.credentials(ca, cert, key, token, token_file)
 
 
 class AsyncClient(Core[asyncio.Event]):
@@ -53,8 +37,8 @@ class AsyncClient(Core[asyncio.Event]):
         timeout: float = TIMEOUT,
         members_dir: File | None = None,
     ) -> None:
-        endpoints, credentials = _settings(endpoints, ca, cert, key, token, token_file)
-        super().__init__(AsyncTransport, credentials, endpoints, timeout, members_dir)
+        sources = Sources(ca, cert, key, token, token_file)
+        super().__init__(AsyncTransport, sources, endpoints, timeout, members_dir)
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -92,9 +76,9 @@ class Client:
         timeout: float = TIMEOUT,
         members_dir: File | None = None,
     ) -> None:
-        endpoints, credentials = _settings(endpoints, ca, cert, key, token, token_file)
+        sources = Sources(ca, cert, key, token, token_file)
         self._core: Core[threading.Event]
-        self._core = Core(BlockingTransport, credentials, endpoints, timeout, members_dir)
+        self._core = Core(BlockingTransport, sources, endpoints, timeout, members_dir)
 
     def __enter__(self) -> Client:
         return self

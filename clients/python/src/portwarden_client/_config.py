@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import socket
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ._credentials import Credentials, File
+from ._credentials import File, Sources
 from ._endpoints import UNIX
 
 if sys.version_info >= (3, 11):
@@ -26,30 +27,16 @@ USER_SOCKETS = Path("/tmp"), "portwarden-*/portwarden.sock"
 @dataclass(frozen=True)
 class Config:
     endpoints: list[str]
-    ca: File | None
-    identity: tuple[File | None, File | None, File | None]
-    """The certificate, its key and the token file. They all come from the same source."""
+    credentials: Sources
     worker: str
     """The worker of this machine. Empty if it is unknown."""
 
-    def credentials(
-        self,
-        ca: File | None,
-        cert: File | None,
-        key: File | None,
-        token: str | None,
-        token_file: File | None,
-    ) -> Credentials:
-        """Returns the given credentials, and the configured ones where none are given."""
-        if not (cert or key or token or token_file):
-            cert, key, token_file = self.identity
-        return Credentials(ca or self.ca, cert, key, token, token_file)
 
-
-def load(has_tls: bool = False, has_token: bool = False) -> Config:
+def load(given: Sources) -> Config:
     """Reads the environment and `client.toml`. Raises `ValueError` if the file is invalid.
 
-    The socket of `portwarden up` is preferred, unless the caller has its own settings for TLS.
+    The `given` credentials come first. The socket of `portwarden up` is preferred, unless the
+    caller has its own settings for TLS.
     """
     path, table = _read_file()
 
@@ -66,22 +53,22 @@ def load(has_tls: bool = False, has_token: bool = False) -> Config:
     if not isinstance(endpoints, list) or not all(isinstance(one, str) for one in endpoints):
         raise ValueError(f"cannot use {path}: endpoints must be a list of strings")
     listed = [one.strip() for one in (_variable("endpoints") or "").split(",") if one.strip()]
-    identity = _variable("cert"), _variable("key"), _variable("token_file")
+    variables = _sources(_variable)
+    own = given.over(variables)
     worker = _variable("worker") or text("worker")
-    if not (listed or has_tls or _variable("ca") or _variable("cert")):
+    if not (listed or own.ca or given.cert or variables.cert):
         local = file("socket")
         # Any user can create a socket that this finds, so it must not get an access token.
-        if not (table or _variable("client_config") or has_token or any(identity)):
+        if not (table or _variable("client_config") or own.has_identity):
             local = _find_socket()
         listed = [f"{UNIX}{local.absolute()}"] if local else []
     if listed and listed[0].startswith(UNIX):
-        return Config(listed, None, (None, None, _variable("token_file")), worker)
-    return Config(
-        endpoints=listed or endpoints or [DEFAULT_ENDPOINT],
-        ca=_variable("ca") or file("ca"),
-        identity=identity if any(identity) else (file("cert"), file("key"), file("token_file")),
-        worker=worker,
-    )
+        return Config(listed, given.over(Sources(token_file=variables.token_file)), worker)
+    return Config(listed or endpoints or [DEFAULT_ENDPOINT], own.over(_sources(file)), worker)
+
+
+def _sources(file: Callable[[str], File | None]) -> Sources:
+    return Sources(file("ca"), file("cert"), file("key"), token_file=file("token_file"))
 
 
 def _find_socket() -> Path | None:

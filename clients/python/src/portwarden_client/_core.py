@@ -17,7 +17,7 @@ from typing import Any, Generic, TypeVar, overload
 from . import _calls as calls
 from . import _config, errors
 from ._calls import Caller, Method
-from ._credentials import Credentials, File
+from ._credentials import Credentials, File, Sources
 from ._endpoints import Endpoints, parse_endpoints
 from ._leases import E, Keeper, Lease, clock
 from ._liveness import liveness
@@ -46,11 +46,16 @@ class Core(Generic[E]):
     def __init__(
         self,
         transport: Callable[[Callable[[], ssl.SSLContext], str | None], Transport[E]],
-        credentials: Credentials,
-        endpoints: str | Sequence[str],
+        sources: Sources,
+        endpoints: str | Sequence[str] | None,
         timeout: float,
         members_dir: File | None,
     ) -> None:
+        # The configured credentials belong to the configured cluster, so others never receive them.
+        if endpoints is None:
+            config = _config.load(sources)
+            endpoints, sources = config.endpoints, config.credentials
+        credentials = Credentials(sources)
         scheme, names = parse_endpoints(endpoints, credentials.need_tls)
         # The certificates of the system take long to load, and plain HTTP does not need them.
         unused = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -334,7 +339,7 @@ class Core(Generic[E]):
         Raises the errors of `allocate`.
         """
         if not (claim.worker or claim.selector or claim.spread):
-            claim = replace(claim, worker=_config.load().worker)
+            claim = replace(claim, worker=_config.load(Sources()).worker)
         lease = await self._grant(ttl)
         held = None
         try:

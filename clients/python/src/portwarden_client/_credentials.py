@@ -6,6 +6,7 @@ import logging
 import os
 import ssl
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Generic, TypeVar, Union
 
@@ -43,36 +44,48 @@ class Reloaded(Generic[T]):
         return [(stat.st_mtime_ns, stat.st_size, stat.st_ino) for stat in stats]
 
 
+@dataclass(frozen=True)
+class Sources:
+    """The sources of the credentials. `Client` describes the fields."""
+
+    ca: File | None = None
+    cert: File | None = None
+    key: File | None = None
+    token: str | None = field(default=None, repr=False)
+    token_file: File | None = None
+
+    @property
+    def has_identity(self) -> bool:
+        return bool(self.cert or self.key or self.token or self.token_file)
+
+    def over(self, others: Sources) -> Sources:
+        """Fills the gaps from `others`. The parts of an identity are never mixed."""
+        return replace(self if self.has_identity else others, ca=self.ca or others.ca)
+
+
 class Credentials:
-    def __init__(
-        self,
-        ca: File | None,
-        cert: File | None,
-        key: File | None,
-        token: str | None,
-        token_file: File | None,
-    ) -> None:
-        if token is not None and token_file is not None:
+    def __init__(self, sources: Sources) -> None:
+        if sources.token is not None and sources.token_file is not None:
             raise ValueError("pass either token or token_file, not both")
-        if key is not None and cert is None:
+        if sources.key is not None and sources.cert is None:
             raise ValueError("key needs the certificate that belongs to it: pass cert, too")
-        files = [file for file in (ca, cert, key) if file is not None]
+        files = [file for file in (sources.ca, sources.cert, sources.key) if file is not None]
 
         def load_context() -> ssl.SSLContext:
-            context = ssl.create_default_context(cafile=ca)
-            if cert is not None:
-                context.load_cert_chain(cert, key)
+            context = ssl.create_default_context(cafile=sources.ca)
+            if sources.cert is not None:
+                context.load_cert_chain(sources.cert, sources.key)
             return context
 
         self._context = Reloaded(files, load_context)
-        self.need_tls = bool(files) or token is not None or token_file is not None
+        self.need_tls = sources != Sources()
         self._token: Reloaded[str] | None = None
-        if token_file is not None:
-            file = token_file
+        if sources.token_file is not None:
+            file = sources.token_file
             self._token = Reloaded([file], lambda: check_token(Path(file).read_text(), str(file)))
             self._token.get()
-        elif token is not None:
-            checked = check_token(token, "token")
+        elif sources.token is not None:
+            checked = check_token(sources.token, "token")
             self._token = Reloaded([], lambda: checked)
 
     def context(self) -> ssl.SSLContext:
