@@ -300,7 +300,7 @@ pub struct Tombstone {
 pub enum ReleaseReason {
     #[error("released by its holder")]
     ByHolder,
-    #[error("forced out by an operator{}", after_colon(.reason))]
+    #[error("forced out{}", after_colon(.reason))]
     Forced { reason: String },
     #[error("reclaimed: {reason}")]
     Reclaimed { cause: Cause, reason: String },

@@ -537,7 +537,7 @@ fn forced_release_stops_the_program() {
     let at = port(&wait_until_bound(&cluster, "a"));
     cluster.cli(&["release", "a", "--force", "--reason", "test"]).ok();
     assert_eq!(run.ended(), 4, "{}", run.stderr());
-    assert!(run.stderr().contains("forced out by an operator: test"), "{}", run.stderr());
+    assert!(run.stderr().contains("forced out: test"), "{}", run.stderr());
     assert!(is_free(at));
     assert_nothing_left(&cluster);
 }
