@@ -22,6 +22,8 @@ use super::{output, parse, question};
 
 /// The command reports what it waits for after this time. Most programs have ended by then.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(1);
+/// The default of `--wait`. It counts only while no allocation has a lease, which would show that its holder can react.
+const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -32,7 +34,7 @@ const QUIET_TIMEOUT: Duration = Duration::from_secs(1);
 `portwarden run` sends SIGTERM to its program at once, and SIGKILL after its
 --stop-timeout. Other holders receive the event `stopping`. The ports and GPUs
 stay allocated until the instance has ended. A job that is suspended with Ctrl-Z
-reacts only after `fg` or `bg`.
+reacts only after `fg` or `bg`, and does not renew its lease.
 
 Without a name, the command stops every allocation that matches the other flags.
 It shows them and asks first; scripts must pass --yes.
@@ -50,7 +52,7 @@ pub struct Args {
     /// Reason to show to the holder
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
-    /// How long to wait for the end; 0s does not wait [default: no limit]
+    /// How long to wait for the end; 0s does not wait [default: as long as a holder renews its lease, and 1m more]
     #[arg(long, value_name = "DURATION", value_parser = parse::wait)]
     wait: Option<Duration>,
     /// Do not ask before stopping a selection
@@ -84,11 +86,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     }
     let mut left = mark(&client, &found, &args.reason).await?;
     if args.wait != Some(Duration::ZERO) {
-        let ended = wait_until_ended(&client, &mut left);
-        match args.wait {
-            None => ended.await?,
-            Some(wait) => timeout(wait, ended).await.unwrap_or(Ok(()))?,
+        if args.wait.is_none() {
+            wait_while(&client, &mut left, |held| held.lease != 0).await?;
         }
+        let ended = wait_while(&client, &mut left, |_| true);
+        timeout(args.wait.unwrap_or(NO_HOLDER_TIMEOUT), ended).await.unwrap_or(Ok(()))?;
         if !left.is_empty() {
             let waits = left.values().map(describe_wait).join("; ");
             return Err(CliError::TimedOut(format!("still waiting for {waits}")).into());
@@ -130,12 +132,16 @@ async fn mark(
     Ok(marked)
 }
 
-/// Removes each allocation from `left` when it ends, until none is left. Reports what it waits for on stderr.
-async fn wait_until_ended(client: &Client, left: &mut Marked) -> Result<(), ClientError> {
+/// Removes each allocation from `left` when it ends, until no awaited one is left. Reports what it waits for on stderr.
+async fn wait_while(
+    client: &Client,
+    left: &mut Marked,
+    is_awaited: fn(&v1::Allocation) -> bool,
+) -> Result<(), ClientError> {
     let mut follow = client.follow(filter_for(left));
     let quiet_until = Instant::now() + QUIET_TIMEOUT;
     let mut reported = BTreeMap::new();
-    while !left.is_empty() {
+    while left.values().any(is_awaited) {
         let is_quiet = Instant::now() < quiet_until;
         for held in left.values().filter(|_| !is_quiet) {
             if reported.insert(held.name.clone(), held.phase) != Some(held.phase) {
@@ -171,8 +177,8 @@ fn describe_wait(held: &v1::Allocation) -> String {
     let instance = held.liveness.as_ref().map_or("the instance".into(), output::handle_text);
     let what = match held.lease {
         0 => format!(
-            "it has no lease, so there may be no holder; end {instance} yourself, and \
-             release it if the worker has no agent"
+            "it has no lease, so its holder may be gone or suspended; end {instance} yourself, \
+             and release it if the worker has no agent"
         ),
         _ => format!("its holder has to end {instance}"),
     };
