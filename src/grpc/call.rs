@@ -88,11 +88,7 @@ impl Api {
             let context = Context { caller: caller.clone(), certificate, deadline };
             self.dispatch(method, message, &*parsed, &context).await
         });
-        let result = self.admit(method, urgent, call, run).await;
-        if let Err(status) = &result {
-            self.inner.denials.record(method.path, caller, call.address, status);
-        }
-        result
+        self.admit(method, urgent, call, run).await
     }
 
     /// Runs `start`, which opens the stream of a method, after the checks of a call.
@@ -134,6 +130,7 @@ impl Api {
         let result = request_id::under(request_id, run).instrument(span.clone()).await;
         timer.code = result.as_ref().err().map_or(Code::Ok, Status::code);
         if let Err(status) = &result {
+            self.inner.denials.record(method.path, &call.identity.caller, call.address, status);
             let why = status.message();
             span.in_scope(|| tracing::debug!(code = code_name(timer.code), why, "refused"));
         }

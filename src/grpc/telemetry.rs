@@ -10,7 +10,7 @@ use portwarden_proto::methods;
 use portwarden_runtime::guard;
 use tokio::time::Instant;
 use tonic::{Code, Status};
-use tracing::{Span, info};
+use tracing::{Span, warn};
 
 use super::errors;
 
@@ -90,7 +90,7 @@ impl DenialLog {
         counter!(DENIED_TOTAL, "reason" => reason).increment(1);
         if let Some(omitted) = self.count(Instant::now()) {
             let (caller, why) = (caller.name(), status.message());
-            info!(caller, ?address, method, why, omitted, "denied a call");
+            warn!(caller, ?address, method, why, omitted, "denied a call");
         }
     }
 }
