@@ -101,6 +101,12 @@ impl ClientConfig {
         for file in files.into_iter().flatten() {
             *file = std::path::absolute(dir.join(&*file)).map_err(|error| error.to_string())?;
         }
+        if let Some(socket) = config.socket.as_deref().filter(|socket| paths::is_forged(socket)) {
+            return Err(format!(
+                "socket: another user has created the directory of {}",
+                socket.display()
+            ));
+        }
         Ok(config)
     }
 

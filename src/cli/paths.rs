@@ -1,7 +1,7 @@
 //! The default paths of `client.toml`, of the data and the socket of `portwarden up`, and of the members that clients
 //! save: system-wide for root, and separate for each other user.
 
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
@@ -55,7 +55,16 @@ pub fn find_socket() -> Option<PathBuf> {
     let of_users = entries.map(|entry| entry.path());
     let of_users = of_users.filter(|dir| dir.to_string_lossy().starts_with(USER_SOCKET_DIR));
     let dirs = [SYSTEM_SOCKET_DIR.into()].into_iter().chain(of_users.sorted());
-    dirs.map(|dir| dir.join(SOCKET)).find(|socket| is_listening(socket))
+    dirs.map(|dir| dir.join(SOCKET)).find(|socket| !is_forged(socket) && is_listening(socket))
+}
+
+/// Returns true if the socket has the path of one user, and its directory belongs to another. Any user can create that
+/// directory after `/tmp` was emptied.
+pub fn is_forged(socket: &Path) -> bool {
+    let dir = parent(socket);
+    let user = dir.to_str().and_then(|dir| dir.strip_prefix(USER_SOCKET_DIR)?.parse::<u32>().ok());
+    let owner = fs::symlink_metadata(dir).map_or(0, |dir| dir.uid());
+    user.is_some_and(|user| ![0, user].contains(&owner))
 }
 
 /// Returns true if a process accepts connections at the Unix socket. This never waits for the process.

@@ -58,6 +58,8 @@ def load(given: Sources) -> Config:
     worker = _variable("worker") or text("worker")
     if not (listed or own.ca or given.cert or variables.cert):
         local = file("socket")
+        if local and _is_forged(local):
+            raise ValueError(f"cannot use {path}: another user has created {local.parent}")
         # Any user can create a socket that this finds, so it must not get an access token.
         if not (table or _variable("client_config") or own.has_identity):
             local = _find_socket()
@@ -75,12 +77,19 @@ def _find_socket() -> Path | None:
     """Returns the socket of a running `portwarden up`: that of root, or else that of any user."""
     directory, pattern = USER_SOCKETS
     for path in [SYSTEM_SOCKET, *sorted(directory.glob(pattern))]:
-        if os.path.exists(path):
+        if os.path.exists(path) and not _is_forged(path):
             with socket.socket(socket.AF_UNIX) as probe:
                 probe.setblocking(False)
                 if probe.connect_ex(str(path)) == 0:
                     return path
     return None
+
+
+def _is_forged(path: Path) -> bool:
+    """Whether a socket has the path of one user, and its directory belongs to another."""
+    user = str(path.parent).removeprefix("/tmp/portwarden-")
+    owner = path.parent.lstat().st_uid if os.path.lexists(path.parent) else 0
+    return user.isdecimal() and owner not in (0, int(user))
 
 
 def _variable(name: str) -> str | None:
