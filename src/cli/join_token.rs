@@ -21,7 +21,7 @@ use portwarden_identity::Role;
 use portwarden_net::host_of;
 use portwarden_net::tls::{MachineCertificates, MachineRequest, find_authority, fingerprint};
 use portwarden_proto::v1;
-use portwarden_table::{JOIN_TOKENS, WORKER_JOIN_TOKENS};
+use portwarden_table::{JOIN_TOKENS, WORKER_JOIN_TOKENS, WorkerName};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tonic::Code;
@@ -68,6 +68,9 @@ struct Create {
     /// Role of the machines that join
     #[arg(long, value_enum, default_value_t)]
     role: MachineRole,
+    /// With --role worker: let a machine take over this existing worker, with its labels and allocations
+    #[arg(long, value_name = "WORKER", value_parser = parse::name::<WorkerName>)]
+    take_over: Option<String>,
     /// Time until the token expires, such as 10m or 1d
     #[arg(long, value_name = "DURATION", value_parser = parse::token_ttl, default_value = "1h")]
     ttl: Duration,
@@ -91,7 +94,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn create(Create { role, ttl, file }: Create, globals: &Globals) -> anyhow::Result<()> {
+async fn create(args: Create, globals: &Globals) -> anyhow::Result<()> {
+    let Create { role, take_over, ttl, file } = args;
     let client = globals.client()?;
     let ca = client.issue_certificates(Default::default()).await?.ca;
     let host = reachable_host(&client).await?;
@@ -101,8 +105,9 @@ async fn create(Create { role, ttl, file }: Create, globals: &Globals) -> anyhow
         MachineRole::Node => JOIN_TOKENS,
         MachineRole::Worker => WORKER_JOIN_TOKENS,
     };
+    let worker = take_over.map(|worker| format!("/{worker}")).unwrap_or_default();
     let token = v1::AccessToken {
-        name: format!("{kind}{}", &client.new_uid()[..8]),
+        name: format!("{kind}{}{worker}", &client.new_uid()[..8]),
         role: Role::Join.name().into(),
         expires_at_ms: wall_clock_ms() + parse::ms(ttl),
         ..Default::default()

@@ -52,6 +52,19 @@ pub(super) fn comparable(address: &str) -> Option<SmolStr> {
     }
 }
 
+/// Whether an address is an IP address in its standard form, or a host name. Clients accept more, such as `0x0a000002`,
+/// `10.2` and `[10.0.0.2]`, which [`comparable`] would take for host names.
+pub(super) fn is_plain(address: &str) -> bool {
+    let name = address.strip_suffix('.').unwrap_or(address).to_ascii_lowercase();
+    let last = name.rsplit('.').next().unwrap_or_default();
+    let is_number = match last.strip_prefix("0x") {
+        Some(digits) => digits.bytes().all(|byte| byte.is_ascii_hexdigit()),
+        None => last.bytes().all(|byte| byte.is_ascii_digit()),
+    };
+    let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+    address.parse::<IpAddr>().is_ok() || (is_name && !is_number)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -81,6 +94,18 @@ mod tests {
             "0.0.0.0",
         ] {
             assert_eq!(comparable(address), None, "{address}");
+        }
+    }
+
+    #[test]
+    fn other_spellings_of_ip_addresses_are_not_plain() {
+        for address in ["10.0.0.2", "2001:db8::1", "gpu-1.Example.", "7f", "1.example"] {
+            assert!(is_plain(address), "{address}");
+        }
+        for address in
+            ["0X0a000002", "167772162", "10.2", "012.0.0.2", "[::1]", "a@10.0.0.2", "a:80", "a.."]
+        {
+            assert!(!is_plain(address), "{address}");
         }
     }
 }

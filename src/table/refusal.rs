@@ -79,8 +79,8 @@ pub enum Refusal {
     #[error("there is another access token with the name or the secret of {name}")]
     AccessTokenTaken { name: Arc<str> },
     #[error(
-        "another machine has the name {0}: pass another name with --worker, or first remove that machine \
-         (portwarden member remove {0})"
+        "another machine has the name {0}: pass another name with --worker; to replace that machine, see \
+         `portwarden member remove` and `portwarden join-token create --take-over`"
     )]
     MachineTaken(WorkerName),
     #[error(

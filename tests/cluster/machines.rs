@@ -177,7 +177,9 @@ fn workers_join_without_a_node_and_have_rights_only_for_themselves() {
     assert_ne!(running[0].ended(), 0);
     hostile.line(&format!("list {agent}")).refused(1, REFUSED);
     hostile.line("up").refused(1, REFUSED);
-    running[0] = start((hostile, 3));
+    hostile.line(&join(hostile, 3, "10.65.0.1", &token)).refused(1, "was revoked");
+    let token = admin.line("join-token create --role worker").stdout();
+    running[0] = hostile.up_with(&join(hostile, 3, "10.65.0.1", &token));
     assert_eq!(admin.column("worker list", "phase"), vec!["READY"; count + 1]);
 }
 

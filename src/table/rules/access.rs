@@ -156,7 +156,17 @@ impl State {
 
     /// Returns true if the caller can use this lease. A lease without an owner was granted without authentication, and
     /// every token and certificate can use it.
+    ///
+    /// Root on a worker's machine can become any user there. So such a user cannot use a lease whose first allocation is on
+    /// another worker.
     pub fn may_use(&self, caller: &Principal, lease: &Lease) -> bool {
+        let is_elsewhere = || {
+            let first = lease.allocations.get_min().and_then(|(name, _)| self.allocation(name));
+            first.is_some_and(|held| !caller.scope.has_worker(held.worker.as_str()))
+        };
+        if self.limits_to_own(caller) && is_elsewhere() {
+            return false;
+        }
         match &lease.owner {
             Some(owner) => *owner == caller.name || caller.role.allows(Role::Operator),
             None => !self.limits_to_own(caller),

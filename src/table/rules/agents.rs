@@ -5,12 +5,14 @@
 //! - **Labels.** A label key belongs to the operators once one of them has set it on any worker. An agent cannot set or
 //!   change such a label, and keeps it if its request omits it. So a selector on this key matches only workers that an
 //!   operator has chosen.
-//! - **Addresses.** An agent cannot take an address that another worker has or advertises. An operator can give one
-//!   address to several workers; their agents then cannot make the port ranges overlap.
+//! - **Addresses.** An agent cannot take an address that another worker has or advertises, nor one in a spelling that
+//!   cannot be compared. An operator can give one address to several workers; their agents then cannot make the port ranges
+//!   overlap.
 
 use portwarden_identity::Role;
 
 use super::change::{Change, check_room};
+use crate::address::is_plain;
 use crate::limits::OPERATOR_LABELS_MAX;
 use crate::name::{LabelKey, WorkerName};
 use crate::refusal::Refusal;
@@ -38,6 +40,11 @@ impl Change<'_> {
             return denied(format!(
                 "cannot set the label {key}, which belongs to the operators; an operator can set it with \
                  `portwarden worker apply`"
+            ));
+        }
+        if let Some(address) = self.new_addresses(name, &spec).find(|address| !is_plain(address)) {
+            return denied(format!(
+                "cannot use the address {address}, which is neither a host name nor an IP address in its standard form"
             ));
         }
         if let Some((address, rival)) = self.address_of_another(name, &spec) {
@@ -80,6 +87,17 @@ impl Change<'_> {
         labels
             .filter(move |(key, value)| held.and_then(|held| held.get(*key)) != Some(*value))
             .map(|(key, _)| key)
+    }
+
+    /// The addresses in `spec` that the worker does not have yet.
+    fn new_addresses<'a>(
+        &'a self,
+        name: &WorkerName,
+        spec: &'a WorkerSpec,
+    ) -> impl Iterator<Item = &'a String> + use<'a> {
+        let held = self.state.worker(name).map(|it| [&it.spec.address, &it.spec.advertise_address]);
+        let addresses = [&spec.address, &spec.advertise_address].into_iter();
+        addresses.filter(move |it| !it.is_empty() && held.is_none_or(|held| !held.contains(it)))
     }
 
     /// Finds an address in `spec` that another worker has, if the address is new for this worker, or if new ranges overlap

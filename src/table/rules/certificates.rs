@@ -3,7 +3,9 @@
 //! - The first records are those of all members, in one command. From then on, the cluster accepts no other
 //!   certificate, so it never loses its last record.
 //! - Each later record needs a join token. It ends with this token, unless its machine has joined by then.
-//! - A machine that joins as a worker gets the rights for that worker. So its name must not belong to another machine.
+//! - A revocation also ends the join token of the certificates, with which their machine could get new ones.
+//! - A machine that joins as a worker gets the rights for that worker. So it can take over an existing worker only
+//!   if no agent reports for it, and if its token names the worker. After a restore, all machines can join again.
 
 use std::sync::Arc;
 
@@ -13,7 +15,7 @@ use crate::limits::{ADDRESS_MAX_BYTES, CERTIFICATES_MAX, NAME_MAX_BYTES};
 use crate::name::{Invalid, WorkerName, check_text};
 use crate::outcome::{Event, Outcome};
 use crate::refusal::Refusal;
-use crate::worker::WorkerPhase;
+use crate::worker::{Worker, WorkerPhase};
 
 impl Change<'_> {
     /// Records the certificates of machines. A retry changes nothing.
@@ -55,23 +57,23 @@ impl Change<'_> {
             (_, true) => {}
         }
         // A node's machine is an admin, and can have the name of the machine that it replaces.
+        let token = record.join_token.as_deref().unwrap_or_default();
         match record.machine.as_ref().filter(|_| record.node.is_none()) {
-            Some(name) if self.is_machine(name) => Err(Refusal::MachineTaken(name.clone())),
+            Some(name) if self.is_taken(name, token) => Err(Refusal::MachineTaken(name.clone())),
             _ => Ok(()),
         }
     }
 
-    /// Returns whether a machine has certificates for this worker, or reports for it.
-    fn is_machine(&self, name: &WorkerName) -> bool {
+    /// Returns whether a machine with this join token cannot become this worker.
+    fn is_taken(&self, name: &WorkerName, token: &str) -> bool {
+        let is_named = token.split_once('/').is_some_and(|(_, worker)| worker == name.as_str());
+        let is_vacant = |worker: &Arc<Worker>| match (worker.has_agent(), worker.phase) {
+            (true, WorkerPhase::Unverified) => true,
+            (false, _) | (true, WorkerPhase::Lost) => is_named,
+            (true, _) => false,
+        };
         let mut records = self.state.certificates.find(RecordKey::Machine(name.clone()));
-        records.next().is_some()
-            || self.has_agent(name, &[WorkerPhase::Lost, WorkerPhase::Unverified])
-    }
-
-    /// Returns whether the worker exists, has an agent, and is in none of these phases.
-    fn has_agent(&self, name: &WorkerName, except: &[WorkerPhase]) -> bool {
-        let worker = self.state.worker(name);
-        worker.is_some_and(|worker| worker.has_agent() && !except.contains(&worker.phase))
+        records.next().is_some() || !self.state.worker(name).is_none_or(is_vacant)
     }
 
     /// Revokes all certificates with this name.
@@ -91,15 +93,21 @@ impl Change<'_> {
             )
             .into());
         }
+        let join_token = held.record(name).and_then(|record| record.join_token.clone());
         held.remove(name);
         self.events.push(Event::CertificatesRevoked(name.clone()));
+        if let Some(token) = join_token {
+            self.revoke_access_token(&token)?;
+        }
         Ok(Outcome::Certificates { changed: true })
     }
 
     /// Revokes the certificates that were issued for a join token, except those of machines that have joined.
     pub(super) fn revoke_unused_certificates(&mut self, token: &Arc<str>) {
         let has_joined = |record: &CertificateRecord| match (&record.node, &record.machine) {
-            (None, Some(worker)) => self.has_agent(worker, &[WorkerPhase::Unverified]),
+            (None, Some(name)) => self.state.worker(name).is_some_and(|worker| {
+                worker.has_agent() && worker.phase != WorkerPhase::Unverified
+            }),
             _ => record.member.is_some(),
         };
         let issued = self.state.certificates.find(RecordKey::JoinToken(token.clone()));

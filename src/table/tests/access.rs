@@ -151,6 +151,7 @@ fn user_revokes_only_its_own_leases_within_its_scope() {
     t.denied(&bob, revoke(lease.id));
     // Root on the worker `w` can become alice there.
     t.denied(&user("alice", Role::Agent), revoke(lease.id));
+    assert!(!t.state.may_use(&user("alice", Role::Agent), t.state.lease(lease.id).unwrap()));
     t.ok_as(&alice, revoke(lease.id));
 
     let without_owner = t.lease();
