@@ -60,7 +60,7 @@ fn shortened(mut reason: String) -> String {
 }
 
 /// Finds a GPU by its UUID, or by its index if the record has no UUID.
-fn find<'a>(look: &'a Look, index: u32, uuid: &str) -> Option<&'a GpuSeen> {
+pub fn find<'a>(look: &'a Look, index: u32, uuid: &str) -> Option<&'a GpuSeen> {
     look.gpus.iter().find(|seen| match uuid {
         "" => seen.index == index,
         uuid => seen.uuid == uuid,

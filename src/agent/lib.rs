@@ -5,7 +5,8 @@
 //! 1. It registers the worker, or adopts the existing record of it ([`register`]).
 //! 2. It follows the worker's record and allocations through a watch ([`worker_view`]).
 //! 3. Once an interval it samples the host and reports the sample to the cluster ([`sample`]): ports in use, whether
-//!    the holders of allocations are alive, and the state of the GPUs.
+//!    the holders of allocations are alive, and the state of the GPUs. It also answers the leader's inquiries
+//!    ([`findings`]).
 //!
 //! The agent makes no decisions. The leader collects the reports and decides which ports to free or to quarantine.
 //! The agent keeps these rules, so that the leader can rely on a report:
@@ -22,6 +23,7 @@
 
 mod drift;
 mod error;
+mod findings;
 mod gpu_record;
 pub mod host;
 mod processes;
@@ -86,6 +88,8 @@ pub struct Agent {
     sample_number: u64,
     differences: Differences,
     seen_open: SeenOpen,
+    /// The inquiries in the last response, for the next report.
+    inquiries: Vec<v1::Inquiry>,
     range_warning: Option<String>,
     report_failure: RepeatedWarning,
     ignored_reports: RepeatedWarning,
@@ -125,6 +129,7 @@ impl Agent {
             sample_number: 0,
             differences: Differences::default(),
             seen_open: SeenOpen::default(),
+            inquiries: Vec::new(),
             range_warning: None,
             report_failure: RepeatedWarning::default(),
             ignored_reports: RepeatedWarning::default(),
@@ -195,7 +200,11 @@ impl Agent {
             if let Some(known) = known {
                 self.report_once(&known).await?;
             }
-            sleep_until(started + self.interval).await;
+            match self.inquiries.is_empty() {
+                true => sleep_until(started + self.interval).await,
+                // A caller waits for the findings.
+                false => sleep(REPORT_INTERVAL_MIN).await,
+            }
         }
     }
 
@@ -269,6 +278,7 @@ impl Agent {
         if view.worker.is_none() {
             return Err(AgentError::Removed { worker: self.worker.clone() });
         }
+        let findings = self.answer_inquiries(view).await;
         let plan = Plan::of(view, &self.identity.boot_id);
         let (kernel, seen) = match self.look(&plan).await {
             Ok(seen) => seen,
@@ -305,10 +315,12 @@ impl Agent {
             kernel: &kernel,
         };
         let report = sample::report(&header, view, &plan, &seen, &mut self.seen_open);
+        let report = sample::trimmed(v1::ReportRequest { findings, ..report });
         self.differences.log_changes(&report.drift);
         let timeout = REPORT_TIMEOUT_MAX.min(self.interval.max(Duration::from_secs(2)));
         match self.client.with_timeout(timeout).worker_report(report).await {
-            Ok(v1::ReportResponse { ignored, lost_after_ms, .. }) => {
+            Ok(v1::ReportResponse { ignored, lost_after_ms, inquiries, .. }) => {
+                self.inquiries = inquiries;
                 match ignored.as_str() {
                     "" => self.ignored_reports.resolve("the leader counts reports again"),
                     why => {
@@ -325,6 +337,18 @@ impl Agent {
             }
             Err(error) => self.handle_refusal(error).await,
         }
+    }
+
+    /// Returns nothing if the host cannot be sampled. The leader then repeats its inquiries.
+    async fn answer_inquiries(&mut self, view: &WorkerView) -> Vec<v1::Finding> {
+        if self.inquiries.is_empty() {
+            return Vec::new();
+        }
+        let (host, inquiries) = (self.host.clone(), std::mem::take(&mut self.inquiries));
+        let specs = view.worker.iter().flat_map(|worker| &worker.spec);
+        let gpus: Vec<_> = specs.flat_map(|spec| spec.gpus.clone()).collect();
+        let found = spawn_blocking(move || findings::answer(&*host, &gpus, inquiries)).await;
+        found.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Writes the links that the driver shows to the worker's record, if they have changed or the record has none. So

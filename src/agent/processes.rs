@@ -27,7 +27,7 @@ pub struct Process {
 
 impl Process {
     /// Whether a handle names this process.
-    fn is(&self, handle: &v1::Process) -> bool {
+    pub(crate) fn is(&self, handle: &v1::Process) -> bool {
         self.start_ticks == handle.start_ticks
             && (self.pid == handle.pid || self.inner_pids.contains(&handle.pid))
     }

@@ -6,7 +6,7 @@
 //! sampled the host. So the leader never applies an observation to an allocation that is newer than the sample.
 //!
 //! Missing information is safe: the leader frees nothing because a report omits something. Therefore a report that is
-//! too large is truncated ([`trim`]).
+//! too large is truncated ([`trimmed`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -17,7 +17,7 @@ use prost::Message as _;
 
 use super::gpu_record;
 use super::host::sockets::State;
-use super::host::{SampleRequest, Seen};
+use super::host::{SampleRequest, Seen, is_instance};
 use super::ranges::LocalPorts;
 use super::worker_view::WorkerView;
 
@@ -132,10 +132,9 @@ pub fn report(
 ) -> v1::ReportRequest {
     let ports = in_use(seen, header.kernel);
     let handles = plan.names.iter().zip(&seen.alive).filter_map(|(name, alive)| {
-        let token = view.allocations.get(name)?.token;
-        // The program of a `run` may have ended before the processes that it has started.
-        let alive = (*alive)? || seen.instances.contains(&(name.clone(), token));
-        Some(v1::HandleState { name: name.clone(), token, alive })
+        let held = view.allocations.get(name)?;
+        let alive = (*alive)? || has_orphans(held, view, seen);
+        Some(v1::HandleState { name: name.clone(), token: held.token, alive })
     });
     let port = |(number, port): (&u16, &PortUse)| v1::PortInUse {
         number: (*number).into(),
@@ -143,7 +142,7 @@ pub fn report(
         pid: port.pids.first().copied().unwrap_or(0),
     };
     let (gpus, gpu_faults) = gpus(view, seen);
-    let mut report = v1::ReportRequest {
+    v1::ReportRequest {
         worker: header.worker.into(),
         identity: Some(header.identity.clone()),
         revision: view.revision,
@@ -155,14 +154,22 @@ pub fn report(
         drift: drift(view, &ports, seen),
         gpu_faults,
         closed: seen_open.newly_closed(view, &ports),
-    };
-    trim(&mut report);
-    report
+        findings: Vec::new(),
+    }
+}
+
+/// Whether processes that the process of a handle may have started are still running.
+fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> bool {
+    // After a restore, a process on its GPUs may be a later holder that the backup lacks.
+    let is_verified =
+        view.worker.as_ref().is_some_and(|it| it.phase() != v1::WorkerPhase::Unverified);
+    seen.instances.iter().any(|instance| is_instance(instance, held))
+        || (is_verified && seen.orphan_on_gpus(held).is_some())
 }
 
 /// Truncates a report that is too large. It first removes the details, which are for people, and then halves the lists
 /// of handles and closed ports until the report fits. The leader frees nothing because of a missing entry.
-fn trim(report: &mut v1::ReportRequest) {
+pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
     if report.encoded_len() > REPORT_MAX_BYTES {
         report.drift.clear();
         report.ports.iter_mut().for_each(|port| port.pid = 0);
@@ -173,6 +180,7 @@ fn trim(report: &mut v1::ReportRequest) {
         report.handles.truncate(report.handles.len() / 2);
         report.closed.truncate(report.closed.len() / 2);
     }
+    report
 }
 
 /// Lists the worker's GPUs that respond, with their use, and those that cannot be used. Both lists are empty if the
@@ -284,6 +292,7 @@ fn describe_handle(handle: &Handle) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::gpus::{GpuSeen, Look};
     use crate::host::sockets::Socket;
     use crate::processes::Process;
 
@@ -329,7 +338,7 @@ mod tests {
         let identity = v1::Identity { boot_id: "boot".into(), ..Default::default() };
         let header =
             ReportHeader { worker: "w", identity: &identity, run: "r", number: 3, kernel: &KERNEL };
-        report(&header, view, &Plan::of(view, "boot"), seen, &mut SeenOpen::default())
+        trimmed(report(&header, view, &Plan::of(view, "boot"), seen, &mut SeenOpen::default()))
     }
 
     fn kinds(report: &v1::ReportRequest) -> Vec<(v1::DriftKind, &str, u32)> {
@@ -386,6 +395,37 @@ mod tests {
         let seen = Seen { alive: vec![Some(false); 2], instances, ..Seen::default() };
         let alive: Vec<_> = report_of(&view, &seen).handles.iter().map(|h| h.alive).collect();
         assert_eq!(alive, [true, false]);
+        let mut restored = view;
+        restored
+            .allocations
+            .values_mut()
+            .for_each(|held| held.token += portwarden_table::RESTORE_GAP);
+        assert!(report_of(&restored, &seen).handles[0].alive, "the process has the old token");
+    }
+
+    #[test]
+    fn instance_is_alive_while_a_younger_process_is_on_its_whole_gpu() {
+        use v1::WorkerPhase::{Ready, Unverified};
+        for (pid, exclusive, phase, is_alive) in [
+            (60, true, Ready, true),
+            (40, true, Ready, false),
+            (60, false, Ready, false),
+            (60, true, Unverified, false),
+        ] {
+            let (name, held) = held("a", v1::Phase::Bound, &[], 50);
+            let gpus = vec![v1::Gpu { exclusive, ..Default::default() }];
+            let mut view = view([(name, v1::Allocation { gpus, ..held })]);
+            view.worker.as_mut().unwrap().set_phase(phase);
+            let gpu = GpuSeen { processes: [(pid, 1)].into(), ..GpuSeen::default() };
+            let seen = Seen {
+                alive: vec![Some(false)],
+                processes: [process(pid, 1)].into_iter().collect(),
+                gpus: Some(Look { gpus: vec![gpu], ..Look::default() }),
+                ..Seen::default()
+            };
+            let alive = report_of(&view, &seen).handles[0].alive;
+            assert_eq!(alive, is_alive, "{pid} {exclusive} {phase:?}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `portwarden adopt`: records the ports and GPUs of a process that already runs on this machine.
 //!
-//! The cluster cannot see the process, so the command checks on this host that the user owns it, and that no other
-//! process listens on the ports.
+//! The command checks on this host that the user owns the process, and that no other process listens on the ports. This
+//! catches the mistakes of operators too, whose adoptions the leader does not check.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::process::ExitCode;
@@ -31,6 +31,7 @@ The process is not disturbed. Its allocation is BOUND at once, and ends when the
 worker's agent has seen that the process and its process group have ended.
 
 The ports and GPUs may be quarantined because the process uses them. The command
+then waits for the next report of the agent, unless you are an operator. It
 fails with exit code 5 if another allocation holds one of them."
 )]
 pub struct Args {
@@ -49,7 +50,7 @@ pub struct Args {
     /// Memory on each GPU, such as 8GiB [default: the whole GPU]
     #[arg(long, value_name = "SIZE", requires = "gpu", value_parser = parse::memory)]
     gpu_memory: Option<u64>,
-    /// Host memory to reserve, such as 16GiB
+    /// Host memory to reserve besides the ports or GPUs, such as 16GiB
     #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "Advanced")]
     memory: Option<u64>,
     /// Label of the allocation; may be repeated

@@ -171,7 +171,7 @@ pub(super) struct ClaimFlags {
     /// Allocate whole GPUs; this is the default
     #[arg(long, group = "share", requires = "some-gpus", help_heading = "Advanced")]
     gpu_exclusive: bool,
-    /// Host memory to reserve, such as 16GiB
+    /// Host memory to reserve besides the ports or GPUs, such as 16GiB
     #[arg(
         long,
         value_name = "SIZE",

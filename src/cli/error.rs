@@ -305,8 +305,7 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         (Code::NotFound, _) if kind == Some("member") => "`portwarden member list` shows all nodes",
         (Code::NotFound, _) => "`portwarden list` shows all allocations",
         (_, Some(Reason::NameTaken)) => {
-            "release it, or use another name; to retry a request, repeat it unchanged with the --uid \
-             of the first attempt"
+            "`portwarden get NAME` shows the allocation; release it, or use another name"
         }
         (_, Some(Reason::UidExpired)) => "omit --uid, so that a new one is chosen",
         (_, Some(Reason::AddressTaken)) => "`portwarden worker get WORKER` shows the other worker",

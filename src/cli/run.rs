@@ -75,6 +75,7 @@ The program has the terminal, the pipes and the job control that it has under
     Ctrl-C arrives once. Without a terminal, the program has its own process
     group.
   - A suspended job reacts to `portwarden stop` only when it resumes.
+  - PORTWARDEN_TOKEN is outdated after a restore from a backup.
   - On a worker without an agent, a job that is suspended for longer than its
     lease is killed when it resumes.
   - A pipe of the program stays open until `run` ends. A closed stdin, stdout or

@@ -70,6 +70,7 @@ impl Method for Allocate {
             let response = v1::AllocateResponse { allocations, repeated_request, revision };
             return Ok(Encoded::new(&response));
         }
+        api.check_adoption(claims, context).await?;
         let confirm_within = node.confirm_within();
         let command = Command::Allocate { claims: claims.clone(), confirm_within, known: *known };
         propose(api, command, context).await?.response(Self::METHOD.info.path, Self::answer)

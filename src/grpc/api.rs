@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use super::adoptions::Inquiries;
 use super::convert::{self, FindSpec};
 use super::errors;
 use super::large_responses::Builders;
@@ -38,6 +39,7 @@ pub(super) struct Inner {
     pub next_request: AtomicU64,
     pub denials: DenialLog,
     pub token_check: TokenCheck,
+    pub inquiries: Inquiries,
     /// The SHA-256 of the secret with which the first access token of a cluster can be created.
     pub bootstrap_secret: OnceLock<TokenHash>,
     /// Whether only the users of this machine reach the node. Below feature level 4, they need no identity.
@@ -66,6 +68,7 @@ impl Api {
                 next_request: AtomicU64::new(1),
                 denials: DenialLog::default(),
                 token_check: TokenCheck::default(),
+                inquiries: Inquiries::default(),
                 bootstrap_secret: OnceLock::new(),
                 is_local: AtomicBool::new(false),
                 stop: watch::Sender::new(false),

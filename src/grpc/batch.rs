@@ -141,6 +141,11 @@ fn parse_command(message: Option<&CommandMessage>) -> Result<ParsedCommand, Stat
         Some(CommandMessage::Allocate(request)) if request.dry_run => {
             Err(invalid("dry_run", "true", "false in a batch"))
         }
+        Some(CommandMessage::Allocate(request))
+            if request.claims.iter().any(|claim| claim.adopt.is_some()) =>
+        {
+            Err(invalid("adopt", "given", "left out in a batch"))
+        }
         Some(CommandMessage::Allocate(request)) => {
             let claims = convert::claims(&request.claims)?;
             checked(allocate_command(&claims, convert::oldest_known_revision(&request.claims)))

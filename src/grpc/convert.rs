@@ -235,6 +235,7 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
     check_count("closed", request.closed.len(), REPORTED_HANDLES_MAX)?;
     check_count("gpus", request.gpus.len(), limits::GPUS_PER_WORKER_MAX)?;
     check_count("gpu_faults", request.gpu_faults.len(), limits::GPUS_PER_WORKER_MAX)?;
+    check_count("findings", request.findings.len(), super::adoptions::FINDINGS_MAX)?;
     check_count("drift", request.drift.len(), REPORTED_DRIFT_MAX)?;
     let missing = || Invalid::new("identity", "", "given: it identifies the machine and its boot");
     check_text("run", &request.run, limits::UID_MAX_BYTES)?;
@@ -500,7 +501,7 @@ fn stop(Stop { cause, reason, by, at }: &Stop) -> v1::Stop {
     v1::Stop { cause: cause.into(), reason: reason.clone(), by, at_ms: at.0 }
 }
 
-fn liveness(liveness: &Liveness) -> v1::Liveness {
+pub(super) fn liveness(liveness: &Liveness) -> v1::Liveness {
     let handle = match &liveness.handle {
         Handle::Process { pid, start_ticks } => {
             v1::liveness::Handle::Process(v1::Process { pid: *pid, start_ticks: *start_ticks })

@@ -18,11 +18,12 @@
 //! streams. Listings return all their pages at one revision ([`pagination`]), and large responses are
 //! built outside the async runtime ([`large_responses`]).
 //!
-//! This layer stores nothing except the cached views of unfinished listings.
+//! This layer stores nothing except the cached views of unfinished listings, and the inquiries about [`adoptions`].
 //!
 //! [`startup`] starts a node with all its listeners.
 
 mod address;
+mod adoptions;
 mod allocator;
 mod api;
 mod authentication;

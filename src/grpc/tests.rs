@@ -898,7 +898,9 @@ fn report_limits_are_exact_and_errors_name_the_field() {
     let handles: Grow = &|r, n| r.handles = (0..n).map(named).collect();
     let drifts: Grow = &|r, n| r.drift = vec![drift.clone(); n];
     let gpus: Grow = &|r, n| r.gpus = vec![v1::GpuInUse::default(); n];
+    let findings: Grow = &|r, n| r.findings = vec![v1::Finding::default(); n];
     for (field, limit, grow) in [
+        ("findings", crate::adoptions::FINDINGS_MAX, findings),
         ("ports", convert::REPORTED_PORTS_MAX, ports),
         ("handles", convert::REPORTED_HANDLES_MAX, handles),
         ("drift", convert::REPORTED_DRIFT_MAX, drifts),
@@ -922,7 +924,7 @@ fn report_limits_are_exact_and_errors_name_the_field() {
 fn agent_reports_only_its_own_worker() {
     let identity = Some(v1::Identity::default());
     let report = v1::ReportRequest { worker: "w".into(), identity, ..Default::default() };
-    let sample = convert::sample(&report).unwrap();
+    let sample = Report::parse(&report).unwrap();
     let agent = |name| Principal::new(name, Role::Agent, Scope::default()).unwrap();
     assert_eq!(Report::denial(&sample, &agent("w")), None);
     assert!(Report::denial(&sample, &agent("x")).is_some());

@@ -115,22 +115,22 @@ pub(super) struct Report;
 impl Method for Report {
     type Request = v1::ReportRequest;
     type Response = v1::ReportResponse;
-    type Parsed = Sample;
+    type Parsed = (Sample, Vec<v1::Finding>);
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::WORKER_REPORT;
 
-    fn parse(request: &v1::ReportRequest) -> Result<Sample, Status> {
-        convert::sample(request).map_err(errors::invalid)
+    fn parse(request: &v1::ReportRequest) -> Result<Self::Parsed, Status> {
+        Ok((convert::sample(request).map_err(errors::invalid)?, request.findings.clone()))
     }
 
     /// An agent reports only its own worker.
-    fn denial(sample: &Sample, caller: &Principal) -> Option<&'static str> {
+    fn denial((sample, _): &Self::Parsed, caller: &Principal) -> Option<&'static str> {
         let is_own = caller.scope.has_worker(sample.worker.as_str());
         (!is_own).then_some("an agent reports only its own worker")
     }
 
     async fn run(
         api: &Api,
-        sample: &Sample,
+        (sample, findings): &Self::Parsed,
         context: &Context,
     ) -> Result<Encoded<v1::ReportResponse>, Failure> {
         match api.inner.node.report(sample.clone(), context.deadline).await {
@@ -139,6 +139,7 @@ impl Method for Report {
                     ignored: ignored.unwrap_or_default().into(),
                     revision: revision.0,
                     lost_after_ms: lost_after.0,
+                    inquiries: api.inner.inquiries.exchange(&sample.worker, findings),
                 }))
             }
             Err(ReportError::Call(error)) => Err(Failure::Call(error)),

@@ -33,6 +33,15 @@ const REVISIONS_PER_MS: u64 = 1 << 10;
 /// minutes. Otherwise the clocks may differ, and [`RESTORE_GAP`] is used instead.
 const CLOCK_MARGIN: u64 = 1 << 32;
 
+impl Revision {
+    /// Whether a restore may lie between an earlier revision and this one. Without one, a cluster with 1000 changes per
+    /// second needs 25 days for this distance.
+    pub fn is_restored_since(self, earlier: Revision) -> bool {
+        // The backup can be older than `earlier`.
+        self.0.saturating_sub(earlier.0) >= CLOCK_MARGIN / 2
+    }
+}
+
 impl State {
     /// Returns this table as the table of a new cluster. `now` is the Unix time.
     pub fn restored(&self, now: Millis) -> State {

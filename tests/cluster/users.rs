@@ -4,7 +4,8 @@
 use std::fs::File;
 use std::process::Command;
 
-use serde_json::Value;
+use portwarden_agent::host::{boot_id, start_ticks};
+use serde_json::{Value, json};
 
 use crate::spawned::Spawned;
 use crate::support::{BINARY, CliOutput, wait_for};
@@ -75,6 +76,15 @@ impl Machine {
         let up = self.spawn(user, &format!("up {flags}"));
         wait_for("the next steps", || up.stdout().contains("To add another").then_some(()));
         up
+    }
+
+    /// Starts portwarden from a backup of version 0.1.0, which has feature level 2, and allocations without an owner.
+    fn up_at_level_2(&self, flags: &str) -> Spawned {
+        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/0.1.0.tar.gz");
+        let mut extract = self.command("root", "tar -xz -C /tmp backup.snap");
+        extract.stdin(File::open(archive).expect("the archive"));
+        assert!(extract.status().expect("tar runs").success());
+        self.up("root", &format!("{flags} --restore /tmp/backup.snap"))
     }
 
     /// Starts portwarden with a join token of the machine at 10.65.0.1. `role` is `node` or `worker`.
@@ -201,7 +211,7 @@ fn assert_no_way_around_the_socket(machine: &Machine) {
 #[ignore = "needs root and ip"]
 fn user_who_starts_up_administers_and_others_find_its_socket() {
     let machine = Machine::new(Host::new(), 2001);
-    let _up = machine.up("alice", "--worker w1");
+    let up = machine.up("alice", "--worker w1");
     machine.cli("bob", "allocate of-bob --worker w1 --ports 1").ok();
     machine.cli("carol", "release of-bob --force").refused(1, "which belongs to unix:bob");
     for user in ["bob", "root"] {
@@ -210,6 +220,53 @@ fn user_who_starts_up_administers_and_others_find_its_socket() {
     }
     machine.cli("root", "token list").ok();
     machine.cli("alice", "release of-bob --force").ok();
+    machine.cli("bob", "snapshot save /tmp/table").refused(1, "has the role scheduler");
+    up.wait_for_stderr("Cluster/Snapshot");
+
+    machine.sh("root", "rm -r /tmp/portwarden-2001").ok();
+    machine.sh("bob", "mkdir /tmp/portwarden-2001").ok();
+    machine.cli("alice", "list").refused(2, "another user has created the directory");
+}
+
+#[test]
+#[ignore = "needs root, ip, curl and python3"]
+fn only_the_owner_adopts_a_process_through_the_api() {
+    let machine = Machine::new(Host::new(), 2001);
+    let listen =
+        "import socket, time; s = socket.create_server((\"\", 20000)); print(1); time.sleep(300)";
+    let command = machine.command("alice", &format!("exec python3 -uc '{listen}'"));
+    let server = Spawned::start(&machine.host.files, "the server".into(), command);
+    wait_for("the server", || server.stdout().contains('1').then_some(()));
+    let _up = machine.up("root", "--worker w1");
+    let (pid, shown) = (server.pid(), || machine.cli("bob", "worker get w1").stdout());
+    wait_for("the quarantine", || shown().contains(&format!("process {pid}")).then_some(()));
+
+    let adopt = |user: &str, pid: u32| {
+        let process = json!({"pid": pid, "startTicks": start_ticks(pid).unwrap()});
+        let adopt = json!({"bootId": boot_id().unwrap(), "process": process});
+        let ports = json!([{"specific": 20000}]);
+        let claim =
+            json!({"name": "a", "uid": "u", "worker": "w1", "ports": ports, "adopt": adopt});
+        let curl = "curl -sS -H content-type:application/json --unix-socket /run/portwarden/portwarden.sock";
+        let (body, url) = (json!({"claims": [claim]}), "http://localhost/portwarden.v1.Allocator");
+        machine.sh(user, &format!("{curl} -d '{body}' {url}/Allocate")).stdout()
+    };
+    let own = Spawned::start(
+        &machine.host.files,
+        "sleep".into(),
+        machine.command("bob", "exec sleep 300"),
+    );
+    let name = || std::fs::read_to_string(format!("/proc/{}/comm", own.pid())).unwrap();
+    wait_for("the process of bob", || (name() == "sleep\n").then_some(()));
+    let mut attempts =
+        vec![(pid, "it belongs to unix:alice"), (own.pid(), "listens on port 20000")];
+    wait_for("the refusals", || {
+        attempts.retain(|(pid, says)| !adopt("bob", *pid).contains(says));
+        attempts.is_empty().then_some(())
+    });
+    let adopted =
+        machine.cli("alice", &format!("adopt a --pid {pid} --port 20000 --timeout 1m -o json"));
+    assert_eq!(adopted.ok()["owner"], "unix:alice");
 }
 
 #[test]
@@ -258,16 +315,11 @@ fn lost_cluster_is_restored_while_programs_continue() {
     second.cli("carol", "allocate c --worker w2 --ports 1").ok();
 }
 
-/// The backup of version 0.1.0 has feature level 2, and allocations without an owner.
 #[test]
 #[ignore = "needs root and ip"]
 fn anonymous_clients_are_admitted_until_feature_level_4() {
     let machine = Machine::new(Host::new(), 2001);
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/0.1.0.tar.gz");
-    let mut extract = machine.command("root", "tar -xz -C /tmp backup.snap");
-    extract.stdin(File::open(archive).expect("the archive"));
-    assert!(extract.status().expect("tar runs").success());
-    let up = machine.up("root", "--worker local --restore /tmp/backup.snap");
+    let up = machine.up_at_level_2("--worker local");
     let anonymous = |line| machine.cli("bob", &format!("{line} --endpoints 127.0.0.1:7601"));
     anonymous("allocate of-nobody --worker local --ports 1").ok();
     up.wait_for_stderr("admitted a client without an identity");
@@ -278,6 +330,29 @@ fn anonymous_clients_are_admitted_until_feature_level_4() {
     anonymous("release of-bob --force").refused(1, "Unix socket");
     machine.cli("bob", "release of-nobody --force").refused(1, "belongs to the administrators");
     machine.cli("root", "release of-nobody --force").ok();
+}
+
+#[test]
+#[ignore = "needs root and ip"]
+fn feature_level_4_records_the_certificates_of_all_members() {
+    let (_switch, hosts) = Host::network(2);
+    let machines: Vec<_> = hosts.into_iter().map(|host| Machine::new(host, 2001)).collect();
+    let [first, second] = &machines[..] else { unreachable!() };
+    let _first = first.up_at_level_2("--address 10.65.0.1 --worker w1");
+    let _second = second.join(first, "node", "--address 10.65.0.2 --worker w2");
+    let ca = "/var/lib/portwarden/ca";
+    first.cli("root", &format!("certs client own --role admin --dir {ca}")).ok();
+    let list = format!("list --ca {ca}/ca.crt --cert {ca}/own.crt --key {ca}/own.key");
+    first.cli("root", &list).ok();
+
+    first.cli("root", "member set-feature-level 4").ok();
+    let records = wait_for("the records", || {
+        second.cli("root", "certs list -o json").json().filter(|records| records[0].is_object())
+    });
+    assert_eq!([&records[0]["machine"], &records[1]["machine"]], ["w1", "w2"]);
+    first.cli("root", &list).refused(1, "the cluster has no record of it");
+    first.cli("root", "member promote w2").ok();
+    second.cli("alice", "allocate of-alice --worker w2 --ports 1").ok();
 }
 
 #[test]

@@ -297,6 +297,10 @@ impl Host for Kernel {
         Vec::new()
     }
 
+    fn user_of(&self, _: u32) -> Option<String> {
+        None
+    }
+
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen> {
         let machine = self.machine();
         let is_wanted = |port: &u16| wanted.ports.iter().any(|ports| ports.contains(port));

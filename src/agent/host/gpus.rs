@@ -125,6 +125,11 @@ impl Driver {
         let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
         Driver { nvidia: Nvidia::new(library, visible.as_deref()), amd: Amd::new("/sys".into()) }
     }
+
+    /// A driver that ignores `CUDA_VISIBLE_DEVICES`.
+    pub fn of_all_gpus() -> Self {
+        Driver { nvidia: Nvidia::new(None, None), amd: Amd::new("/sys".into()) }
+    }
 }
 
 impl Gpus for Driver {

@@ -45,11 +45,12 @@ pub use self::identity::{boot_id, host_name};
 pub use self::processes::start_ticks;
 pub use self::processes::{
     Instance, NAME_VARIABLE, TOKEN_VARIABLE, describe as describe_process, instance_of,
-    pid_namespace, sees_other_users,
+    is_instance, pid_namespace, sees_other_users,
 };
 use self::proxies::Containers;
 pub use self::proxies::is_port_proxy;
 use self::sockets::{Socket, State};
+use super::gpu_record;
 use super::processes::Processes;
 use super::ranges::LocalPorts;
 
@@ -80,6 +81,18 @@ pub struct Seen {
 }
 
 impl Seen {
+    /// Finds a process on a whole GPU of an allocation that is younger than the process of its handle. It may be a daemon
+    /// that has left the session and cleared its environment.
+    pub fn orphan_on_gpus(&self, held: &v1::Allocation) -> Option<u32> {
+        let root = process_of(held.liveness.as_ref()?.handle.as_ref()?)?;
+        let look = self.gpus.as_ref()?;
+        let whole = held.gpus.iter().filter(|gpu| gpu.exclusive);
+        let gpus = whole.filter_map(|gpu| gpu_record::find(look, gpu.index, &gpu.uuid));
+        let pids: BTreeSet<_> = gpus.flat_map(|gpu| gpu.processes.keys()).collect();
+        let mut later = self.processes.iter().filter(|it| it.start_ticks >= root.start_ticks);
+        later.find(|process| pids.contains(&process.pid)).map(|process| process.pid)
+    }
+
     /// Whether a port is listened on only at loopback addresses, although the cluster publishes another address for it.
     pub fn is_only_local(&self, port: u16, published: &str) -> bool {
         let is_local =
@@ -99,6 +112,8 @@ pub trait Host: Send + Sync + 'static {
     fn blind_spots(&self) -> Vec<String>;
     /// Takes one sample.
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen>;
+    /// The name that the user of a process has as a caller. `None` if the process has ended.
+    fn user_of(&self, pid: u32) -> Option<String>;
 }
 
 /// The owners of sockets are looked up again after this many samples. The lookup scans the file descriptors of all
@@ -185,6 +200,10 @@ impl Host for Linux {
         let firewall =
             firewall.map(|why| format!("{why}; ports that only such rules publish seem free"));
         blind_spots.chain(firewall).collect()
+    }
+
+    fn user_of(&self, pid: u32) -> Option<String> {
+        processes::user_of(pid)
     }
 
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen> {

@@ -5,7 +5,10 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 
+use nix::unistd::User;
+use portwarden_identity::user_name;
 use portwarden_proto::v1;
+use portwarden_table::Revision;
 use procfs::process::{FDTarget, Process as Proc, all_processes};
 use procfs::{ProcError, ProcResult};
 use rustix::io::Errno;
@@ -94,11 +97,15 @@ fn inner_pids(pid: i32) -> ProcResult<Vec<u32>> {
     Ok(inner_pids_of(&status.map_err(|error| ProcError::Io(error, None))?))
 }
 
-/// Parses `/proc/<pid>/status` as bytes, because the kernel may truncate a program's name in the middle of a character.
 fn inner_pids_of(status: &[u8]) -> Vec<u32> {
-    let line = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"NSpid:"));
+    numbers_in(status, b"NSpid:").into_iter().skip(1).collect()
+}
+
+/// Parses `/proc/<pid>/status` as bytes, because the kernel may truncate a program's name in the middle of a character.
+fn numbers_in(status: &[u8], key: &[u8]) -> Vec<u32> {
+    let line = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(key));
     let text = line.and_then(|line| std::str::from_utf8(line).ok()).unwrap_or_default();
-    text.split_whitespace().skip(1).filter_map(|pid| pid.parse().ok()).collect()
+    text.split_whitespace().filter_map(|number| number.parse().ok()).collect()
 }
 
 /// Reads the cgroups of the processes in `of`, one path for each hierarchy.
@@ -149,6 +156,20 @@ pub fn instance_of(pid: u32) -> Option<Instance> {
         std::str::from_utf8(value).ok()
     };
     Some((value(NAME_VARIABLE)?.into(), value(TOKEN_VARIABLE)?.parse().ok()?))
+}
+
+/// Whether an environment names this allocation. A process keeps its token when a restore gives the allocation a new one.
+pub fn is_instance((name, token): &Instance, held: &v1::Allocation) -> bool {
+    *name == held.name
+        && (*token == held.token || Revision(held.token).is_restored_since(Revision(*token)))
+}
+
+/// The name that the real user of a process has as a caller. The lookup can wait for a directory service.
+pub fn user_of(pid: u32) -> Option<String> {
+    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
+    let uid = *numbers_in(&status, b"Uid:").first()?;
+    let account = User::from_uid(uid.into()).ok()?;
+    Some(user_name(uid, account.as_ref().map(|account| &*account.name)))
 }
 
 /// Whether a process ignores one of the signals 1 to 31.

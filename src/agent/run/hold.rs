@@ -215,7 +215,7 @@ impl Hold {
     /// Reads the allocation again, because its token, its version or its lease may have changed. If it is missing,
     /// [`Monitor`] adopts the program or stops it.
     async fn refresh(&mut self) -> Result<(), StopReason> {
-        match find_by_uid(&self.client, &self.held.name, &self.held.uid).await {
+        match find_again(&self.client, &self.held).await {
             Ok(Some(found)) => match stop_reason(&self.held, &found) {
                 Some(reason) => return Err(reason),
                 None => self.held = found,
@@ -274,7 +274,7 @@ pub async fn release_allocation(client: &Client, held: &v1::Allocation) -> Resul
     let mut released = client.release_closed(&held.name, held.token, closed).await;
     if let Err(refused) = &released
         && refused.code() == Some(Code::FailedPrecondition)
-        && let Ok(Some(found)) = find_by_uid(client, &held.name, &held.uid).await
+        && let Ok(Some(found)) = find_again(client, held).await
     {
         released = client.release_closed(&held.name, found.token, closed).await;
     }
@@ -304,15 +304,19 @@ pub async fn revoke(client: &Client, lease: &Holding) {
     }
 }
 
-/// Looks up the allocation with this name; `None` if it has another uid, and so belongs to another instance. The
-/// token does not identify the instance, because it differs in a cluster that was restored from a backup.
-async fn find_by_uid(
+/// Looks an allocation up; `None` if another instance has its name.
+async fn find_again(
     client: &Client,
-    name: &str,
-    uid: &str,
+    held: &v1::Allocation,
 ) -> Result<Option<v1::Allocation>, ClientError> {
-    let found = client.get(name, None).await?.allocation.unwrap_or_default();
-    Ok((found.uid == uid).then_some(found))
+    let found = client.get(&held.name, None).await?.allocation;
+    Ok(found.filter(|found| is_same_allocation(held, found)))
+}
+
+/// The token does not identify an allocation, because a restore changes it. The uid alone does not either, because another
+/// caller can use it in a restored cluster.
+pub fn is_same_allocation(a: &v1::Allocation, b: &v1::Allocation) -> bool {
+    (&a.name, &a.uid, &a.granted_by) == (&b.name, &b.uid, &b.granted_by)
 }
 
 #[cfg(test)]

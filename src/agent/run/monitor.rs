@@ -11,8 +11,8 @@
 //! | the adoption is | result |
 //! |---|---|
 //! | granted | the program continues |
-//! | refused, because the uid has ended | the program must stop |
-//! | refused, because another allocation has the name, a port or a GPU | the program must stop if that holder is alive on this host; otherwise `run` retries until the cluster has reclaimed it |
+//! | refused, because the uid has ended | the program must stop, except after a restore: any caller may have used the uid since |
+//! | refused, because another allocation has the name, a port or a GPU | the program must stop if that one is older, has the same owner, and is alive on this host; otherwise `run` retries |
 //! | refused below feature level 4 | the program must stop, because the two cases look the same |
 //! | refused for another reason, or without a response | `run` retries |
 
@@ -24,12 +24,13 @@ use portwarden_client::{Client, ClientError, Watch};
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_proto::{Precondition, Reason, v1};
 use portwarden_runtime::spawn_blocking;
+use portwarden_table::Revision;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::{debug, warn};
 
-use super::hold::StopReason;
+use super::hold::{StopReason, is_same_allocation};
 use super::ports::port_numbers;
 use crate::host::gpus::NoGpus;
 use crate::host::{Host as _, Linux, SampleRequest, boot_id, start_ticks};
@@ -106,9 +107,8 @@ impl Monitor {
         }
     }
 
-    /// The token does not identify the allocation, because a restore changes it.
     fn is_own(&self, found: &v1::Allocation) -> bool {
-        (&found.name, &found.uid) == (&self.held.name, &self.held.uid)
+        is_same_allocation(&self.held, found)
     }
 
     /// Looks the allocation up, and adopts the program if it is missing. Returns a revision at which the allocation
@@ -134,13 +134,24 @@ impl Monitor {
 
     /// Tries once to claim the ports and GPUs of the program again. `missing` describes the failed lookup.
     async fn adopt(&mut self, missing: String) -> Result<(), StopReason> {
-        let handle = own_handle().map_err(|why| StopReason::Gone(format!("{missing}; {why}")))?;
-        let Err(error) = self.client.allocate(vec![adoption(&self.held, handle)]).await else {
-            warn!("the cluster had lost the allocation, as after a restore; claimed it again");
-            return Ok(());
+        let handle = self.handle().map_err(|why| StopReason::Gone(format!("{missing}; {why}")))?;
+        let error = match self.client.allocate(vec![adoption(&self.held, handle)]).await {
+            Ok(mut granted) => {
+                // The new cluster may know this client under another name.
+                self.held.granted_by = granted.allocations.pop().unwrap_or_default().granted_by;
+                warn!("the cluster had lost the allocation, as after a restore; claimed it again");
+                return Ok(());
+            }
+            Err(error) => error,
         };
         let holders = match (&error, error.reason()) {
-            (_, Some(Reason::UidExpired)) => return Err(StopReason::Gone(missing)),
+            (ClientError::Refused(why), Some(Reason::UidExpired)) => {
+                let now = Revision(why.uid_expired_at().unwrap_or(0));
+                if !now.is_restored_since(Revision(self.held.token)) {
+                    return Err(StopReason::Gone(missing));
+                }
+                ""
+            }
             (ClientError::Refused(why), _) if why.is_for(Precondition::FeatureLevel) => {
                 return Err(StopReason::Gone(missing));
             }
@@ -152,7 +163,7 @@ impl Monitor {
             _ => "",
         };
         for name in holders.split(',').filter(|name| !name.is_empty()) {
-            if self.is_alive(name).await {
+            if self.must_yield_to(name).await {
                 return Err(StopReason::Gone(format!("{error}, and {name} is running")));
             }
         }
@@ -162,11 +173,24 @@ impl Monitor {
         Ok(())
     }
 
-    /// Whether the instance of another allocation certainly runs on this host. A cgroup proves nothing, because the
-    /// program may run in that of its predecessor.
-    async fn is_alive(&self, name: &str) -> bool {
+    /// The handle for an adoption. The processes of a container or a cgroup do not descend from this one.
+    fn handle(&self) -> std::io::Result<v1::Liveness> {
+        let is_contained = |it: &v1::Liveness| !matches!(it.handle, Some(Handle::Process(_)));
+        self.held.liveness.clone().filter(is_contained).map_or_else(own_handle, Ok)
+    }
+
+    /// Whether another allocation is an older one of the same owner, whose instance certainly runs on this host. So
+    /// nobody can end the program by taking its name or its resources after a restore.
+    ///
+    /// A cgroup proves nothing, because the program may run in that of its predecessor.
+    async fn must_yield_to(&self, name: &str) -> bool {
         let found = self.client.get(name, None).await.ok().and_then(|answer| answer.allocation);
-        let liveness = found.filter(|found| !self.is_own(found)).and_then(|found| found.liveness);
+        let precedes = |found: &v1::Allocation| {
+            !self.is_own(found)
+                && found.granted_by == self.held.granted_by
+                && found.granted_at_ms <= self.held.granted_at_ms
+        };
+        let liveness = found.filter(precedes).and_then(|found| found.liveness);
         let liveness = liveness.filter(|its| boot_id().is_ok_and(|boot| boot == its.boot_id));
         let Some(handle @ (Handle::Process(_) | Handle::Container(_))) =
             liveness.and_then(|liveness| liveness.handle)
@@ -254,6 +278,8 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
 
 #[cfg(test)]
 mod tests {
+    use portwarden_grpc::testing::{TestNode, claim};
+
     use super::*;
     use crate::testing::{allocate_on_lease, start_node};
 
@@ -303,5 +329,26 @@ mod tests {
             monitor.client.confirm_with(confirm).await.unwrap();
             assert_eq!(monitor.look_up().await.is_err(), must_stop);
         }
+        let held = monitor.held.clone();
+        let older = v1::Allocation { granted_at_ms: held.granted_at_ms - 1, ..held.clone() };
+        for held in [older, v1::Allocation { granted_by: "unix:alice".into(), ..held }] {
+            monitor.held = held;
+            assert_eq!(monitor.look_up().await.unwrap(), None);
+        }
+    }
+
+    #[tokio::test]
+    async fn program_continues_if_another_caller_uses_its_uid_after_a_restore() {
+        let node = TestNode::restored(&TestNode::start().await.state()).await;
+        let (name, by) = ("w".parse().unwrap(), portwarden_table::Actor::Operator);
+        node.apply(portwarden_table::Command::VerifyWorker { name, by }).await;
+        let client = Client::connect(vec![node.listen().await], Default::default()).unwrap();
+        let taken = client.allocate(vec![claim("b")]).await.unwrap().allocations.remove(0);
+        client.stop(&taken.name, taken.token, "").await.unwrap();
+        let held = v1::Allocation { token: 9, granted_by: "unix:alice".into(), ..taken.clone() };
+        let mut monitor = Monitor::new(client.clone(), held, Arc::default());
+        assert_eq!(monitor.look_up().await.unwrap(), None);
+        client.release(&taken.name, taken.token).await.unwrap();
+        assert_eq!(monitor.look_up().await.unwrap(), None);
     }
 }

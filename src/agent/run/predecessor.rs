@@ -12,9 +12,10 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 
 use super::ports::port_numbers;
+use crate::host::gpus::{Driver, Gpus as _};
 use crate::host::{
-    Host, SampleRequest, boot_id, describe_process, instance_of, pid_namespace, sees_other_users,
-    start_ticks,
+    Host, SampleRequest, boot_id, describe_process, instance_of, is_instance, pid_namespace,
+    sees_other_users, start_ticks,
 };
 
 /// The process of a `run`. Pids and start times identify a process only on one boot and in one PID
@@ -92,7 +93,7 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
         std::iter::once(Handle::Process(supervisor.process)).chain(handle).collect();
     let ports: Vec<RangeInclusive<u16>> =
         port_numbers(held).into_iter().map(|port| port..=port).collect();
-    let seen = host.look(&SampleRequest { ports, handles: handles.clone() })?;
+    let mut seen = host.look(&SampleRequest { ports, handles: handles.clone() })?;
     let v1::Process { pid, start_ticks } = supervisor.process;
     if seen.processes.iter().any(|p| (p.pid, p.start_ticks, p.dead) == (pid, start_ticks, false)) {
         return Ok(Predecessor::Supervisor(pid));
@@ -101,9 +102,14 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
         return Ok(Predecessor::Unknown);
     }
     // All descendants of the program inherit its environment, including those that left its process group.
-    let instance = Some((held.name.clone(), held.token));
-    if let Some(process) = seen.processes.iter().find(|p| instance_of(p.pid) == instance) {
-        return Ok(Predecessor::Remains(describe_process(process.pid)));
+    let is_orphan = |pid: &u32| instance_of(*pid).is_some_and(|named| is_instance(&named, held));
+    if !held.gpus.is_empty() {
+        // The driver is slow to load, so `run` does not use it otherwise.
+        seen.gpus = Driver::of_all_gpus().look().unwrap_or_default();
+    }
+    let orphan = seen.processes.iter().map(|process| process.pid).find(is_orphan);
+    if let Some(pid) = orphan.or_else(|| seen.orphan_on_gpus(held)) {
+        return Ok(Predecessor::Remains(describe_process(pid)));
     }
     for (handle, alive) in handles.iter().zip(&seen.alive).skip(1) {
         match (alive, handle) {

@@ -214,6 +214,7 @@ impl<'a> Supervisor<'a> {
         let liveness = liveness
             .inspect_err(|why| warn!("{why}; the agent can only watch the ports of the program"))
             .ok();
+        hold.held.liveness.clone_from(&liveness);
         let lost = loop {
             let lost = hold.wait_until_lost();
             let event = tokio::select! {

@@ -25,7 +25,7 @@
 //! | the ports were never in use, and the GPUs are vacant | the same, without a lease; if it was granted as `bound`, its claim must set `confirm_within` | reclaimed | its whole `confirm_within` |
 //! | a process listens on a free port | a port that was never granted, or a sample of the newest revision | quarantined | one sample |
 //! | a free port is in use in another way | any free port | quarantined | [`FOREIGN_SAMPLES`] |
-//! | all ports and GPUs in use belong to allocations | a worker that was restored from a backup | verified | one sample |
+//! | all ports and GPUs in use belong to allocations, and no handle is gone | a worker that was restored from a backup | verified | one sample |
 //! | a quarantined port is closed | a quarantine that no operator has set | lifted | [`FREE_SAMPLES`] |
 //! | a GPU fails, or has much more memory in use than is allocated | any GPU | quarantined | [`UNFIT_GPU_SAMPLES`] |
 //! | a quarantined GPU responds and has free memory | a quarantine that no operator has set | lifted | [`FREE_SAMPLES`] |
@@ -421,8 +421,12 @@ impl WorkerHistory {
             }
             None => false,
         };
-        let nothing_else =
-            commands.is_empty() && self.foreign_ports.is_empty() && worker.gpus.iter().all(clear);
+        // A later instance may use the ports and GPUs of one that has ended.
+        let has_ended = self.gone.keys().any(|name| sample.handles.contains_key(name));
+        let nothing_else = commands.is_empty()
+            && !has_ended
+            && self.foreign_ports.is_empty()
+            && worker.gpus.iter().all(clear);
         if unverified && sample.revision >= worker.version && nothing_else {
             let (name, by) = (worker.name.clone(), Actor::Leader(under));
             commands.push(Command::VerifyWorker { name, by });

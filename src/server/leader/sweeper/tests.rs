@@ -696,6 +696,20 @@ async fn restored_worker_is_verified_once_free_gpus_are_idle() {
     assert_eq!(s.done, ["verify_worker"]);
 }
 
+/// The process on the GPU is a later holder, which the backup lacks.
+#[tokio::test(start_paused = true)]
+async fn gpu_of_an_ended_holder_is_not_granted_after_a_restore() {
+    let mut s = Scene::new();
+    let whole = GpuChoice::Count(1, GpuShare::Exclusive).into();
+    let held = s.grant("a", Vec::new(), Some(whole));
+    s.confirm(&held, process("b"));
+    s.state = s.state.restored(Millis(0));
+    s.sample.handles.insert(held.name().clone(), (s.held("a").token, false));
+    s.sample.gpus.insert(0, gpu_use(1));
+    s.report(6).await;
+    assert_eq!(s.done, ["reclaim"]);
+}
+
 /// The sample frees a port that is still in use. Only the next sample can show that a foreign process uses it.
 #[tokio::test(start_paused = true)]
 async fn sample_that_reclaims_does_not_verify_restored_worker() {

@@ -1,0 +1,172 @@
+//! Answers the leader's inquiries about instances that callers want to adopt (decision 22).
+//!
+//! A finding has only facts. The agent neither knows the caller, nor decides whether the adoption is granted.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+
+use super::gpu_record;
+use super::host::sockets::State;
+use super::host::{Host, SampleRequest, Seen};
+
+/// Samples the host once, and answers each inquiry. `gpus` are those in the worker's record. This blocks.
+pub fn answer(
+    host: &dyn Host,
+    gpus: &[v1::GpuSpec],
+    inquiries: Vec<v1::Inquiry>,
+) -> io::Result<Vec<v1::Finding>> {
+    let ports = inquiries.iter().flat_map(|inquiry| &inquiry.ports);
+    let ports =
+        ports.filter_map(|port| u16::try_from(*port).ok()).map(|port| port..=port).collect();
+    let handles = inquiries.iter().filter_map(|it| it.handle.as_ref()?.handle.clone()).collect();
+    let wanted = SampleRequest { ports, handles };
+    let (seen, boot_id) = (host.look(&wanted)?, host.identity()?.boot_id);
+    let answer = |inquiry: v1::Inquiry| {
+        let liveness = inquiry.handle.as_ref().filter(|liveness| liveness.boot_id == boot_id);
+        let handle =
+            liveness.and_then(|liveness| living(liveness.handle.as_ref()?, &wanted, &seen));
+        let user_of = |pid| host.user_of(pid);
+        let found = handle.and_then(|handle| find(&inquiry, &handle, gpus, &seen, user_of));
+        v1::Finding { inquiry: Some(inquiry), ..found.unwrap_or_default() }
+    };
+    Ok(inquiries.into_iter().map(answer).collect())
+}
+
+/// Returns the handle if its instance is alive. A process gets its pid on this host: in a PID namespace of their own,
+/// users can choose the pid of a process, and so name the process group of another user.
+fn living(handle: &Handle, wanted: &SampleRequest, seen: &Seen) -> Option<Handle> {
+    if let Handle::Process(named) = handle {
+        let pid = seen.processes.iter().find(|process| !process.dead && process.is(named))?.pid;
+        return Some(Handle::Process(v1::Process { pid, ..*named }));
+    }
+    let mut states = wanted.handles.iter().zip(&seen.alive);
+    states.any(|state| state == (handle, &Some(true))).then(|| handle.clone())
+}
+
+/// Describes a living instance. `None` if one of its processes has just ended.
+fn find(
+    inquiry: &v1::Inquiry,
+    handle: &Handle,
+    gpus: &[v1::GpuSpec],
+    seen: &Seen,
+    user_of: impl Fn(u32) -> Option<String>,
+) -> Option<v1::Finding> {
+    let mut finding = v1::Finding { alive: true, ..Default::default() };
+    let belongs = |pid: &u32| seen.processes.belongs(*pid, handle);
+    let mut own = BTreeSet::new();
+    for (socket, pids) in &seen.sockets {
+        let port = u32::from(socket.port);
+        if !inquiry.ports.contains(&port) {
+            continue;
+        }
+        own.extend(pids.iter().copied().filter(belongs));
+        // An agent without privileges sees no process at the sockets of other users.
+        match pids.first().filter(|_| !pids.iter().any(belongs)) {
+            None if !finding.ports.contains(&port) => finding.ports.push(port),
+            Some(pid) if socket.state == State::Listening => {
+                finding.conflict = format!("process {pid} listens on port {port}");
+            }
+            _ => {}
+        }
+    }
+    for v1::GpuSpec { index, uuid, .. } in gpus {
+        let Some(exclusive) = inquiry.gpus.get(index) else { continue };
+        let gpu = seen.gpus.as_ref().and_then(|look| gpu_record::find(look, *index, uuid));
+        let Some(processes) = gpu.map(|gpu| &gpu.processes) else { continue };
+        own.extend(processes.keys().copied().filter(belongs));
+        if processes.keys().any(belongs) {
+            finding.gpus.push(*index);
+        }
+        // A smaller process, such as a desktop, is no conflict.
+        let largest = processes.iter().max_by_key(|(pid, bytes)| (**bytes, belongs(pid)));
+        if let Some((pid, _)) = largest.filter(|(pid, _)| *exclusive && !belongs(pid)) {
+            finding.conflict = format!("process {pid} uses GPU {index}");
+        }
+    }
+    let owners = match handle {
+        // Its descendants may have other users, for example below `sudo`.
+        Handle::Process(process) => [process.pid].into(),
+        Handle::Cgroup(_) => own,
+        // The user of a container is not the one who has started it.
+        Handle::Container(_) => BTreeSet::new(),
+    };
+    let users: BTreeSet<_> = owners.into_iter().map(user_of).collect::<Option<_>>()?;
+    Some(v1::Finding { users: users.into_iter().collect(), ..finding })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::gpus::{GpuSeen, Look};
+    use crate::host::sockets::Socket;
+    use crate::processes::Process;
+
+    /// Process 51, a child of 50, has port 1 and most of GPU 0. Process 90 has port 2, and a little of that GPU.
+    fn seen() -> Seen {
+        let process = |(pid, parent)| Process {
+            pid,
+            parent,
+            group: pid,
+            start_ticks: pid.into(),
+            cgroups: vec!["/user.slice".into()],
+            ..Process::default()
+        };
+        let listener = |(port, pid)| {
+            let state = State::Listening;
+            (Socket { port, state, udp: false, loopback: false, inode: 1 }, [pid].into())
+        };
+        let gpu = GpuSeen { processes: [(51, 900), (90, 1)].into(), ..GpuSeen::default() };
+        let inner = Process { inner_pids: vec![51], ..process((70, 1)) };
+        Seen {
+            sockets: [(1, 51), (2, 90)].map(listener).into(),
+            processes: [(50, 1), (51, 50), (90, 1)]
+                .map(process)
+                .into_iter()
+                .chain([inner])
+                .collect(),
+            gpus: Some(Look { gpus: vec![gpu], ..Look::default() }),
+            ..Seen::default()
+        }
+    }
+
+    fn process(pid: u32, start_ticks: u64) -> Handle {
+        Handle::Process(v1::Process { pid, start_ticks })
+    }
+
+    fn finding(handle: Handle, ports: &[u32], gpus: &[(u32, bool)]) -> v1::Finding {
+        let (ports, gpus) = (ports.into(), gpus.iter().copied().collect());
+        let user_of = |pid| Some(format!("of-{pid}"));
+        let inquiry = v1::Inquiry { handle: None, ports, gpus };
+        find(&inquiry, &handle, &[v1::GpuSpec::default()], &seen(), user_of).unwrap()
+    }
+
+    #[test]
+    fn finding_has_the_user_and_the_ports_and_gpus_in_use() {
+        let found = finding(process(50, 50), &[1, 3], &[(0, true)]);
+        assert_eq!(
+            (found.users, found.ports, found.gpus),
+            (vec!["of-50".into()], vec![1], vec![0])
+        );
+        assert_eq!(found.conflict, "");
+        let of_all = finding(Handle::Cgroup("/user.slice".into()), &[1, 2], &[]);
+        assert_eq!(of_all.users, ["of-51", "of-90"]);
+    }
+
+    #[test]
+    fn use_by_another_process_is_a_conflict() {
+        let conflict = |ports, gpus| finding(process(90, 90), ports, gpus).conflict;
+        assert_eq!(conflict(&[1], &[]), "process 51 listens on port 1");
+        assert_eq!(conflict(&[], &[(0, true)]), "process 51 uses GPU 0");
+        assert_eq!(conflict(&[2], &[(0, false)]), "");
+    }
+
+    #[test]
+    fn handle_names_only_a_living_process_of_this_host() {
+        let living = |handle| living(&handle, &SampleRequest::default(), &seen());
+        assert_eq!(living(process(50, 49)), None);
+        assert_eq!(living(process(51, 70)), Some(process(70, 70)));
+    }
+}

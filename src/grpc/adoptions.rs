@@ -1,0 +1,291 @@
+//! The leader's check of an adoption, with evidence from the worker's agent (decision 22).
+//!
+//! The table grants an adoption more than an ordinary claim, and cannot see processes. So before the leader proposes the
+//! adoption of a caller that is no operator, it requires one of these:
+//!
+//! - An ordinary claim for the same ports and GPUs would be granted. The adoption then gains nothing.
+//! - The agent has seen that the instance is alive, that it belongs to the caller, and that no other process has its ports
+//!   and GPUs. An ordinary claim would be granted for those of them that the instance does not use.
+//!
+//! The leader cannot call an agent. It sends an inquiry in its response to a report, and the next report has the finding.
+//! Until then the call fails with `NOT_READY`, which clients retry.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use portwarden_identity::{Principal, Role};
+use portwarden_proto::v1;
+use portwarden_runtime::guard;
+use portwarden_table::{
+    self as table, Actor, Claim, Command, GpuChoice, GpuShare, Millis, Origin, Outcome, Placement,
+    Port, PortRequest, Ports, State, WorkerName,
+};
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::api::{Api, Context};
+use super::method::{Failure, Freshness};
+use super::{convert, errors};
+
+/// Maximum number of open inquiries, and of those of one caller. Further calls wait for their turn.
+const INQUIRIES_MAX: usize = 4096;
+const CALLER_INQUIRIES_MAX: usize = 256;
+/// Maximum number of inquiries in a response to an agent, and of findings in a report.
+pub(super) const FINDINGS_MAX: usize = 16;
+/// How long the leader keeps an inquiry, with its finding.
+const INQUIRY_TTL: Duration = Duration::from_secs(60);
+
+/// The inquiries for which no call has taken the finding yet, the oldest first.
+#[derive(Default)]
+pub(super) struct Inquiries(Mutex<Vec<OpenInquiry>>);
+
+struct OpenInquiry {
+    worker: WorkerName,
+    caller: Arc<str>,
+    inquiry: v1::Inquiry,
+    finding: Option<v1::Finding>,
+    expires_at: Instant,
+}
+
+impl Inquiries {
+    /// Takes the finding for an inquiry. Without one, the inquiry is sent to the agent.
+    fn ask(
+        &self,
+        worker: &WorkerName,
+        caller: &Arc<str>,
+        inquiry: v1::Inquiry,
+    ) -> Option<v1::Finding> {
+        let (mut all, now) = (guard(&self.0), Instant::now());
+        all.retain(|open| open.expires_at > now);
+        let is_same = |open: &OpenInquiry| {
+            (&open.worker, &open.caller, &open.inquiry) == (worker, caller, &inquiry)
+        };
+        if let Some(i) = all.iter().position(is_same) {
+            all[i].finding.as_ref()?;
+            return all.remove(i).finding;
+        }
+        let of_caller = all.iter().filter(|open| open.caller == *caller).count();
+        if all.len() < INQUIRIES_MAX && of_caller < CALLER_INQUIRIES_MAX {
+            let (worker, caller, expires_at) = (worker.clone(), caller.clone(), now + INQUIRY_TTL);
+            all.push(OpenInquiry { worker, caller, inquiry, finding: None, expires_at });
+        }
+        None
+    }
+
+    /// Stores the findings in a report of a worker's agent, and returns its next inquiries.
+    pub fn exchange(&self, worker: &WorkerName, findings: &[v1::Finding]) -> Vec<v1::Inquiry> {
+        let (mut all, now) = (guard(&self.0), Instant::now());
+        all.retain(|open| open.expires_at > now);
+        let pending =
+            all.iter_mut().filter(|open| open.worker == *worker && open.finding.is_none());
+        let unanswered = pending.filter_map(|open| {
+            let found = findings.iter().find(|it| it.inquiry.as_ref() == Some(&open.inquiry));
+            open.finding = found.cloned();
+            found.is_none().then(|| open.inquiry.clone())
+        });
+        // The findings are for the oldest inquiries, so they are all stored before this limit is reached.
+        unanswered.take(FINDINGS_MAX).collect()
+    }
+}
+
+impl Api {
+    /// Fails if the claims are an adoption that the caller may not make, or not yet.
+    pub(super) async fn check_adoption(
+        &self,
+        claims: &[Arc<Claim>],
+        context: &Context,
+    ) -> Result<(), Failure> {
+        let (Some(claim), Some(caller)) = (claims.first(), context.caller.principal()) else {
+            return Ok(());
+        };
+        if claim.adopt.is_none() || caller.role.allows(Role::Operator) {
+            return Ok(());
+        }
+        let (view, turn) = self.view_and_turn(Freshness::Linearizable, context.deadline).await?;
+        let confirm_within = self.inner.node.confirm_within();
+        let adoption = Adoption { claim: claim.clone(), caller: caller.clone(), confirm_within };
+        let api = self.clone();
+        let checked = turn.run(move || adoption.check(view, &api.inner.inquiries)).await;
+        checked.map_err(Failure::Call)?.map_err(Failure::Status)
+    }
+}
+
+struct Adoption {
+    claim: Arc<Claim>,
+    caller: Arc<Principal>,
+    confirm_within: Millis,
+}
+
+impl Adoption {
+    fn check(&self, mut view: State, inquiries: &Inquiries) -> Result<(), Status> {
+        let Placement::Worker(worker) = &self.claim.placement else {
+            unreachable!("the claim was validated");
+        };
+        let is_retry = self.try_on(&view, Claim::clone(&self.claim))?;
+        if is_retry {
+            return Ok(());
+        }
+        let ordinary = Claim { adopt: None, ..Claim::clone(&self.claim) };
+        let granted = self.try_on(&view, ordinary.clone());
+        if granted.is_ok() || !view.worker(worker).is_some_and(|worker| worker.has_agent()) {
+            return granted.map(drop);
+        }
+        let Some(finding) = inquiries.ask(worker, &self.caller.name, inquiry(&self.claim)) else {
+            let why = format!("the agent of worker {worker} has not reported on the instance yet");
+            return Err(errors::not_ready(&why));
+        };
+        if let Some(why) = self.objection(&finding) {
+            let (caller, name) = (&self.caller.name, &self.claim.name);
+            return Err(Status::permission_denied(format!("{caller} cannot adopt {name}: {why}")));
+        }
+        let unused = without_used(ordinary, &finding);
+        if unused.ports.is_empty() && unused.gpus.is_none() {
+            return Ok(());
+        }
+        // The finding shows for these ports and GPUs what the verification of a restored worker shows for all.
+        let verify = Command::VerifyWorker { name: worker.clone(), by: Actor::Operator };
+        table::apply(&mut view, &Origin::default(), &verify);
+        self.try_on(&view, unused).map(drop)
+    }
+
+    /// Applies a claim to a copy of the table. Returns whether it has been granted before.
+    fn try_on(&self, view: &State, claim: Claim) -> Result<bool, Status> {
+        let command = Command::allocate([claim], self.confirm_within);
+        let origin = Origin { caller: Some(self.caller.clone()), ..Origin::default() };
+        let outcome = table::apply(&mut view.clone(), &origin, &command).0.outcome;
+        Ok(matches!(outcome.map_err(errors::refusal)?, Outcome::Allocated { repeated: true, .. }))
+    }
+
+    /// Tokens and certificates are no Unix users, so only their scopes limit whose instances they adopt.
+    fn objection(&self, finding: &v1::Finding) -> Option<String> {
+        let is_other = |user: &&String| self.caller.is_user() && **user != *self.caller.name;
+        if !finding.alive {
+            Some("the agent does not see its process".into())
+        } else if let Some(user) = finding.users.iter().find(is_other) {
+            Some(format!("it belongs to {user}; only this user or an operator can adopt it"))
+        } else {
+            Some(finding.conflict.clone()).filter(|conflict| !conflict.is_empty())
+        }
+    }
+}
+
+fn ports_of(request: &PortRequest) -> impl Iterator<Item = Port> {
+    let Ports::Specific(first, count) = request.ports else {
+        unreachable!("the claim was validated");
+    };
+    first.run_of(count)
+}
+
+fn inquiry(claim: &Claim) -> v1::Inquiry {
+    let gpus = match claim.gpus.as_ref().map(|gpus| &gpus.which) {
+        Some(GpuChoice::Indexes(shares)) => {
+            shares.iter().map(|(index, share)| (*index, *share == GpuShare::Exclusive)).collect()
+        }
+        _ => Default::default(),
+    };
+    let ports = claim.ports.iter().flat_map(ports_of).map(|port| port.get().into()).collect();
+    v1::Inquiry { handle: claim.adopt.as_deref().map(convert::liveness), ports, gpus }
+}
+
+/// Removes the ports and GPUs that the instance uses from a claim. Host memory cannot be attributed, and is removed too.
+fn without_used(mut claim: Claim, finding: &v1::Finding) -> Claim {
+    let ports = claim.ports.iter().flat_map(ports_of);
+    let unused: Vec<_> = ports.filter(|port| !finding.ports.contains(&port.get().into())).collect();
+    let blocks = unused.chunk_by(|a, b| a.get().checked_add(1) == Some(b.get()));
+    let blocks = blocks.map(|block| Ports::Specific(block[0], block.len() as u32));
+    claim.ports = blocks.map(|ports| PortRequest { name: None, range: None, ports }).collect();
+    if let Some(GpuChoice::Indexes(shares)) = claim.gpus.as_mut().map(|gpus| &mut gpus.which) {
+        shares.retain(|index, _| !finding.gpus.contains(index));
+    }
+    Claim { gpus: claim.gpus.filter(|gpus| gpus.which.count() > 0), memory_bytes: 0, ..claim }
+}
+
+#[cfg(test)]
+mod tests {
+    use portwarden_table::make::{self, Ask as _};
+    use tonic::Code;
+
+    use super::*;
+
+    /// A worker with an agent, which has quarantined port 40001 and GPU 0.
+    fn table() -> State {
+        let spec = make::spec(&[("service", 40000, 40009)], &[8, 8]);
+        let spec = make::with(spec, |spec| spec.identity = Some(make::booted("b")));
+        let mut state = State::default();
+        for command in [
+            make::register("w", spec),
+            make::observe("w", &[40001]),
+            make::observe_gpus("w", &[0], ""),
+        ] {
+            table::apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
+        }
+        state
+    }
+
+    fn adoption(caller: &str, port: u16, gpu: u32) -> Adoption {
+        let whole = GpuChoice::indexes([gpu], GpuShare::Exclusive);
+        let claim = make::claim("a", "w").specific(port).gpus(whole).adopts("b").into();
+        let caller = Principal::new(caller, Role::Scheduler, Default::default()).unwrap().into();
+        Adoption { claim, caller, confirm_within: make::CONFIRM_WITHIN }
+    }
+
+    /// Checks an adoption before and after the agent has sent this finding.
+    fn check(state: &State, adoption: &Adoption, finding: &v1::Finding) -> Result<(), Status> {
+        let (inquiries, worker) = (Inquiries::default(), make::worker("w"));
+        let waits = adoption.check(state.clone(), &inquiries).unwrap_err();
+        assert_eq!(waits.code(), Code::Unavailable, "{waits}");
+        let inquiry = inquiries.exchange(&worker, &[]).pop();
+        let findings = [v1::Finding { inquiry, ..finding.clone() }];
+        assert_eq!(inquiries.exchange(&make::worker("other"), &findings), []);
+        assert_eq!(inquiries.exchange(&worker, &[]).len(), 1, "only its own agent answers");
+        assert_eq!(inquiries.exchange(&worker, &findings), []);
+        adoption.check(state.clone(), &inquiries)
+    }
+
+    fn of_alice(ports: &[u32], gpus: &[u32]) -> v1::Finding {
+        let (users, ports, gpus) = (vec!["unix:alice".into()], ports.into(), gpus.into());
+        v1::Finding { alive: true, users, ports, gpus, ..Default::default() }
+    }
+
+    #[test]
+    fn quarantine_is_passed_only_by_the_owner_of_the_process_that_has_caused_it() {
+        let (state, cause) = (table(), of_alice(&[40001], &[0]));
+        for caller in ["unix:alice", "a-token"] {
+            check(&state, &adoption(caller, 40001, 0), &cause).unwrap();
+        }
+        let shared = v1::Finding { conflict: "process 9 uses GPU 0".into(), ..cause.clone() };
+        for (caller, finding, says) in [
+            ("unix:bob", cause, "it belongs to unix:alice"),
+            ("a-token", v1::Finding::default(), "does not see its process"),
+            ("unix:alice", shared, "process 9 uses GPU 0"),
+            ("unix:alice", of_alice(&[], &[0]), "port 40001, which is quarantined"),
+            ("unix:alice", of_alice(&[40001], &[]), "GPU 0"),
+        ] {
+            let refused = check(&state, &adoption(caller, 40001, 0), &finding).unwrap_err();
+            assert!(refused.message().contains(says), "{refused}");
+        }
+    }
+
+    #[test]
+    fn free_ports_and_gpus_need_a_finding_only_on_an_unverified_worker() {
+        let (state, idle) = (table(), adoption("unix:alice", 40002, 1));
+        idle.check(state.clone(), &Inquiries::default()).unwrap();
+        check(&state.restored(Millis(0)), &idle, &of_alice(&[], &[])).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn inquiries_are_limited_and_expire() {
+        let (inquiries, worker) = (Inquiries::default(), make::worker("w"));
+        for caller in 0..=INQUIRIES_MAX / CALLER_INQUIRIES_MAX {
+            for port in 0..=CALLER_INQUIRIES_MAX as u32 {
+                let inquiry = v1::Inquiry { ports: vec![port], ..Default::default() };
+                inquiries.ask(&worker, &caller.to_string().into(), inquiry);
+            }
+            let expected = INQUIRIES_MAX.min((caller + 1) * CALLER_INQUIRIES_MAX);
+            assert_eq!(guard(&inquiries.0).len(), expected);
+        }
+        assert_eq!(inquiries.exchange(&worker, &[]).len(), FINDINGS_MAX);
+        tokio::time::advance(INQUIRY_TTL).await;
+        assert_eq!(inquiries.exchange(&worker, &[]), []);
+    }
+}
