@@ -493,7 +493,7 @@ pub fn allocation(allocation: &Allocation, specs: &impl FindSpec) -> v1::Allocat
 
 fn stop(Stop { cause, reason, by, at }: &Stop) -> v1::Stop {
     let cause = match cause {
-        StopCause::Requested => v1::stop::Cause::Requested,
+        StopCause::Preempted | StopCause::Requested => v1::stop::Cause::Requested,
         StopCause::Released => v1::stop::Cause::Released,
         StopCause::Forced => v1::stop::Cause::Forced,
     };

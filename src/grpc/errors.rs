@@ -110,6 +110,27 @@ pub fn refusal(refusal: Refusal) -> Status {
                 false => capacity(text, facts),
             }
         }
+        Refusal::NeverFits { name, shortage } => {
+            let mut facts = shortage_facts(shortage);
+            facts.insert("claim".into(), name.to_string());
+            capacity(text, facts)
+        }
+        Refusal::Reserved { name, request } => {
+            let reserved_for = ("reserved_for", request.name().to_string());
+            capacity(text, metadata([("claim", name.to_string()), reserved_for]))
+        }
+        Refusal::OverQuota(excess) => {
+            capacity(text, metadata([("quota", excess.owner.to_string())]))
+        }
+        Refusal::QueueFull { owner, what, limit } => {
+            let facts = [
+                ("quota", owner.to_string()),
+                ("what", what.to_string()),
+                ("limit", limit.to_string()),
+            ];
+            capacity(text, metadata(facts))
+        }
+        Refusal::NameWaits { .. } => Status::already_exists(text),
         Refusal::Overloaded => overloaded(RETRY_AFTER),
         Refusal::Denied { .. } => Status::permission_denied(text),
         Refusal::AccessTokenTaken { name } => {

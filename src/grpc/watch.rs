@@ -131,6 +131,12 @@ pub(super) fn watch_event(
         Event::FeatureLevel(level) => {
             v1::WatchEvent { reason: format!("level {level}"), ..shown("feature_level") }
         }
+        Event::Overdue(allocation) => of("overdue", allocation, String::new()),
+        Event::Queued(_) => shown("queued"),
+        Event::RequestChanged(_) => shown("queue_changed"),
+        Event::Dequeued { .. } => shown("dequeued"),
+        Event::UidFenced(_) => shown("cancelled"),
+        Event::Quota(_) => shown("quota"),
         Event::Sizing(sizing) => v1::WatchEvent { reason: sizing.to_string(), ..shown("sizing") },
         Event::LeaseEnded { lease, expired } => v1::WatchEvent {
             lease: Some(convert::lease_message(lease)),

@@ -54,6 +54,14 @@ bugs! {
     MoveOfOutdatedCopy = "move-of-outdated-copy": "a node moves with an outdated copy of its data directory";
     ReplacedWhileHealthy = "replaced-while-healthy": "a voter that responds again still counts as gone";
     SecondReplacementEarly = "second-replacement-early": "a voter is replaced while another one is down";
+    PriorityIgnored = "priority-ignored": "the queue ignores priorities";
+    TurnsIgnored = "turns-ignored": "an owner keeps its turn after a grant";
+    ReservationIgnored = "reservation-ignored": "later requests take reserved resources";
+    UnboundedReservations = "unbounded-reservations": "reservations can keep the whole fleet idle";
+    CancelledRequestReturns = "cancelled-request-returns": "a late copy queues a cancelled request again";
+    QuotaForgetsHoldings = "quota-forgets-holdings": "a quota ignores what its owner holds";
+    NeedlessVictims = "needless-victims": "more allocations are preempted than needed";
+    VictimsPlaceIsLent = "victims-place-is-lent": "the place of a victim goes to a preemptible request";
     DependsOnProcess = "depends-on-process": "a stored reason contains the process id";
 }
 

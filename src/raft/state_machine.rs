@@ -240,6 +240,10 @@ impl StateMachine {
             if let Command::Checkpoint(checkpoint) = command {
                 self.observer.checkpoint((at.index, number), checkpoint, state);
             }
+            origin.caller = None;
+            while let Some((applied, events)) = budget.dispatch(state, &origin) {
+                self.observer.applied(&origin, &Command::Dispatch, &applied, &events);
+            }
             applied
         };
         let applied = batch.commands().iter().zip(batch.callers()).zip(0..).map(apply).collect();

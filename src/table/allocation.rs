@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::claim::{Claim, Placement};
+use super::claim::{Claim, GpuShare, Placement};
 use super::limits::{
     ADDRESS_MAX_BYTES, CGROUP_MAX_BYTES, CONTAINER_ID_MAX_BYTES, CONTAINER_ID_MIN_BYTES,
 };
@@ -14,6 +14,7 @@ use super::name::{
     InstanceName, Invalid, LeaseId, Millis, PortName, RangeName, Revision, Token, WorkerName,
     check_text, label_bytes,
 };
+use super::queue::Owner;
 
 /// The stage in the life of an allocation. Its ports and GPUs are held in every phase.
 ///
@@ -84,6 +85,12 @@ pub struct Allocation {
     pub last_change: Option<LastChange>,
     /// Set once the instance was asked to end.
     pub stop: Option<Arc<Stop>>,
+    /// The owner towards whose quota the allocation counts: `granted_by`, or its team at the time of the request.
+    pub owner: Owner,
+    /// Set if the allocation is preemptible. The revision identifies its gang, which tokens do not after a restore.
+    pub preemptible: Option<Revision>,
+    /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer count on its end.
+    pub overdue: bool,
 }
 
 impl Allocation {
@@ -93,7 +100,12 @@ impl Allocation {
 
     /// Whether the allocation was released, and lingers only until there is evidence that its instance has ended.
     pub fn is_released(&self) -> bool {
-        self.stop.as_ref().is_some_and(|stop| stop.cause != StopCause::Requested)
+        self.stop.as_ref().is_some_and(|stop| stop.cause >= StopCause::Released)
+    }
+
+    /// Whether the allocation is expected to end soon. The leader times this, and proposes `MarkOverdue`.
+    pub fn is_leaving(&self) -> bool {
+        (self.stop.is_some() || self.phase == Phase::Lingering) && !self.overdue
     }
 
     /// The version that the holder has seen last. It differs from `version` if the allocation became
@@ -149,6 +161,8 @@ pub struct Stop {
 /// The command that set a [`Stop`]. A mark replaces an earlier one only if its cause is later in this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StopCause {
+    /// A waiting request needs the place of this preemptible allocation. The holder keeps it until it has ended.
+    Preempted,
     /// A caller asked the instance to end. The holder keeps the allocation until then.
     Requested,
     /// A caller with the token released the allocation, although the instance may still run.
@@ -160,6 +174,7 @@ pub enum StopCause {
 impl StopCause {
     pub fn name(self) -> &'static str {
         match self {
+            StopCause::Preempted => "preempted",
             StopCause::Requested => "requested",
             StopCause::Released => "released",
             StopCause::Forced => "forced",
@@ -182,6 +197,12 @@ pub struct HeldGpu {
     /// The memory that the allocation holds on this GPU; all of it if `exclusive`.
     pub memory_bytes: u64,
     pub exclusive: bool,
+}
+
+impl HeldGpu {
+    pub(super) fn share(&self) -> GpuShare {
+        if self.exclusive { GpuShare::Exclusive } else { GpuShare::MemoryBytes(self.memory_bytes) }
+    }
 }
 
 /// A handle that exists exactly as long as the instance does. The holder sends it with its confirmation, and

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use portwarden_planted::{self as planted, Bug};
 
 use super::command::{Command, Growth, Properties};
-use super::limits::{WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
+use super::limits::{DISPATCH_WORK_PER_ENTRY_MAX, WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
 use super::name::Revision;
 use super::outcome::{Applied, Events};
 use super::refusal::Refusal;
@@ -21,16 +21,25 @@ pub fn apply(state: &mut State, origin: &Origin, command: &Command) -> (Applied,
     EntryBudget::default().apply(state, origin, command)
 }
 
+/// Applies [`Command::Dispatch`] until the queue has nothing more to do, and returns the results that have events.
+pub fn settle(state: &mut State, origin: &Origin) -> Vec<(Applied, Events)> {
+    let all = std::iter::from_fn(|| EntryBudget::default().dispatch(state, origin));
+    all.filter(|(_, events)| !events.is_empty()).collect()
+}
+
 /// The work that the commands of one log entry have caused so far.
 ///
 /// A node serves no reads while it applies an entry, and the size of a command does not predict its cost: a short claim
-/// can examine a thousand workers. So the rules count their work, in steps of roughly a microsecond. From feature level
-/// 4 on, a caller that has caused [`WORK_PER_CALLER_MAX`] steps gets [`Refusal::Overloaded`] for its further commands
-/// that grow the table. After [`WORK_PER_ENTRY_MAX`] steps, every caller does. Commands that confirm or free resources
+/// can examine a thousand workers. So the rules count their work, in units of roughly a microsecond. From feature level
+/// 4 on, a caller that has caused [`WORK_PER_CALLER_MAX`] units gets [`Refusal::Overloaded`] for its further commands
+/// that grow the table. After [`WORK_PER_ENTRY_MAX`] units, every caller does. Commands that confirm or free resources
 /// are always applied.
+///
+/// The queue has an account of its own, so it cannot cause a refusal of other work.
 #[derive(Debug, Default)]
 pub struct EntryBudget {
     total: u64,
+    of_queue: u64,
     /// All callers without a name count as one.
     by_caller: BTreeMap<Option<Arc<str>>, u64>,
 }
@@ -69,13 +78,24 @@ impl EntryBudget {
                 command.run(&mut change)
             }),
         };
+        change.schedule_for_events();
         let Change { events, work, .. } = change;
-        self.charge(origin, work);
+        match command {
+            Command::Dispatch => self.of_queue += work,
+            _ => self.charge(origin, work),
+        }
         debug_assert!(outcome.is_ok() || events.is_empty(), "a refusal changes nothing");
         if !events.is_empty() {
             state.revision.0 += 1;
         }
         (Applied { revision: state.revision, outcome }, events)
+    }
+
+    /// Applies [`Command::Dispatch`] if the queue has work to do and budget left. Each node calls this after every
+    /// command until it returns `None`, so a release and the grants that it allows need only one round of the log.
+    pub fn dispatch(&mut self, state: &mut State, origin: &Origin) -> Option<(Applied, Events)> {
+        (state.needs_dispatch() && self.of_queue < DISPATCH_WORK_PER_ENTRY_MAX)
+            .then(|| self.apply(state, &Origin { caller: None, ..*origin }, &Command::Dispatch))
     }
 
     fn is_spent(&self, origin: &Origin) -> bool {

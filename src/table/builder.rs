@@ -7,13 +7,13 @@ use imbl::OrdMap;
 use super::access::AccessTokens;
 use super::allocation::{Allocation, Lease, Tombstone};
 use super::certificates::Certificates;
-use super::claim::GpuShare;
 use super::demand::Demand;
 use super::fence::{Fence, Fingerprint};
 use super::invariants::check_invariants;
 use super::limits::TOMBSTONES_MAX;
 use super::name::{InstanceName, LabelKey, LeaseId, Millis, Revision, WorkerName};
 use super::ports::{PastPortState, Pool, Quarantine};
+use super::queue::QueueRecord;
 use super::sizing::Sizing;
 use super::state::State;
 use super::worker::{Worker, WorkerPhase, WorkerSpec};
@@ -25,11 +25,15 @@ use super::worker::{Worker, WorkerPhase, WorkerSpec};
 #[derive(Debug, Default)]
 pub struct StateBuilder {
     state: State,
+    queue: Vec<QueueRecord>,
 }
 
 impl StateBuilder {
     pub fn new(feature_level: u32, revision: Revision) -> Self {
-        StateBuilder { state: State { feature_level, revision, ..State::default() } }
+        StateBuilder {
+            state: State { feature_level, revision, ..State::default() },
+            queue: Vec::new(),
+        }
     }
 
     /// Adds a worker. `pools` already contain the cursors, queues and quarantines, but no holders.
@@ -45,7 +49,7 @@ impl StateBuilder {
         if self.state.worker(&name).is_some() {
             return Err(format!("worker {name} is recorded twice"));
         }
-        let new = Worker::with_pools(name, spec, pools.into(), created);
+        let new = Worker::with_pools(name, Arc::new(spec), pools.into(), created);
         let worker = Worker { phase, phase_before, version, booted, ..new };
         self.state.workers.insert(worker.name.clone(), Arc::new(worker));
         Ok(())
@@ -92,7 +96,9 @@ impl StateBuilder {
         let Some(worker) = self.state.workers.get_mut(&allocation.worker) else {
             return fail("its worker does not exist");
         };
-        if let Err(what) = hold_ports_and_gpus(Arc::make_mut(worker), &allocation) {
+        if let Err(what) =
+            Arc::make_mut(worker).hold(&allocation.claim, &allocation.ports, &allocation.gpus)
+        {
             return fail(&what);
         }
         self.state.put_allocation(allocation);
@@ -162,43 +168,17 @@ impl StateBuilder {
         self.state.remember_member(id, incarnation);
     }
 
+    /// Adds the next record of [`State::queue_records`].
+    pub fn queue_record(&mut self, record: QueueRecord) {
+        self.queue.push(record);
+    }
+
     /// Builds the indexes, and returns the state if all invariants hold.
     pub fn finish(mut self) -> Result<State, String> {
         let State { workers, indexes, .. } = &mut self.state;
         workers.values().for_each(|worker| indexes.replace(None, Some(worker)));
+        self.state.restore_queue(&self.queue)?;
         check_invariants(&self.state)?;
         Ok(self.state)
     }
-}
-
-/// Marks the ports and GPUs of a restored allocation as held.
-fn hold_ports_and_gpus(worker: &mut Worker, allocation: &Allocation) -> Result<(), String> {
-    let name = allocation.name();
-    for port in &allocation.ports {
-        let pool = worker.pools.iter_mut().find(|p| p.name == port.range);
-        if !pool.is_some_and(|p| p.take(port.number, name)) {
-            return Err(format!("port {} cannot be held", port.number));
-        }
-    }
-    for held in &allocation.gpus {
-        let share = match held.exclusive {
-            true => GpuShare::Exclusive,
-            false => GpuShare::MemoryBytes(held.memory_bytes),
-        };
-        match worker.gpus.iter_mut().find(|g| g.index == held.index) {
-            Some(gpu) if gpu.fits(share) && !gpu.holders.contains_key(name) => {
-                gpu.take(name, share);
-            }
-            _ => return Err(format!("GPU {} cannot be held", held.index)),
-        }
-    }
-    if allocation.claim.memory_bytes > worker.free_memory_bytes() {
-        return Err(format!(
-            "{} bytes of host memory cannot be held",
-            allocation.claim.memory_bytes
-        ));
-    }
-    worker.held_memory_bytes += allocation.claim.memory_bytes;
-    worker.allocations.insert(name.clone(), ());
-    Ok(())
 }

@@ -16,6 +16,7 @@ use super::name::{
     check_count, check_text,
 };
 use super::selector::Selector;
+use super::worker::Worker;
 
 /// The request of one instance. A retry must be equal to the first request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +54,21 @@ impl Placement {
         match self {
             Placement::Worker(_) => Policy::Binpack,
             Placement::Select { policy, .. } => *policy,
+        }
+    }
+
+    /// The worker, if the claim names one.
+    pub fn worker(&self) -> Option<&WorkerName> {
+        match self {
+            Placement::Worker(name) => Some(name),
+            Placement::Select { .. } => None,
+        }
+    }
+
+    pub fn accepts(&self, worker: &Worker) -> bool {
+        match self {
+            Placement::Worker(name) => *name == worker.name,
+            Placement::Select { selector, .. } => selector.matches(&worker.spec.labels),
         }
     }
 }
@@ -177,6 +193,10 @@ pub enum GpuShare {
 impl Claim {
     pub(super) fn has_selector(&self) -> bool {
         matches!(self.placement, Placement::Select { .. })
+    }
+
+    pub(super) fn names_ports(&self) -> bool {
+        self.ports.iter().any(|ask| matches!(ask.ports, Ports::Specific(..)))
     }
 
     /// The number of requested ports.

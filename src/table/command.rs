@@ -15,9 +15,11 @@ use super::certificates::CertificateRecord;
 use super::claim::Claim;
 use super::limits::{NAME_MAX_BYTES, REASON_MAX_BYTES};
 use super::name::{
-    InstanceName, Invalid, Leader, LeaseId, Millis, Port, Revision, Token, WorkerName, check_text,
+    InstanceName, Invalid, Leader, LeaseId, Millis, Port, Revision, Token, Uid, WorkerName,
+    check_text,
 };
 use super::outcome::Outcome;
+use super::queue::{Owner, Quota, Terms, check_cancelled, check_team, check_terms};
 use super::refusal::Refusal;
 use super::rules::access::Target;
 use super::rules::allocate::check_claims;
@@ -108,7 +110,8 @@ pub enum Command {
         name: InstanceName,
         authority: Authority,
     },
-    /// Asks the instance of an allocation to end, by setting its [`Stop`](super::Stop) mark.
+    /// Asks the instance of an allocation to end, by setting its [`Stop`](super::Stop) mark. A waiting request
+    /// leaves the queue.
     Stop {
         name: InstanceName,
         token: Token,
@@ -208,6 +211,36 @@ pub enum Command {
     RevokeCertificates {
         name: Arc<str>,
     },
+    /// Like [`Command::Allocate`], for claims that have a priority, are preemptible, or may wait in the queue.
+    Submit {
+        claims: Vec<Arc<Claim>>,
+        confirm_within: Millis,
+        known: Revision,
+        terms: Terms,
+    },
+    /// Withdraws claims. A waiting request leaves the queue, an allocation is released, and an unknown uid is fenced.
+    Cancel {
+        claims: Vec<(InstanceName, Uid)>,
+    },
+    /// Serves waiting requests until one of them changes. Each node applies this after every command, as far as the
+    /// [`EntryBudget`](crate::EntryBudget) allows. The leader proposes it while work remains.
+    Dispatch,
+    /// Records that an allocation has lingered or had its stop mark for too long.
+    MarkOverdue {
+        name: InstanceName,
+        token: Token,
+        under: Leader,
+    },
+    /// Replaces the quota of an owner, or without one the default quota. An empty quota removes it.
+    SetQuota {
+        owner: Option<Owner>,
+        quota: Quota,
+    },
+    /// Replaces the members of a team.
+    SetTeam {
+        team: Owner,
+        members: Vec<Owner>,
+    },
 }
 
 /// The facts about a command that the table and the layers above it need before it is applied.
@@ -262,7 +295,7 @@ impl Command {
     pub fn properties(&self) -> Properties<'_> {
         use Growth::{Grows, Steady};
         use Lane::{Normal, Urgent};
-        use Target::{Claims, Cluster, Instance, Lease, Worker};
+        use Target::{Claims, Cluster, Instance, Lease, Uids, Worker};
         let (feature_level, lane, growth, items, under, target) = match self {
             Command::RegisterWorker { name, spec } => {
                 let items = spec.ranges.len()
@@ -291,15 +324,18 @@ impl Command {
             }
             Command::VerifyWorker { name, by } => (2, Urgent, Steady, 0, by.leader(), Worker(name)),
             Command::RemoveWorker { name, .. } => (2, Normal, Steady, 0, None, Worker(name)),
-            Command::Allocate { claims, .. } => {
+            Command::Allocate { claims, .. } | Command::Submit { claims, .. } => {
                 let handle = |c: &Claim| if c.adopt.is_some() { 8 } else { 0 };
                 let models = |c: &Claim| c.gpus.as_ref().map_or(0, |gpus| gpus.filter.models.len());
                 let items = claims
                     .iter()
                     .map(|c| 8 + c.ports.len() + c.labels.len() + handle(c) + models(c))
                     .sum();
-                let level = claims.iter().map(|c| c.feature_level()).max().unwrap_or(2);
-                (level, Normal, Grows, items, None, Claims(claims))
+                let (level, wait) = match self {
+                    Command::Submit { terms, .. } => (4, terms.wait),
+                    _ => (claims.iter().map(|c| c.feature_level()).max().unwrap_or(2), None),
+                };
+                (level, Normal, Grows, items, None, Claims(claims, wait))
             }
             Command::Confirm { name, lease, .. } | Command::Attach { name, lease, .. } => {
                 (2, Urgent, Steady, 0, None, Instance(name, *lease))
@@ -338,6 +374,11 @@ impl Command {
                 (4, Normal, Steady, 8 * records.len(), None, Cluster)
             }
             Command::RevokeCertificates { .. } => (4, Urgent, Steady, 0, None, Cluster),
+            Command::Cancel { claims } => (4, Urgent, Steady, 3 * claims.len(), None, Uids(claims)),
+            Command::Dispatch => (4, Urgent, Steady, 0, None, Cluster),
+            Command::MarkOverdue { under, .. } => (4, Urgent, Steady, 0, Some(*under), Cluster),
+            Command::SetQuota { .. } => (4, Normal, Steady, 0, None, Cluster),
+            Command::SetTeam { members, .. } => (4, Normal, Steady, members.len(), None, Cluster),
         };
         let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
         Properties { feature_level, lane, growth, weight_bytes, under, target }
@@ -360,6 +401,13 @@ impl Command {
             Command::Allocate { claims, confirm_within, known: _ } => {
                 check_claims(claims, *confirm_within)
             }
+            Command::Submit { claims, confirm_within, known: _, terms } => {
+                check_claims(claims, *confirm_within)?;
+                check_terms(claims, *terms)
+            }
+            Command::Cancel { claims } => check_cancelled(claims),
+            Command::SetQuota { quota, owner: _ } => quota.validate(),
+            Command::SetTeam { team, members } => check_team(team, members),
             Command::Quarantine { ports, reason, .. } => {
                 check_port_count(ports)?;
                 check_text("reason", reason, REASON_MAX_BYTES)
@@ -395,6 +443,8 @@ impl Command {
             | Command::RevokeLease { .. }
             | Command::ExpireLease { .. }
             | Command::Checkpoint(_)
+            | Command::Dispatch
+            | Command::MarkOverdue { .. }
             | Command::SetFeatureLevel { .. }
             | Command::CreateAccessToken { .. } => Ok(()),
             Command::RevokeAccessToken { name } => check_text("name", name, NAME_MAX_BYTES),
@@ -410,6 +460,13 @@ impl Command {
                 for claim in claims.iter_mut().filter(|claim| claim.program.is_some()) {
                     Arc::make_mut(claim).program = None;
                 }
+            }
+            // There is no queue below level 4, so claims that do not fit are refused.
+            Command::Submit { claims, confirm_within, known, terms }
+                if terms.priority == 0 && !terms.preemptible =>
+            {
+                let (claims, confirm_within) = (std::mem::take(claims), *confirm_within);
+                return Command::Allocate { claims, confirm_within, known: *known }.for_level(held);
             }
             // Below level 4, every release frees the GPUs at once.
             Command::Release { authority, .. } => match authority {
@@ -441,8 +498,16 @@ impl Command {
             Command::VerifyWorker { name, by: _ } => change.verify(name),
             Command::RemoveWorker { name, force } => change.remove_worker(name, force.as_deref()),
             Command::Allocate { claims, confirm_within, known } => {
-                change.allocate(claims, *confirm_within, *known)
+                change.allocate(claims, *confirm_within, *known, Terms::default())
             }
+            Command::Submit { claims, confirm_within, known, terms } => {
+                change.allocate(claims, *confirm_within, *known, *terms)
+            }
+            Command::Cancel { claims } => change.cancel(claims),
+            Command::Dispatch => Ok(change.dispatch()),
+            Command::MarkOverdue { name, token, under: _ } => change.mark_overdue(name, *token),
+            Command::SetQuota { owner, quota } => change.set_quota(owner.as_ref(), *quota),
+            Command::SetTeam { team, members } => change.set_team(team, members),
             Command::Confirm { name, token, version, liveness, lease } => {
                 change.confirm(name, *token, *version, liveness.as_ref(), *lease)
             }

@@ -22,7 +22,9 @@ use super::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Placement, PortReques
 use super::demand::Demand;
 use super::gpu_filter::GpuFilter;
 use super::name::Labels;
+use super::place::Place;
 use super::ports::{PastPortState, Pool, Quarantine};
+use super::queue::{QueueRecord, Quota, Rank, Request, Reservation, Shape, Status, Terms, Visit};
 use super::sizing::Sizing;
 use super::state::State;
 use super::worker::{GpuSpec, Identity, RangeSpec, Worker, WorkerSpec};
@@ -59,6 +61,8 @@ pub fn digest(state: &State) -> Digest {
         demand,
         certificates,
         operator_labels,
+        queue: _,
+        quotas: _,
         indexes: _,
     } = state;
     let mut sink = Sink { hash: Sha256::new(), level: *feature_level };
@@ -117,6 +121,7 @@ pub fn digest(state: &State) -> Digest {
         sink.text("operator label");
         sink.text(key.as_str());
     }
+    state.queue_records().for_each(|record| sink.queue_record(&record));
     // A table without members has the same digest as before this field existed.
     if !members.is_empty() {
         sink.each(members.iter(), |sink, (id, incarnation)| {
@@ -125,6 +130,16 @@ pub fn digest(state: &State) -> Digest {
         });
     }
     Digest(sink.hash.finalize().into())
+}
+
+/// Computes the shape of a request.
+pub(crate) fn shape(claims: &[Arc<Claim>], terms: Terms) -> Shape {
+    let mut sink = Sink { hash: Sha256::new(), level: 4 };
+    sink.number(terms.priority as u64);
+    sink.number(u64::from(terms.preemptible));
+    sink.each(claims.iter(), |sink, claim| sink.resources(claim));
+    let hash: [u8; 32] = sink.hash.finalize().into();
+    Shape(u128::from_be_bytes(std::array::from_fn(|i| hash[i])))
 }
 
 /// Feeds the fields of the table into the hash. A field that came with a feature level is only included from
@@ -346,6 +361,9 @@ impl Sink {
             swaps,
             last_change,
             stop,
+            owner,
+            preemptible,
+            overdue,
         } = allocation;
         self.claim(claim);
         self.text(worker.as_str());
@@ -356,12 +374,7 @@ impl Sink {
             sink.text(range.as_str());
             sink.number(u64::from(*number));
         });
-        self.each(gpus.iter(), |sink, HeldGpu { index, uuid, memory_bytes, exclusive }| {
-            sink.number(u64::from(*index));
-            sink.text(uuid);
-            sink.number(*memory_bytes);
-            sink.number(u64::from(*exclusive));
-        });
+        self.held_gpus(gpus);
         self.number(token.0);
         self.number(version.0);
         self.text(phase.name());
@@ -397,6 +410,92 @@ impl Sink {
                 sink.caller(by);
                 sink.number(at.0);
             });
+            self.text(owner.as_str());
+            self.optional(*preemptible, |sink, gang| sink.number(gang.0));
+            self.number(u64::from(*overdue));
+        }
+    }
+
+    fn held_gpus(&mut self, gpus: &[HeldGpu]) {
+        self.each(gpus.iter(), |sink, HeldGpu { index, uuid, memory_bytes, exclusive }| {
+            sink.number(u64::from(*index));
+            sink.text(uuid);
+            sink.number(*memory_bytes);
+            sink.number(u64::from(*exclusive));
+        });
+    }
+
+    fn queue_record(&mut self, record: &QueueRecord) {
+        match record {
+            QueueRecord::Quota(owner, quota) => {
+                let Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting } = *quota;
+                self.text("quota");
+                self.optional(owner.as_ref(), |sink, owner| sink.text(owner.as_str()));
+                let max_priority = max_priority.map(|priority| priority as u64);
+                for limit in [gpus, gpu_memory_bytes, ports, max_priority, max_waiting] {
+                    self.optional(limit, Sink::number);
+                }
+            }
+            QueueRecord::Member { member, team } => {
+                ["member", member.as_str(), team.as_str()].iter().for_each(|text| self.text(text));
+            }
+            QueueRecord::Request(request) => self.request(request),
+            QueueRecord::Visit(visit, Rank { preemptible, tier, turn, arrived }) => {
+                let (kind, subject) = match visit {
+                    Visit::Offer(worker) => ("offer", worker.to_string()),
+                    Visit::Unreserved(worker) => ("unreserved", worker.to_string()),
+                    Visit::Head(arrived) => ("head", arrived.to_string()),
+                    Visit::Owner(owner) => ("owner", owner.to_string()),
+                    Visit::All => ("all", String::new()),
+                };
+                self.text(kind);
+                self.text(&subject);
+                for number in [u64::from(*preemptible), u64::from(*tier), turn.0, arrived.0] {
+                    self.number(number);
+                }
+            }
+        }
+    }
+
+    fn request(&mut self, request: &Request) {
+        let Request {
+            claims,
+            confirm_within,
+            priority,
+            preemptible,
+            lease,
+            owner,
+            requested_by,
+            arrived,
+            requested_at,
+            turn,
+            status,
+        } = request;
+        self.text("request");
+        self.each(claims.iter(), |sink, claim| sink.claim(claim));
+        self.number(*priority as u64);
+        self.number(u64::from(*preemptible));
+        self.text(owner.as_str());
+        self.caller(requested_by);
+        for number in [confirm_within.0, lease.0, arrived.0, requested_at.0, turn.0] {
+            self.number(number);
+        }
+        match status {
+            Status::Waiting => self.text("waiting"),
+            Status::Parked(limit) => self.text(limit.map_or("parked", |limit| limit.name())),
+            Status::Reserved(reservation) => {
+                let Reservation { places, has_victims } = &**reservation;
+                self.text(if *has_victims { "preempting" } else { "reserved" });
+                self.each(places.iter(), |sink, Place { worker, ports, gpus }| {
+                    sink.text(worker.as_str());
+                    sink.each(ports.iter(), |sink, HeldPort { request, range, number }| {
+                        sink.number(u64::from(*request));
+                        sink.text(range.as_str());
+                        sink.number(u64::from(*number));
+                    });
+                    sink.held_gpus(gpus);
+                });
+            }
         }
     }
 
@@ -437,10 +536,10 @@ impl Sink {
         let Claim {
             name,
             uid,
-            placement,
-            ports,
-            gpus,
-            memory_bytes,
+            placement: _,
+            ports: _,
+            gpus: _,
+            memory_bytes: _,
             lease,
             confirm_within,
             bound,
@@ -450,6 +549,19 @@ impl Sink {
         } = claim;
         self.text(name.as_str());
         self.text(uid.as_str());
+        self.resources(claim);
+        self.optional(lease.as_ref(), |sink, lease| sink.number(lease.0));
+        self.optional(confirm_within.as_ref(), |sink, span| sink.number(span.0));
+        self.number(u64::from(*bound));
+        self.labels(labels);
+        if self.level >= 4 {
+            self.optional(program.as_deref(), Sink::text);
+            self.optional(adopt.as_deref(), Sink::liveness);
+        }
+    }
+
+    /// Adds the workers and resources that a claim asks for.
+    fn resources(&mut self, Claim { placement, ports, gpus, memory_bytes, .. }: &Claim) {
         match placement {
             Placement::Worker(worker) => {
                 self.text("worker");
@@ -506,13 +618,5 @@ impl Sink {
             }
         });
         self.number(*memory_bytes);
-        self.optional(lease.as_ref(), |sink, lease| sink.number(lease.0));
-        self.optional(confirm_within.as_ref(), |sink, span| sink.number(span.0));
-        self.number(u64::from(*bound));
-        self.labels(labels);
-        if self.level >= 4 {
-            self.optional(program.as_deref(), Sink::text);
-            self.optional(adopt.as_deref(), Sink::liveness);
-        }
     }
 }

@@ -18,6 +18,8 @@ pub(super) enum Resource {
     Idle(GpuKind),
     /// The free memory in bytes of a GPU that is shared already. A worker has an entry for each such GPU.
     Shared(GpuKind),
+    /// All GPUs of a worker that has one of this kind, whether they are free or not.
+    Installed(GpuKind),
 }
 
 /// The key by which the workers are ordered for one resource.
@@ -79,6 +81,13 @@ impl Free {
             .extend([(Resource::GpuBytes, most_bytes.into()), (Resource::IdleGpus, idle.into())]);
         let worker_bytes = self.gpus.iter().map(|gpu| gpu.bytes).sum();
         for (gpu, kind) in self.gpus.iter().zip(spec.gpu_kinds()) {
+            if !entries
+                .iter()
+                .any(|(other, _)| matches!(other, Resource::Installed(k) if *k == kind))
+            {
+                entries
+                    .push((Resource::Installed(kind.clone()), Rank::from(self.gpus.len() as u64)));
+            }
             if gpu.is_idle {
                 let resource = Resource::Idle(kind);
                 match entries.iter_mut().find(|(other, _)| *other == resource) {

@@ -10,7 +10,7 @@ use imbl::{OrdMap, OrdSet};
 use itertools::Itertools as _;
 
 use super::allocation::{
-    Allocation, ChangeKind, HeldGpu, LastChange, Lease, Phase, ReleaseReason, Tombstone,
+    Allocation, ChangeKind, HeldGpu, LastChange, Lease, Phase, ReleaseReason, StopCause, Tombstone,
 };
 use super::claim::{GpuChoice, GpuShare, Ports};
 use super::demand::Demand;
@@ -18,6 +18,7 @@ use super::free::Free;
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
+use super::queue::{Owner, check_queue};
 use super::state::{
     FEATURE_LEVEL, FEATURE_LEVEL_MIN, Indexes, State, advertised_sites, namespace_key, scopes,
     sites, uuids,
@@ -58,6 +59,7 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
             "there are certificates or labels of operators at feature level {level}"
         ));
     }
+    check_queue(state)?;
     check_indexes(state)?;
     check_sites(state)
 }
@@ -261,8 +263,22 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if held.is_released() && held.phase != Phase::Lingering {
         return fail("it was released, but does not linger");
     }
-    if held.claim.feature_level() > state.feature_level
-        || (held.stop.is_some() && state.feature_level < 4)
+    if held.overdue && held.stop.is_none() && held.phase != Phase::Lingering {
+        return fail("it is overdue, but neither lingers nor was asked to end");
+    }
+    let is_preempted = held.stop.as_ref().is_some_and(|stop| stop.cause == StopCause::Preempted);
+    if held.preemptible.map_or(is_preempted, |gang| gang > granted) {
+        return fail(
+            "it was preempted without being preemptible, or its gang is newer than its token",
+        );
+    }
+    let has_team = held.owner != Owner::of(held.granted_by.as_deref());
+    if has_team && !held.owner.is_team() {
+        return fail("its owner is neither its caller nor a team");
+    }
+    let needs_level_4 =
+        held.stop.is_some() || held.preemptible.is_some() || held.overdue || has_team;
+    if held.claim.feature_level() > state.feature_level || needs_level_4 && state.feature_level < 4
     {
         return fail("it has a field of a higher feature level");
     }
@@ -360,9 +376,9 @@ fn check_indexes(state: &State) -> Result<(), String> {
     let (mut gpu_kinds, mut gpu_models) = (OrdMap::new(), OrdMap::new());
     let mut identities = BTreeSet::new();
     let mut namespaces = OrdSet::new();
-    let mut not_ready = 0;
+    let mut not_ready = OrdSet::new();
     for (name, worker) in &state.workers {
-        not_ready += u64::from(worker.phase != WorkerPhase::Ready);
+        not_ready.extend((worker.phase != WorkerPhase::Ready).then(|| name.clone()));
         for (resource, rank) in Free::on(worker).entries(&worker.spec) {
             for scope in scopes(worker) {
                 by_free.entry((scope, resource.clone())).or_default().insert((rank, name.clone()));
@@ -384,13 +400,9 @@ fn check_indexes(state: &State) -> Result<(), String> {
             namespaces.insert(namespace_key(identity, name));
         }
     }
-    let in_phase = |phase| {
-        let held = state.allocations.iter().filter(move |(_, held)| held.phase == phase);
-        held.map(|(name, _)| name.clone()).collect()
-    };
+    let mut of_allocations = Indexes::default();
+    state.allocations.values().for_each(|held| of_allocations.replace_allocation(None, Some(held)));
     let rebuilt = Indexes {
-        reserved: in_phase(Phase::Reserved),
-        lingering: in_phase(Phase::Lingering),
         tombstones_by_age: state.tombstones.iter().map(|(n, d)| (d.revision, n.clone())).collect(),
         by_free: by_free.into_iter().map(|(k, set)| (k, OrdSet::from_iter(set))).collect(),
         gpu_kinds,
@@ -400,9 +412,7 @@ fn check_indexes(state: &State) -> Result<(), String> {
         sites: state.workers.values().flat_map(|worker| sites(worker)).collect(),
         advertised: state.workers.values().flat_map(|worker| advertised_sites(worker)).collect(),
         not_ready,
-        stale: OrdMap::new(),
-        stale_scopes: 0,
-        immediate_moves: 0,
+        ..of_allocations
     };
     if rebuilt != state.indexes {
         return Err("the indexes do not match the maps".into());

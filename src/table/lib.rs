@@ -17,6 +17,8 @@
 //! keeps them, because the instance may still be running. The agent's reports then show whether it has ended.
 //! An allocation with GPUs or host memory also lingers after a release that does not show that its instance has ended.
 //!
+//! A request that does not fit can wait as a [`Request`] in the queue, which is a part of the table.
+//!
 //! # Invariants
 //!
 //! Ports and GPUs:
@@ -33,6 +35,7 @@
 //!   lease, if it has one. A `Lingering` allocation has no lease.
 //! - Every index can be derived from the maps.
 //! - A name that has a tombstone is not allocated.
+//! - A name belongs to at most one allocation or waiting request. The leases of a waiting request exist.
 //!
 //! Callers:
 //!
@@ -43,7 +46,8 @@
 //!
 //! Revisions and tokens:
 //!
-//! - The revision never decreases. A command that changes the table raises it by one.
+//! - The revision never decreases. A command that changes the table raises it by one. Progress in the agenda
+//!   of the queue does not count as a change.
 //! - The token of an allocation is the revision of its grant, so a pair of name and token identifies one grant.
 //! - A pair of name and uid whose allocation has ended is not granted again while the [`Fence`] stores it.
 //!
@@ -66,6 +70,7 @@ mod digest;
 mod fence;
 mod free;
 mod gpu_filter;
+mod holding;
 mod invariants;
 pub mod limits;
 mod links;
@@ -75,6 +80,7 @@ mod name;
 mod outcome;
 mod place;
 mod ports;
+mod queue;
 mod refusal;
 mod restore;
 mod rules;
@@ -90,7 +96,7 @@ mod worker;
 pub use access::{AccessToken, AccessTokens, JOIN_TOKENS, TokenHash, WORKER_JOIN_TOKENS};
 pub use address::Site;
 pub use allocation::*;
-pub use apply::{EntryBudget, apply};
+pub use apply::{EntryBudget, apply, settle};
 pub use builder::StateBuilder;
 pub use certificates::{CertificateRecord, Certificates, RecordKey};
 pub use claim::*;
@@ -103,8 +109,12 @@ pub use invariants::check_invariants;
 pub use links::{GpuLinks, Link};
 pub use name::*;
 pub use outcome::{Applied, Event, Events, Outcome};
-pub use place::{Explanation, explain, placement_order};
+pub use place::{Explanation, Place, explain, placement_order};
 pub use ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
+pub use queue::{
+    Busy, Departure, Excess, Limit, Owner, QueueRecord, Quota, Rank, Request, Reservation, Status,
+    Terms, Usage, Visit, WaitReason,
+};
 pub use refusal::Refusal;
 pub use restore::RESTORE_GAP;
 pub use rules::access::{OWNERS_LEVEL, Target};

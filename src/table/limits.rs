@@ -107,6 +107,23 @@ pub const CONFLICTS_PER_ALLOCATION_MAX: u32 = 8;
 /// Part of a range that may be quarantined because of reports by holders: one port in this many.
 pub const CONFLICTS_PER_RANGE_DIVISOR: u32 = 4;
 
+/// Highest priority of a request. The lowest is its negative.
+pub const PRIORITY_MAX: i32 = 1000;
+/// Most waiting requests in the cluster.
+pub const QUEUE_MAX: usize = 1_000_000;
+/// Most waiting requests of an owner whose quota sets no other number.
+pub const WAITING_DEFAULT_MAX: u64 = 100_000;
+/// Most different shapes among the waiting requests of one owner: with selectors, and for each named worker.
+pub const LINES_MAX: usize = 256;
+/// Most reservations on one worker.
+pub const RESERVATIONS_MAX: u64 = 1024;
+/// Part of the workers that may have reservations, apart from the first of competing ones: one in this many.
+pub const RESERVED_WORKERS_DIVISOR: usize = 4;
+/// Most owners with a quota of their own.
+pub const QUOTAS_MAX: usize = 10_000;
+/// Most members of all teams together.
+pub const TEAM_MEMBERS_MAX: usize = 10_000;
+
 /// Most workers that the placement of one claim with a selector examines.
 pub const PLACEMENT_CANDIDATES_MAX: usize = 1024;
 /// Most ports that the placement of one claim with a selector examines to find contiguous ports. A range counts as a
@@ -125,7 +142,11 @@ pub const DEMAND_HALF_LIFE_MIN_GPUS: u64 = 64;
 /// Most windows that the search for contiguous ports compares.
 pub const CONTIGUOUS_WINDOWS_MAX: usize = 64;
 
-/// Most steps of work that one caller can cause in one log entry. Its last command may exceed this.
+/// Most units of work that one caller can cause in one log entry. Its last command may exceed this.
 pub const WORK_PER_CALLER_MAX: u64 = 16_384;
-/// Most steps of work that all callers can cause in one log entry. The last command may exceed this.
+/// Most units of work that all callers can cause in one log entry. The last command may exceed this.
 pub const WORK_PER_ENTRY_MAX: u64 = 65_536;
+/// Most units of work of one `Dispatch` command. Its last head may exceed this.
+pub const DISPATCH_WORK_MAX: u64 = 1024;
+/// Most units of work of the queue in one log entry. The last `Dispatch` may exceed this.
+pub const DISPATCH_WORK_PER_ENTRY_MAX: u64 = 32_768;

@@ -246,6 +246,36 @@ pub fn allocate_knowing(known: u64, claims: &[Claim]) -> Command {
     Command::Allocate { claims, confirm_within: CONFIRM_WITHIN, known: Revision(known) }
 }
 
+pub fn submit(claims: &[Claim], terms: Terms) -> Command {
+    let claims = claims.iter().cloned().map(Into::into).collect();
+    Command::Submit { claims, confirm_within: CONFIRM_WITHIN, known: Revision(0), terms }
+}
+
+/// Terms with priority 0 that wait on a lease.
+pub fn waiting(lease: LeaseId) -> Terms {
+    Terms { wait: Some(lease), ..Terms::default() }
+}
+
+pub fn cancel(claims: &[Claim]) -> Command {
+    Command::Cancel { claims: claims.iter().map(|c| (c.name.clone(), c.uid.clone())).collect() }
+}
+
+pub fn mark_overdue(name: &str, token: Token) -> Command {
+    Command::MarkOverdue { name: instance(name), token, under: ORIGIN.leader }
+}
+
+pub fn owner(name: &str) -> Owner {
+    Owner::parse(name).unwrap()
+}
+
+pub fn set_quota(name: Option<&str>, quota: Quota) -> Command {
+    Command::SetQuota { owner: name.map(owner), quota }
+}
+
+pub fn set_team(team: &str, members: &[&str]) -> Command {
+    Command::SetTeam { team: owner(team), members: members.iter().map(|m| owner(m)).collect() }
+}
+
 pub fn confirm(name: &str, token: Token, version: u64) -> Command {
     confirm_with(name, token, version, None, None)
 }
@@ -410,6 +440,7 @@ pub struct Parts {
     pub members: Vec<(u64, String)>,
     pub sizing: Option<Sizing>,
     pub demand: Demand,
+    pub queue: Vec<QueueRecord>,
 }
 
 /// The record of a worker.
@@ -449,6 +480,7 @@ impl Parts {
             members: state.members().map(|(id, incarnation)| (id, incarnation.into())).collect(),
             sizing: state.sizing(),
             demand: state.demand().clone(),
+            queue: state.queue_records().collect(),
         }
     }
 
@@ -480,6 +512,7 @@ impl Parts {
         self.members.iter().for_each(|(id, incarnation)| restore.member(*id, incarnation));
         self.sizing.into_iter().for_each(|sizing| restore.sizing(sizing));
         restore.demand(self.demand);
+        self.queue.into_iter().for_each(|record| restore.queue_record(record));
         restore.finish()
     }
 }

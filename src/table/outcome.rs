@@ -7,7 +7,8 @@ use smallvec::SmallVec;
 use super::access::AccessToken;
 use super::allocation::{Allocation, Lease, ReleaseReason};
 use super::certificates::CertificateRecord;
-use super::name::{Revision, WorkerName};
+use super::name::{InstanceName, Revision, WorkerName};
+use super::queue::{Departure, Owner, Request};
 use super::refusal::Refusal;
 use super::sizing::Sizing;
 use super::worker::Worker;
@@ -41,6 +42,13 @@ pub enum Outcome {
         allocations: Vec<Arc<Allocation>>,
         repeated: bool,
     },
+    /// The request waits in the queue.
+    Waiting(Arc<Request>),
+    /// The claims neither wait nor have a holder any more.
+    Cancelled,
+    Dispatched,
+    /// The quota or the team is as requested.
+    QuotaSet,
     Confirmed(Arc<Allocation>),
     Attached(Arc<Allocation>),
     /// The allocation is `Lingering`: it is without a holder, and its instance may still run.
@@ -90,6 +98,10 @@ impl Outcome {
             | Outcome::Reclaimed { allocation, .. } => std::slice::from_ref(allocation),
             Outcome::Worker(_)
             | Outcome::WorkerRemoved { .. }
+            | Outcome::Waiting(_)
+            | Outcome::Cancelled
+            | Outcome::Dispatched
+            | Outcome::QuotaSet
             | Outcome::Released(None)
             | Outcome::Stopping(None)
             | Outcome::Lease(_)
@@ -138,6 +150,20 @@ pub enum Event {
     CertificatesRecorded(Arc<CertificateRecord>),
     /// The cluster no longer accepts certificates with this name.
     CertificatesRevoked(Arc<str>),
+    Queued(Arc<Request>),
+    /// The status of a waiting request changed.
+    RequestChanged(Arc<Request>),
+    /// A request left the queue. If it was granted, the events for its allocations follow.
+    Dequeued {
+        request: Arc<Request>,
+        why: Departure,
+    },
+    /// An allocation should have ended by now.
+    Overdue(Arc<Allocation>),
+    /// A claim was cancelled before it arrived.
+    UidFenced(InstanceName),
+    /// The quota or the members of this owner changed, or the default quota.
+    Quota(Option<Owner>),
 }
 
 impl Event {
@@ -147,6 +173,7 @@ impl Event {
             Event::Allocated(allocation)
             | Event::Changed(allocation)
             | Event::Stopping(allocation)
+            | Event::Overdue(allocation)
             | Event::Released { allocation, .. } => Some(allocation),
             Event::Worker(_)
             | Event::WorkerRemoved(_)
@@ -156,6 +183,11 @@ impl Event {
             | Event::AccessToken { .. }
             | Event::CertificatesRecorded(_)
             | Event::CertificatesRevoked(_)
+            | Event::Queued(_)
+            | Event::RequestChanged(_)
+            | Event::Dequeued { .. }
+            | Event::UidFenced(_)
+            | Event::Quota(_)
             | Event::Sizing(_) => None,
         }
     }

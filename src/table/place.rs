@@ -13,6 +13,7 @@
 mod budget;
 mod candidates;
 mod connected;
+mod copies;
 mod explain;
 mod gang;
 mod gpus;
@@ -22,8 +23,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools as _;
 
-pub(super) use self::budget::Budget;
-use self::budget::{LOOKUP_STEPS, WORKER_STEPS};
+use self::budget::WORKER_STEPS;
+pub(super) use self::budget::{Budget, COPY_STEPS, LOOKUP_STEPS};
+pub(super) use self::candidates::Order;
+pub(super) use self::copies::{
+    Names, candidates_for, have_ports, place_among, suitable, usable_gpus,
+};
 pub use self::explain::{Explanation, explain};
 pub(super) use self::gang::Plan;
 pub use self::gang::placement_order;
@@ -40,8 +45,9 @@ use super::shortage::{HOLDERS_SHOWN, Inventory, Lack, LackKind, SearchLimit, Sho
 use super::state::State;
 use super::worker::{Worker, WorkerPhase};
 
-/// The ports and GPUs that were granted to a claim on one worker.
-pub(super) struct Grant {
+/// The ports and GPUs of a claim on one worker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Place {
     pub worker: WorkerName,
     pub ports: Vec<HeldPort>,
     pub gpus: Vec<HeldGpu>,
@@ -65,23 +71,26 @@ enum PortFit {
 
 impl Fit {
     /// Takes the ports, GPUs and host memory of the claim from the worker.
-    pub fn take(self, state: &mut State, claim: &Claim) -> Grant {
-        let take = |worker: &mut Worker| {
-            let ports = match self.ports {
-                PortFit::None => Vec::new(),
-                PortFit::Counted(at, count) => {
-                    let mut held = Vec::with_capacity(count as usize);
-                    take_any_ports(&mut worker.pools[at], &claim.name, 0, count, &mut held);
-                    held
-                }
-                PortFit::Tried(copy, held) => {
-                    *worker = *copy;
-                    held
-                }
-            };
-            finish_grant(worker, claim, ports, &self.gpus)
+    pub fn take(self, state: &mut State, claim: &Claim) -> Place {
+        let name = self.worker.clone();
+        let place = state.change_worker(&name, |worker| self.take_from(worker, claim));
+        place.expect("the fit was found in this table")
+    }
+
+    fn take_from(self, worker: &mut Worker, claim: &Claim) -> Place {
+        let ports = match self.ports {
+            PortFit::None => Vec::new(),
+            PortFit::Counted(at, count) => {
+                let mut held = Vec::with_capacity(count as usize);
+                take_any_ports(&mut worker.pools[at], &claim.name, 0, count, &mut held);
+                held
+            }
+            PortFit::Tried(copy, held) => {
+                *worker = *copy;
+                held
+            }
         };
-        state.change_worker(&self.worker, take).expect("the fit was found in this table")
+        finish_grant(worker, claim, ports, &self.gpus)
     }
 }
 
@@ -229,7 +238,7 @@ impl<'a> Search<'a> {
         let shortage = Shortage::OnSelection {
             looked_at: self.seen.len() as u64,
             candidates,
-            not_ready: state.indexes.not_ready,
+            not_ready: state.indexes.not_ready.len() as u64,
             reasons,
             has: names_models.then(|| Inventory::Cluster(state.indexes.gpu_kinds.clone().into())),
         };
@@ -268,14 +277,14 @@ fn fits<'a>(
 }
 
 /// Takes the chosen GPUs and the host memory for a claim that has its ports, and lists it on the worker.
-fn finish_grant(worker: &mut Worker, claim: &Claim, ports: Vec<HeldPort>, gpus: &[usize]) -> Grant {
+fn finish_grant(worker: &mut Worker, claim: &Claim, ports: Vec<HeldPort>, gpus: &[usize]) -> Place {
     let gpus = match &claim.gpus {
         Some(request) => take_gpus(worker, &claim.name, &request.which, gpus),
         None => Vec::new(),
     };
     worker.held_memory_bytes += claim.memory_bytes;
     worker.allocations.insert(claim.name.clone(), ());
-    Grant { worker: worker.name.clone(), ports, gpus }
+    Place { worker: worker.name.clone(), ports, gpus }
 }
 
 /// Checks that the worker has enough free host memory for the claim.

@@ -6,6 +6,7 @@ use super::address::Site;
 use super::allocation::{Allocation, Tombstone};
 use super::name::{InstanceName, Invalid, Leader, LeaseId, Port, Revision, Token, Uid, WorkerName};
 use super::ports::PortUnavailable;
+use super::queue::{Excess, Owner, Request};
 use super::shortage::{SearchLimit, Shortage, describe_taken, number_of};
 use super::worker::{Identity, RangeSpec, WorkerPhase};
 
@@ -31,6 +32,8 @@ pub enum Refusal {
     #[error("{name} is already allocated on worker {} with uid {}; the request has another {difference}",
         .holder.worker, .holder.claim.uid)]
     NameTaken { name: InstanceName, holder: Arc<Allocation>, difference: &'static str },
+    #[error("{name} is already waiting in the queue; the request has another {difference}")]
+    NameWaits { name: InstanceName, request: Arc<Request>, difference: &'static str },
     #[error("{name}: uid {uid} has been used, or was chosen too long ago to tell; use a new uid")]
     UidExpired {
         name: InstanceName,
@@ -64,6 +67,15 @@ pub enum Refusal {
     PortNotFree { worker: WorkerName, port: Port, taken: PortUnavailable },
     #[error("cannot place {name}{}: {shortage}", if .shortage.is_temporary() { " yet" } else { "" })]
     NothingFits { name: InstanceName, shortage: Shortage },
+    #[error("cannot place {name}, even if all workers were idle: {shortage}")]
+    NeverFits { name: InstanceName, shortage: Shortage },
+    #[error("cannot place {name}: what it needs is reserved for {} of {}, which waits in the queue",
+        .request.name(), .request.owner.short())]
+    Reserved { name: InstanceName, request: Arc<Request> },
+    #[error("{0}")]
+    OverQuota(Excess),
+    #[error("{} already has {limit} {what}, which is the limit", .owner.short())]
+    QueueFull { owner: Owner, what: &'static str, limit: u64 },
     #[error("the cluster has feature level {held}, which cannot be lowered to {asked}")]
     FeatureLevelPassed { asked: u32, held: u32 },
     #[error("there is no feature level {asked}: this version supports up to {known}")]
@@ -94,6 +106,19 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// Whether the claims lack only resources or their turn, so that they may wait.
+    pub(super) fn allows_waiting(&self) -> bool {
+        use Refusal::{NothingFits, OverQuota, Overloaded, Reserved, WorkerNotReady};
+        matches!(
+            self,
+            NothingFits { .. }
+                | WorkerNotReady { .. }
+                | Reserved { .. }
+                | OverQuota(_)
+                | Overloaded
+        )
+    }
+
     /// Adds the limit that has ended the search to a [`Refusal::NothingFits`].
     pub(super) fn ended_by(self, limit: Option<SearchLimit>) -> Refusal {
         match self {

@@ -10,6 +10,7 @@
 //!   agent has reported or an operator has verified it.
 //! - **Uids.** Uids that were chosen before the restore are refused, because it is unknown which of them have
 //!   ended since.
+//! - **Queue.** It is empty, because its requests may have run since the backup. Quotas and teams stay.
 //! - **Members.** The new cluster may use all node ids again.
 //! - **Access tokens.** The new cluster has none: some may have been revoked since the backup.
 //! - **Certificates.** It has no records of them either, for the same reason. Revoked names stay revoked.
@@ -57,6 +58,7 @@ impl State {
             false => revision,
         };
         state.revision = revision;
+        state.queue = Default::default();
         state.members = Default::default();
         state.access_tokens = Default::default();
         state.certificates = self.certificates.without_records();

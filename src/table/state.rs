@@ -22,6 +22,7 @@ use super::free::{Entries, Free, Rank, Resource};
 use super::gpu_filter::GpuKind;
 use super::limits::TOMBSTONES_MAX;
 use super::name::{InstanceName, LabelKey, LabelValue, LeaseId, Revision, WorkerName};
+use super::queue::{Owner, Queue, Quotas, Usage};
 use super::sizing::Sizing;
 use super::worker::{Identity, RangeSpec, Specs, Worker, WorkerPhase, WorkerSpec};
 
@@ -60,6 +61,9 @@ pub struct State {
     pub(super) certificates: Certificates,
     /// The label keys that an operator has set on any worker. Agents cannot set them.
     pub(super) operator_labels: OrdSet<LabelKey>,
+    /// Empty below feature level 4, like the quotas.
+    pub(super) queue: Queue,
+    pub(super) quotas: Quotas,
     pub(super) indexes: Indexes,
 }
 
@@ -99,12 +103,20 @@ pub(super) struct Indexes {
     pub sites: OrdSet<Site>,
     /// The same for the addresses that workers advertise.
     pub advertised: OrdSet<Site>,
-    /// The number of workers that are not `Ready`.
-    pub not_ready: u64,
+    /// The workers that are not `Ready`.
+    pub not_ready: OrdSet<WorkerName>,
     /// The allocations in the phase `Reserved`.
     pub reserved: OrdSet<InstanceName>,
     /// The allocations in the phase `Lingering`.
     pub lingering: OrdSet<InstanceName>,
+    /// The allocations that are expected to end soon.
+    pub leaving: OrdSet<InstanceName>,
+    /// The preemptible allocations by gang.
+    pub preemptible: OrdSet<(Revision, InstanceName)>,
+    /// The number of preemptible allocations on each worker that has any.
+    pub preemptible_on: OrdMap<WorkerName, u64>,
+    /// The sum of each owner's allocations that are not preemptible.
+    pub usage: OrdMap<Owner, Usage>,
     /// The names that have a tombstone, oldest first.
     pub tombstones_by_age: OrdSet<(Revision, InstanceName)>,
 }
@@ -140,6 +152,8 @@ impl Default for State {
             demand: Demand::default(),
             certificates: Certificates::default(),
             operator_labels: OrdSet::new(),
+            queue: Queue::default(),
+            quotas: Quotas::default(),
             indexes: Indexes::default(),
         }
     }
@@ -162,6 +176,8 @@ impl PartialEq for State {
             demand,
             certificates,
             operator_labels,
+            queue,
+            quotas,
             indexes: _,
         } = self;
         *feature_level == other.feature_level
@@ -177,6 +193,8 @@ impl PartialEq for State {
             && *demand == other.demand
             && *certificates == other.certificates
             && *operator_labels == other.operator_labels
+            && *queue == other.queue
+            && *quotas == other.quotas
     }
 }
 
@@ -308,6 +326,21 @@ impl State {
     /// The allocations in the phase `Lingering`, ordered by name.
     pub fn lingering(&self) -> impl Iterator<Item = &Arc<Allocation>> {
         self.indexes.lingering.iter().filter_map(|name| self.allocations.get(name))
+    }
+
+    /// The allocations for which [`Allocation::is_leaving`] holds, ordered by name.
+    pub fn leaving(&self) -> impl Iterator<Item = &Arc<Allocation>> {
+        self.indexes.leaving.iter().filter_map(|name| self.allocations.get(name))
+    }
+
+    /// The remaining members of a preemptible gang.
+    pub(super) fn preemptible_gang(
+        &self,
+        gang: Revision,
+    ) -> impl Iterator<Item = &Arc<Allocation>> {
+        let members = self.indexes.preemptible.range((gang, InstanceName::lowest())..);
+        let members = members.take_while(move |(of, _)| *of == gang);
+        members.filter_map(|(_, name)| self.allocations.get(name))
     }
 
     pub fn phase_count(&self, phase: Phase) -> usize {
@@ -464,17 +497,7 @@ impl State {
     /// Updates the indexes of allocations and the names on the leases after an allocation changed.
     fn update_allocation_indexes(&mut self, old: Option<&Allocation>, new: Option<&Allocation>) {
         let Some(name) = new.or(old).map(Allocation::name) else { return };
-        let is = |a: Option<&Allocation>, phase| a.is_some_and(|a| a.phase == phase);
-        for (phase, set) in [
-            (Phase::Reserved, &mut self.indexes.reserved),
-            (Phase::Lingering, &mut self.indexes.lingering),
-        ] {
-            match (is(old, phase), is(new, phase)) {
-                (false, true) => drop(set.insert(name.clone())),
-                (true, false) => drop(set.remove(name)),
-                _ => {}
-            }
-        }
+        self.indexes.replace_allocation(old, new);
         let (before, after) = (old.and_then(|a| a.lease), new.and_then(|a| a.lease));
         if before == after {
             return;
@@ -518,12 +541,53 @@ fn after_bounds<K: Clone>(after: Option<&K>) -> (std::ops::Bound<K>, std::ops::B
 }
 
 impl Indexes {
+    /// Replaces the entries of the allocation `old` with those of `new`.
+    pub(super) fn replace_allocation(
+        &mut self,
+        old: Option<&Allocation>,
+        new: Option<&Allocation>,
+    ) {
+        let Some(held) = new.or(old) else { return };
+        let update = |set: &mut OrdSet<InstanceName>, belongs: fn(&Allocation) -> bool| match (
+            old.is_some_and(belongs),
+            new.is_some_and(belongs),
+        ) {
+            (false, true) => drop(set.insert(held.name().clone())),
+            (true, false) => drop(set.remove(held.name())),
+            _ => {}
+        };
+        update(&mut self.reserved, |held| held.phase == Phase::Reserved);
+        update(&mut self.lingering, |held| held.phase == Phase::Lingering);
+        update(&mut self.leaving, Allocation::is_leaving);
+        // The owner and the amounts of an allocation never change.
+        match (held.preemptible, old, new) {
+            (_, Some(_), Some(_)) => {}
+            (Some(gang), None, _) => {
+                self.preemptible.insert((gang, held.name().clone()));
+                *self.preemptible_on.entry(held.worker.clone()).or_default() += 1;
+            }
+            (Some(gang), Some(_), None) => {
+                self.preemptible.remove(&(gang, held.name().clone()));
+                count_down(&mut self.preemptible_on, &held.worker);
+            }
+            (None, ..) => {
+                let usage = self.usage.entry(held.owner.clone()).or_default();
+                usage.count(held, new.is_some());
+                if *usage == Usage::default() {
+                    self.usage.remove(&held.owner);
+                }
+            }
+        }
+    }
+
     /// Replaces the entries of the worker `old` with those of `new`. Indexes whose values are the same are not
     /// touched.
     pub(super) fn replace(&mut self, old: Option<&Worker>, new: Option<&Worker>) {
-        let unready =
-            |w: Option<&Worker>| u64::from(w.is_some_and(|w| w.phase != WorkerPhase::Ready));
-        self.not_ready = self.not_ready + unready(new) - unready(old);
+        let is_unready = |worker: &&Worker| worker.phase != WorkerPhase::Ready;
+        if let Some(old) = old.filter(is_unready) {
+            self.not_ready.remove(&old.name);
+        }
+        self.not_ready.extend(new.filter(is_unready).map(|new| new.name.clone()));
 
         self.replace_free(old, new);
         if same_spec(old, new) {
@@ -639,7 +703,7 @@ impl Indexes {
 }
 
 /// Subtracts one from a count, and removes it at 0.
-fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
+pub(super) fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
     match counts.get_mut(key) {
         Some(count @ 2..) => *count -= 1,
         _ => drop(counts.remove(key)),

@@ -361,7 +361,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    pub(super) fn new(name: WorkerName, spec: WorkerSpec, revision: Revision) -> Self {
+    pub(super) fn new(name: WorkerName, spec: Arc<WorkerSpec>, revision: Revision) -> Self {
         let pools = spec.ranges.iter().map(|r| new_pool(r, &spec)).collect();
         Worker::with_pools(name, spec, pools, revision)
     }
@@ -369,7 +369,7 @@ impl Worker {
     /// Creates a worker with existing pools, which must match the ranges of the spec.
     pub(super) fn with_pools(
         name: WorkerName,
-        spec: WorkerSpec,
+        spec: Arc<WorkerSpec>,
         pools: SmallVec<[Pool; 1]>,
         revision: Revision,
     ) -> Self {
@@ -377,7 +377,7 @@ impl Worker {
         Worker {
             name,
             booted: if spec.identity.is_some() { revision } else { Revision(0) },
-            spec: Arc::new(spec),
+            spec,
             phase: WorkerPhase::Ready,
             phase_before: WorkerPhase::Ready,
             pools,
@@ -590,6 +590,11 @@ impl Worker {
     /// Whether a GPU of this worker may be granted to new allocations, which a quarantine prevents.
     pub fn offers(&self, gpu: &Gpu) -> bool {
         !self.quarantined_gpus.contains_key(&gpu.index)
+    }
+
+    /// Whether any part of a GPU of this worker can be granted.
+    pub(super) fn has_room_on(&self, gpu: &Gpu) -> bool {
+        (gpu.is_idle() || gpu.free_bytes() > 0) && self.offers(gpu)
     }
 
     fn offered_gpus(&self) -> impl Iterator<Item = &Gpu> {

@@ -16,8 +16,9 @@ use portwarden_storage::SnapshotStore;
 use portwarden_storage::codec::*;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
-    CertificateRecord, Claim, Command, FEATURE_LEVEL, GpuFilter, GpuLinks, Link, Millis, Placement,
-    Ports, Sizing, State, Token, WorkerPatch, WorkerSpec, digest,
+    CertificateRecord, Claim, Command, FEATURE_LEVEL, GpuFilter, GpuLinks, Leader, LeaseId, Link,
+    Millis, Placement, Ports, Quota, Sizing, State, Status, Terms, Token, WorkerPatch, WorkerSpec,
+    digest,
 };
 use proptest::prelude::*;
 
@@ -28,6 +29,10 @@ use crate::samples;
 fn later_commands() -> Vec<(Command, &'static str)> {
     let sizing = Sizing { voters: 5, replace_after: Millis(0) };
     let [register, update, allocate] = choice_of_gpus();
+    let terms = Terms { priority: -1, preemptible: true, wait: Some(LeaseId(7)) };
+    let (name, under) = (make::instance("a"), Leader { term: 1, node: 2 });
+    let overdue = Command::MarkOverdue { name, token: Token(7), under };
+    let quota = Quota { gpus: Some(4), ..Quota::default() };
     vec![
         (Command::SetSizing { sizing, initial: false }, "450301fd0068e5cf8b010000011705000000"),
         (make::stop("a", Token(7), "r"), "450401fd0068e5cf8b0100000118016107017200"),
@@ -44,6 +49,12 @@ fn later_commands() -> Vec<(Command, &'static str)> {
         ),
         (record_certificates(), "450401fd0068e5cf8b0100000119010161010177000001680001020000"),
         (Command::RevokeCertificates { name: "a".into() }, "450401fd0068e5cf8b010000011a016100"),
+        (make::submit(&[], terms), "450401fd0068e5cf8b010000011b00fcc0270900000101010700"),
+        (make::cancel(&[make::claim("a", "w")]), "450401fd0068e5cf8b010000011c01016102753100"),
+        (Command::Dispatch, "450401fd0068e5cf8b010000011d00"),
+        (overdue, "450401fd0068e5cf8b010000011e016107010200"),
+        (make::set_quota(Some("a"), quota), "450401fd0068e5cf8b010000011f01016101040000000000"),
+        (make::set_team("@t", &["a"]), "450401fd0068e5cf8b010000012002407401016100"),
     ]
 }
 
@@ -244,6 +255,33 @@ fn adoptions_and_stop_marks_are_stored() {
     assert_eq!(decode_payload(&encode_payload(&entry)), Ok(entry));
     let state = samples::state_at_level(4, &commands);
     assert_eq!(state.allocations_after(None).filter(|held| held.stop.is_some()).count(), 2);
+    assert_eq!(decode(&blocks(&state)), Ok(state));
+}
+
+#[test]
+fn snapshot_keeps_the_queue_and_the_quotas() {
+    let gpus = |name, count| [make::claim(name, "w").count(1).gpus_alone(count)];
+    let wait = make::waiting(LeaseId(2));
+    let commands = [
+        make::register("w", make::spec(&[("s", 1, 9)], &[16; 4])),
+        make::grant_lease(10_000),
+        make::set_team("@team", &["a", "b"]),
+        make::set_quota(None, Quota { gpus: Some(4), ..Quota::default() }),
+        make::submit(&gpus("victim", 2), Terms { preemptible: true, ..wait }),
+        make::submit(&gpus("preempting", 3), wait),
+        make::submit(&gpus("parked", 2), wait),
+        Command::Dispatch,
+        Command::Dispatch,
+        make::set_quota(Some("a"), Quota { max_priority: Some(-1), ..Quota::default() }),
+    ];
+    let mut state = samples::state_at_level(4, &commands);
+    let statuses: Vec<_> = state.requests().map(|request| &request.status).collect();
+    assert!(matches!(statuses[..], [Status::Reserved(_), Status::Parked(_)]), "{statuses:?}");
+    assert!(state.needs_dispatch());
+    assert_eq!(decode(&blocks(&state)), Ok(state.clone()));
+
+    let overdue = make::mark_overdue("victim", Token(5));
+    portwarden_table::apply(&mut state, &make::ORIGIN, &overdue).0.outcome.unwrap();
     assert_eq!(decode(&blocks(&state)), Ok(state));
 }
 

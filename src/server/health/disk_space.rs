@@ -166,11 +166,11 @@ fn refusal(
     Some(format!("{}; a node needs {low_bytes}", low.join(", ")))
 }
 
-/// Returns whether a command makes the table grow. Claims whose names are all held are a retry, which adds nothing.
+/// Returns whether a command makes the table grow. Claims whose names are all taken are a retry, which adds nothing.
 pub fn grows(command: &Command, state: &State) -> bool {
     let Properties { growth, target, .. } = command.properties();
-    let is_retry = matches!(target, Target::Claims(claims)
-        if claims.iter().all(|claim| state.allocation(&claim.name).is_some()));
+    let is_retry = matches!(target, Target::Claims(claims, _)
+        if claims.iter().all(|claim| state.allocation(&claim.name).is_some() || state.request(&claim.name).is_some()));
     growth == Growth::Grows && !is_retry
 }
 

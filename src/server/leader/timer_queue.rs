@@ -245,6 +245,12 @@ impl TimerQueue {
             Event::LeaseGranted(lease) => self.start_lease(lease),
             Event::LeaseEnded { lease, .. } => self.stop(&Key::Lease(lease.id)),
             Event::Stopping(_)
+            | Event::Overdue(_)
+            | Event::Queued(_)
+            | Event::RequestChanged(_)
+            | Event::Dequeued { .. }
+            | Event::UidFenced(_)
+            | Event::Quota(_)
             | Event::FeatureLevel(_)
             | Event::AccessToken { .. }
             | Event::Sizing(_)

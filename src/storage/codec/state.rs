@@ -27,7 +27,7 @@ const ENCODERS_NICE: i32 = 10;
 
 /// Encodes a table and passes it to `sink` in blocks of about `block_bytes`. Each block is a value of
 /// its own. The blocks contain a header, the leases, the workers, the allocations, the tombstones, the
-/// members and the ended uids, in this order. The result does not depend on the number of cores.
+/// members, the ended uids and the queue, in this order. The result does not depend on the number of cores.
 ///
 /// Errors: the first error of `sink` ends the encoding and is returned.
 pub fn encode_state<E>(
@@ -44,6 +44,9 @@ pub fn encode_state<E>(
         encode_allocations(state, block_bytes, !blocking_threads_disabled(), &mut blocks.sink)?;
     }
     blocks.add(mirror::records_after(state))?;
+    for record in state.queue_records() {
+        blocks.add(std::iter::once(mirror::Record::Queue((&record).into())))?;
+    }
     blocks.cut()
 }
 

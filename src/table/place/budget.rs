@@ -8,7 +8,7 @@ use crate::limits::PLACEMENT_STEPS_MAX;
 use crate::state::State;
 
 /// The steps to find a worker in the index and to compare its labels.
-pub(super) const LOOKUP_STEPS: u64 = 3;
+pub(crate) const LOOKUP_STEPS: u64 = 3;
 /// The steps to check a claim on a worker, without those for each GPU and port.
 pub(super) const WORKER_STEPS: u64 = 10;
 /// The steps to take one port on a copy of a worker.
@@ -18,9 +18,14 @@ pub(super) const SCANNED_PORTS_PER_STEP: u64 = 32;
 /// The number of links that are read or added up in one step.
 pub(super) const LINKS_PER_STEP: u64 = 64;
 
-/// The number of these steps in one step of [`EntryBudget`](crate::EntryBudget). A claim for ports that fits on the
+/// The steps to copy a worker, or to add or remove a holder on a copy.
+pub(crate) const COPY_STEPS: u64 = 5;
+/// The steps to add a worker to the index of free capacity, for each of its scopes.
+pub(super) const INDEXING_STEPS: u64 = 30;
+
+/// The number of steps in one unit of work of [`EntryBudget`](crate::EntryBudget). A claim for ports that fits on the
 /// first worker takes fewer.
-const STEPS_PER_ENTRY_STEP: u64 = 16;
+const STEPS_PER_UNIT: u64 = 16;
 
 /// The steps to compare one model with the names in a filter.
 pub(super) fn model_steps(filter: &GpuFilter) -> u64 {
@@ -39,21 +44,21 @@ impl Budget {
         Budget { spent: 0, limit }
     }
 
-    /// The work that counts against the log entry.
+    /// The units of work that count against the log entry.
     pub fn work(&self) -> u64 {
-        self.spent / STEPS_PER_ENTRY_STEP
+        self.spent / STEPS_PER_UNIT
     }
 
-    pub(super) fn spend(&mut self, steps: u64) {
+    pub fn spend(&mut self, steps: u64) {
         self.spent += steps;
     }
 
-    pub(super) fn is_spent(&self) -> bool {
+    pub fn is_spent(&self) -> bool {
         self.spent >= self.limit
     }
 
     /// Whether a better result is worth more work. The second half of the budget is kept to find any result.
-    pub(super) fn is_ample(&self) -> bool {
+    pub fn is_ample(&self) -> bool {
         self.spent < self.limit / 2
     }
 }

@@ -44,15 +44,51 @@ pub(super) fn in_order<'a>(
     selector: &Selector,
     budget: &mut Budget,
 ) -> impl Iterator<Item = &'a WorkerName> + use<'a> {
-    let policy = claim.placement.policy();
+    ordered(state, claim, selector, Order::Policy, budget)
+}
+
+/// The workers that a search for a claim needs.
+#[derive(Clone, Copy)]
+pub(crate) enum Order {
+    /// Those that may have enough free, in the order of the claim's policy.
+    Policy,
+    /// Those that have anything free of what the claim accepts, the emptiest first.
+    MostFree,
+    /// Those that may have enough if they were idle.
+    Installed,
+}
+
+pub(super) fn ordered<'a>(
+    state: &'a State,
+    claim: &Claim,
+    selector: &Selector,
+    order: Order,
+    budget: &mut Budget,
+) -> impl Iterator<Item = &'a WorkerName> + use<'a> {
     let any_kind = tier_of_any_kind(claim);
     let scopes = smallest_scopes(state, selector, &any_kind.resources[0]);
-    let tiers = match claim.gpus.as_deref() {
-        Some(request) if state.feature_level >= 4 => {
-            budget.spend(kind_steps(state, request, scopes.len()));
-            tiers_by_kind(state, request, policy, any_kind)
+    let request = claim.gpus.as_deref().filter(|_| state.feature_level >= 4);
+    budget.spend(request.map_or(0, |request| kind_steps(state, request, scopes.len())));
+    let policy = match order {
+        Order::Policy => claim.placement.policy(),
+        Order::MostFree | Order::Installed => Policy::Spread,
+    };
+    let of_kinds = |request, resource: fn(GpuKind) -> Resource, least| Tier {
+        resources: accepted_kinds(state, request).cloned().map(resource).collect(),
+        least,
+    };
+    let has_all_kinds = state.indexes.gpu_kinds.len() <= GPU_KINDS_MAX;
+    let tiers = match (order, request) {
+        (Order::Policy, None) => smallvec![any_kind],
+        (Order::Policy, Some(request)) => tiers_by_kind(state, request, policy, any_kind),
+        (Order::MostFree, Some(request)) if has_all_kinds => {
+            smallvec![of_kinds(request, Resource::Idle, 1), of_kinds(request, Resource::Shared, 1)]
         }
-        _ => smallvec![any_kind],
+        (Order::Installed, Some(request)) if has_all_kinds => {
+            smallvec![of_kinds(request, Resource::Installed, request.which.count() as u64)]
+        }
+        (Order::MostFree, _) => smallvec![Tier { least: 1, ..any_kind }],
+        (Order::Installed, _) => smallvec![Tier { least: 0, ..any_kind }],
     };
     tiers.into_iter().flat_map(move |tier| merged(state, &scopes, &tier, policy))
 }
@@ -93,10 +129,14 @@ fn may_hold(kind: &GpuKind, request: &GpuRequest) -> bool {
     }
 }
 
+fn accepted_kinds<'a>(state: &'a State, request: &GpuRequest) -> impl Iterator<Item = &'a GpuKind> {
+    let kinds = state.indexes.gpu_kinds.keys().take(GPU_KINDS_MAX);
+    kinds.filter(move |kind| request.accepts(kind) && may_hold(kind, request))
+}
+
 fn tiers_by_kind(state: &State, request: &GpuRequest, policy: Policy, any_kind: Tier) -> Tiers {
     let share_bytes = request.which.largest_share_bytes();
-    let kinds = state.indexes.gpu_kinds.keys().take(GPU_KINDS_MAX);
-    let kinds = kinds.filter(|kind| request.accepts(kind) && may_hold(kind, request)).collect_vec();
+    let kinds = accepted_kinds(state, request).collect_vec();
     // Kinds with equal keys form one tier.
     let tiers = |resource: fn(GpuKind) -> Resource, least, by_size: bool| {
         let key = |kind: &GpuKind| {

@@ -48,7 +48,8 @@ pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -
         let request = claim.gpus.as_deref()?;
         Some(Choice { state, claim, request, worker, offer, set }.reasons())
     });
-    let (not_ready, gpu_reasons) = (state.indexes.not_ready, gpu_reasons.unwrap_or_default());
+    let (not_ready, gpu_reasons) =
+        (state.indexes.not_ready.len() as u64, gpu_reasons.unwrap_or_default());
     Explanation { candidates, not_ready, workers, gpu_reasons }
 }
 

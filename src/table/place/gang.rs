@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use super::budget::{Budget, WORKER_STEPS};
 use super::gpus::{self, GpuSet};
 use super::ports::take_all_ports;
-use super::{Fit, Grant, Search, candidates, check_memory, finish_grant, on_worker, place};
+use super::{Fit, Place, Search, candidates, check_memory, finish_grant, on_worker, place};
 use crate::claim::{Claim, GpuChoice, GpuShare, Placement, Policy, Ports};
 use crate::gpu_filter::GpuFilter;
 use crate::name::WorkerName;
@@ -36,7 +36,6 @@ pub fn placement_order(state: &State, claims: &[Arc<Claim>]) -> SmallVec<[usize;
 }
 
 fn constraints(claim: &Claim) -> impl Ord {
-    let names_ports = claim.ports.iter().any(|ask| matches!(ask.ports, Ports::Specific(..)));
     let contiguous = claim.ports.iter().filter_map(|ask| match ask.ports {
         Ports::Contiguous(count) => Some(count),
         _ => None,
@@ -45,7 +44,7 @@ fn constraints(claim: &Claim) -> impl Ord {
         let bytes = gpus.which.largest_share_bytes().unwrap_or(u64::MAX);
         (gpus.filter != GpuFilter::default(), gpus.which.count(), bytes)
     });
-    let names = (names_gpus(claim), names_ports, !claim.has_selector());
+    let names = (names_gpus(claim), claim.names_ports(), !claim.has_selector());
     (names, gpus, contiguous.max(), claim.port_count(), claim.memory_bytes)
 }
 
@@ -53,7 +52,7 @@ fn names_gpus(claim: &Claim) -> bool {
     claim.gpus.as_ref().is_some_and(|gpus| matches!(gpus.which, GpuChoice::Indexes(_)))
 }
 
-fn is_same_request(a: &Claim, b: &Claim) -> bool {
+pub(super) fn is_same_request(a: &Claim, b: &Claim) -> bool {
     (&a.placement, &a.ports, &a.gpus, a.memory_bytes)
         == (&b.placement, &b.ports, &b.gpus, b.memory_bytes)
 }
@@ -71,7 +70,7 @@ pub(crate) struct Plan {
     /// A copy of the table in which the first claims have taken their resources, but have no allocations yet.
     draft: Option<Box<State>>,
     /// The resources of these first claims.
-    grants: SmallVec<[(usize, Grant); 1]>,
+    grants: SmallVec<[(usize, Place); 1]>,
     /// The fits of the remaining claims, each on another worker.
     fits: SmallVec<[(usize, Fit); 1]>,
 }
@@ -121,8 +120,14 @@ impl Plan {
         self.draft.as_deref().unwrap_or(state)
     }
 
+    /// The position of each claim with its worker.
+    pub fn workers(&self) -> impl Iterator<Item = (usize, &WorkerName)> {
+        let taken = self.grants.iter().map(|(i, place)| (*i, &place.worker));
+        taken.chain(self.fits.iter().map(|(i, fit)| (*i, &fit.worker)))
+    }
+
     /// Takes the resources of all claims, and returns them in the order of the request. This cannot fail.
-    pub fn take(self, state: &mut State, claims: &[Arc<Claim>]) -> SmallVec<[(usize, Grant); 1]> {
+    pub fn take(self, state: &mut State, claims: &[Arc<Claim>]) -> SmallVec<[(usize, Place); 1]> {
         let Plan { draft, mut grants, fits } = self;
         if let Some(draft) = draft {
             *state = *draft;
@@ -300,7 +305,7 @@ impl<'a> Backtracking<'a> {
         &mut self,
         worker: &Worker,
         next: Option<&Claim>,
-    ) -> Option<(Worker, Vec<(usize, Grant)>)> {
+    ) -> Option<(Worker, Vec<(usize, Place)>)> {
         let members = self.on(worker);
         self.budget.spend(WORKER_STEPS * (1 + members.len() as u64));
         let claims = members.iter().map(|i| self.members[*i].claim).chain(next).collect_vec();

@@ -22,8 +22,9 @@ use crate::access::{AccessToken, TokenHash};
 use crate::allocation::{Allocation, Lease};
 use crate::claim::{Claim, Placement};
 use crate::limits::ACCESS_TOKENS_MAX;
-use crate::name::{InstanceName, LeaseId, Millis, WorkerName};
+use crate::name::{InstanceName, LeaseId, Millis, Uid, WorkerName};
 use crate::outcome::{Event, Outcome};
+use crate::queue::Request;
 use crate::refusal::Refusal;
 use crate::state::State;
 
@@ -33,8 +34,10 @@ pub const OWNERS_LEVEL: u32 = 4;
 /// The objects that a command changes, as far as the scope of its caller restricts them.
 #[derive(Debug, Clone, Copy)]
 pub enum Target<'a> {
-    /// The names, leases and workers of these claims.
-    Claims(&'a [Arc<Claim>]),
+    /// The names, leases and workers of these claims, and the lease on which they wait.
+    Claims(&'a [Arc<Claim>], Option<LeaseId>),
+    /// The instances with these names.
+    Uids(&'a [(InstanceName, Uid)]),
     /// An instance, and the lease to which it moves.
     Instance(&'a InstanceName, Option<LeaseId>),
     Worker(&'a WorkerName),
@@ -51,7 +54,13 @@ pub(crate) fn check_access(
 ) -> Result<(), Refusal> {
     let access = Access { state, caller };
     match target {
-        Target::Claims(claims) => claims.iter().try_for_each(|claim| access.claim(claim)),
+        Target::Claims(claims, wait) => {
+            claims.iter().try_for_each(|claim| access.claim(claim))?;
+            access.lease(wait)
+        }
+        Target::Uids(claims) => {
+            claims.iter().try_for_each(|(name, _)| access.instance(name).and(access.owner(name)))
+        }
         Target::Instance(name, lease) => {
             access.instance(name)?;
             access.owner(name)?;
@@ -87,7 +96,7 @@ impl Access<'_> {
         }
     }
 
-    /// Checks the name of an instance, and the worker of its allocation if it has one.
+    /// Checks the name of an instance, and the worker of its allocation or waiting claim if it has one.
     fn instance(&self, name: &InstanceName) -> Result<(), Refusal> {
         let scope = &self.caller.scope;
         if !scope.has_name(name.as_str()) {
@@ -95,20 +104,27 @@ impl Access<'_> {
                 format!("can use only names that begin with {:?}, and not {name}", scope.names);
             return Err(self.denied(what));
         }
-        match self.state.allocation(name) {
-            Some(held) if !scope.has_worker(held.worker.as_str()) => Err(self.denied(format!(
-                "can use only worker {}, and {name} is on another one",
-                scope.worker
-            ))),
-            _ => Ok(()),
+        let is_in_scope = |worker: &WorkerName| scope.has_worker(worker.as_str());
+        let is_elsewhere = |request: &Arc<Request>| {
+            request.claims.iter().any(|claim| !claim.placement.worker().is_some_and(is_in_scope))
+        };
+        if !scope.worker.is_empty()
+            && (self.state.allocation(name).is_some_and(|held| !is_in_scope(&held.worker))
+                || self.state.request(name).is_some_and(is_elsewhere))
+        {
+            let what =
+                format!("can use only worker {}, and {name} is on another one", scope.worker);
+            return Err(self.denied(what));
         }
+        Ok(())
     }
 
-    /// Checks the owner of an allocation, if there is one with this name.
+    /// Checks the creator of the allocation or waiting request with this name, if there is one.
     fn owner(&self, name: &InstanceName) -> Result<(), Refusal> {
-        match self.state.allocation(name) {
-            Some(held) if !self.state.may_change(self.caller, held) => {
-                let owner = held.granted_by.as_deref().unwrap_or("the administrators");
+        let allocated = self.state.allocation(name).map(|held| &held.granted_by);
+        match allocated.or_else(|| Some(&self.state.request(name)?.requested_by)) {
+            Some(creator) if !self.state.may_change(self.caller, creator.as_ref()) => {
+                let owner = creator.as_deref().unwrap_or("the administrators");
                 Err(self.denied(format!("cannot change {name}, which belongs to {owner}")))
             }
             _ => Ok(()),
@@ -119,8 +135,9 @@ impl Access<'_> {
     /// the same user on another machine.
     fn allocations_on(&self, id: LeaseId) -> Result<(), Refusal> {
         let lease = self.state.lease(id).filter(|_| self.state.feature_level >= OWNERS_LEVEL);
-        let mut names = lease.into_iter().flat_map(|lease| lease.allocations.keys());
-        names.try_for_each(|name| self.instance(name))
+        let names = lease.into_iter().flat_map(|lease| lease.allocations.keys());
+        let waiting = self.state.queue.on_lease(id).flat_map(|request| &request.claims);
+        names.chain(waiting.map(|claim| &claim.name)).try_for_each(|name| self.instance(name))
     }
 
     fn worker(&self, worker: &str) -> Result<(), Refusal> {
@@ -149,9 +166,9 @@ impl State {
         self.feature_level >= OWNERS_LEVEL && caller.is_limited_to_own()
     }
 
-    /// Returns true unless the owner of the allocation prevents the caller from changing it.
-    pub(super) fn may_change(&self, caller: &Principal, held: &Allocation) -> bool {
-        !self.limits_to_own(caller) || held.is_owned_by(caller)
+    /// Returns true unless the creator of an allocation or request prevents the caller from changing it.
+    pub(crate) fn may_change(&self, caller: &Principal, creator: Option<&Arc<str>>) -> bool {
+        !self.limits_to_own(caller) || creator == Some(&caller.name)
     }
 
     /// Returns true if the caller can use this lease. A lease without an owner was granted without authentication, and

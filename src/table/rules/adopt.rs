@@ -6,7 +6,7 @@
 //!
 //! An adoption starts nothing, so it ignores the rules that keep new instances away:
 //!
-//! - The worker may be in any phase.
+//! - The worker may be in any phase, and reservations and quotas do not apply.
 //! - A port may be closing, or quarantined because it is in use. Only an operator's quarantine refuses it.
 //! - A GPU may be quarantined. The quarantine stays until the agent's samples show that its cause is gone, because
 //!   the cause may be a fault and not this instance.
@@ -18,12 +18,12 @@ use std::sync::Arc;
 
 use portwarden_identity::Role;
 
+use super::allocate::Grantee;
 use super::allocations::check_handle;
-use super::change::{Change, check_room};
+use super::change::Change;
 use crate::allocation::Allocation;
 use crate::claim::{Claim, Placement, Ports};
-use crate::limits::ALLOCATIONS_MAX;
-use crate::name::{Invalid, Millis};
+use crate::name::Invalid;
 use crate::place::{Budget, place};
 use crate::ports::Source;
 use crate::refusal::Refusal;
@@ -34,12 +34,12 @@ impl Change<'_> {
     pub(super) fn adopt(
         &mut self,
         claim: &Arc<Claim>,
-        within: Millis,
+        to: &Grantee,
     ) -> Result<Arc<Allocation>, Refusal> {
         let (Placement::Worker(name), Some(handle)) = (&claim.placement, &claim.adopt) else {
             unreachable!("the claim was validated");
         };
-        check_room("allocations", self.state.allocation_count(), 1, ALLOCATIONS_MAX)?;
+        self.check_allocation_room(1)?;
         self.check_lease(claim.lease, 0)?;
         let before = self.worker(name)?;
         check_handle(&before, handle)
@@ -63,7 +63,7 @@ impl Change<'_> {
         } else {
             self.put_worker(Worker { version: self.revision, ..worker });
         }
-        Ok(self.create_allocation(claim, grant, within))
+        Ok(self.create_allocation(claim, grant, to))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Rules for granting claims.
 //!
-//! A request is granted in two steps. `plan` reads the table and either refuses the request or places all of its
+//! A request is granted in two steps. `decide` reads the table and either refuses the request or places all of its
 //! claims. `commit` then changes the table, and cannot fail. So a gang is atomic without a rollback.
 
 use std::collections::BTreeSet;
@@ -8,22 +8,42 @@ use std::sync::Arc;
 
 use portwarden_planted::{self as planted, Bug};
 
-use super::change::{Change, PORTS_PER_STEP, check_room};
+use super::change::{Change, PORTS_PER_UNIT, check_room};
 use crate::allocation::{Allocation, Phase};
 use crate::claim::Claim;
 use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
 use crate::name::{Invalid, Millis, Revision, Token, check_count};
 use crate::outcome::{Event, Outcome};
-use crate::place::{Budget, Grant, Plan};
+use crate::place::{Budget, Place, Plan};
+use crate::queue::{Owner, Rank, Search, Terms};
 use crate::refusal::Refusal;
+use crate::worker::Worker;
+
+/// The sender of a request, and its place among the waiting ones.
+pub(crate) struct Grantee {
+    pub owner: Owner,
+    pub by: Option<Arc<str>>,
+    pub rank: Rank,
+    /// The time to confirm, for claims that do not set their own.
+    pub confirm_within: Millis,
+}
+
+/// The resources that the claims of a request get.
+#[allow(clippy::large_enum_variant)] // one exists at a time, and most are plans
+enum Decision {
+    Plan(Plan),
+    /// The plan had reserved resources, so the claims get these places instead.
+    Detour(Vec<Place>),
+}
 
 impl Change<'_> {
-    /// Grants all claims or none.
+    /// Grants all claims or none. If they may wait and do not fit now, they join the queue.
     pub(crate) fn allocate(
         &mut self,
         claims: &[Arc<Claim>],
-        within: Millis,
+        confirm_within: Millis,
         known: Revision,
+        terms: Terms,
     ) -> Result<Outcome, Refusal> {
         let adoption = claims.first().filter(|claim| claim.adopt.is_some());
         if adoption.is_some() {
@@ -34,31 +54,81 @@ impl Change<'_> {
         if let Some(repeated) = self.find_repeated(claims)? {
             return Ok(Outcome::Allocated { allocations: repeated, repeated: true });
         }
+        if let Some(request) = self.find_waiting(claims, terms)? {
+            return Ok(Outcome::Waiting(request));
+        }
+        let (owner, rank) = (self.state.owner_of(self.caller), Rank::new(terms, self.revision));
+        let to = Grantee { owner, by: self.by(), rank, confirm_within };
         if let Some(claim) = adoption {
-            let allocations = vec![self.adopt(claim, within)?];
+            let allocations = vec![self.adopt(claim, &Grantee { rank: Rank::default(), ..to })?];
             return Ok(Outcome::Allocated { allocations, repeated: false });
         }
+        self.check_uids(claims, known)?;
+        self.check_allocation_room(claims.len())?;
+        self.check_max_priority(&to.owner, terms.priority)?;
         // The index is derived, so its update is no change of the table.
         if claims.iter().any(|claim| claim.has_selector()) {
             self.state.refresh_free_index();
         }
+        if let Some(lease) = terms.wait
+            && (self.state.lease(lease).is_none() || self.must_wait(claims, terms, &to))
+        {
+            return self.enqueue(claims, terms, lease, to);
+        }
         let mut budget = Budget::new(self.state);
-        let plan = self.plan(claims, known, &mut budget);
+        let decision = self.decide(claims, &to, &mut budget);
         self.work += budget.work();
-        let allocations = self.commit(plan?, claims, within);
-        self.work += claims.iter().map(|claim| claim.port_count()).sum::<u64>() / PORTS_PER_STEP;
+        let allocations = match (decision, terms.wait) {
+            (Ok(decision), _) => self.commit(decision, claims, &to),
+            (Err(refusal), Some(lease)) if refusal.allows_waiting() => {
+                return self.enqueue(claims, terms, lease, to);
+            }
+            (Err(refusal), _) => return Err(refusal),
+        };
+        self.work += claims.iter().map(|claim| claim.port_count()).sum::<u64>() / PORTS_PER_UNIT;
         Ok(Outcome::Allocated { allocations, repeated: false })
     }
 
-    /// Decides whether and where all claims are granted. Every reason to refuse new claims belongs here.
-    fn plan(
+    /// Waiting claims count too, so their grant cannot fail.
+    pub(super) fn check_allocation_room(&self, more: usize) -> Result<(), Refusal> {
+        let have = self.state.allocation_count() + self.state.queue.claim_count();
+        check_room("allocations", have, more, ALLOCATIONS_MAX)
+    }
+
+    /// Decides whether and where all claims are granted now.
+    fn decide(
         &self,
         claims: &[Arc<Claim>],
-        known: Revision,
+        to: &Grantee,
         budget: &mut Budget,
-    ) -> Result<Plan, Refusal> {
-        self.check_uids(claims, known)?;
-        check_room("allocations", self.state.allocation_count(), claims.len(), ALLOCATIONS_MAX)?;
+    ) -> Result<Decision, Refusal> {
+        if let Some(excess) = self.state.excess(&to.owner, claims, to.rank) {
+            return Err(Refusal::OverQuota(excess));
+        }
+        let plan = self.plan(claims, budget)?;
+        if self.state.queue.is_empty() {
+            return Ok(Decision::Plan(plan));
+        }
+        let search = Search { state: self.state, claims, rank: to.rank };
+        let rival =
+            plan.workers().find_map(|(i, worker)| Some((i, search.rival_on(worker, &claims[i])?)));
+        let Some((i, rival)) = rival else {
+            plan.workers()
+                .try_for_each(|(i, worker)| self.check_unpromised(&claims[i], worker, to))?;
+            return Ok(Decision::Plan(plan));
+        };
+        let reserved =
+            || Refusal::Reserved { name: claims[i].name.clone(), request: rival.clone() };
+        let places = search.fit(None, budget).ok_or_else(reserved)?;
+        claims
+            .iter()
+            .zip(&places)
+            .try_for_each(|(claim, at)| self.check_unpromised(claim, &at.worker, to))?;
+        Ok(Decision::Detour(places))
+    }
+
+    /// Places the claims without regard to the queue, and checks their leases.
+    fn plan(&self, claims: &[Arc<Claim>], budget: &mut Budget) -> Result<Plan, Refusal> {
         let plan = Plan::new(self.state, claims, budget);
         // The refusal of the earliest claim is returned.
         let checked = plan.as_ref().map_or_else(|refused| refused.0 + 1, |_| claims.len());
@@ -71,15 +141,36 @@ impl Change<'_> {
         plan.map_err(|refused| refused.1)
     }
 
-    /// Carries out a plan, and returns the new allocations in the order of the claims. This cannot fail.
+    /// Carries out a decision, and returns the new allocations in the order of the claims. This cannot fail.
     fn commit(
         &mut self,
-        plan: Plan,
+        decision: Decision,
         claims: &[Arc<Claim>],
-        within: Millis,
+        to: &Grantee,
     ) -> Vec<Arc<Allocation>> {
-        let grants = plan.take(self.state, claims).into_iter();
-        grants.map(|(i, grant)| self.create_allocation(&claims[i], grant, within)).collect()
+        match decision {
+            Decision::Detour(places) => self.grant_places(claims, places, to),
+            Decision::Plan(plan) => {
+                let places = plan.take(self.state, claims).into_iter();
+                places.map(|(i, place)| self.create_allocation(&claims[i], place, to)).collect()
+            }
+        }
+    }
+
+    /// Grants places that a search has found on copies of the workers.
+    pub(crate) fn grant_places(
+        &mut self,
+        claims: &[Arc<Claim>],
+        places: Vec<Place>,
+        to: &Grantee,
+    ) -> Vec<Arc<Allocation>> {
+        let grant = |(claim, place): (&Arc<Claim>, Place)| {
+            let hold = |worker: &mut Worker| worker.hold(claim, &place.ports, &place.gpus);
+            let held = self.state.change_worker(&place.worker, hold);
+            assert_eq!(held, Some(Ok(())), "a copy has no more free than its worker");
+            self.create_allocation(claim, place, to)
+        };
+        claims.iter().zip(places).map(grant).collect()
     }
 
     /// Finds the allocations that an earlier copy of the same request created; `None` if no claim is allocated
@@ -95,7 +186,9 @@ impl Change<'_> {
         for claim in claims {
             let Some(held) = self.state.allocation(&claim.name) else { continue };
             let is_other_grant = found.first().is_some_and(|first| first.token != held.token);
-            let is_foreign = self.caller.is_some_and(|caller| !self.state.may_change(caller, held));
+            let is_foreign = self
+                .caller
+                .is_some_and(|caller| !self.state.may_change(caller, held.granted_by.as_ref()));
             let difference = match claim.first_difference(&held.claim) {
                 _ if is_foreign => Some("owner"),
                 None if is_other_grant => Some("gang"),
@@ -134,10 +227,10 @@ impl Change<'_> {
     pub(super) fn create_allocation(
         &mut self,
         claim: &Arc<Claim>,
-        grant: Grant,
-        within: Millis,
+        place: Place,
+        to: &Grantee,
     ) -> Arc<Allocation> {
-        let Grant { worker, ports, gpus } = grant;
+        let Place { worker, ports, gpus } = place;
         if let Some(request) = &claim.gpus {
             self.state.record_demand(request, &worker, &gpus);
         }
@@ -154,17 +247,21 @@ impl Change<'_> {
             reason: None,
             lease: claim.lease,
             liveness: claim.adopt.clone(),
-            confirm_within: claim.confirm_within.unwrap_or(within),
+            confirm_within: claim.confirm_within.unwrap_or(to.confirm_within),
             granted_at: self.at,
             changed_at: self.at,
-            granted_by: self.by(),
-            changed_by: self.by(),
+            granted_by: to.by.clone(),
+            changed_by: to.by.clone(),
             swaps: 0,
             last_change: None,
             stop: None,
+            owner: to.owner.clone(),
+            preemptible: to.rank.preemptible.then_some(self.revision),
+            overdue: false,
         });
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));
+        self.displace(&allocation, to.rank);
         allocation
     }
 }

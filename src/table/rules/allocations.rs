@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::change::Change;
-use super::release::{check_not_released, free_port};
+use super::release::check_not_released;
 use crate::allocation::{
     Allocation, Cause, ChangeKind, HeldPort, LastChange, Liveness, Phase, ReleaseReason,
 };
@@ -49,6 +49,7 @@ impl Change<'_> {
         let confirmed = self.put_changed_allocation(Allocation {
             phase: Phase::Bound,
             confirmed: true,
+            overdue: held.overdue && held.stop.is_some(),
             reason: None,
             lease: lease.or(held.lease),
             liveness: liveness.cloned().map(Arc::new).or_else(|| held.liveness.clone()),
@@ -137,6 +138,7 @@ impl Change<'_> {
                 ports: ports.into(),
                 phase: Phase::Reserved,
                 confirmed: false,
+                overdue: held.overdue && held.stop.is_some(),
                 reason: None,
                 liveness: None,
                 swaps: held.swaps + 1,
@@ -203,7 +205,7 @@ fn replace_port(
     };
     // The old block is freed first, so that the new block may overlap with the old one.
     for port in &moved {
-        free_port(worker, held.name(), port.number, None);
+        worker.free_port(held.name(), port.number, None);
     }
     // A request without a range means the worker's first one, which may have changed since the grant.
     let wanted = PortRequest { range: Some(range.clone()), ports: wanted, ..asked.clone() };

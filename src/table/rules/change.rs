@@ -7,6 +7,7 @@ use portwarden_identity::Principal;
 use crate::allocation::Allocation;
 use crate::name::{InstanceName, Leader, Millis, Revision, Token, WorkerName};
 use crate::outcome::{Event, Events, Outcome};
+use crate::place::Budget;
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::worker::Worker;
@@ -51,17 +52,25 @@ pub(crate) struct Change<'a> {
     pub at: Millis,
     pub caller: Option<&'a Principal>,
     pub events: Events,
-    /// The steps of work that the command has caused: see [`EntryBudget`](crate::EntryBudget).
+    /// The units of work that the command has caused: see [`EntryBudget`](crate::EntryBudget).
     pub work: u64,
 }
 
-/// The number of ports that one step of work can take or copy.
-pub(super) const PORTS_PER_STEP: u64 = 8;
+/// The number of ports that one unit of work can take or copy.
+pub(super) const PORTS_PER_UNIT: u64 = 8;
 
 impl Change<'_> {
     /// The name of the caller, for the records of what it changes.
     pub(super) fn by(&self) -> Option<Arc<str>> {
         self.caller.map(|caller| caller.name.clone())
+    }
+
+    /// Runs a search with a budget of its own, and counts its work.
+    pub(crate) fn with_budget<T>(&mut self, search: impl FnOnce(&State, &mut Budget) -> T) -> T {
+        let mut budget = Budget::new(self.state);
+        let found = search(self.state, &mut budget);
+        self.work += budget.work();
+        found
     }
 
     pub(super) fn worker(&self, name: &WorkerName) -> Result<Arc<Worker>, Refusal> {
@@ -118,7 +127,7 @@ pub(crate) fn check_room(
     Ok(())
 }
 
-pub(super) fn check_token(held: &Allocation, given: Token) -> Result<(), Refusal> {
+pub(crate) fn check_token(held: &Allocation, given: Token) -> Result<(), Refusal> {
     if held.token == given {
         return Ok(());
     }

@@ -9,6 +9,7 @@ use crate::allocation::{Cause, Lease};
 use crate::limits::{LEASE_ALLOCATIONS_MAX, LEASES_MAX};
 use crate::name::{LeaseId, Millis};
 use crate::outcome::{Event, Outcome};
+use crate::queue::Departure;
 use crate::refusal::Refusal;
 
 impl Change<'_> {
@@ -21,7 +22,8 @@ impl Change<'_> {
         Ok(Outcome::Lease(lease))
     }
 
-    /// Ends a lease. Each of its allocations is orphaned or freed, in the order of their names.
+    /// Ends a lease. Each of its allocations is orphaned or freed, in the order of their names. Its waiting
+    /// requests leave the queue.
     pub(crate) fn end_lease(&mut self, id: LeaseId, expired: bool) -> Result<Outcome, Refusal> {
         let Some(lease) = self.state.lease(id).cloned() else {
             return Ok(Outcome::LeaseEnded(None));
@@ -32,16 +34,21 @@ impl Change<'_> {
                 self.linger_or_free(&held, Cause::LeaseEnded, format!("lease {id} {how}"))?;
             }
         }
+        let waiting: Vec<_> = self.state.queue.on_lease(id).cloned().collect();
+        waiting.iter().for_each(|request| self.dequeue(request, Departure::LeaseEnded));
         self.state.leases.remove(&id);
         self.events.push(Event::LeaseEnded { lease: lease.clone(), expired });
         Ok(Outcome::LeaseEnded(Some(lease)))
     }
 
     /// Checks that the lease exists and can take one more allocation, besides `planned` ones of the same gang.
-    pub(super) fn check_lease(&self, id: Option<LeaseId>, planned: usize) -> Result<(), Refusal> {
+    /// Waiting claims count too, so their grant cannot fail.
+    pub(crate) fn check_lease(&self, id: Option<LeaseId>, planned: usize) -> Result<(), Refusal> {
         let Some(id) = id else { return Ok(()) };
         let lease = self.state.lease(id).ok_or(Refusal::NoLease(id))?;
-        if lease.allocations.len() + planned >= LEASE_ALLOCATIONS_MAX {
+        if lease.allocations.len() + self.state.queue.claims_on(id) + planned
+            >= LEASE_ALLOCATIONS_MAX
+        {
             return Err(Refusal::LeaseFull { lease: id, limit: LEASE_ALLOCATIONS_MAX });
         }
         Ok(())

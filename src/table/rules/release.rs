@@ -11,6 +11,7 @@ use crate::allocation::{
 };
 use crate::name::{InstanceName, Revision, Token};
 use crate::outcome::{Event, Outcome};
+use crate::queue::Departure;
 use crate::refusal::Refusal;
 use crate::worker::{Identity, Worker, WorkerPhase};
 
@@ -59,21 +60,43 @@ pub enum ReclaimReason {
 }
 
 impl Change<'_> {
-    /// Asks the instance of an allocation to end. This succeeds even if the allocation no longer exists.
+    /// Asks the instance of an allocation to end, or removes a waiting request. This succeeds even if neither
+    /// exists any more.
     pub(crate) fn stop(
         &mut self,
         name: &InstanceName,
         token: Token,
         reason: &str,
     ) -> Result<Outcome, Refusal> {
-        let Some(held) = self.state.allocation(name) else { return Ok(Outcome::Stopping(None)) };
-        check_token(held, token)?;
-        let Some(marked) = self.marked(held, StopCause::Requested, reason) else {
-            return Ok(Outcome::Stopping(Some(held.clone())));
+        if let Some(request) = self.state.request(name).cloned() {
+            if request.token() != token {
+                return Err(Refusal::WrongToken {
+                    name: name.clone(),
+                    given: token,
+                    held: request.token(),
+                });
+            }
+            self.dequeue(&request, Departure::Stopped { reason: reason.into() });
+            return Ok(Outcome::Cancelled);
+        }
+        let Some(held) = self.state.allocation(name).cloned() else {
+            return Ok(Outcome::Stopping(None));
         };
+        check_token(&held, token)?;
+        Ok(Outcome::Stopping(Some(self.ask_to_stop(&held, StopCause::Requested, reason))))
+    }
+
+    /// Sets the stop mark, unless the allocation has one that takes precedence.
+    pub(crate) fn ask_to_stop(
+        &mut self,
+        held: &Arc<Allocation>,
+        cause: StopCause,
+        reason: &str,
+    ) -> Arc<Allocation> {
+        let Some(marked) = self.marked(held, cause, reason) else { return held.clone() };
         let marked = self.state.put_allocation(marked);
         self.events.push(Event::Stopping(marked.clone()));
-        Ok(Outcome::Stopping(Some(marked)))
+        marked
     }
 
     /// Returns a copy of the allocation with a new stop mark; `None` if it keeps the one that it has.
@@ -235,15 +258,7 @@ impl Change<'_> {
         let name = held.name();
         let closing = (!seen_closed).then_some(self.revision);
         self.state.change_worker(&held.worker, |worker| {
-            let closing = closing.filter(|_| worker.has_agent());
-            for port in &held.ports {
-                free_port(worker, name, port.number, closing);
-            }
-            for gpu in &mut worker.gpus {
-                gpu.free(name);
-            }
-            worker.held_memory_bytes -= held.claim.memory_bytes;
-            worker.allocations.remove(name);
+            worker.free(held, closing.filter(|_| worker.has_agent()));
         });
         self.state.drop_allocation(held.name());
         self.state.fence.record(name, &held.claim.uid, self.revision);
@@ -273,29 +288,11 @@ impl Change<'_> {
 pub(super) fn check_not_released(held: &Allocation) -> Result<(), Refusal> {
     let Some(Stop { cause, reason, by, at }) = held.stop.as_deref() else { return Ok(()) };
     let why = match cause {
-        StopCause::Requested => return Ok(()),
+        StopCause::Preempted | StopCause::Requested => return Ok(()),
         StopCause::Released => ReleaseReason::ByHolder,
         StopCause::Forced => ReleaseReason::Forced { reason: reason.clone() },
     };
     let (revision, worker, token) = (held.version, held.worker.clone(), held.token);
     let departed = Tombstone { revision, at: *at, worker, token, why, by: by.clone() };
     Err(Refusal::NoAllocation { name: held.name().clone(), departed: Some(departed) })
-}
-
-/// Frees a port if the allocation still holds it. It may have lost the port to a quarantine. With `closing`,
-/// the port is closing from that revision on, and free once the agent has seen it closed.
-pub(super) fn free_port(
-    worker: &mut Worker,
-    holder: &InstanceName,
-    number: u16,
-    closing: Option<Revision>,
-) {
-    if let Some(pool) = worker.pool_of_mut(number)
-        && pool.holder(number) == Some(holder)
-    {
-        match closing {
-            Some(since) => pool.mark_closing(number, since),
-            None => pool.free(number),
-        }
-    }
 }

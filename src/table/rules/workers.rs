@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::change::{Actor, Change, PORTS_PER_STEP, check_room};
+use super::change::{Actor, Change, PORTS_PER_UNIT, check_room};
 use crate::allocation::{Allocation, Cause, Phase, ReleaseReason};
 use crate::limits::WORKERS_MAX;
 use crate::name::{Invalid, WorkerName};
@@ -47,7 +47,7 @@ impl Change<'_> {
     fn add_worker(&mut self, name: &WorkerName, spec: WorkerSpec) -> Result<Outcome, Refusal> {
         self.check_owners(name, &spec)?;
         check_room("workers", self.state.worker_count(), 1, WORKERS_MAX)?;
-        Ok(self.put_worker(Worker::new(name.clone(), spec, self.revision)))
+        Ok(self.put_worker(Worker::new(name.clone(), Arc::new(spec), self.revision)))
     }
 
     /// Replaces the spec of a worker. The change is refused if it would remove a port or GPU that is held, or
@@ -64,7 +64,7 @@ impl Change<'_> {
         // Before level 4, every change rebuilds the pools, which renumbers their queues of freed ports.
         let keeps_pools = self.state.feature_level >= 4 && worker.spec.has_same_ports(&spec);
         if !keeps_pools {
-            self.work += worker.used_ports() / PORTS_PER_STEP;
+            self.work += worker.used_ports() / PORTS_PER_UNIT;
         }
         if let Some(what) = worker.describe_loss(&spec) {
             return Err(Refusal::WouldLose { worker: name.clone(), what });

@@ -202,6 +202,10 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
             let all: Vec<_> = allocations.iter().map(|a| describe_allocation(a)).collect();
             format!("{} {}", if *repeated { "repeated" } else { "granted" }, all.join("; "))
         }
+        Ok(Outcome::Waiting(request)) => format!("waiting {}", request.name()),
+        Ok(Outcome::Cancelled) => "cancelled".into(),
+        Ok(Outcome::Dispatched) => "dispatched".into(),
+        Ok(Outcome::QuotaSet) => "quota set".into(),
         Ok(Outcome::Confirmed(a)) => format!("confirmed {}", describe_allocation(a)),
         Ok(Outcome::Attached(a)) => format!("attached {}", describe_allocation(a)),
         Ok(Outcome::Lingers(a)) => format!("lingers {}", describe_allocation(a)),

@@ -305,6 +305,12 @@ impl Model {
             | Command::RevokeCertificates { .. } => {
                 unreachable!("the model has no credentials")
             }
+            Command::Submit { .. }
+            | Command::Cancel { .. }
+            | Command::Dispatch
+            | Command::MarkOverdue { .. }
+            | Command::SetQuota { .. }
+            | Command::SetTeam { .. } => unreachable!("the model has no queue"),
             Command::SetSizing { sizing, initial } => {
                 if !initial || self.sizing.is_none() {
                     self.sizing = Some(*sizing);
@@ -888,7 +894,7 @@ impl Model {
     fn unreleased(&mut self, name: &InstanceName, token: u64) -> Result<Held, &'static str> {
         let held = self.owned(name, token)?;
         match held.stop {
-            None | Some(StopCause::Requested) => Ok(held.clone()),
+            None | Some(StopCause::Preempted | StopCause::Requested) => Ok(held.clone()),
             Some(StopCause::Released | StopCause::Forced) => Err("NoAllocation"),
         }
     }

@@ -567,6 +567,10 @@ fn is_in_table(
             Outcome::WorkerRemoved { .. }
             | Outcome::LeaseEnded(None)
             | Outcome::CheckpointLogged
+            | Outcome::Waiting(_)
+            | Outcome::Cancelled
+            | Outcome::Dispatched
+            | Outcome::QuotaSet
             | Outcome::AccessToken(_)
             | Outcome::Certificates { .. }
             | Outcome::AccessTokenRevoked { .. },

@@ -56,11 +56,19 @@ impl Reference {
                 for (command, caller) in batch.commands().iter().zip(batch.callers()) {
                     let caller = caller.cloned();
                     let origin = table::Origin { leader, at: batch.at(), caller };
-                    let (applied, events) = budget.apply(&mut self.state, &origin, command);
-                    if !events.is_empty() {
-                        let events = replay::watch_events(&events, applied.revision, &self.state);
-                        let revision = applied.revision.0;
-                        self.unread.push(v1::WatchResponse { revision, events, partial: false });
+                    let mut next = Some(budget.apply(&mut self.state, &origin, command));
+                    while let Some((applied, events)) = next {
+                        if !events.is_empty() {
+                            let events =
+                                replay::watch_events(&events, applied.revision, &self.state);
+                            let revision = applied.revision.0;
+                            self.unread.push(v1::WatchResponse {
+                                revision,
+                                events,
+                                partial: false,
+                            });
+                        }
+                        next = budget.dispatch(&mut self.state, &origin);
                     }
                 }
             }

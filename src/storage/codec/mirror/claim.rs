@@ -133,6 +133,10 @@ impl<'a> From<&'a table::Claim> for Claim<'a> {
     }
 }
 
+pub(super) fn restore_claims(claims: Vec<Claim<'_>>) -> Checked<Vec<Arc<table::Claim>>> {
+    each(claims, |claim| claim.restore().map(Arc::new))
+}
+
 impl Claim<'_> {
     pub(super) fn restore(self) -> Checked<table::Claim> {
         let select = |terms, policy| {

@@ -7,8 +7,9 @@ use portwarden_identity::{Role, Scope};
 use portwarden_table::{self as table, LeaseId, Millis, Port, Revision, Token};
 
 use super::certificates::CertificateRecord;
-use super::claim::Claim;
+use super::claim::{Claim, restore_claims};
 use super::convert::{Checked, each, optional, port};
+use super::queue::{Quota, Terms};
 use super::worker::{Identity, WorkerPatch, WorkerPhase, WorkerSpec};
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -133,6 +134,25 @@ pub enum Command<'a> {
     },
     RevokeCertificates {
         name: &'a str,
+    },
+    Submit {
+        claims: Vec<Claim<'a>>,
+        confirm_within: u64,
+        known: u64,
+        terms: Terms,
+    },
+    /// Names with their uids.
+    Cancel(Vec<(&'a str, &'a str)>),
+    Dispatch,
+    MarkOverdue {
+        name: &'a str,
+        token: u64,
+        under: Leader,
+    },
+    SetQuota(Quota<'a>),
+    SetTeam {
+        team: &'a str,
+        members: Vec<&'a str>,
     },
 }
 
@@ -478,6 +498,26 @@ impl<'a> From<&'a table::Command> for Command<'a> {
                 Command::RecordCertificates { records: records.iter().map(Into::into).collect() }
             }
             table::Command::RevokeCertificates { name } => Command::RevokeCertificates { name },
+            table::Command::Submit { claims, confirm_within, known, terms } => Command::Submit {
+                claims: claims.iter().map(|claim| Claim::from(&**claim)).collect(),
+                confirm_within: confirm_within.0,
+                known: known.0,
+                terms: (*terms).into(),
+            },
+            table::Command::Cancel { claims } => Command::Cancel(
+                claims.iter().map(|(name, uid)| (name.as_str(), uid.as_str())).collect(),
+            ),
+            table::Command::Dispatch => Command::Dispatch,
+            table::Command::MarkOverdue { name, token, under } => {
+                Command::MarkOverdue { name: name.as_str(), token: token.0, under: (*under).into() }
+            }
+            table::Command::SetQuota { owner, quota } => {
+                Command::SetQuota(Quota::of(owner.as_ref(), *quota))
+            }
+            table::Command::SetTeam { team, members } => Command::SetTeam {
+                team: team.as_str(),
+                members: members.iter().map(table::Owner::as_str).collect(),
+            },
         }
     }
 }
@@ -506,7 +546,7 @@ impl Command<'_> {
                 force: force.map(String::from),
             },
             Command::Allocate { claims, confirm_within, known } => table::Command::Allocate {
-                claims: each(claims, |claim| claim.restore().map(Arc::new))?,
+                claims: restore_claims(claims)?,
                 confirm_within: Millis(confirm_within),
                 known: Revision(known),
             },
@@ -625,6 +665,29 @@ impl Command<'_> {
             Command::RevokeCertificates { name } => {
                 table::Command::RevokeCertificates { name: name.into() }
             }
+            Command::Submit { claims, confirm_within, known, terms } => table::Command::Submit {
+                claims: restore_claims(claims)?,
+                confirm_within: Millis(confirm_within),
+                known: Revision(known),
+                terms: terms.into(),
+            },
+            Command::Cancel(claims) => table::Command::Cancel {
+                claims: each(claims, |(name, uid)| Ok((instance(name)?, table::Uid::parse(uid)?)))?,
+            },
+            Command::Dispatch => table::Command::Dispatch,
+            Command::MarkOverdue { name, token, under } => table::Command::MarkOverdue {
+                name: instance(name)?,
+                token: Token(token),
+                under: under.into(),
+            },
+            Command::SetQuota(quota) => {
+                let (owner, quota) = quota.restore()?;
+                table::Command::SetQuota { owner, quota }
+            }
+            Command::SetTeam { team, members } => table::Command::SetTeam {
+                team: table::Owner::parse(team)?,
+                members: each(members, |member| Ok(table::Owner::parse(member)?))?,
+            },
         })
     }
 }

@@ -11,12 +11,13 @@ mod certificates;
 mod claim;
 mod command;
 mod convert;
+mod decoder;
 mod log;
+mod queue;
 mod snapshot;
 mod worker;
 
 pub use self::command::{Callers, restore_callers};
+pub use self::decoder::{PartialState, take_record};
 pub use self::log::{Commands, Payload};
-pub use self::snapshot::{
-    PartialState, Record, SnapshotHead, records_after, records_before, records_of, take_record,
-};
+pub use self::snapshot::{Record, SnapshotHead, records_after, records_before, records_of};

@@ -12,6 +12,7 @@ use super::claim::Claim;
 use super::command::{Liveness, Principal, Sizing};
 use super::convert::{Checked, InvalidData, each, mirror_enum, optional};
 use super::log::Membership;
+use super::queue::QueueRecord;
 use super::worker::{WorkerPhase, WorkerSpec};
 use crate::codec::metadata;
 use crate::codec::small_list::SmallList;
@@ -50,6 +51,7 @@ impl SnapshotHead<'_> {
 /// 8. The access tokens, sorted by name. Omitted if there never were any.
 /// 9. The number of voters that the leader keeps. Omitted if it was never set, and below feature level 3.
 /// 10. The certificates and the label keys of operators. Omitted if there are none, and below feature level 4.
+/// 11. The records of the queue and the quotas.
 #[derive(Debug, Encode, BorrowDecode)]
 #[allow(clippy::large_enum_variant)] // one exists at a time, and most are allocations
 pub enum Record<'a> {
@@ -60,6 +62,7 @@ pub enum Record<'a> {
         /// The number of lists after the tombstones. `None` is invalid.
         lists: Option<u8>,
         demand: Since<4, Demand<'a>>,
+        queue_records: Since<4, u64>,
     },
     Lease {
         id: u64,
@@ -88,6 +91,7 @@ pub enum Record<'a> {
         revoked: Vec<&'a str>,
         operator_labels: Vec<&'a str>,
     },
+    Queue(QueueRecord<'a>),
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -113,7 +117,7 @@ impl<'a> From<&'a table::AccessToken> for AccessToken<'a> {
 }
 
 impl AccessToken<'_> {
-    fn restore(self) -> Checked<table::AccessToken> {
+    pub(super) fn restore(self) -> Checked<table::AccessToken> {
         let AccessToken { principal, hash, expires_at, created_at, created_by } = self;
         Ok(table::AccessToken {
             principal: principal.restore()?,
@@ -140,7 +144,7 @@ impl<'a> From<&'a table::Demand> for Demand<'a> {
 }
 
 impl Demand<'_> {
-    fn restore(self) -> table::Demand {
+    pub(super) fn restore(self) -> table::Demand {
         table::Demand { by_model: self.by_model.into_iter().collect(), granted: self.granted }
     }
 }
@@ -148,10 +152,10 @@ impl Demand<'_> {
 /// Number of records of each kind that follow the header.
 #[derive(Debug, Encode, BorrowDecode)]
 pub struct Counts {
-    leases: u64,
-    workers: u64,
-    allocations: u64,
-    tombstones: u64,
+    pub(super) leases: u64,
+    pub(super) workers: u64,
+    pub(super) allocations: u64,
+    pub(super) tombstones: u64,
 }
 
 /// A worker, without its allocations.
@@ -253,7 +257,7 @@ impl Quarantine<'_> {
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub struct Allocation<'a> {
-    claim: Claim<'a>,
+    pub(super) claim: Claim<'a>,
     worker: &'a str,
     ports: SmallList<HeldPort<'a>>,
     gpus: SmallList<HeldGpu<'a>>,
@@ -272,6 +276,10 @@ pub struct Allocation<'a> {
     granted_by: Option<&'a str>,
     changed_by: Option<&'a str>,
     stop: Since<4, Option<Stop<'a>>>,
+    /// The owner, if it is not the caller.
+    team: Since<4, Option<&'a str>>,
+    preemptible: Since<4, Option<u64>>,
+    overdue: Since<4, bool>,
 }
 
 #[derive(Debug, PartialEq, Encode, BorrowDecode)]
@@ -282,7 +290,7 @@ struct Stop<'a> {
     at: u64,
 }
 
-mirror_enum!(StopCause { Requested, Released, Forced });
+mirror_enum!(StopCause { Requested, Released, Forced, Preempted });
 
 impl<'a> From<&'a table::Stop> for Stop<'a> {
     fn from(table::Stop { cause, reason, by, at }: &'a table::Stop) -> Self {
@@ -313,7 +321,7 @@ struct HeldPort<'a> {
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-struct HeldGpu<'a> {
+pub(super) struct HeldGpu<'a> {
     index: u32,
     uuid: &'a str,
     memory_bytes: u64,
@@ -367,6 +375,7 @@ pub fn records_before(state: &table::State) -> impl Iterator<Item = Record<'_>> 
         },
         lists: Some(has_lists(state).map(u8::from).iter().sum()),
         demand: Since(state.demand().into()),
+        queue_records: Since(state.queue_records().count() as u64),
     };
     let leases = state.leases_after(None).map(|lease| Record::Lease {
         id: lease.id.0,
@@ -519,7 +528,7 @@ impl Pool<'_> {
 }
 
 impl Worker<'_> {
-    fn restore(self, into: &mut table::StateBuilder) -> Checked<table::WorkerName> {
+    pub(super) fn restore(self, into: &mut table::StateBuilder) -> Checked<table::WorkerName> {
         let Worker {
             name,
             spec,
@@ -568,16 +577,7 @@ impl<'a> From<&'a table::Allocation> for Allocation<'a> {
                     number: port.number,
                 })
                 .collect(),
-            gpus: held
-                .gpus
-                .iter()
-                .map(|table::HeldGpu { index, uuid, memory_bytes, exclusive }| HeldGpu {
-                    index: *index,
-                    uuid,
-                    memory_bytes: *memory_bytes,
-                    exclusive: *exclusive,
-                })
-                .collect(),
+            gpus: held.gpus.iter().map(HeldGpu::from).collect(),
             token: held.token.0,
             version: held.version.0,
             phase: held.phase.into(),
@@ -601,12 +601,19 @@ impl<'a> From<&'a table::Allocation> for Allocation<'a> {
             granted_by: held.granted_by.as_deref(),
             changed_by: held.changed_by.as_deref(),
             stop: Since(held.stop.as_deref().map(Stop::from)),
+            team: Since(
+                Some(&held.owner)
+                    .filter(|owner| **owner != table::Owner::of(held.granted_by.as_deref()))
+                    .map(table::Owner::as_str),
+            ),
+            preemptible: Since(held.preemptible.map(|gang| gang.0)),
+            overdue: Since(held.overdue),
         }
     }
 }
 
 impl Allocation<'_> {
-    fn restore(self, into: &mut table::StateBuilder) -> Checked<table::InstanceName> {
+    pub(super) fn restore(self, into: &mut table::StateBuilder) -> Checked<table::InstanceName> {
         let claim = self.claim.restore()?;
         claim.validate().map_err(|e| format!("allocation {}: {e}", claim.name))?;
         let name = claim.name.clone();
@@ -642,6 +649,12 @@ impl Allocation<'_> {
                 },
             }),
             stop: self.stop.0.map(Stop::restore).map(Arc::new),
+            owner: self
+                .team
+                .0
+                .map_or(Ok(table::Owner::of(self.granted_by)), table::Owner::parse)?,
+            preemptible: self.preemptible.0.map(Revision),
+            overdue: self.overdue.0,
             claim: Arc::new(claim),
         })?;
         Ok(name)
@@ -670,7 +683,7 @@ impl<'a> From<(&'a table::InstanceName, &'a table::Tombstone)> for Tombstone<'a>
 }
 
 impl Tombstone<'_> {
-    fn restore(self, into: &mut table::StateBuilder) -> Checked<()> {
+    pub(super) fn restore(self, into: &mut table::StateBuilder) -> Checked<()> {
         let Tombstone { name, revision, at, worker, token, why, by } = self;
         let tombstone = table::Tombstone {
             revision: Revision(revision),
@@ -706,199 +719,15 @@ impl HeldPort<'_> {
     }
 }
 
+impl<'a> From<&'a table::HeldGpu> for HeldGpu<'a> {
+    fn from(table::HeldGpu { index, uuid, memory_bytes, exclusive }: &'a table::HeldGpu) -> Self {
+        HeldGpu { index: *index, uuid, memory_bytes: *memory_bytes, exclusive: *exclusive }
+    }
+}
+
 impl HeldGpu<'_> {
-    fn restore(self) -> table::HeldGpu {
+    pub(super) fn restore(self) -> table::HeldGpu {
         let HeldGpu { index, uuid, memory_bytes, exclusive } = self;
         table::HeldGpu { index, uuid: uuid.into(), memory_bytes, exclusive }
-    }
-}
-
-/// A table that is being decoded, and the number of records that are still missing.
-#[derive(Debug)]
-pub struct PartialState {
-    restore: table::StateBuilder,
-    left: Counts,
-    /// The number of lists after the tombstones, according to the header.
-    lists: Option<u8>,
-    last_lease: Option<LeaseId>,
-    last_worker: Option<table::WorkerName>,
-    last_allocation: Option<table::InstanceName>,
-    /// The list of members was read.
-    members: bool,
-    /// The fence was read.
-    fence: bool,
-    /// The access tokens were read.
-    tokens: bool,
-    /// The size was read.
-    sizing: bool,
-    /// The restrictions were read.
-    restrictions: bool,
-}
-
-impl Record<'_> {
-    /// Returns the feature level of the table, if this is the header.
-    pub fn feature_level(&self) -> Option<u32> {
-        match self {
-            Record::Header { feature_level, .. } => Some(*feature_level),
-            _ => None,
-        }
-    }
-}
-
-/// Adds the next record to the table. The first record must be the header, which creates `progress`.
-pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> Checked<()> {
-    let out_of_place = |what: &str| Err(InvalidData(format!("{what} is out of place")));
-    let progress = match (record, progress) {
-        (Record::Header { feature_level, revision, counts, lists, demand }, slot @ None) => {
-            let mut restore = table::StateBuilder::new(feature_level, Revision(revision));
-            restore.demand(demand.0.restore());
-            *slot = Some(PartialState {
-                restore,
-                left: counts,
-                lists,
-                last_lease: None,
-                last_worker: None,
-                last_allocation: None,
-                members: false,
-                fence: false,
-                tokens: false,
-                sizing: false,
-                restrictions: false,
-            });
-            return Ok(());
-        }
-        (Record::Header { .. }, Some(_)) => return out_of_place("a second header"),
-        (_, None) => return out_of_place("a record before the header"),
-        (record, Some(progress)) => (record, progress),
-    };
-    let (record, progress) = progress;
-    let PartialState {
-        restore,
-        left,
-        lists: _,
-        last_lease,
-        last_worker,
-        last_allocation,
-        members,
-        fence,
-        tokens,
-        sizing,
-        restrictions,
-    } = progress;
-    let Counts { leases, workers, allocations, tombstones } = left;
-    // A record may appear only after all records of the kinds before it.
-    let before = [*leases, *workers, *allocations, *tombstones];
-    let (what, due, kinds_before) = match &record {
-        Record::Header { .. } => return out_of_place("a header"),
-        Record::Lease { .. } => ("a lease", Some(leases), 0),
-        Record::Worker(_) => ("a worker", Some(workers), 1),
-        Record::Allocation(_) => ("an allocation", Some(allocations), 2),
-        Record::Tombstone(_) => ("a tombstone", Some(tombstones), 3),
-        Record::Members(_) => ("a list of members", None, 4),
-        Record::Fence { .. } => ("a list of ended uids", None, 4),
-        Record::AccessTokens { .. } => ("a list of access tokens", None, 4),
-        Record::Sizing(_) => ("a size", None, 4),
-        Record::Restrictions { .. } => ("a list of restrictions", None, 4),
-    };
-    // Only the restrictions can follow the size, and they are the last record.
-    let is_late = *restrictions || *sizing && !matches!(record, Record::Restrictions { .. });
-    if before[..kinds_before].iter().any(|due| *due > 0) || is_late {
-        return out_of_place(what);
-    }
-    if let Some(due) = due {
-        *due = match due.checked_sub(1) {
-            Some(left) => left,
-            None => return out_of_place(what),
-        };
-    }
-    match record {
-        Record::Header { .. } => {}
-        Record::Lease { id, ttl, owner } => {
-            if last_lease.is_some_and(|last| LeaseId(id) <= last) {
-                return out_of_place("a lease that does not follow in order");
-            }
-            restore.lease(LeaseId(id), Millis::span("ttl", ttl)?, owner.map(Arc::from))?;
-            *last_lease = Some(LeaseId(id));
-        }
-        Record::Worker(worker) => {
-            let name = Some(worker.restore(restore)?);
-            if name <= *last_worker {
-                return out_of_place("a worker that does not follow in order");
-            }
-            *last_worker = name;
-        }
-        Record::Allocation(allocation) => {
-            // Check the order before adding the allocation: the table relies on unique names.
-            let name = table::InstanceName::parse(allocation.claim.name)?;
-            if last_allocation.as_ref().is_some_and(|last| name <= *last) {
-                return out_of_place("an allocation that does not follow in order");
-            }
-            *last_allocation = Some(allocation.restore(restore)?);
-        }
-        Record::Tombstone(tombstone) => tombstone.restore(restore)?,
-        Record::Members(list) => {
-            if *members || *fence || *tokens {
-                return out_of_place(what);
-            }
-            if list.is_empty() || !list.is_sorted_by(|(a, _), (b, _)| a < b) {
-                return Err(InvalidData("the list of members is empty or out of order".into()));
-            }
-            *members = true;
-            for (id, incarnation) in list {
-                restore.member(id, incarnation);
-            }
-        }
-        Record::Fence { evicted, ended } => {
-            if *tokens || std::mem::replace(fence, true) {
-                return out_of_place(what);
-            }
-            let mut revision = 0_u64;
-            let ended = each(ended, |(after, fingerprint)| {
-                let next = revision.checked_add(after);
-                revision = next.ok_or_else(|| {
-                    InvalidData("the revision of an ended uid is too large".into())
-                })?;
-                Ok((Revision(revision), u64::from_be_bytes(fingerprint)))
-            })?;
-            restore.fence(Revision(evicted), ended)?;
-        }
-        Record::AccessTokens { bootstrapped, tokens: list } => {
-            if std::mem::replace(tokens, true) {
-                return out_of_place(what);
-            }
-            let list = each(list, AccessToken::restore)?;
-            restore.access_tokens(table::AccessTokens::restore(bootstrapped, list)?);
-        }
-        Record::Sizing(held) => {
-            *sizing = true;
-            restore.sizing(held.restore());
-        }
-        Record::Restrictions { records, revoked, operator_labels } => {
-            *restrictions = true;
-            let records = each(records, CertificateRecord::restore)?;
-            let revoked = revoked.into_iter().map(Arc::from).collect();
-            restore.certificates(table::Certificates::restore(records, revoked)?);
-            restore.operator_labels(each(operator_labels, |key| Ok(table::LabelKey::parse(key)?))?);
-        }
-    }
-    Ok(())
-}
-
-impl PartialState {
-    /// Returns the decoded table once all records were read.
-    pub fn complete(self) -> Checked<table::StateBuilder> {
-        let Counts { leases, workers, allocations, tombstones } = self.left;
-        if [leases, workers, allocations, tombstones].iter().any(|due| *due > 0) {
-            return Err(InvalidData(format!(
-                "{leases} leases, {workers} workers, {allocations} allocations and {tombstones} \
-                 tombstones are missing"
-            )));
-        }
-        let lists = [self.members, self.fence, self.tokens, self.sizing, self.restrictions];
-        let lists = lists.map(u8::from).iter().sum::<u8>();
-        if self.lists != Some(lists) {
-            return Err(InvalidData("a list after the tombstones is missing".into()));
-        }
-        Ok(self.restore)
     }
 }

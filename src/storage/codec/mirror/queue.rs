@@ -1,0 +1,244 @@
+//! Waiting requests, quotas and teams. They are written from feature level 4 on.
+
+use std::sync::Arc;
+
+use bincode::{BorrowDecode, Encode};
+use portwarden_table::{self as table, LeaseId, Millis, Owner, Revision, WorkerName};
+
+use super::claim::{Claim, restore_claims};
+use super::convert::{Checked, each, mirror_enum};
+use super::snapshot::HeldGpu;
+
+#[derive(Debug, Encode, BorrowDecode)]
+pub struct Terms {
+    priority: i32,
+    preemptible: bool,
+    wait: Option<u64>,
+}
+
+impl From<table::Terms> for Terms {
+    fn from(table::Terms { priority, preemptible, wait }: table::Terms) -> Self {
+        Terms { priority, preemptible, wait: wait.map(|lease| lease.0) }
+    }
+}
+
+impl From<Terms> for table::Terms {
+    fn from(Terms { priority, preemptible, wait }: Terms) -> Self {
+        table::Terms { priority, preemptible, wait: wait.map(LeaseId) }
+    }
+}
+
+/// The quota of an owner, or the default quota.
+#[derive(Debug, Encode, BorrowDecode)]
+pub struct Quota<'a> {
+    owner: Option<&'a str>,
+    gpus: Option<u64>,
+    gpu_memory_bytes: Option<u64>,
+    ports: Option<u64>,
+    max_priority: Option<i32>,
+    max_waiting: Option<u64>,
+}
+
+impl<'a> Quota<'a> {
+    pub(super) fn of(owner: Option<&'a Owner>, quota: table::Quota) -> Self {
+        let table::Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting } = quota;
+        let owner = owner.map(Owner::as_str);
+        Quota { owner, gpus, gpu_memory_bytes, ports, max_priority, max_waiting }
+    }
+
+    pub(super) fn restore(self) -> Checked<(Option<Owner>, table::Quota)> {
+        let Quota { owner, gpus, gpu_memory_bytes, ports, max_priority, max_waiting } = self;
+        let quota = table::Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting };
+        Ok((owner.map(Owner::parse).transpose()?, quota))
+    }
+}
+
+#[derive(Debug, Encode, BorrowDecode)]
+pub enum QueueRecord<'a> {
+    Quota(Quota<'a>),
+    Member { member: &'a str, team: &'a str },
+    Request(Request<'a>),
+    Visit { visit: Visit<'a>, preemptible: bool, tier: u32, turn: u64, arrived: u64 },
+}
+
+impl<'a> From<&'a table::QueueRecord> for QueueRecord<'a> {
+    fn from(record: &'a table::QueueRecord) -> Self {
+        match record {
+            table::QueueRecord::Quota(owner, quota) => {
+                QueueRecord::Quota(Quota::of(owner.as_ref(), *quota))
+            }
+            table::QueueRecord::Member { member, team } => {
+                QueueRecord::Member { member: member.as_str(), team: team.as_str() }
+            }
+            table::QueueRecord::Request(request) => QueueRecord::Request((&**request).into()),
+            table::QueueRecord::Visit(visit, table::Rank { preemptible, tier, turn, arrived }) => {
+                let (preemptible, tier, turn, arrived) = (*preemptible, *tier, turn.0, arrived.0);
+                QueueRecord::Visit { visit: visit.into(), preemptible, tier, turn, arrived }
+            }
+        }
+    }
+}
+
+impl QueueRecord<'_> {
+    pub(super) fn restore(self) -> Checked<table::QueueRecord> {
+        Ok(match self {
+            QueueRecord::Quota(quota) => {
+                let (owner, quota) = quota.restore()?;
+                table::QueueRecord::Quota(owner, quota)
+            }
+            QueueRecord::Member { member, team } => table::QueueRecord::Member {
+                member: Owner::parse(member)?,
+                team: Owner::parse(team)?,
+            },
+            QueueRecord::Request(request) => {
+                table::QueueRecord::Request(Arc::new(request.restore()?))
+            }
+            QueueRecord::Visit { visit, preemptible, tier, turn, arrived } => {
+                let (turn, arrived) = (Revision(turn), Revision(arrived));
+                let cursor = table::Rank { preemptible, tier, turn, arrived };
+                table::QueueRecord::Visit(visit.restore()?, cursor)
+            }
+        })
+    }
+}
+
+#[derive(Debug, Encode, BorrowDecode)]
+pub enum Visit<'a> {
+    Offer(&'a str),
+    Unreserved(&'a str),
+    Head(u64),
+    Owner(&'a str),
+    All,
+}
+
+impl<'a> From<&'a table::Visit> for Visit<'a> {
+    fn from(visit: &'a table::Visit) -> Self {
+        match visit {
+            table::Visit::Offer(worker) => Visit::Offer(worker.as_str()),
+            table::Visit::Unreserved(worker) => Visit::Unreserved(worker.as_str()),
+            table::Visit::Head(arrived) => Visit::Head(arrived.0),
+            table::Visit::Owner(owner) => Visit::Owner(owner.as_str()),
+            table::Visit::All => Visit::All,
+        }
+    }
+}
+
+impl Visit<'_> {
+    fn restore(self) -> Checked<table::Visit> {
+        Ok(match self {
+            Visit::Offer(worker) => table::Visit::Offer(WorkerName::parse(worker)?),
+            Visit::Unreserved(worker) => table::Visit::Unreserved(WorkerName::parse(worker)?),
+            Visit::Head(arrived) => table::Visit::Head(Revision(arrived)),
+            Visit::Owner(owner) => table::Visit::Owner(Owner::parse(owner)?),
+            Visit::All => table::Visit::All,
+        })
+    }
+}
+
+#[derive(Debug, Encode, BorrowDecode)]
+pub struct Request<'a> {
+    claims: Vec<Claim<'a>>,
+    confirm_within: u64,
+    priority: i32,
+    preemptible: bool,
+    lease: u64,
+    owner: &'a str,
+    requested_by: Option<&'a str>,
+    arrived: u64,
+    requested_at: u64,
+    turn: u64,
+    status: Status<'a>,
+}
+
+#[derive(Debug, Encode, BorrowDecode)]
+enum Status<'a> {
+    Waiting,
+    Parked(Option<Limit>),
+    Reserved { places: Vec<Place<'a>>, has_victims: bool },
+}
+
+mirror_enum!(Limit { Gpus, GpuMemory, Ports });
+
+#[derive(Debug, Encode, BorrowDecode)]
+struct Place<'a> {
+    worker: &'a str,
+    /// The position of the port request, the range and the number.
+    ports: Vec<(u16, &'a str, u16)>,
+    gpus: Vec<HeldGpu<'a>>,
+}
+
+impl<'a> From<&'a table::Request> for Request<'a> {
+    fn from(request: &'a table::Request) -> Self {
+        Request {
+            claims: request.claims.iter().map(|claim| Claim::from(&**claim)).collect(),
+            confirm_within: request.confirm_within.0,
+            priority: request.priority,
+            preemptible: request.preemptible,
+            lease: request.lease.0,
+            owner: request.owner.as_str(),
+            requested_by: request.requested_by.as_deref(),
+            arrived: request.arrived.0,
+            requested_at: request.requested_at.0,
+            turn: request.turn.0,
+            status: match &request.status {
+                table::Status::Waiting => Status::Waiting,
+                table::Status::Parked(limit) => Status::Parked(limit.map(Limit::from)),
+                table::Status::Reserved(reservation) => Status::Reserved {
+                    places: reservation.places.iter().map(Place::from).collect(),
+                    has_victims: reservation.has_victims,
+                },
+            },
+        }
+    }
+}
+
+impl Request<'_> {
+    fn restore(self) -> Checked<table::Request> {
+        Ok(table::Request {
+            claims: restore_claims(self.claims)?,
+            confirm_within: Millis(self.confirm_within),
+            priority: self.priority,
+            preemptible: self.preemptible,
+            lease: LeaseId(self.lease),
+            owner: Owner::parse(self.owner)?,
+            requested_by: self.requested_by.map(Arc::from),
+            arrived: Revision(self.arrived),
+            requested_at: Millis(self.requested_at),
+            turn: Revision(self.turn),
+            status: match self.status {
+                Status::Waiting => table::Status::Waiting,
+                Status::Parked(limit) => table::Status::Parked(limit.map(Limit::into)),
+                Status::Reserved { places, has_victims } => {
+                    let places = each(places, Place::restore)?;
+                    table::Status::Reserved(Arc::new(table::Reservation { places, has_victims }))
+                }
+            },
+        })
+    }
+}
+
+impl<'a> From<&'a table::Place> for Place<'a> {
+    fn from(table::Place { worker, ports, gpus }: &'a table::Place) -> Self {
+        Place {
+            worker: worker.as_str(),
+            ports: ports
+                .iter()
+                .map(|port| (port.request, port.range.as_str(), port.number))
+                .collect(),
+            gpus: gpus.iter().map(HeldGpu::from).collect(),
+        }
+    }
+}
+
+impl Place<'_> {
+    fn restore(self) -> Checked<table::Place> {
+        let port = |(request, range, number)| {
+            Ok(table::HeldPort { request, range: table::RangeName::parse(range)?, number })
+        };
+        Ok(table::Place {
+            worker: WorkerName::parse(self.worker)?,
+            ports: each(self.ports, port)?,
+            gpus: self.gpus.into_iter().map(HeldGpu::restore).collect(),
+        })
+    }
+}

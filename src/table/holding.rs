@@ -1,0 +1,78 @@
+//! Takes and frees the ports, GPUs and host memory of one holder on a worker, when they are already chosen.
+
+use super::allocation::{Allocation, HeldGpu, HeldPort};
+use super::claim::Claim;
+use super::name::{InstanceName, Revision};
+use super::worker::Worker;
+
+impl Worker {
+    /// Marks these ports and GPUs, and the host memory of the claim, as held. After an error, the worker is half changed.
+    pub(super) fn hold(
+        &mut self,
+        claim: &Claim,
+        ports: &[HeldPort],
+        gpus: &[HeldGpu],
+    ) -> Result<(), String> {
+        let name = &claim.name;
+        for port in ports {
+            let pool = self.pools.iter_mut().find(|p| p.name == port.range);
+            if !pool.is_some_and(|p| p.take(port.number, name)) {
+                return Err(format!("port {} cannot be held", port.number));
+            }
+        }
+        for held in gpus {
+            match self.gpus.iter_mut().find(|g| g.index == held.index) {
+                Some(gpu) if gpu.fits(held.share()) && !gpu.holders.contains_key(name) => {
+                    gpu.take(name, held.share());
+                }
+                _ => return Err(format!("GPU {} cannot be held", held.index)),
+            }
+        }
+        if claim.memory_bytes > self.free_memory_bytes() {
+            return Err(format!("{} bytes of host memory cannot be held", claim.memory_bytes));
+        }
+        self.held_memory_bytes += claim.memory_bytes;
+        self.allocations.insert(name.clone(), ());
+        Ok(())
+    }
+
+    /// Frees all that an allocation holds. With `closing`, its ports are closing from that revision on.
+    pub(super) fn free(&mut self, held: &Allocation, closing: Option<Revision>) {
+        let name = held.name();
+        for port in &held.ports {
+            self.free_port(name, port.number, closing);
+        }
+        for gpu in &mut self.gpus {
+            gpu.free(name);
+        }
+        self.held_memory_bytes -= held.claim.memory_bytes;
+        self.allocations.remove(name);
+    }
+
+    /// Frees a port if the allocation still holds it. It may have lost the port to a quarantine. With `closing`,
+    /// the port is closing from that revision on, and free once the agent has seen it closed.
+    pub(super) fn free_port(
+        &mut self,
+        holder: &InstanceName,
+        number: u16,
+        closing: Option<Revision>,
+    ) {
+        if let Some(pool) = self.pool_of_mut(number)
+            && pool.holder(number) == Some(holder)
+        {
+            match closing {
+                Some(since) => pool.mark_closing(number, since),
+                None => pool.free(number),
+            }
+        }
+    }
+
+    /// Frees the closing ports without evidence. This is only for copies.
+    pub(super) fn free_closing_ports(&mut self) {
+        for pool in &mut self.pools {
+            for (number, _) in pool.closing().collect::<Vec<_>>() {
+                pool.lift(number);
+            }
+        }
+    }
+}

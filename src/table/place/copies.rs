@@ -1,0 +1,120 @@
+//! Placement on changed copies of workers, with which the queue finds out where claims would fit.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+
+use super::budget::{Budget, COPY_STEPS, INDEXING_STEPS, LOOKUP_STEPS};
+use super::candidates::{self, Order};
+use super::gang::{Plan, is_same_request};
+use super::ports::{counted_ports, take_all_ports};
+use super::{Place, fits, gpus};
+use crate::claim::{Claim, GpuChoice, GpuRequest, Placement};
+use crate::name::WorkerName;
+use crate::refusal::Refusal;
+use crate::shortage::Shortage;
+use crate::state::State;
+use crate::worker::{Gpu, Worker, WorkerPhase};
+
+/// The workers that a search tries. One can appear several times.
+pub(crate) type Names<'a> = Box<dyn Iterator<Item = &'a WorkerName> + 'a>;
+
+/// The worker that the claim names, or the ready workers that its selector may match.
+pub(crate) fn candidates_for<'a>(
+    state: &'a State,
+    claim: &'a Claim,
+    order: Order,
+    budget: &mut Budget,
+) -> Names<'a> {
+    match &claim.placement {
+        Placement::Worker(name) => Box::new(std::iter::once(name)),
+        Placement::Select { selector, .. } => {
+            Box::new(candidates::ordered(state, claim, selector, order, budget))
+        }
+    }
+}
+
+/// Chooses enough workers for a gang: for each claim, the first ones on whose view it fits alone, and as many as the gang
+/// has claims. The error is the position of a claim that has no such worker.
+pub(crate) fn suitable<'a>(
+    state: &'a State,
+    claims: &'a [Arc<Claim>],
+    names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,
+    view: impl Fn(&'a Worker, &mut Budget) -> Cow<'a, Worker>,
+    budget: &mut Budget,
+) -> Result<Vec<&'a Worker>, usize> {
+    let (mut chosen, mut is_chosen) = (Vec::new(), BTreeSet::new());
+    for (at, claim) in claims.iter().enumerate() {
+        if claims[..at].iter().any(|earlier| is_same_request(earlier, claim)) {
+            continue;
+        }
+        let candidates: Names<'a> = match claim.placement.worker() {
+            Some(name) => Box::new(std::iter::once(name)),
+            None => names(claim, budget),
+        };
+        let (mut seen, mut found) = (BTreeSet::new(), 0);
+        for worker in candidates.filter_map(|name| state.worker(name)) {
+            budget.spend(LOOKUP_STEPS);
+            if seen.insert(&worker.name) && claim.placement.accepts(worker) {
+                let view = view(worker, budget);
+                if view.phase == WorkerPhase::Ready && fits(state, &view, claim, budget).is_ok() {
+                    found += 1;
+                    chosen.extend(is_chosen.insert(&worker.name).then_some(&**worker));
+                }
+            }
+            if found == claims.len() || budget.is_spent() {
+                break;
+            }
+        }
+        if found == 0 {
+            return Err(at);
+        }
+    }
+    Ok(chosen)
+}
+
+/// Places the claims as if the cluster had only these workers. A single worker must be ready and match the claims.
+pub(crate) fn place_among(
+    state: &State,
+    mut workers: Vec<Worker>,
+    claims: &[Arc<Claim>],
+    budget: &mut Budget,
+) -> Result<Vec<Place>, Refusal> {
+    if let ([worker], [claim]) = (workers.as_mut_slice(), claims) {
+        let found = fits(state, worker, claim, budget).map_err(|lack| Refusal::NothingFits {
+            name: claim.name.clone(),
+            shortage: Shortage::OnWorker { worker: worker.name.clone(), lack },
+        })?;
+        return Ok(vec![found.choose(state, budget).take_from(worker, claim)]);
+    }
+    let mut cluster = State::at_level(state.feature_level);
+    for worker in workers {
+        budget.spend(INDEXING_STEPS * (1 + worker.spec.labels.len() as u64));
+        cluster.put_worker(worker);
+    }
+    let plan = Plan::new(&cluster, claims, budget).map_err(|refused| refused.1)?;
+    Ok(plan.take(&mut cluster, claims).into_iter().map(|(_, place)| place).collect())
+}
+
+/// Whether the worker has the ports for all these claims together.
+pub(crate) fn have_ports(worker: &Worker, claims: &[&Claim], budget: &mut Budget) -> bool {
+    budget.spend(COPY_STEPS);
+    matches!(claims, [claim] if claim.ports.is_empty() || counted_ports(worker, claim).is_some())
+        || take_all_ports(&mut worker.clone(), claims, budget).is_ok()
+}
+
+/// The GPUs of the worker that could serve the request, whether they are free or not.
+pub(crate) fn usable_gpus<'a>(
+    worker: &'a Worker,
+    request: &'a GpuRequest,
+    budget: &mut Budget,
+) -> impl Iterator<Item = &'a Gpu> + use<'a> {
+    budget.spend(worker.gpus.len() as u64);
+    let accepted = gpus::accepted(worker, &worker.spec.gpu_kinds().collect_vec(), request, budget);
+    accepted.into_iter().map(|at| &worker.gpus[at]).filter(|gpu| match &request.which {
+        GpuChoice::Indexes(shares) => shares.contains_key(&gpu.index),
+        GpuChoice::Count(_, share) => gpu.taken_bytes(*share) <= gpu.capacity_bytes,
+    })
+}

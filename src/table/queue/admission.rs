@@ -1,0 +1,210 @@
+//! The arrival of requests at the queue, and their departure.
+
+use std::sync::Arc;
+
+use portwarden_planted::{self as planted, Bug};
+
+use super::dispatch::HEAD_WORK;
+use super::lines::{Kind, sites};
+use super::request::{Departure, Request, Shape, Status, Terms};
+use super::search::Search;
+use crate::claim::Claim;
+use crate::digest::shape;
+use crate::limits::{CLAIMS_MAX, LINES_MAX, PRIORITY_MAX, QUEUE_MAX, WAITING_DEFAULT_MAX};
+use crate::name::{InstanceName, Invalid, LeaseId, Uid, WorkerName};
+use crate::outcome::{Event, Outcome};
+use crate::refusal::Refusal;
+use crate::rules::allocate::Grantee;
+use crate::rules::change::{Change, check_room};
+use crate::rules::release::Authority;
+
+impl Change<'_> {
+    /// Finds the request that an earlier copy of this one has queued. Refuses names that another request has.
+    pub(crate) fn find_waiting(
+        &self,
+        claims: &[Arc<Claim>],
+        terms: Terms,
+    ) -> Result<Option<Arc<Request>>, Refusal> {
+        let waiting =
+            |claim: &Arc<Claim>| Some((claim.name.clone(), self.state.request(&claim.name)?));
+        let Some((name, request)) = claims.iter().find_map(waiting) else { return Ok(None) };
+        let in_claim = |claim: &Arc<Claim>| {
+            let same = request.claims.iter().find(|other| other.name == claim.name);
+            same.map_or(Some("gang"), |same| claim.first_difference(same))
+        };
+        let may_change = |caller| self.state.may_change(caller, request.requested_by.as_ref());
+        let difference = match claims.iter().find_map(in_claim) {
+            _ if !self.caller.is_none_or(may_change) => "owner",
+            Some(difference) => difference,
+            None if !claims.iter().map(|c| &c.name).eq(request.claims.iter().map(|c| &c.name)) => {
+                "gang"
+            }
+            None if terms.priority != request.priority => "priority",
+            None if terms.preemptible != request.preemptible => "preemptible",
+            None if terms.wait != Some(request.lease) => "wait",
+            None => return Ok(Some(request.clone())),
+        };
+        Err(Refusal::NameWaits { name, request: request.clone(), difference })
+    }
+
+    /// Whether claims that may wait certainly have to. This is cheaper than a refusal, which counts its reasons.
+    pub(crate) fn must_wait(&mut self, claims: &[Arc<Claim>], terms: Terms, to: &Grantee) -> bool {
+        !self.state.queue.is_empty()
+            && (self.state.queue.head_of_line(shape(claims, terms), &to.owner).is_some()
+                || self.with_budget(|state, budget| {
+                    Search { state, claims, rank: to.rank }.fit(None, budget).is_none()
+                }))
+    }
+
+    /// Refuses new claims on a worker whose resources `Dispatch` has still to offer to an earlier head. This happens only
+    /// after the queue has spent its budget in a log entry.
+    pub(crate) fn check_unpromised(
+        &self,
+        claim: &Claim,
+        worker: &WorkerName,
+        to: &Grantee,
+    ) -> Result<(), Refusal> {
+        let takes = [(Kind::Gpus, claim.gpus.is_some()), (Kind::Ports, !claim.ports.is_empty())];
+        let is_promised =
+            |(kind, is_taken)| is_taken && self.state.is_promised(worker, kind, to.rank);
+        match self.state.needs_dispatch() && takes.into_iter().any(is_promised) {
+            true => Err(Refusal::Overloaded),
+            false => Ok(()),
+        }
+    }
+
+    /// Queues claims that cannot be granted now, unless they never can.
+    pub(crate) fn enqueue(
+        &mut self,
+        claims: &[Arc<Claim>],
+        Terms { priority, preemptible, .. }: Terms,
+        lease: LeaseId,
+        to: Grantee,
+    ) -> Result<Outcome, Refusal> {
+        let request = Arc::new(Request {
+            claims: claims.to_vec(),
+            confirm_within: to.confirm_within,
+            priority,
+            preemptible,
+            lease,
+            owner: to.owner,
+            requested_by: to.by,
+            arrived: self.revision,
+            requested_at: self.at,
+            turn: self.revision,
+            status: Status::Waiting,
+        });
+        let leases: Vec<_> = request.leases().collect();
+        for (i, id) in leases.iter().enumerate() {
+            self.check_lease(Some(*id), leases[..i].iter().filter(|other| *other == id).count())?;
+        }
+        self.with_budget(|state, budget| Search::of(state, &request).check_possible(budget))?;
+        let excess = self.state.excess(&request.owner, claims, request.rank());
+        if let Some(excess) = excess.filter(|excess| excess.is_beyond_quota()) {
+            return Err(Refusal::OverQuota(excess));
+        }
+        let shape = shape(claims, request.terms());
+        self.check_queue_room(&request, shape)?;
+        self.state.queue.push(request.clone(), shape);
+        self.schedule_if_limited(&request);
+        self.work += HEAD_WORK;
+        self.events.push(Event::Queued(request.clone()));
+        Ok(Outcome::Waiting(request))
+    }
+
+    fn check_queue_room(&self, request: &Request, shape: Shape) -> Result<(), Refusal> {
+        let (queue, owner) = (&self.state.queue, &request.owner);
+        check_room("waiting requests", self.state.queue_len(), 1, QUEUE_MAX)?;
+        let full = |what, limit| Err(Refusal::QueueFull { owner: owner.clone(), what, limit });
+        let most = self.state.quota_of(owner).max_waiting.unwrap_or(WAITING_DEFAULT_MAX);
+        if self.state.waiting_of(owner) >= most {
+            return full("waiting requests", most);
+        }
+        let is_full =
+            |site| queue.heads_by_owner.values((owner.clone(), site)).count() >= LINES_MAX;
+        if queue.head_of_line(shape, owner).is_none()
+            && sites(&request.claims).into_iter().any(is_full)
+        {
+            return full("different waiting requests for these workers", LINES_MAX as u64);
+        }
+        Ok(())
+    }
+
+    /// Schedules a new head whose owner has a quota. If it is parked, the owner's later requests leave room for it.
+    fn schedule_if_limited(&mut self, request: &Request) {
+        let rank = request.rank();
+        if self.state.is_limited(&request.owner) && self.state.queue.heads.contains(&rank) {
+            self.state.queue.agenda.schedule_head(rank);
+        }
+    }
+
+    /// Removes a request from the queue. Unless it is granted, its uids are fenced, so a late copy cannot queue it again.
+    pub(crate) fn dequeue(&mut self, request: &Arc<Request>, why: Departure) {
+        let is_granted = why == Departure::Granted;
+        if !is_granted && !planted::is(Bug::CancelledRequestReturns) {
+            for claim in &request.claims {
+                self.state.fence.record(&claim.name, &claim.uid, self.revision);
+            }
+        }
+        let uses_turn = is_granted && !planted::is(Bug::TurnsIgnored);
+        let turn = if uses_turn { self.revision } else { request.turn };
+        if let Some(next) = self.state.queue.remove(request.arrived, turn) {
+            self.schedule_if_limited(&next);
+        }
+        self.state.schedule_quota(&request.owner);
+        self.work += HEAD_WORK;
+        self.events.push(Event::Dequeued { request: request.clone(), why });
+    }
+
+    /// Withdraws claims, whether they wait, were granted in the meantime, or have not arrived yet.
+    pub(crate) fn cancel(&mut self, claims: &[(InstanceName, Uid)]) -> Result<Outcome, Refusal> {
+        for (name, uid) in claims {
+            let is_meant = |claim: &Arc<Claim>| claim.name == *name && claim.uid == *uid;
+            let request = self.state.request(name).filter(|r| r.claims.iter().any(is_meant));
+            if let Some(request) = request.cloned() {
+                self.dequeue(&request, Departure::Cancelled);
+            } else if let Some(held) = self.state.allocation(name).filter(|a| is_meant(&a.claim)) {
+                // A client that cancels has not received the grant, unless the table shows otherwise.
+                let authority = match held.confirmed || held.swaps > 0 || held.is_released() {
+                    true => Authority::HolderMayRun(held.token),
+                    false => Authority::Holder(held.token),
+                };
+                self.release(name, &authority)?;
+            } else if !self.state.fence.has_ended(name, uid) {
+                self.state.fence.record(name, uid, self.revision);
+                self.events.push(Event::UidFenced(name.clone()));
+            }
+        }
+        Ok(Outcome::Cancelled)
+    }
+}
+
+/// Checks the terms of a `Submit`, and that its claims can have them.
+pub(crate) fn check_terms(claims: &[Arc<Claim>], terms: Terms) -> Result<(), Invalid> {
+    check_priority("priority", terms.priority)?;
+    for (i, claim) in claims.iter().enumerate() {
+        if claim.adopt.is_some() {
+            let limit = "absent in a request that waits, is preemptible or has a priority";
+            return Err(Invalid::new(format!("claims[{i}].adopt"), "", limit));
+        }
+        if claim.bound && terms.wait.is_some() {
+            let limit = "false in a request that waits, so that an uncollected grant expires";
+            return Err(Invalid::new(format!("claims[{i}].bound"), true, limit));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn check_priority(field: &str, priority: i32) -> Result<(), Invalid> {
+    match (-PRIORITY_MAX..=PRIORITY_MAX).contains(&priority) {
+        true => Ok(()),
+        false => Err(Invalid::new(field, priority, format!("-{PRIORITY_MAX} to {PRIORITY_MAX}"))),
+    }
+}
+
+pub(crate) fn check_cancelled(claims: &[(InstanceName, Uid)]) -> Result<(), Invalid> {
+    match (1..=CLAIMS_MAX).contains(&claims.len()) {
+        true => Ok(()),
+        false => Err(Invalid::new("claims", claims.len(), format!("1 to {CLAIMS_MAX} claims"))),
+    }
+}

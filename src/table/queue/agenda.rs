@@ -1,0 +1,146 @@
+//! The agenda: the heads that `Dispatch` has still to examine.
+//!
+//! A [`Visit`] stands for a list of heads, and has a cursor into it. `Dispatch` always continues the visit with the lowest
+//! cursor. So the heads are served in the order of their ranks, even if several workers become free at once.
+
+use imbl::{OrdMap, OrdSet};
+
+use super::lines::Kind;
+use super::owner::Owner;
+use super::request::Rank;
+use crate::allocation::Phase;
+use crate::name::{Revision, WorkerName};
+use crate::outcome::Event;
+use crate::rules::change::Change;
+use crate::state::State;
+use crate::worker::Worker;
+
+/// A reason to examine some heads.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Visit {
+    /// The worker has changed. This concerns its reservations, and the fronts that can use what it has free.
+    Offer(WorkerName),
+    /// A reservation on the worker has ended. Each front that accepts the worker may now fit, or be allowed to reserve.
+    Unreserved(WorkerName),
+    /// The head that arrived at this revision has become a front, or may be within its quota.
+    Head(Revision),
+    /// The heads of this owner that have reservations may exceed its quota.
+    Owner(Owner),
+    /// A quota has changed, which may concern each head.
+    All,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct Agenda {
+    cursors: OrdMap<Visit, Rank>,
+    by_cursor: OrdSet<(Rank, Visit)>,
+}
+
+impl Agenda {
+    /// Adds a visit, or moves its cursor back to `from`.
+    pub fn schedule(&mut self, visit: Visit, from: Rank) {
+        match self.cursors.get(&visit) {
+            Some(cursor) if *cursor <= from => return,
+            Some(cursor) => drop(self.by_cursor.remove(&(*cursor, visit.clone()))),
+            None => {}
+        }
+        self.cursors.insert(visit.clone(), from);
+        self.by_cursor.insert((from, visit));
+    }
+
+    pub fn schedule_head(&mut self, head: Rank) {
+        self.schedule(Visit::Head(head.arrived), head);
+    }
+
+    /// Removes the visit with the lowest cursor.
+    pub fn pop(&mut self) -> Option<(Rank, Visit)> {
+        let (cursor, visit) = self.by_cursor.remove_min()?;
+        self.cursors.remove(&visit);
+        Some((cursor, visit))
+    }
+
+    pub fn lowest_cursor(&self) -> Option<Rank> {
+        self.by_cursor.get_min().map(|(cursor, _)| *cursor)
+    }
+
+    pub fn visits(&self) -> impl ExactSizeIterator<Item = (&Visit, &Rank)> {
+        self.cursors.iter()
+    }
+}
+
+impl State {
+    /// Whether [`Command::Dispatch`](crate::Command) has work to do.
+    pub fn needs_dispatch(&self) -> bool {
+        !self.queue.agenda.cursors.is_empty()
+    }
+
+    /// The first head of a visit that is not before the cursor.
+    pub(super) fn next_head(&self, visit: &Visit, cursor: Rank) -> Option<Rank> {
+        let queue = &self.queue;
+        let (name, with_gpus) = match visit {
+            Visit::Head(arrived) => return Some(queue.requests.get(arrived)?.0.rank()),
+            Visit::Owner(owner) => return queue.reserved_by.first_from(owner, cursor),
+            Visit::All => return queue.heads.get_next(&cursor).copied(),
+            Visit::Unreserved(name) => (name, true),
+            Visit::Offer(name) => (name, self.worker(name).is_some_and(|w| self.offers_gpus(w))),
+        };
+        let for_gpus = with_gpus.then(|| self.next_front(name, Kind::Gpus, cursor)).flatten();
+        let for_ports = self.next_front(name, Kind::Ports, cursor);
+        [for_gpus, for_ports, queue.reserved_on.first_from(name, cursor)]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// The first front from the cursor on that names the worker or has a selector.
+    fn next_front(&self, worker: &WorkerName, kind: Kind, cursor: Rank) -> Option<Rank> {
+        let sites = [Some(worker.clone()), None].into_iter();
+        sites.filter_map(|site| self.queue.fronts.first_from(&(kind, site), cursor)).min()
+    }
+
+    fn offers_gpus(&self, worker: &Worker) -> bool {
+        worker.gpus.iter().any(|gpu| worker.has_room_on(gpu))
+            || self.indexes.preemptible_on.contains_key(&worker.name)
+    }
+
+    /// Whether `Dispatch` has still to offer this kind of resource of the worker to a head before `rank`.
+    pub(super) fn is_promised(&self, worker: &WorkerName, kind: Kind, rank: Rank) -> bool {
+        let visits = [Visit::Offer, Visit::Unreserved].map(|visit| visit(worker.clone()));
+        let mut cursors = visits.iter().filter_map(|visit| self.queue.agenda.cursors.get(visit));
+        cursors.any(|cursor| self.next_front(worker, kind, *cursor).is_some_and(|head| head < rank))
+    }
+
+    fn schedule_offer(&mut self, worker: &WorkerName) {
+        let visit = Visit::Offer(worker.clone());
+        if let Some(first) = self.next_head(&visit, Rank::default()) {
+            self.queue.agenda.schedule(visit, first);
+        }
+    }
+}
+
+impl Change<'_> {
+    /// Schedules the heads that the events of the command concern. Every change of a worker, an allocation or a quota has
+    /// an event, so the rules of other commands need not consider the queue.
+    pub(crate) fn schedule_for_events(&mut self) {
+        if self.state.queue.is_empty() {
+            return;
+        }
+        for at in 0..self.events.len() {
+            match &self.events[at] {
+                Event::Worker(worker) => self.state.schedule_offer(&worker.name),
+                Event::WorkerRemoved(name) => self.state.schedule_offer(name),
+                Event::Released { allocation, .. } => {
+                    self.state.schedule_offer(&allocation.worker);
+                    self.state.schedule_quota(&allocation.owner);
+                }
+                Event::Allocated(held) => self.state.schedule_quota(&held.owner),
+                // The replacement for a port may be a reserved one.
+                Event::Changed(held) if held.phase == Phase::Reserved && held.swaps > 0 => {
+                    self.displace(&held.clone(), Rank::default());
+                }
+                Event::Quota(_) => self.state.queue.agenda.schedule(Visit::All, Rank::default()),
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The command `Dispatch`, which serves the heads that are on the agenda.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use portwarden_planted::{self as planted, Bug};
+
+use super::agenda::Visit;
+use super::request::{Departure, Request, Status};
+use super::search::Search;
+use crate::limits::DISPATCH_WORK_MAX;
+use crate::name::WorkerName;
+use crate::outcome::{Event, Outcome};
+use crate::place::{Budget, Place};
+use crate::rules::allocate::Grantee;
+use crate::rules::change::Change;
+use crate::state::State;
+
+/// The units of work to update the indexes for one head.
+pub(super) const HEAD_WORK: u64 = 8;
+
+impl Change<'_> {
+    /// Works through the agenda until something has happened that users can see. So each grant has a revision, and
+    /// therefore a token, of its own.
+    pub(crate) fn dispatch(&mut self) -> Outcome {
+        while self.events.is_empty()
+            && self.work < DISPATCH_WORK_MAX
+            && let Some((cursor, visit)) = self.state.queue.agenda.pop()
+        {
+            self.work += 1;
+            let Some(rank) = self.state.next_head(&visit, cursor) else { continue };
+            let agenda = &mut self.state.queue.agenda;
+            if agenda.lowest_cursor().is_some_and(|other| other < rank) {
+                agenda.schedule(visit, rank);
+                continue;
+            }
+            if !matches!(visit, Visit::Head(_)) {
+                agenda.schedule(visit.clone(), rank.successor());
+            }
+            let head = self.state.queue.get(rank.arrived).clone();
+            if self.with_budget(|state, budget| concerns(state, &visit, &head, budget)) {
+                self.serve(&head, visit.worker());
+            }
+        }
+        Outcome::Dispatched
+    }
+
+    /// Takes the first step that applies to a head. The search for its place starts at the worker `offered`.
+    fn serve(&mut self, head: &Arc<Request>, offered: Option<&WorkerName>) {
+        if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.rank()) {
+            let limit = (!excess.is_beyond_quota()).then_some(excess.limit);
+            return self.set_status(head, Status::Parked(limit));
+        }
+        if head.claims.iter().any(|claim| claim.has_selector()) {
+            self.state.refresh_free_index();
+        }
+        let fit = |state: &State, budget: &mut _| Search::of(state, head).fit(offered, budget);
+        if let Some(places) = self.with_budget(fit) {
+            return self.grant(head, places);
+        }
+        let is_sound = |state: &State, budget: &mut _| state.is_sound(head, offered, budget);
+        if matches!(head.status, Status::Parked(_)) || !self.with_budget(is_sound) {
+            // The head is served again if it is now a front.
+            return self.set_status(head, Status::Waiting);
+        }
+        if !head.preemptible && !self.preempt(head) && head.reservation().is_none() {
+            self.reserve(head);
+        }
+    }
+
+    pub(super) fn set_status(&mut self, head: &Request, status: Status) {
+        if head.status != status {
+            let head = self.state.queue.change(head.arrived, |head| head.status = status);
+            self.state.schedule_quota(&head.owner);
+            self.work += HEAD_WORK;
+            self.events.push(Event::RequestChanged(head));
+        }
+    }
+
+    fn grant(&mut self, head: &Arc<Request>, places: Vec<Place>) {
+        self.dequeue(head, Departure::Granted);
+        self.use_up_turns(head, &places);
+        let grantee = Grantee {
+            owner: head.owner.clone(),
+            by: head.requested_by.clone(),
+            rank: head.rank(),
+            confirm_within: head.confirm_within,
+        };
+        self.grant_places(&head.claims, places, &grantee);
+    }
+
+    /// Moves back each later head of the owner that could have used the granted resources.
+    ///
+    /// So further shapes gain no turns, an owner that is busy on one model loses no turn on another, and the later requests
+    /// of an owner never push an earlier one back.
+    fn use_up_turns(&mut self, granted: &Request, places: &[Place]) {
+        let (queue, now) = (&self.state.queue, self.revision);
+        let sites = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
+        let heads =
+            sites.flat_map(|site| queue.heads_by_owner.values((granted.owner.clone(), site)));
+        let later: BTreeSet<_> = heads.filter(|arrived| *arrived > granted.arrived).collect();
+        for arrived in later {
+            let head = self.state.queue.get(arrived).clone();
+            let competes = (head.priority, head.preemptible)
+                == (granted.priority, granted.preemptible)
+                && head.turn < now
+                && self.with_budget(|state, budget| state.can_use(&head, places, budget));
+            if competes && !planted::is(Bug::TurnsIgnored) {
+                self.state.queue.change(arrived, |head| head.turn = now);
+                self.work += HEAD_WORK;
+            }
+        }
+    }
+}
+
+/// Whether the cause of a visit can make a difference for the head.
+fn concerns(state: &State, visit: &Visit, head: &Request, budget: &mut Budget) -> bool {
+    let Some(name) = visit.worker() else { return true };
+    if head.reservation().is_some_and(|reservation| reservation.workers().contains(&name)) {
+        return true;
+    }
+    let Some(worker) = state.worker(name) else { return false };
+    let mut accepting = head.claims.iter().filter(|claim| claim.placement.accepts(worker));
+    if matches!(visit, Visit::Unreserved(_)) || state.indexes.preemptible_on.contains_key(name) {
+        return accepting.next().is_some();
+    }
+    let search = Search::of(state, head);
+    accepting.any(|claim| search.has_something_for(claim, worker, budget))
+}
+
+impl Visit {
+    fn worker(&self) -> Option<&WorkerName> {
+        match self {
+            Visit::Offer(worker) | Visit::Unreserved(worker) => Some(worker),
+            Visit::Head(_) | Visit::Owner(_) | Visit::All => None,
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! An ordered set of values for each key.
+
+use imbl::OrdSet;
+
+/// The default value of `V` must be its lowest one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Index<K: Ord, V: Ord>(OrdSet<(K, V)>);
+
+impl<K: Ord, V: Ord> Default for Index<K, V> {
+    fn default() -> Self {
+        Index(OrdSet::new())
+    }
+}
+
+impl<K: Ord + Clone, V: Ord + Copy + Default> Index<K, V> {
+    /// Adds or removes a value.
+    pub fn set(&mut self, key: K, value: V, is_present: bool) {
+        match is_present {
+            true => drop(self.0.insert((key, value))),
+            false => drop(self.0.remove(&(key, value))),
+        }
+    }
+
+    pub fn first(&self, key: &K) -> Option<V> {
+        self.first_from(key, V::default())
+    }
+
+    /// The lowest value of the key that is not below `from`.
+    pub fn first_from(&self, key: &K, from: V) -> Option<V> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let (found, value) = self.0.get_next(&(key.clone(), from))?;
+        (found == key).then_some(*value)
+    }
+
+    /// The values of the key in ascending order.
+    pub fn values(&self, key: K) -> impl Iterator<Item = V> {
+        let entries = self.first(&key).map(|first| self.0.range((key.clone(), first)..));
+        entries.into_iter().flatten().map_while(move |entry| (entry.0 == key).then_some(entry.1))
+    }
+
+    /// The values of all keys.
+    pub fn all(&self) -> impl Iterator<Item = V> {
+        self.0.iter().map(|(_, value)| *value)
+    }
+}

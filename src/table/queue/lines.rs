@@ -1,0 +1,225 @@
+//! The waiting requests and their indexes. Each change also schedules the heads that it may let proceed.
+
+use std::sync::Arc;
+
+use imbl::{OrdMap, OrdSet};
+use smallvec::SmallVec;
+
+use super::agenda::{Agenda, Visit};
+use super::index::Index;
+use super::owner::Owner;
+use super::quota::Limit;
+use super::request::{Rank, Request, Shape, Status};
+use crate::claim::Claim;
+use crate::name::{InstanceName, LeaseId, Revision, WorkerName};
+use crate::state::{State, count_down};
+
+/// The worker that a claim names. `None` stands for all claims with selectors.
+pub(super) type Site = Option<WorkerName>;
+
+/// The resource for which a claim competes. The ports and the host memory of a claim with GPUs are rarely scarce.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Gpus,
+    Ports,
+}
+
+impl Kind {
+    fn of(claim: &Claim) -> Kind {
+        if claim.gpus.is_some() { Kind::Gpus } else { Kind::Ports }
+    }
+}
+
+/// Only the requests and the agenda are stored. The other fields are derived from the requests.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Queue {
+    /// All requests by their arrival.
+    pub(super) requests: OrdMap<Revision, (Arc<Request>, Shape)>,
+    pub(super) agenda: Agenda,
+
+    /// The request of each claim.
+    names: OrdMap<InstanceName, Revision>,
+    lines: Index<(Shape, Owner), Revision>,
+    by_lease: Index<LeaseId, Revision>,
+    claims_by_lease: OrdMap<LeaseId, u64>,
+    count_by_owner: OrdMap<Owner, u64>,
+
+    pub(super) heads: OrdSet<Rank>,
+    pub(super) heads_by_owner: Index<(Owner, Site), Revision>,
+    /// The heads that are not parked, by shape. The second key is `has_victims` of the reservation.
+    groups: Index<(Shape, Option<bool>), Rank>,
+    /// The first head of each group.
+    pub(super) fronts: Index<(Kind, Site), Rank>,
+    pub(super) parked: Index<(Owner, Limit), Rank>,
+    pub(super) reserved_by: Index<Owner, Rank>,
+    pub(super) reserved_on: Index<WorkerName, Rank>,
+    /// The number of reservations on each worker that has any.
+    pub(super) reserved_workers: OrdMap<WorkerName, u64>,
+}
+
+impl Queue {
+    pub fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    /// The number of waiting claims.
+    pub fn claim_count(&self) -> usize {
+        self.names.len()
+    }
+
+    /// The number of waiting claims that count towards the limit of a lease.
+    pub fn claims_on(&self, lease: LeaseId) -> usize {
+        self.claims_by_lease.get(&lease).map_or(0, |count| *count as usize)
+    }
+
+    /// The requests that end with a lease.
+    pub fn on_lease(&self, lease: LeaseId) -> impl Iterator<Item = &Arc<Request>> {
+        self.by_lease.values(lease).map(|arrived| self.get(arrived))
+    }
+
+    /// The request for a value of an index.
+    pub(super) fn get(&self, arrived: Revision) -> &Arc<Request> {
+        &self.requests[&arrived].0
+    }
+
+    pub(super) fn head_of_line(&self, shape: Shape, owner: &Owner) -> Option<&Arc<Request>> {
+        self.lines.first(&(shape, owner.clone())).map(|arrived| self.get(arrived))
+    }
+
+    /// Appends a request to its line.
+    pub(crate) fn push(&mut self, request: Arc<Request>, shape: Shape) {
+        let is_head = self.head_of_line(shape, &request.owner).is_none();
+        self.requests.insert(request.arrived, (request.clone(), shape));
+        self.index_request(&request, shape, true);
+        if is_head {
+            self.index_head(&request, shape, true);
+        }
+    }
+
+    /// Removes a request. If it was the head, the next request of its line takes over with the turn `turn`, and is
+    /// returned.
+    pub(super) fn remove(&mut self, arrived: Revision, turn: Revision) -> Option<Arc<Request>> {
+        let (request, shape) = self.requests.remove(&arrived)?;
+        self.index_request(&request, shape, false);
+        if !self.heads.contains(&request.rank()) {
+            return None;
+        }
+        self.index_head(&request, shape, false);
+        let next = self.head_of_line(shape, &request.owner)?;
+        let next = Arc::new(Request { turn: turn.max(next.arrived), ..Request::clone(next) });
+        self.requests.insert(next.arrived, (next.clone(), shape));
+        self.index_head(&next, shape, true);
+        Some(next)
+    }
+
+    /// Changes the turn or the status of a head.
+    pub(super) fn change(
+        &mut self,
+        arrived: Revision,
+        change: impl FnOnce(&mut Request),
+    ) -> Arc<Request> {
+        let (mut head, shape) = self.requests[&arrived].clone();
+        self.index_head(&head, shape, false);
+        change(Arc::make_mut(&mut head));
+        self.requests.insert(arrived, (head.clone(), shape));
+        self.index_head(&head, shape, true);
+        head
+    }
+
+    fn index_request(&mut self, request: &Request, shape: Shape, is_present: bool) {
+        let Request { arrived, owner, .. } = request;
+        for claim in &request.claims {
+            match is_present {
+                true => self.names.insert(claim.name.clone(), *arrived),
+                false => self.names.remove(&claim.name),
+            };
+        }
+        for lease in request.leases() {
+            self.by_lease.set(lease, *arrived, is_present);
+            count(&mut self.claims_by_lease, &lease, is_present);
+        }
+        self.lines.set((shape, owner.clone()), *arrived, is_present);
+        count(&mut self.count_by_owner, owner, is_present);
+    }
+
+    fn index_head(&mut self, head: &Request, shape: Shape, is_present: bool) {
+        let (rank, owner) = (head.rank(), &head.owner);
+        match is_present {
+            true => self.heads.insert(rank),
+            false => self.heads.remove(&rank),
+        };
+        for site in sites(&head.claims) {
+            self.heads_by_owner.set((owner.clone(), site), head.arrived, is_present);
+        }
+        match &head.status {
+            Status::Waiting => self.index_group(head, (shape, None), is_present),
+            Status::Parked(None) => {}
+            Status::Parked(Some(limit)) => {
+                self.parked.set((owner.clone(), *limit), rank, is_present);
+            }
+            Status::Reserved(reservation) => {
+                self.index_group(head, (shape, Some(reservation.has_victims)), is_present);
+                self.reserved_by.set(owner.clone(), rank, is_present);
+                for worker in reservation.workers() {
+                    self.reserved_on.set(worker.clone(), rank, is_present);
+                    count(&mut self.reserved_workers, worker, is_present);
+                    if !is_present {
+                        self.agenda.schedule(Visit::Unreserved(worker.clone()), Rank::default());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Updates the group of a head, and schedules a head that becomes its front.
+    fn index_group(&mut self, head: &Request, group: (Shape, Option<bool>), is_present: bool) {
+        let before = self.groups.first(&group);
+        self.groups.set(group, head.rank(), is_present);
+        let after = self.groups.first(&group);
+        if before == after {
+            return;
+        }
+        for claim in &head.claims {
+            let key = (Kind::of(claim), claim.placement.worker().cloned());
+            before.into_iter().for_each(|front| self.fronts.set(key.clone(), front, false));
+            after.into_iter().for_each(|front| self.fronts.set(key.clone(), front, true));
+        }
+        after.into_iter().for_each(|front| self.agenda.schedule_head(front));
+    }
+}
+
+/// The different sites of some claims.
+pub(super) fn sites(claims: &[Arc<Claim>]) -> SmallVec<[Site; 1]> {
+    let mut sites: SmallVec<_> = claims.iter().map(|c| c.placement.worker().cloned()).collect();
+    sites.sort();
+    sites.dedup();
+    sites
+}
+
+fn count<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K, is_added: bool) {
+    match is_added {
+        true => *counts.entry(key.clone()).or_default() += 1,
+        false => count_down(counts, key),
+    }
+}
+
+impl State {
+    /// The waiting request that has a claim with this name.
+    pub fn request(&self, name: &InstanceName) -> Option<&Arc<Request>> {
+        self.queue.names.get(name).map(|arrived| self.queue.get(*arrived))
+    }
+
+    /// The waiting requests, oldest first.
+    pub fn requests(&self) -> impl Iterator<Item = &Arc<Request>> {
+        self.queue.requests.values().map(|(request, _)| request)
+    }
+
+    pub fn queue_len(&self) -> usize {
+        self.queue.requests.len()
+    }
+
+    /// The number of waiting requests of an owner.
+    pub fn waiting_of(&self, owner: &Owner) -> u64 {
+        self.queue.count_by_owner.get(owner).copied().unwrap_or(0)
+    }
+}

@@ -1,0 +1,119 @@
+//! Owners, which take turns and have quotas, and the teams that make one owner of several callers.
+
+use std::fmt;
+
+use portwarden_identity::{Principal, Role, Scope};
+use smol_str::SmolStr;
+
+use crate::limits::TEAM_MEMBERS_MAX;
+use crate::name::{Invalid, check_count};
+use crate::outcome::{Event, Outcome};
+use crate::refusal::Refusal;
+use crate::rules::change::{Change, check_room};
+use crate::state::State;
+
+const TEAM: char = '@';
+const USER: &str = "unix:";
+const CREDENTIAL: &str = "token:";
+
+/// The name of a caller, such as `unix:alice` or that of a token, or a team such as `@vision`. The name of a caller
+/// cannot contain `@`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Owner(SmolStr);
+
+impl Owner {
+    /// All callers without an identity.
+    pub const ANONYMOUS: Owner = Owner(SmolStr::new_inline("@anonymous"));
+
+    pub fn parse(text: &str) -> Result<Owner, Invalid> {
+        let name = text.strip_prefix(TEAM).unwrap_or(text);
+        match Principal::new(name, Role::Reader, Scope::default()) {
+            Ok(_) => Ok(Owner(text.into())),
+            Err((_, _, limit)) => Err(Invalid::new("owner", text, limit)),
+        }
+    }
+
+    /// The owner that a caller is outside of a team.
+    pub fn of(caller: Option<&str>) -> Owner {
+        caller.map_or(Owner::ANONYMOUS, |name| Owner(name.into()))
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The name for sentences. It does not tell a user from a token.
+    pub fn short(&self) -> &str {
+        self.0.strip_prefix(USER).unwrap_or(&self.0)
+    }
+
+    pub fn is_team(&self) -> bool {
+        self.0.starts_with(TEAM)
+    }
+}
+
+impl fmt::Display for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+impl State {
+    /// The owner of the requests that this caller sends now.
+    pub fn owner_of(&self, caller: Option<&Principal>) -> Owner {
+        let caller = Owner::of(caller.map(|caller| &*caller.name));
+        self.quotas.teams.get(&caller).cloned().unwrap_or(caller)
+    }
+
+    /// Finds the owner that an operator means. `@TEAM`, `unix:USER` and `token:NAME` are unambiguous; the last is also for
+    /// certificates. Any other name means the token or certificate if the table has a record of it, and else a Unix user.
+    pub fn resolve_owner(&self, text: &str) -> Result<Owner, Invalid> {
+        if let Some(name) = text.strip_prefix(CREDENTIAL) {
+            return Owner::parse(name);
+        }
+        let literal = Owner::parse(text)?;
+        let is_recorded = self.access_tokens.with_name(text).is_some()
+            || self.certificates.record(text).is_some()
+            || self.quotas.by_owner.contains_key(&literal)
+            || self.quotas.teams.contains_key(&literal)
+            || self.indexes.usage.contains_key(&literal)
+            || self.waiting_of(&literal) > 0;
+        match is_recorded || literal.is_team() || text.starts_with(USER) {
+            true => Ok(literal),
+            false => Owner::parse(&format!("{USER}{text}")),
+        }
+    }
+
+    /// Each member with its team, in the order of the members.
+    pub fn teams(&self) -> impl Iterator<Item = (&Owner, &Owner)> {
+        self.quotas.teams.iter()
+    }
+}
+
+impl Change<'_> {
+    /// Replaces the members of a team. They leave their other teams. Allocations and requests keep their owners.
+    pub(crate) fn set_team(&mut self, team: &Owner, members: &[Owner]) -> Result<Outcome, Refusal> {
+        let others = self.state.teams().filter(|(_, of)| *of != team);
+        let all = others.chain(members.iter().map(|member| (member, team)));
+        let teams: imbl::OrdMap<_, _> =
+            all.map(|(member, of)| (member.clone(), of.clone())).collect();
+        check_room("members of teams", 0, teams.len(), TEAM_MEMBERS_MAX)?;
+        self.work += teams.len() as u64;
+        if teams != self.state.quotas.teams {
+            self.state.quotas.teams = teams;
+            self.events.push(Event::Quota(Some(team.clone())));
+        }
+        Ok(Outcome::QuotaSet)
+    }
+}
+
+pub(crate) fn check_team(team: &Owner, members: &[Owner]) -> Result<(), Invalid> {
+    if !team.is_team() {
+        return Err(Invalid::new("team", team, format!("a name that begins with {TEAM}")));
+    }
+    check_count("members", members.len(), TEAM_MEMBERS_MAX)?;
+    match members.iter().find(|member| member.is_team()) {
+        Some(nested) => Err(Invalid::new("members", nested, "a user, a token or a certificate")),
+        None => Ok(()),
+    }
+}

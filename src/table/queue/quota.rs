@@ -1,0 +1,281 @@
+//! Quotas, which limit what an owner holds and requests.
+//!
+//! An allocation counts until it has ended, unless it is preemptible. A request also leaves room for its owner's first
+//! parked and first reserving heads, so small jobs cannot keep the quota full and starve a large one.
+
+use std::fmt;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use portwarden_planted::{self as planted, Bug};
+
+use super::admission::check_priority;
+use super::agenda::Visit;
+use super::owner::Owner;
+use super::request::Rank;
+use crate::allocation::Allocation;
+use crate::claim::{Claim, GpuChoice, GpuShare};
+use crate::limits::{GPU_KINDS_MAX, QUEUE_MAX, QUOTAS_MAX};
+use crate::name::{InstanceName, Invalid};
+use crate::outcome::{Event, Outcome};
+use crate::refusal::Refusal;
+use crate::rules::change::{Change, check_room};
+use crate::shortage::rounded_size;
+use crate::state::State;
+
+/// The limits of one owner. A field that is `None` has the value of the default quota, or else no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Quota {
+    pub gpus: Option<u64>,
+    pub gpu_memory_bytes: Option<u64>,
+    pub ports: Option<u64>,
+    pub max_priority: Option<i32>,
+    /// The number of waiting requests. Without a value, it is [`WAITING_DEFAULT_MAX`](crate::limits).
+    pub max_waiting: Option<u64>,
+}
+
+/// A resource that quotas limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Limit {
+    Gpus,
+    GpuMemory,
+    Ports,
+}
+
+/// An amount of each resource. A share of a GPU counts as one GPU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Usage {
+    pub gpus: u64,
+    pub gpu_memory_bytes: u64,
+    pub ports: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Quotas {
+    pub(super) default: Quota,
+    pub(super) by_owner: OrdMap<Owner, Quota>,
+    /// The team of each caller that has one.
+    pub(super) teams: OrdMap<Owner, Owner>,
+}
+
+/// The reason why a quota does not allow a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Excess {
+    pub owner: Owner,
+    pub limit: Limit,
+    pub allowed: u64,
+    pub held: u64,
+    pub wanted: u64,
+    /// The earlier request for which the rest of the quota is kept, if this one would fit otherwise.
+    pub kept_for: Option<InstanceName>,
+}
+
+impl Limit {
+    pub const ALL: [Limit; 3] = [Limit::Gpus, Limit::GpuMemory, Limit::Ports];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Limit::Gpus => "gpus",
+            Limit::GpuMemory => "gpu_memory",
+            Limit::Ports => "ports",
+        }
+    }
+}
+
+impl Quota {
+    fn of(&self, limit: Limit) -> Option<u64> {
+        [self.gpus, self.gpu_memory_bytes, self.ports][limit as usize]
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), Invalid> {
+        if let Some(most) = self.max_waiting.filter(|most| *most > QUEUE_MAX as u64) {
+            return Err(Invalid::new("max_waiting", most, format!("at most {QUEUE_MAX}")));
+        }
+        self.max_priority.map_or(Ok(()), |priority| check_priority("max_priority", priority))
+    }
+}
+
+impl Usage {
+    fn of(&self, limit: Limit) -> u64 {
+        [self.gpus, self.gpu_memory_bytes, self.ports][limit as usize]
+    }
+
+    /// Adds or subtracts an allocation. The sums wrap, because the limits allow more GPU memory than 64 bits can count.
+    pub(crate) fn count(&mut self, held: &Allocation, is_added: bool) {
+        let change = if is_added { u64::wrapping_add } else { u64::wrapping_sub };
+        let bytes = held.gpus.iter().map(|gpu| gpu.memory_bytes).sum();
+        self.gpus = change(self.gpus, held.gpus.len() as u64);
+        self.gpu_memory_bytes = change(self.gpu_memory_bytes, bytes);
+        self.ports = change(self.ports, held.ports.len() as u64);
+    }
+}
+
+impl Excess {
+    /// Whether the request alone is larger than the quota.
+    pub fn is_beyond_quota(&self) -> bool {
+        self.wanted > self.allowed
+    }
+}
+
+impl fmt::Display for Excess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (unit, show): (_, fn(u64) -> String) = match self.limit {
+            Limit::Gpus => ("GPUs", |count| count.to_string()),
+            Limit::GpuMemory => ("GPU memory", rounded_size),
+            Limit::Ports => ("ports", |count| count.to_string()),
+        };
+        let [allowed, held, wanted] = [self.allowed, self.held, self.wanted].map(show);
+        let owner = self.owner.short();
+        if self.is_beyond_quota() {
+            return write!(f, "the quota of {owner} is {allowed} {unit}; {wanted} requested");
+        }
+        write!(f, "{owner} holds {held} of {allowed} {unit} of its quota; {wanted} requested")?;
+        self.kept_for.iter().try_for_each(|name| write!(f, ", and {name} comes first"))
+    }
+}
+
+impl State {
+    /// The quota that applies to an owner.
+    pub fn quota_of(&self, owner: &Owner) -> Quota {
+        let default = self.quotas.default;
+        self.quotas.by_owner.get(owner).map_or(default, |own| Quota {
+            gpus: own.gpus.or(default.gpus),
+            gpu_memory_bytes: own.gpu_memory_bytes.or(default.gpu_memory_bytes),
+            ports: own.ports.or(default.ports),
+            max_priority: own.max_priority.or(default.max_priority),
+            max_waiting: own.max_waiting.or(default.max_waiting),
+        })
+    }
+
+    pub fn default_quota(&self) -> Quota {
+        self.quotas.default
+    }
+
+    /// The owners with a quota of their own, as it was set.
+    pub fn quotas(&self) -> impl Iterator<Item = (&Owner, &Quota)> {
+        self.quotas.by_owner.iter()
+    }
+
+    pub fn usage_of(&self, owner: &Owner) -> Usage {
+        self.indexes.usage.get(owner).copied().unwrap_or_default()
+    }
+
+    /// The owners that hold something.
+    pub fn usages(&self) -> impl Iterator<Item = (&Owner, Usage)> {
+        self.indexes.usage.iter().map(|(owner, usage)| (owner, *usage))
+    }
+
+    /// Whether the owner has a limit on any resource.
+    pub(super) fn is_limited(&self, owner: &Owner) -> bool {
+        let quota = self.quota_of(owner);
+        Limit::ALL.iter().any(|limit| quota.of(*limit).is_some())
+    }
+
+    /// The reason why the quota does not allow claims with this rank now. One that waiting cannot resolve comes first.
+    pub(crate) fn excess(
+        &self,
+        owner: &Owner,
+        claims: &[Arc<Claim>],
+        rank: Rank,
+    ) -> Option<Excess> {
+        if rank.preemptible || !self.is_limited(owner) {
+            return None;
+        }
+        let (quota, usage, queue) = (self.quota_of(owner), self.usage_of(owner), &self.queue);
+        let parked = Limit::ALL.map(|limit| queue.parked.first(&(owner.clone(), limit)));
+        let ahead = parked.into_iter().chain([queue.reserved_by.first(owner)]).flatten();
+        let ahead = ahead.filter(|head| *head < rank).map(|head| queue.get(head.arrived));
+        let excesses = Limit::ALL.into_iter().filter_map(|limit| {
+            let (allowed, held, wanted) =
+                (quota.of(limit)?, usage.of(limit), self.need(claims, limit));
+            let held = if planted::is(Bug::QuotaForgetsHoldings) { 0 } else { held };
+            let kept: u64 = ahead.clone().map(|head| self.need(&head.claims, limit)).sum();
+            let left = allowed.saturating_sub(held);
+            (wanted > left.saturating_sub(kept)).then(|| {
+                let first = ahead.clone().find(|head| self.need(&head.claims, limit) > 0);
+                let kept_for = first.filter(|_| wanted <= left).map(|head| head.name().clone());
+                Excess { owner: owner.clone(), limit, allowed, held, wanted, kept_for }
+            })
+        });
+        excesses.min_by_key(|excess| !excess.is_beyond_quota())
+    }
+
+    /// The most that claims can get of a resource. A whole GPU counts with the largest size that its claim accepts.
+    fn need(&self, claims: &[Arc<Claim>], limit: Limit) -> u64 {
+        let need = |claim: &Arc<Claim>| match (limit, claim.gpus.as_ref().map(|gpus| &gpus.which)) {
+            (Limit::Ports, _) => claim.port_count(),
+            (_, None) => 0,
+            (Limit::Gpus, Some(which)) => which.count() as u64,
+            (Limit::GpuMemory, Some(GpuChoice::Count(count, share))) => {
+                u64::from(*count) * self.most_bytes(claim, *share)
+            }
+            (Limit::GpuMemory, Some(GpuChoice::Indexes(shares))) => {
+                shares.values().map(|share| self.most_bytes(claim, *share)).sum()
+            }
+        };
+        claims.iter().map(need).sum()
+    }
+
+    fn most_bytes(&self, claim: &Claim, share: GpuShare) -> u64 {
+        if let GpuShare::MemoryBytes(bytes) = share {
+            return bytes;
+        }
+        let kinds: Vec<_> = match claim.placement.worker() {
+            Some(name) => self.worker(name).iter().flat_map(|w| w.spec.gpu_kinds()).collect(),
+            None => self.indexes.gpu_kinds.keys().take(GPU_KINDS_MAX).cloned().collect(),
+        };
+        let accepted = kinds.iter().filter(|kind| claim.gpus.iter().any(|ask| ask.accepts(kind)));
+        accepted.map(|kind| kind.memory_bytes).max().unwrap_or(0)
+    }
+
+    /// Schedules the heads whose standing may have changed with what their owner holds or has reserved. A parked head
+    /// that proceeds calls this again, for the next one.
+    pub(super) fn schedule_quota(&mut self, owner: &Owner) {
+        if !self.is_limited(owner) {
+            return;
+        }
+        for limit in Limit::ALL {
+            if let Some(head) = self.queue.parked.first(&(owner.clone(), limit)) {
+                self.queue.agenda.schedule_head(head);
+            }
+        }
+        if let Some(first) = self.queue.reserved_by.first(owner) {
+            self.queue.agenda.schedule(Visit::Owner(owner.clone()), first);
+        }
+    }
+}
+
+impl Change<'_> {
+    /// Replaces the quota of an owner, or the default quota. A lower quota ends nothing.
+    pub(crate) fn set_quota(
+        &mut self,
+        owner: Option<&Owner>,
+        quota: Quota,
+    ) -> Result<Outcome, Refusal> {
+        let Quotas { default, by_owner, .. } = &mut self.state.quotas;
+        let before = match owner {
+            None => Some(std::mem::replace(default, quota)),
+            Some(owner) if quota == Quota::default() => by_owner.remove(owner),
+            Some(owner) => {
+                let more = usize::from(!by_owner.contains_key(owner));
+                check_room("quotas", by_owner.len(), more, QUOTAS_MAX)?;
+                by_owner.insert(owner.clone(), quota)
+            }
+        };
+        if before.unwrap_or_default() != quota {
+            self.events.push(Event::Quota(owner.cloned()));
+        }
+        Ok(Outcome::QuotaSet)
+    }
+
+    /// Refuses a priority above that of the owner's quota.
+    pub(crate) fn check_max_priority(&self, owner: &Owner, priority: i32) -> Result<(), Refusal> {
+        match self.state.quota_of(owner).max_priority {
+            Some(most) if priority > most => Err(Refusal::Denied {
+                caller: owner.as_str().into(),
+                what: format!("can use priorities up to {most}, and not {priority}"),
+            }),
+            _ => Ok(()),
+        }
+    }
+}

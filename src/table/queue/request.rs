@@ -1,0 +1,138 @@
+//! Waiting requests, and their order.
+
+use std::sync::Arc;
+
+use portwarden_planted::{self as planted, Bug};
+
+use super::owner::Owner;
+use super::quota::Limit;
+use super::reservation::Reservation;
+use crate::claim::Claim;
+use crate::limits::PRIORITY_MAX;
+use crate::name::{InstanceName, LeaseId, Millis, Revision, Token};
+
+/// The conditions under which claims compete with others. The default is that of `Allocate`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Terms {
+    /// A higher priority goes first.
+    pub priority: i32,
+    /// The claims may use reserved capacity and exceed the quota. They are asked to end when others need their place.
+    pub preemptible: bool,
+    /// If the claims do not fit now, they wait while this lease exists.
+    pub wait: Option<LeaseId>,
+}
+
+/// A gang of claims that waits. Its names are taken.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Request {
+    pub claims: Vec<Arc<Claim>>,
+    /// The time to confirm after the grant, for claims that do not set their own.
+    pub confirm_within: Millis,
+    pub priority: i32,
+    pub preemptible: bool,
+    /// The request leaves the queue when this lease ends. Its allocations get only the leases of their claims.
+    pub lease: LeaseId,
+    pub owner: Owner,
+    /// The caller that sent the request. It differs from `owner` in a team.
+    pub requested_by: Option<Arc<str>>,
+    /// The revision at which the request joined the queue. It identifies the request.
+    pub arrived: Revision,
+    /// The leader's wall clock at that time, for display only.
+    pub requested_at: Millis,
+    /// The revision of its arrival, or of a later grant to its owner that has used up the turn.
+    pub turn: Revision,
+    pub status: Status,
+}
+
+/// A request that is not the head of its line is always `Waiting`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Status {
+    Waiting,
+    /// The request waits until its owner holds less. Without a limit, it exceeds the whole quota.
+    Parked(Option<Limit>),
+    Reserved(Arc<Reservation>),
+}
+
+/// The place of a request in the order. The lowest rank goes first, and the default is before all others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Rank {
+    pub preemptible: bool,
+    /// The distance from the highest priority.
+    pub tier: u32,
+    pub turn: Revision,
+    pub arrived: Revision,
+}
+
+impl Rank {
+    /// The rank of a request that arrives at this revision.
+    pub(crate) fn new(terms: Terms, arrived: Revision) -> Rank {
+        let priority = if planted::is(Bug::PriorityIgnored) { 0 } else { terms.priority };
+        let tier = PRIORITY_MAX.abs_diff(priority);
+        Rank { preemptible: terms.preemptible, tier, turn: arrived, arrived }
+    }
+
+    /// The lowest rank after this one.
+    pub(super) fn successor(self) -> Rank {
+        Rank { arrived: Revision(self.arrived.0 + 1), ..self }
+    }
+}
+
+/// A hash of the priority of a request, and of the workers and resources that its claims ask for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Shape(pub u128);
+
+impl Request {
+    /// The name of the first claim.
+    pub fn name(&self) -> &InstanceName {
+        &self.claims[0].name
+    }
+
+    /// The token with which `Stop` removes the request. Its grant gets another one.
+    pub fn token(&self) -> Token {
+        Token(self.arrived.0)
+    }
+
+    pub fn terms(&self) -> Terms {
+        Terms { priority: self.priority, preemptible: self.preemptible, wait: Some(self.lease) }
+    }
+
+    pub fn rank(&self) -> Rank {
+        Rank { turn: self.turn, ..Rank::new(self.terms(), self.arrived) }
+    }
+
+    pub fn reservation(&self) -> Option<&Reservation> {
+        match &self.status {
+            Status::Reserved(reservation) => Some(reservation),
+            Status::Waiting | Status::Parked(_) => None,
+        }
+    }
+
+    /// The leases towards whose limits the request counts: for each claim the waiting lease, and its own if that differs.
+    pub(super) fn leases(&self) -> impl Iterator<Item = LeaseId> {
+        let own = |claim: &Claim| claim.lease.filter(|own| *own != self.lease);
+        self.claims.iter().flat_map(move |claim| std::iter::once(self.lease).chain(own(claim)))
+    }
+}
+
+/// The reason why a request has left the queue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Departure {
+    Granted,
+    Cancelled,
+    Stopped {
+        reason: String,
+    },
+    /// The waiting lease or the lease of a claim has ended.
+    LeaseEnded,
+}
+
+impl Departure {
+    pub fn name(&self) -> &'static str {
+        match self {
+            Departure::Granted => "granted",
+            Departure::Cancelled => "cancelled",
+            Departure::Stopped { .. } => "stopped",
+            Departure::LeaseEnded => "lease_ended",
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! Reservations, which keep resources for a head until its whole gang fits.
+//!
+//! A head reserves when a later request could otherwise take something that it can use. So a backlog of single GPUs on a
+//! full fleet needs no reservations. A reservation never overlaps those of earlier heads when it is made, and an earlier
+//! head ignores it. So two gangs never hold half each.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+use portwarden_planted::{self as planted, Bug};
+use smallvec::SmallVec;
+
+use super::lines::sites;
+use super::quota::Usage;
+use super::request::{Rank, Request, Status};
+use super::search::{Search, emptied};
+use crate::allocation::{Allocation, HeldGpu};
+use crate::claim::{Claim, GpuShare, Ports};
+use crate::limits::{PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR};
+use crate::name::WorkerName;
+use crate::place::{Budget, LOOKUP_STEPS, Order, Place, candidates_for, place_among, usable_gpus};
+use crate::ports::PortUnavailable;
+use crate::rules::change::Change;
+use crate::state::State;
+use crate::worker::{Worker, WorkerPhase};
+
+/// The GPUs, ports and host memory that a head gets when their holders have ended, unless it fits elsewhere sooner.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reservation {
+    /// In the order of the claims.
+    pub places: Vec<Place>,
+    /// The holders were asked to end. Preemptible requests cannot use such a reservation.
+    pub has_victims: bool,
+}
+
+impl Reservation {
+    /// The different workers.
+    pub fn workers(&self) -> SmallVec<[&WorkerName; 1]> {
+        self.places.iter().map(|place| &place.worker).sorted().dedup().collect()
+    }
+}
+
+impl Request {
+    /// The claims that have reserved a place on this worker.
+    pub(crate) fn reserved_on<'a>(
+        &'a self,
+        worker: &'a WorkerName,
+    ) -> impl Iterator<Item = (&'a Arc<Claim>, &'a Place)> {
+        self.claims.iter().zip(self.places()).filter(move |(_, place)| place.worker == *worker)
+    }
+
+    /// The reserved places. Empty without a reservation.
+    pub(super) fn places(&self) -> &[Place] {
+        self.reservation().map_or(&[], |reservation| &reservation.places)
+    }
+
+    pub(super) fn has_victims(&self) -> bool {
+        self.reservation().is_some_and(|reservation| reservation.has_victims)
+    }
+}
+
+impl Worker {
+    /// Takes as much of a reserved place as is free. This is only for copies.
+    pub(super) fn withhold(&mut self, claim: &Claim, place: &Place) {
+        for port in &place.ports {
+            self.pool_of_mut(port.number).map(|pool| pool.take(port.number, &claim.name));
+        }
+        for HeldGpu { index, memory_bytes, exclusive, .. } in &place.gpus {
+            let Some(gpu) = self.gpus.iter_mut().find(|gpu| gpu.index == *index) else { continue };
+            let share = match exclusive {
+                true if gpu.is_idle() => GpuShare::Exclusive,
+                true => GpuShare::MemoryBytes(gpu.free_bytes()),
+                false => GpuShare::MemoryBytes(gpu.free_bytes().min(*memory_bytes)),
+            };
+            gpu.take(&claim.name, share);
+        }
+        self.held_memory_bytes += claim.memory_bytes.min(self.free_memory_bytes());
+    }
+
+    /// Whether all GPUs and ports of a place exist, and are not quarantined.
+    fn can_provide(&self, place: &Place) -> bool {
+        let has_port = |number| {
+            let taken = self.pool_of(number).map(|pool| pool.taken(number));
+            matches!(taken, Some(None | Some(PortUnavailable::Held(_) | PortUnavailable::Closing)))
+        };
+        self.phase == WorkerPhase::Ready
+            && place.ports.iter().all(|port| has_port(port.number))
+            && place.gpus.iter().all(|wanted| {
+                self.gpus.iter().zip(&self.spec.gpus).any(|(gpu, spec)| {
+                    (gpu.index, &spec.uuid) == (wanted.index, &wanted.uuid)
+                        && gpu.capacity_bytes >= wanted.memory_bytes
+                        && self.offers(gpu)
+                })
+            })
+    }
+}
+
+impl State {
+    /// Whether the head competes for a part of these places. A claim with GPUs competes for ports only if it names them.
+    pub(super) fn can_use(&self, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
+        places.iter().cartesian_product(&head.claims).any(|(place, claim)| {
+            budget.spend(LOOKUP_STEPS);
+            let worker = self.worker(&place.worker).filter(|w| claim.placement.accepts(w));
+            let Some(worker) = worker else { return false };
+            let for_ports = claim.ports.iter().any(|ask| match ask.ports {
+                Ports::Specific(first, count) => (place.ports.iter()).any(|port| {
+                    port.number.checked_sub(first.get()).is_some_and(|n| n < count as u16)
+                }),
+                _ => claim.gpus.is_none() && !place.ports.is_empty(),
+            });
+            let is_in_place = |index| place.gpus.iter().any(|gpu| gpu.index == index);
+            let mut gpus = claim.gpus.iter().flat_map(|ask| usable_gpus(worker, ask, budget));
+            for_ports || gpus.any(|gpu| is_in_place(gpu.index))
+        })
+    }
+
+    /// Whether the part of the head's reservation that is on this worker can still become free.
+    pub(super) fn is_sound(
+        &self,
+        head: &Request,
+        worker: Option<&WorkerName>,
+        budget: &mut Budget,
+    ) -> bool {
+        let Some(name) = worker else { return true };
+        head.reserved_on(name).all(|(claim, place)| {
+            self.worker(name).is_some_and(|worker| {
+                let (alone, empty) = (std::slice::from_ref(claim), emptied(worker, budget));
+                claim.placement.accepts(worker)
+                    && worker.can_provide(place)
+                    && place_among(self, vec![empty], alone, budget).is_ok()
+            })
+        })
+    }
+
+    /// The heads with reservations on workers that the head may accept. One can appear several times.
+    fn neighbours<'a>(
+        &'a self,
+        head: &Request,
+    ) -> impl Iterator<Item = &'a Arc<Request>> + use<'a> {
+        let index = &self.queue.reserved_on;
+        let ranks = sites(&head.claims).into_iter().flat_map(move |site| match site {
+            Some(worker) => itertools::Either::Left(index.values(worker)),
+            None => itertools::Either::Right(index.all().take(PLACEMENT_CANDIDATES_MAX)),
+        });
+        ranks.map(|rank| self.queue.get(rank.arrived))
+    }
+
+    /// Whether the workers with reservations are a small enough part of the fleet, with `more` of them.
+    fn is_within_bound(&self, more: usize) -> bool {
+        self.queue.reserved_workers.len() + more <= self.worker_count() / RESERVED_WORKERS_DIVISOR
+            || planted::is(Bug::UnboundedReservations)
+    }
+
+    /// Whether no worker of the places is at its limit of reservations.
+    pub(super) fn has_room_for(&self, places: &[Place]) -> bool {
+        let count = |place: &Place| self.queue.reserved_workers.get(&place.worker).copied();
+        places.iter().all(|place| count(place).unwrap_or(0) < RESERVATIONS_MAX)
+    }
+
+    /// The resources that are free, but reserved. A GPU counts if it is idle. Takes O(reservations).
+    pub fn idle_reserved(&self) -> Usage {
+        let mut idle = Usage::default();
+        for worker in self.queue.reserved_workers.keys().filter_map(|name| self.worker(name)) {
+            let mut rest = Worker::clone(worker);
+            for head in self.queue.reserved_on.values(worker.name.clone()) {
+                let places = self.queue.get(head.arrived).reserved_on(&worker.name);
+                places.for_each(|(claim, place)| rest.withhold(claim, place));
+            }
+            let free_bytes = |w: &Worker| w.gpus.iter().map(|gpu| gpu.free_bytes()).sum::<u64>();
+            idle.gpus += worker.idle_gpus() - rest.idle_gpus();
+            idle.gpu_memory_bytes += free_bytes(worker) - free_bytes(&rest);
+            idle.ports += worker.free_ports() - rest.free_ports();
+        }
+        idle
+    }
+}
+
+impl Change<'_> {
+    /// Gives a head a reservation if it needs one and may have one.
+    pub(super) fn reserve(&mut self, head: &Arc<Request>) {
+        let found = self.with_budget(|state, budget| find(state, head, budget));
+        let Some((places, own_rivals)) = found else { return };
+        let reservation = Reservation { places, has_victims: false };
+        self.set_status(head, Status::Reserved(Arc::new(reservation)));
+        own_rivals.iter().for_each(|rival| self.set_status(rival, Status::Waiting));
+        self.displace_lower_priorities(head);
+    }
+
+    /// Ends competing reservations of lower priorities, the last one first, while the bound is exceeded. They may have
+    /// been made when their heads were the first.
+    fn displace_lower_priorities(&mut self, head: &Request) {
+        if self.state.is_within_bound(0) {
+            return;
+        }
+        let lower = self.state.neighbours(head).filter(|other| other.priority < head.priority);
+        let lower: BTreeSet<_> = lower.map(|other| other.rank()).collect();
+        for rank in lower.into_iter().rev() {
+            let other = self.state.queue.get(rank.arrived).clone();
+            if !self.state.is_within_bound(0)
+                && !other.has_victims()
+                && self.with_budget(|state, budget| state.can_use(head, other.places(), budget))
+            {
+                self.set_status(&other, Status::Waiting);
+            }
+        }
+    }
+
+    /// Ends the reservations after `rank` that have a GPU or port of this allocation. Their heads keep their ranks, and
+    /// reserve again.
+    pub(crate) fn displace(&mut self, held: &Allocation, rank: Rank) {
+        let overlaps = |(claim, place): (&Arc<Claim>, &Place)| {
+            let numbers: BTreeSet<_> = place.ports.iter().map(|port| port.number).collect();
+            held.gpus.iter().any(|gpu| place.gpus.iter().any(|other| other.index == gpu.index))
+                || held.ports.iter().any(|port| numbers.contains(&port.number))
+                || held.claim.memory_bytes > 0 && claim.memory_bytes > 0
+        };
+        let queue = &self.state.queue;
+        let later = queue.reserved_on.values(held.worker.clone()).filter(|other| *other > rank);
+        let later = later.map(|other| queue.get(other.arrived));
+        let displaced = later.filter(|head| head.reserved_on(&held.worker).any(overlaps));
+        for head in displaced.cloned().collect_vec() {
+            self.set_status(&head, Status::Waiting);
+        }
+    }
+}
+
+/// Finds the places for a reservation, and the later heads of the same owner that lose theirs for it.
+///
+/// - Among competing heads, an owner has one reservation.
+/// - If an earlier head has reserved something that this one can use, the bound on reserved workers applies.
+fn find(
+    state: &State,
+    head: &Request,
+    budget: &mut Budget,
+) -> Option<(Vec<Place>, Vec<Arc<Request>>)> {
+    let (search, rank) = (Search::of(state, head), head.rank());
+    if !head.claims.iter().any(|claim| could_lose(search, claim, budget)) {
+        return None;
+    }
+    let own = state.queue.reserved_by.values(head.owner.clone()).take(PLACEMENT_CANDIDATES_MAX);
+    let own = own.map(|other| state.queue.get(other.arrived)).filter(|other| !other.has_victims());
+    let own = own.collect_vec();
+    let mut is_ahead =
+        |other: &Request| other.rank() < rank && state.can_use(head, other.places(), budget);
+    let is_first = !state.neighbours(head).any(|other| is_ahead(other));
+    if !is_first && (!state.is_within_bound(0) || own.iter().any(|other| is_ahead(other))) {
+        return None;
+    }
+    let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
+    let places = search.clear(names, |held| !held.overdue, budget)?.places;
+    let workers: BTreeSet<_> = places.iter().map(|place| &place.worker).collect();
+    let new = workers.iter().filter(|name| !state.queue.reserved_workers.contains_key(**name));
+    let is_allowed =
+        (is_first || state.is_within_bound(new.count())) && state.has_room_for(&places);
+    let rivals = own.into_iter().filter(|other| {
+        state.can_use(other, &places, budget) || state.can_use(head, other.places(), budget)
+    });
+    let rivals = rivals.cloned().collect_vec();
+    (is_allowed && rivals.iter().all(|other| other.rank() > rank)).then_some((places, rivals))
+}
+
+/// Whether a later request could now take something that the claim competes for.
+fn could_lose(search: Search<'_>, claim: &Claim, budget: &mut Budget) -> bool {
+    let names = candidates_for(search.state, claim, Order::MostFree, budget);
+    let mut workers = names.take(PLACEMENT_CANDIDATES_MAX).filter_map(|w| search.state.worker(w));
+    claim.names_ports()
+        || workers.any(|worker| {
+            budget.spend(LOOKUP_STEPS);
+            claim.placement.accepts(worker) && search.has_something_for(claim, worker, budget)
+        })
+}

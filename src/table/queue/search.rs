@@ -1,0 +1,261 @@
+//! The search for the place of a request: one that is free now, or one that will be free when some holders have ended.
+//!
+//! The search runs the ordinary placement on copies of a few workers. On a copy, the reservations of earlier heads count
+//! as held, and the holders that the request may wait for have ended.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use itertools::Itertools as _;
+use portwarden_planted::{self as planted, Bug};
+
+use super::request::{Rank, Request};
+use crate::allocation::Allocation;
+use crate::claim::Claim;
+use crate::limits::PLACEMENT_CANDIDATES_MAX;
+use crate::name::WorkerName;
+use crate::place::{Budget, COPY_STEPS, Names, Order, Place, have_ports, place_among};
+use crate::place::{candidates_for, suitable, usable_gpus};
+use crate::refusal::Refusal;
+use crate::shortage::Shortage;
+use crate::state::State;
+use crate::worker::{Worker, WorkerPhase};
+
+/// The index of free capacity must be up to date if a claim has a selector.
+#[derive(Clone, Copy)]
+pub(crate) struct Search<'a> {
+    pub state: &'a State,
+    pub claims: &'a [Arc<Claim>],
+    pub rank: Rank,
+}
+
+/// A place for each claim, and the allocations that have to end first.
+pub(super) struct Clearance<'a> {
+    pub places: Vec<Place>,
+    pub holders: Vec<&'a Arc<Allocation>>,
+}
+
+type Copies = OrdMap<WorkerName, Arc<Worker>>;
+
+impl<'a> Search<'a> {
+    pub(super) fn of(state: &'a State, request: &'a Request) -> Self {
+        Search { state, claims: &request.claims, rank: request.rank() }
+    }
+
+    /// The heads whose reservations on this worker the request must respect.
+    pub(super) fn ahead_on(
+        self,
+        worker: &WorkerName,
+    ) -> impl Iterator<Item = &'a Arc<Request>> + use<'a> {
+        let Search { state, rank, .. } = self;
+        let ahead = state.queue.reserved_on.values(worker.clone()).take_while(move |r| *r < rank);
+        ahead.map(|head| state.queue.get(head.arrived)).filter(move |head| {
+            let lends = head.reservation().is_some_and(|reservation| !reservation.has_victims);
+            let lends = lends || planted::is(Bug::VictimsPlaceIsLent);
+            !(rank.preemptible && lends || planted::is(Bug::ReservationIgnored))
+        })
+    }
+
+    /// The first of these heads that has reserved there any of the kinds of resources that the claim takes.
+    pub fn rival_on(self, worker: &WorkerName, claim: &Claim) -> Option<&'a Arc<Request>> {
+        self.ahead_on(worker).find(|head| {
+            head.reserved_on(worker).any(|(other, _)| {
+                claim.gpus.is_some() && other.gpus.is_some()
+                    || !claim.ports.is_empty() && !other.ports.is_empty()
+                    || claim.memory_bytes > 0 && other.memory_bytes > 0
+            })
+        })
+    }
+
+    /// The worker as the request finds it.
+    fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
+        let mut view = Cow::Borrowed(worker);
+        for head in self.ahead_on(&worker.name) {
+            for (claim, place) in head.reserved_on(&worker.name) {
+                budget.spend(COPY_STEPS + place.ports.len() as u64);
+                view.to_mut().withhold(claim, place);
+            }
+        }
+        view
+    }
+
+    /// Whether the request can take a part of what the claim competes for.
+    pub(super) fn has_something_for(
+        self,
+        claim: &Claim,
+        worker: &Worker,
+        budget: &mut Budget,
+    ) -> bool {
+        let view = self.view(worker, budget);
+        let has_room = match &claim.gpus {
+            Some(request) => usable_gpus(&view, request, budget).any(|gpu| view.has_room_on(gpu)),
+            None => view.free_ports() > 0,
+        };
+        has_room && worker.phase == WorkerPhase::Ready
+    }
+
+    /// Finds places that are free now. The worker `first` is tried first.
+    pub fn fit(self, first: Option<&'a WorkerName>, budget: &mut Budget) -> Option<Vec<Place>> {
+        let names = |claim: &'a Claim, budget: &mut Budget| -> Names<'a> {
+            Box::new(first.into_iter().chain(candidates_for(
+                self.state,
+                claim,
+                Order::Policy,
+                budget,
+            )))
+        };
+        let view = |worker, budget: &mut _| self.view(worker, budget);
+        let workers = suitable(self.state, self.claims, names, view, budget).ok()?;
+        let views = workers.iter().map(|worker| self.view(worker, budget).into_owned()).collect();
+        place_among(self.state, views, self.claims, budget).ok()
+    }
+
+    /// The workers on which a claim could fit after some holders have ended, the one with the most room first.
+    pub(super) fn all_candidates(self, claim: &'a Claim, budget: &mut Budget) -> Names<'a> {
+        let most_free = candidates_for(self.state, claim, Order::MostFree, budget);
+        Box::new(most_free.chain(candidates_for(self.state, claim, Order::Installed, budget)))
+    }
+
+    /// Finds places among the workers in `names`, for which as few holders as possible have to end.
+    ///
+    /// First all holders that `may_end` are removed. Then they are put back one after the other, unless the claims
+    /// would no longer fit. The last worker and the oldest holder come first, and a preemptible gang counts as one holder.
+    pub(super) fn clear(
+        self,
+        names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,
+        may_end: impl Fn(&Allocation) -> bool,
+        budget: &mut Budget,
+    ) -> Option<Clearance<'a>> {
+        let view = |worker, budget: &mut _| {
+            let (cleared, _) = self.without_holders(worker, &may_end, budget);
+            Cow::Owned(self.view(&cleared, budget).into_owned())
+        };
+        let workers = suitable(self.state, self.claims, names, view, budget).ok()?;
+        let (mut copies, mut removed) = (Copies::new(), Vec::new());
+        for worker in workers.into_iter().rev() {
+            let (cleared, holders) = self.without_holders(worker, &may_end, budget);
+            copies.insert(worker.name.clone(), Arc::new(cleared));
+            removed.extend(holders);
+        }
+        let mut found = Clearance { places: self.place_on(&copies, budget)?, holders: Vec::new() };
+        for gang in gangs(removed) {
+            let mut trial = copies.clone();
+            for held in &gang {
+                budget.spend(COPY_STEPS + held.ports.len() as u64);
+                let copy = Arc::make_mut(&mut trial[&held.worker]);
+                copy.hold(&held.claim, &held.ports, &held.gpus).expect("it held this before");
+            }
+            if planted::is(Bug::NeedlessVictims) {
+                found.holders.extend(gang);
+            } else if gang.iter().all(|held| self.has(&trial[&held.worker], &found.places, budget))
+            {
+                copies = trial;
+            } else if budget.is_ample()
+                && let Some(places) = self.place_on(&trial, budget)
+            {
+                (copies, found.places) = (trial, places);
+            } else {
+                found.holders.extend(gang);
+            }
+        }
+        Some(found)
+    }
+
+    /// Returns a copy of the worker without the holders that may end and may be in the way, and these holders, oldest
+    /// first.
+    fn without_holders(
+        self,
+        worker: &'a Worker,
+        may_end: impl Fn(&Allocation) -> bool,
+        budget: &mut Budget,
+    ) -> (Worker, Vec<&'a Arc<Allocation>>) {
+        let claims = self.claims.iter().filter(|claim| claim.placement.accepts(worker));
+        let claims = claims.map(|claim| &**claim).collect_vec();
+        let view = self.view(worker, budget);
+        let memory_bytes: u64 = claims.iter().map(|claim| claim.memory_bytes).sum();
+        let mut copy = worker.clone();
+        let names: BTreeSet<_> =
+            if memory_bytes <= view.free_memory_bytes() && have_ports(&view, &claims, budget) {
+                worker.gpus.iter().flat_map(|gpu| gpu.holders.keys()).collect()
+            } else {
+                copy.free_closing_ports();
+                worker.allocations.keys().collect()
+            };
+        budget.spend(COPY_STEPS * (1 + names.len() as u64));
+        let holders = names.into_iter().filter_map(|name| self.state.allocation(name));
+        let holders = holders.filter(|held| may_end(held)).sorted_by_key(|held| held.token);
+        let holders = holders.collect_vec();
+        holders.iter().for_each(|held| copy.free(held, None));
+        (copy, holders)
+    }
+
+    fn place_on(self, copies: &Copies, budget: &mut Budget) -> Option<Vec<Place>> {
+        let views = copies.values().map(|copy| self.view(copy, budget).into_owned()).collect();
+        place_among(self.state, views, self.claims, budget).ok()
+    }
+
+    /// Whether those of the places that are on this worker are free for the request.
+    fn has(self, worker: &Worker, places: &[Place], budget: &mut Budget) -> bool {
+        let mut view = self.view(worker, budget);
+        let mut here = self.claims.iter().zip(places).filter(|(_, at)| at.worker == worker.name);
+        here.all(|(claim, place)| view.to_mut().hold(claim, &place.ports, &place.gpus).is_ok())
+    }
+
+    /// Refuses claims that would not fit even if all workers were ready and idle. An inconclusive search refuses nothing.
+    pub(super) fn check_possible(self, budget: &mut Budget) -> Result<(), Refusal> {
+        let Search { state, claims, .. } = self;
+        let names = |claim: &'a Claim, budget: &mut Budget| -> Names<'a> {
+            let ready = candidates_for(state, claim, Order::Installed, budget);
+            Box::new(ready.chain(&state.indexes.not_ready))
+        };
+        let view = |worker: &Worker, budget: &mut _| Cow::Owned(emptied(worker, budget));
+        let (claims, workers) = match suitable(state, claims, names, view, budget) {
+            _ if budget.is_spent() => return Ok(()),
+            Ok(_) if claims.len() == 1 => return Ok(()),
+            Ok(workers) => (claims, workers),
+            Err(at) => (&claims[at..=at], Vec::from_iter(self.example_for(&claims[at]))),
+        };
+        let workers = workers.into_iter().map(|worker| emptied(worker, budget)).collect();
+        match place_among(state, workers, claims, budget) {
+            Ok(_) | Err(Refusal::NothingFits { shortage: Shortage::Unfinished { .. }, .. }) => {
+                Ok(())
+            }
+            Err(Refusal::NothingFits { name, shortage }) => {
+                Err(Refusal::NeverFits { name, shortage })
+            }
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// The worker that best shows why a claim fits on none.
+    fn example_for(self, claim: &Claim) -> Option<&'a Worker> {
+        let worker = match claim.placement.worker() {
+            Some(name) => self.state.worker(name),
+            None => (self.state.workers_after(None).take(PLACEMENT_CANDIDATES_MAX))
+                .filter(|worker| claim.placement.accepts(worker))
+                .max_by_key(|worker| worker.gpus.len()),
+        };
+        worker.map(|worker| &**worker)
+    }
+}
+
+/// A ready worker with the same spec, and without holders and quarantines.
+pub(super) fn emptied(worker: &Worker, budget: &mut Budget) -> Worker {
+    let ports: u64 = worker.pools.iter().map(|pool| u64::from(pool.managed_count())).sum();
+    budget.spend(COPY_STEPS + ports / 1024 + worker.spec.reserved.len() as u64);
+    Worker::new(worker.name.clone(), worker.spec.clone(), worker.created)
+}
+
+/// Groups the members of each preemptible gang, at the position of the first. Other holders stay alone.
+fn gangs(holders: Vec<&Arc<Allocation>>) -> Vec<Vec<&Arc<Allocation>>> {
+    let (mut gangs, mut positions) = (Vec::<Vec<_>>::new(), OrdMap::new());
+    for held in holders {
+        let next = gangs.len();
+        let at = held.preemptible.map_or(next, |gang| *positions.entry(gang).or_insert(next));
+        gangs.resize_with(next.max(at + 1), Vec::new);
+        gangs[at].push(held);
+    }
+    gangs
+}

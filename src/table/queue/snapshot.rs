@@ -1,0 +1,152 @@
+//! The queue and the quotas as a list of records, for snapshots and digests, and their invariants.
+
+use std::sync::Arc;
+
+use super::admission::check_terms;
+use super::agenda::{Agenda, Visit};
+use super::lines::Queue;
+use super::owner::{Owner, check_team};
+use super::quota::Quota;
+use super::request::{Rank, Request, Status};
+use crate::digest::shape;
+use crate::limits::{LEASE_ALLOCATIONS_MAX, QUEUE_MAX, QUOTAS_MAX, TEAM_MEMBERS_MAX};
+use crate::rules::allocate::check_claims;
+use crate::state::State;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum QueueRecord {
+    /// The quota of an owner, or the default quota.
+    Quota(Option<Owner>, Quota),
+    Member {
+        member: Owner,
+        team: Owner,
+    },
+    Request(Arc<Request>),
+    /// A visit with its cursor.
+    Visit(Visit, Rank),
+}
+
+impl State {
+    /// All records in the order of their variants. The requests are in order of arrival.
+    pub fn queue_records(&self) -> impl Iterator<Item = QueueRecord> {
+        let default = Some(self.default_quota()).filter(|quota| *quota != Quota::default());
+        let own = self.quotas().map(|(owner, quota)| (Some(owner.clone()), *quota));
+        let quotas = default.map(|quota| (None, quota)).into_iter().chain(own);
+        let members = self.teams().map(|(member, team)| (member.clone(), team.clone()));
+        let visits = self.queue.agenda.visits();
+        (quotas.map(|(owner, quota)| QueueRecord::Quota(owner, quota)))
+            .chain(members.map(|(member, team)| QueueRecord::Member { member, team }))
+            .chain(self.requests().cloned().map(QueueRecord::Request))
+            .chain(visits.map(|(visit, cursor)| QueueRecord::Visit(visit.clone(), *cursor)))
+    }
+
+    /// Adds the records of a snapshot to a table without a queue. They must be as [`State::queue_records`] lists them.
+    pub(crate) fn restore_queue(&mut self, records: &[QueueRecord]) -> Result<(), String> {
+        let mut agenda = Agenda::default();
+        for record in records.iter().cloned() {
+            match record {
+                QueueRecord::Quota(None, quota) => self.quotas.default = quota,
+                QueueRecord::Quota(Some(owner), quota) => {
+                    self.quotas.by_owner.insert(owner, quota);
+                }
+                QueueRecord::Member { member, team } => {
+                    drop(self.quotas.teams.insert(member, team))
+                }
+                QueueRecord::Request(request) => self.queue.restore(request)?,
+                QueueRecord::Visit(visit, cursor) => agenda.schedule(visit, cursor),
+            }
+        }
+        self.queue.agenda = agenda;
+        match self.queue_records().eq(records.iter().cloned()) {
+            true => Ok(()),
+            false => Err("the records of the queue are repeated or out of order".into()),
+        }
+    }
+}
+
+impl Queue {
+    /// Checks a request by itself, and appends it.
+    fn restore(&mut self, request: Arc<Request>) -> Result<(), String> {
+        let fail = |what: &str| Err(format!("the request of revision {}: {what}", request.arrived));
+        let valid = check_claims(&request.claims, request.confirm_within)
+            .and_then(|()| check_terms(&request.claims, request.terms()));
+        if let Err(invalid) = valid {
+            return fail(&invalid.to_string());
+        }
+        if self.requests.get_max().is_some_and(|(last, _)| *last >= request.arrived) {
+            return fail("it is out of order");
+        }
+        let shape = shape(&request.claims, request.terms());
+        let is_untouched = request.status == Status::Waiting && request.turn == request.arrived;
+        if !is_untouched && self.head_of_line(shape, &request.owner).is_some() {
+            return fail("it has a status or a turn, but is not the head of its line");
+        }
+        let is_complete =
+            request.reservation().is_none_or(|r| r.places.len() == request.claims.len());
+        if !is_complete || request.preemptible && request.status != Status::Waiting {
+            return fail("its status does not match its claims");
+        }
+        self.push(request, shape);
+        Ok(())
+    }
+}
+
+/// Checks the invariants of the queue and the quotas. The error describes the first violation.
+pub(crate) fn check_queue(state: &State) -> Result<(), String> {
+    if state.feature_level < 4 && state.queue_records().next().is_some() {
+        return Err(format!(
+            "there is a queue or a quota at feature level {}",
+            state.feature_level
+        ));
+    }
+    let (queue, quotas) = (&state.queue, &state.quotas);
+    if state.queue_len() > QUEUE_MAX
+        || quotas.by_owner.len() > QUOTAS_MAX
+        || quotas.teams.len() > TEAM_MEMBERS_MAX
+    {
+        return Err("there are too many waiting requests, quotas or members of teams".into());
+    }
+    let valid = quotas.by_owner.values().chain([&quotas.default]).try_for_each(Quota::validate);
+    let is_team = |(member, team)| check_team(team, std::slice::from_ref(member));
+    valid.and_then(|()| state.teams().try_for_each(is_team)).map_err(|e| e.to_string())?;
+
+    let mut rebuilt = Queue::default();
+    for request in state.requests() {
+        rebuilt.restore(request.clone())?;
+        check_request(state, request)
+            .map_err(|what| format!("request {}: {what}", request.name()))?;
+    }
+    rebuilt.agenda = queue.agenda.clone();
+    if rebuilt != *queue {
+        return Err("the indexes of the queue do not match its requests".into());
+    }
+    let is_for_head = |(visit, _): (&Visit, _)| match visit {
+        Visit::Head(arrived) => {
+            queue.requests.get(arrived).is_none_or(|(head, _)| queue.heads.contains(&head.rank()))
+        }
+        _ => true,
+    };
+    match queue.agenda.visits().all(is_for_head) {
+        true => Ok(()),
+        false => Err("the agenda has a request that is not the head of its line".into()),
+    }
+}
+
+fn check_request(state: &State, request: &Request) -> Result<(), &'static str> {
+    if request.arrived.0 == 0 || request.arrived > request.turn || request.turn > state.revision {
+        return Err("its revisions are out of order");
+    }
+    for claim in &request.claims {
+        let has_name = state.request(&claim.name).is_some_and(|r| r.arrived == request.arrived);
+        if !has_name || state.allocation(&claim.name).is_some() {
+            return Err("another request or an allocation has one of its names");
+        }
+    }
+    for id in request.leases() {
+        let lease = state.lease(id).ok_or("one of its leases does not exist")?;
+        if lease.allocations.len() + state.queue.claims_on(id) > LEASE_ALLOCATIONS_MAX {
+            return Err("one of its leases has too many claims");
+        }
+    }
+    Ok(())
+}
