@@ -3,14 +3,14 @@
 //! Any client can start a handshake, so the limit is small. A client that does not finish its handshake must not lock
 //! out others. So if all slots are taken, the next connection gets the slot of the oldest handshake:
 //!
-//! - A client that has sent nothing loses its slot at once, because legitimate clients begin the handshake when they
-//!   connect.
-//! - Any other client keeps its slot for at least [`EVICTION_DELAY`]. If many legitimate clients connect at the same
-//!   time, they wait for each other instead of ending each other's handshakes.
+//! - A client keeps its slot for at least [`EVICTION_DELAY`]. If many legitimate clients connect at the same time, they
+//!   wait for each other instead of ending each other's handshakes.
+//! - The share of a source address is an eighth of the slots. A connection beyond that share has no such protection
+//!   until it has sent its first byte, because legitimate clients begin the handshake when they connect.
 //!
 //! While a connection waits for a slot, the listener accepts no others. So a source that stalls its handshakes would slow
-//! down every client. If no slot is free, a new connection is closed at once if its source has an eighth of the slots,
-//! and its oldest handshake has taken longer than [`EVICTION_DELAY`].
+//! down every client. If no slot is free, a connection beyond the share is closed at once if the oldest handshake of its
+//! source has taken longer than [`EVICTION_DELAY`].
 
 use std::collections::BTreeSet;
 use std::io;
@@ -61,11 +61,22 @@ pub struct Handshakes {
 }
 
 /// A handshake that counts for its source until this value is dropped.
-struct Running<'a>(&'a Handshakes, (IpAddr, Instant, u64));
+struct Running<'a> {
+    handshakes: &'a Handshakes,
+    key: (IpAddr, Instant, u64),
+    is_beyond_share: bool,
+}
+
+impl Running<'_> {
+    /// How long the handshake cannot be evicted while its client has sent nothing.
+    fn silence_allowed(&self) -> Duration {
+        if self.is_beyond_share { Duration::ZERO } else { EVICTION_DELAY }
+    }
+}
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        guard(&self.0.running).remove(&self.1);
+        guard(&self.handshakes.running).remove(&self.key);
     }
 }
 
@@ -94,19 +105,19 @@ impl Handshakes {
         let (now, mut running) = (Instant::now(), guard(&self.running));
         let mut earlier = running.iter().filter(|(from, ..)| *from == source).peekable();
         let is_stalling = earlier.peek().is_some_and(|(_, at, _)| now - *at > EVICTION_DELAY);
-        if self.free.available_permits() == 0 && is_stalling && earlier.count() >= self.source_share
-        {
+        let is_beyond_share = earlier.count() >= self.source_share;
+        if self.free.available_permits() == 0 && is_stalling && is_beyond_share {
             return None;
         }
         let key = (source, now, self.next_number.fetch_add(1, Ordering::Relaxed));
         running.insert(key);
-        Some(Running(self, key))
+        Some(Running { handshakes: self, key, is_beyond_share })
     }
 
     /// Waits for a slot, and performs the handshake on a new connection.
     pub async fn perform(&self, tls: &ServerTls, tcp: TcpStream) -> io::Result<Accepted> {
         let stalling = || io::Error::other("this address has too many unfinished handshakes");
-        let _running = self.admit(source_of(tcp.peer_addr()?.ip())).ok_or_else(stalling)?;
+        let running = self.admit(source_of(tcp.peer_addr()?.ip())).ok_or_else(stalling)?;
         let _slot = self.enter().await;
         let handshake = async {
             // A new socket counts as readable until the first attempt to read from it.
@@ -114,7 +125,7 @@ impl Handshakes {
             tokio::select! {
                 biased;
                 peeked = tcp.peek(&mut first) => drop(peeked?),
-                () = self.evicted(Duration::ZERO) => return Err(overtaken()),
+                () = self.evicted(running.silence_allowed()) => return Err(overtaken()),
             }
             tokio::select! {
                 biased;
@@ -203,6 +214,17 @@ mod tests {
         assert!(admit("fd00:0:0:1::1").is_some() && admit("::ffff:10.0.0.1").is_some());
         burst.pop();
         assert!(admit("fd00::1").is_some());
+    }
+
+    /// The first packet of a legitimate client can arrive after the node has accepted the connection.
+    #[tokio::test(start_paused = true)]
+    async fn flood_of_another_source_does_not_evict_a_client_before_its_first_byte() {
+        let handshakes = Handshakes::new(16);
+        let admit = |address: &str| handshakes.admit(address.parse().unwrap()).expect("a slot");
+        let flood = ["10.0.0.1"; 3].map(admit);
+        let allowed = flood.each_ref().map(Running::silence_allowed);
+        assert_eq!(allowed, [EVICTION_DELAY, EVICTION_DELAY, Duration::ZERO]);
+        assert_eq!(admit("10.0.0.2").silence_allowed(), EVICTION_DELAY);
     }
 
     #[tokio::test(start_paused = true)]
