@@ -7,7 +7,7 @@ use clap::Args;
 use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME};
 use portwarden_net::host_of;
 use tokio::time::sleep;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::client_config::ClientConfig;
 use super::error::usage;
@@ -227,6 +227,7 @@ impl Globals {
             match new.map_err(|error| format!("{error:#}")) {
                 Ok(new) => {
                     client.switch_to(&new);
+                    info!(endpoints = ?current.endpoints, is_remote, "following client.toml");
                     (used, was_remote) = (current, is_remote);
                 }
                 // The certificates may come later than the file that names them.

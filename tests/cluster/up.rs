@@ -400,6 +400,9 @@ fn fleet_grows_from_one_machine_and_replaces_a_lost_one() {
         (voters.len() == 3).then_some(voters)
     };
     let voters = wait_for("three voters", || healthy_voters(&hosts[0]));
+    // `up` writes the new members to `client.toml`, where the supervisors find them.
+    web.wait_for_stderr("10.65.0.4:7601");
+    model.wait_for_stderr("10.65.0.4:7601");
 
     let lost = voters.iter().find(|m| m["state"] == "leader").expect("a leader")["id"].clone();
     let at = lost.as_u64().expect("an id") as usize - 1;
@@ -419,7 +422,7 @@ fn fleet_grows_from_one_machine_and_replaces_a_lost_one() {
         let held = remaining.cli(&["get", name, "-o", "json"]).ok();
         assert_eq!(held["worker"], "w1", "{held}");
     }
-    // The supervisors have followed `client.toml` to the new address, and so the programs can release their ports.
+    // The supervisors release the ports through the remaining machines.
     assert_eq!([web.terminate(), model.terminate()], [128 + 15; 2]);
     remaining.cli(&["get", "web"]).refused(3, "web");
 }
