@@ -62,7 +62,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `count` nodes and waits until they have a leader.
+    /// Starts `count` nodes, and waits until they have a leader and each of them is ready.
     pub fn start(count: usize) -> Cluster {
         Cluster::start_with(count, &[])
     }
@@ -75,6 +75,11 @@ impl Cluster {
             cluster.spawn(at);
         }
         cluster.leader();
+        for node in &cluster.nodes {
+            wait_for("each node to be ready", || {
+                http_get(&node.http(), "/readyz").ok().filter(|text| text.contains("200 OK"))
+            });
+        }
         cluster
     }
 
