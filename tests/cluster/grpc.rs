@@ -642,14 +642,8 @@ fn stale_read_waits_for_its_minimum_revision() {
         }
         // If the node does not reach the revision before the deadline, the read fails.
         for client in &mut clients {
-            let read = Some(v1::ReadOptions { stale: true, min_revision: 1 << 40 });
-            let mut get = Request::new(v1::GetRequest { name: "i0".into(), read });
-            get.set_timeout(Duration::from_millis(300));
-            let status = client.allocator.get(get).await.unwrap_err();
-            assert!(
-                matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable),
-                "{status:?}"
-            );
+            let read = v1::ReadOptions { stale: true, min_revision: 1 << 40 };
+            assert_read_times_out(client, read, Duration::from_millis(300)).await;
         }
     });
     // Without a quorum, stale reads still work, and linearizable reads fail.
@@ -659,16 +653,29 @@ fn stale_read_waits_for_its_minimum_revision() {
     cluster.kill((leader + 2) % 3);
     block_on(async {
         let mut client = NodeClient::to(&cluster, alone);
-        let get = |stale| {
-            let read = Some(v1::ReadOptions { stale, min_revision: 0 });
-            let mut get = Request::new(v1::GetRequest { name: "i0".into(), read });
-            get.set_timeout(Duration::from_secs(1));
-            get
-        };
-        assert!(client.allocator.get(get(true)).await.is_ok());
-        let status = client.allocator.get(get(false)).await.unwrap_err();
-        assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable), "{status:?}");
+        let read = Some(v1::ReadOptions { stale: true, min_revision: 0 });
+        client.allocator.get(v1::GetRequest { name: "i0".into(), read }).await.unwrap();
+        let linearizable = v1::ReadOptions::default();
+        assert_read_times_out(&mut client, linearizable, Duration::from_secs(1)).await;
     });
+}
+
+/// Asserts that the node ends a read of `i0` with an error before the deadline.
+///
+/// The node responds only a tenth of the timeout early. If the response is delayed, the gRPC library reports
+/// `CANCELLED` instead, and this function sends the read again.
+async fn assert_read_times_out(client: &mut NodeClient, read: v1::ReadOptions, timeout: Duration) {
+    let request = v1::GetRequest { name: "i0".into(), read: Some(read) };
+    let began = std::time::Instant::now();
+    let status = loop {
+        let mut get = Request::new(request.clone());
+        get.set_timeout(timeout);
+        let status = client.allocator.get(get).await.unwrap_err();
+        if status.code() != Code::Cancelled || began.elapsed() > WAIT_MAX {
+            break status;
+        }
+    };
+    assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable), "{status:?}");
 }
 
 /// With a deadline of 1 ms most requests fail. Each error must be true: a request that was reported as not
