@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use portwarden_net::tls::{new_key, principal_of, signing_request};
@@ -24,7 +24,7 @@ use crate::hostile_clients::{
     RESIDENT_MAX_MIB, spawn_small, unfinished_message, unfinished_request,
 };
 use crate::identity::Peer;
-use crate::support::{Cluster, Node, processor_bound, wait_for};
+use crate::support::{Cluster, Node, WAIT_MAX, processor_bound, wait_for};
 use crate::tls::{Certificates, call, certify, cluster_with};
 use crate::wire::block_on;
 
@@ -286,11 +286,19 @@ fn only_voters_get_the_key_of_the_ca() {
             ("node4", 4, 2, None),
             ("outsider", 99, 2, None),
         ] {
-            let header = Some(scene.header((name, id), from, 0).await);
-            let (node, admin) = (request.clone().into(), request.clone().into());
-            let request = peer::CertifyRequest { header, node, admin, host: "127.0.0.1".into() };
-            let signed = scene.connect(name, &scene.cluster.nodes[0]).0.certify(request).await;
-            let signed = signed.map(|signed| signed.into_inner());
+            let began = Instant::now();
+            let signed = loop {
+                let header = Some(scene.header((name, id), from, 0).await);
+                let (node, admin) = (request.clone().into(), request.clone().into());
+                let request =
+                    peer::CertifyRequest { header, node, admin, host: "127.0.0.1".into() };
+                let signed = scene.connect(name, &scene.cluster.nodes[0]).0.certify(request).await;
+                // The node refuses a member until its own log binds the certificate to that member.
+                if signed.is_ok() || answer.is_none() || began.elapsed() > WAIT_MAX {
+                    break signed.map(|signed| signed.into_inner());
+                }
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            };
             assert_eq!(signed.as_ref().ok().map(|signed| &*signed.ca_key), answer, "{name}");
             let Ok(signed) = signed else { continue };
             let certificate = CertificateDer::from_pem_slice(signed.node.as_bytes()).unwrap();
