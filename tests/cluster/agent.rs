@@ -16,6 +16,8 @@ use crate::support::{Cluster, assert_unique, port, ports, wait_for};
 /// Short limits for the tests: the leader reclaims a bound allocation after its ports were closed for 4 s,
 /// and marks a worker LOST after 5 s without a report.
 pub const SERVE: [&str; 4] = ["--zombie-after", "4s", "--worker-lost-after", "5s"];
+/// The limits for tests in which the worker must not become LOST. A busy machine can delay reports for 5 s.
+pub const ZOMBIE_AFTER: [&str; 2] = [SERVE[0], SERVE[1]];
 /// Agent flags: worker `w`, and one report a second.
 const EVERY_SECOND: [&str; 4] = ["--worker", "w", "--interval", "1s"];
 
@@ -31,7 +33,12 @@ fn worker(cluster: &Cluster) -> Value {
 /// Starts a cluster, a worker `w` on this host with `count` free ports, and its agent. Returns them with
 /// the first port.
 pub fn cluster_with_agent(count: u16) -> (Cluster, u16, Spawned) {
-    let cluster = Cluster::start_with(3, &SERVE);
+    cluster_with_agent_and_flags(count, &ZOMBIE_AFTER)
+}
+
+/// Like [`cluster_with_agent`], with these `serve` flags.
+fn cluster_with_agent_and_flags(count: u16, flags: &[&str]) -> (Cluster, u16, Spawned) {
+    let cluster = Cluster::start_with(3, flags);
     let first = worker_here(&cluster, count);
     let agent = agent(&cluster, &[]);
     agent.wait_for_stderr("listed the worker's allocations");
@@ -378,7 +385,7 @@ fn ports_of_disconnected_worker_are_not_granted_twice() {
 #[test]
 #[ignore = "needs root and ip"]
 fn second_agent_waits_until_the_first_is_silent() {
-    let (cluster, _, mut first) = cluster_with_agent(2);
+    let (cluster, _, mut first) = cluster_with_agent_and_flags(2, &SERVE);
     let apart = Namespace::new(&cluster);
     let held = allocate(&cluster, "a", &["--ports", "1"]);
     confirm(&cluster, &held, &[]);
@@ -435,7 +442,7 @@ fn agent_with_other_boot_id(cluster: &Cluster) -> Spawned {
 #[test]
 #[ignore = "needs root"]
 fn reboot_reclaims_confirmed_allocations() {
-    let (cluster, first, mut agent_before) = cluster_with_agent(2);
+    let (cluster, first, mut agent_before) = cluster_with_agent_and_flags(2, &SERVE);
     let me = std::process::id().to_string();
     let alive = allocate(&cluster, "a", &["--ports", "1"]);
     confirm(&cluster, &alive, &["--pid", &me]);
@@ -451,7 +458,7 @@ fn reboot_reclaims_confirmed_allocations() {
 #[test]
 #[ignore = "needs root"]
 fn gpustack_4578() {
-    let (cluster, first, mut original) = cluster_with_agent(2);
+    let (cluster, first, mut original) = cluster_with_agent_and_flags(2, &SERVE);
     let mut production = run_server(&cluster, "production", &["--ports", "1"]);
     let before = wait_until_bound(&cluster, "production");
     let registered = worker(&cluster)["identity"].clone();

@@ -9,7 +9,7 @@ use std::process::Command;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 
 use crate::agent::{
-    SERVE, allocate, cluster_with_agent, confirm, quarantined, wait_for_reports,
+    SERVE, ZOMBIE_AFTER, allocate, cluster_with_agent, confirm, quarantined, wait_for_reports,
     wait_until_quarantined,
 };
 use crate::namespaces::Namespace;
@@ -63,7 +63,7 @@ fn moby_13024() {
     if is_child() {
         return publish_ports();
     }
-    let cluster = Cluster::start_with(3, &SERVE);
+    let cluster = Cluster::start_with(3, &ZOMBIE_AFTER);
     let apart = Namespace::new(&cluster);
     let first = free_ports(3);
     let range = format!("service={first}-{}", first + 2);
