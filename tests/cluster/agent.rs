@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::namespaces::Namespace;
 use crate::run::{get, run_server, wait_until_bound, worker_here};
 use crate::spawned::{
-    Spawned, foreign_listener, free_ports, is_listened_on, is_running, send, server,
+    Spawned, foreign_listener, free_ports, is_listened_on, is_running, send, server, tcp_socket,
 };
 use crate::support::{Cluster, assert_unique, port, ports, wait_for};
 
@@ -190,8 +190,8 @@ fn nomad_1728() {
 
 /// A connected socket that uses `port` as its local port. It does not listen.
 fn connected(port: u16, to: SocketAddr) -> rustix::fd::OwnedFd {
-    use rustix::net::{AddressFamily, SocketType, bind, connect, socket};
-    let fd = socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
+    use rustix::net::{bind, connect};
+    let fd = tcp_socket();
     bind(&fd, &SocketAddr::from((Ipv4Addr::LOCALHOST, port))).expect("the port is free");
     connect(&fd, &to).expect("the other end listens");
     fd
@@ -479,8 +479,8 @@ fn gpustack_4578() {
 
 /// A listening socket that shares its port with others (SO_REUSEPORT).
 fn shared_listener(port: u16) -> rustix::fd::OwnedFd {
-    use rustix::net::{AddressFamily, SocketType, bind, listen, socket, sockopt};
-    let fd = socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
+    use rustix::net::{bind, listen, sockopt};
+    let fd = tcp_socket();
     sockopt::set_socket_reuseport(&fd, true).expect("the kernel supports it");
     bind(&fd, &SocketAddr::from((Ipv4Addr::LOCALHOST, port))).expect("the others share it");
     listen(&fd, 1).expect("it listens");

@@ -1,7 +1,6 @@
 //! Workers and programs in containers. The tests need no container engine: they create the same namespaces,
 //! port proxies and firewall rules themselves.
 
-use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::Command;
@@ -116,7 +115,8 @@ fn port_proxy_belongs_to_its_container() {
     };
     let (own, _others) = (main(&container), main(&other));
     let program = cluster.dir().join("docker-proxy");
-    fs::copy("/bin/sh", &program).expect("a shell");
+    // A child of a parallel test could inherit a descriptor for writing, and `exec` would fail with ETXTBSY.
+    assert!(Command::new("cp").arg("/bin/sh").arg(&program).status().expect("cp runs").success());
     let proxy = |port: u16, to: &Namespace| {
         let listener = crate::spawned::foreign_listener(port);
         let mut command = Command::new(&program);

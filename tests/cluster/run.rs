@@ -3,6 +3,7 @@
 //! `run` allocates ports, starts a program, waits until it listens, and confirms the allocation. It keeps
 //! the lease alive, and releases everything when the program ends.
 
+use std::io::Read as _;
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::Command;
 
@@ -10,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::spawned::{
     Spawned, foreign_listener, free_ports, is_free, is_listened_on, is_running, send, server,
+    tcp_socket,
 };
 use crate::support::{BINARY, Cluster, port, wait_for};
 
@@ -189,9 +191,10 @@ fn port_with_closing_connections_is_replaced_if_there_is_another() {
     let first = worker_here(&cluster, 2);
     let leave_connection = |port| {
         let listener = foreign_listener(port);
-        let _client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("it listens");
+        let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("it listens");
         // The side that closes first keeps the connection in TIME_WAIT.
         drop(listener.accept().expect("it connects"));
+        assert_eq!(client.read(&mut [0]).expect("the server closes the connection"), 0);
     };
     let port_of_program = |flags: &[&str]| {
         let mut run = run_program(&cluster, "a", flags, &["echo", "{port}"]);
@@ -564,12 +567,7 @@ fn sockets_that_do_not_listen_count_as_conflicts() {
     let cluster = Cluster::start(3);
     let first = worker_here(&cluster, 3);
     let _udp = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, first)).expect("the port is free");
-    let tcp = rustix::net::socket(
-        rustix::net::AddressFamily::INET,
-        rustix::net::SocketType::STREAM,
-        None,
-    )
-    .expect("a socket");
+    let tcp = tcp_socket();
     let address = std::net::SocketAddr::from((Ipv4Addr::LOCALHOST, first + 1));
     rustix::net::bind(&tcp, &address).expect("the port is free");
     let mut run = run_server(&cluster, "a", &["--ports", "1"]);

@@ -1,10 +1,13 @@
 //! Processes that run beside a test: agents, watches, `portwarden run`, and the programs that `run` starts.
 
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 
+use portwarden_agent::host::sockets::sockets;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use serde_json::Value;
 
 use crate::support::{BINARY, Cluster, wait_for};
@@ -136,12 +139,16 @@ pub fn is_running(pid: u32) -> bool {
 
 /// Finds `count` contiguous free ports, and returns the first. No other test of this process gets the same
 /// ports. They lie below the ephemeral range of the kernel, so no outgoing connection takes them.
+///
+/// This function binds no port, because a process that a parallel test is starting would inherit the socket. It also
+/// skips ports with closing connections, which `run` would replace.
 pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 20_000 + (std::process::id() % 80) as u16 * 100;
+    let used = sockets().expect("the kernel lists the sockets");
     loop {
         let first = start + NEXT.fetch_add(count, Ordering::Relaxed);
-        if (first..first + count).all(is_free) {
+        if !used.iter().any(|socket| (first..first + count).contains(&socket.port)) {
             return first;
         }
     }
@@ -156,6 +163,12 @@ pub fn is_free(port: u16) -> bool {
 /// Listens on a port from the test process, as a program would that has no allocation.
 pub fn foreign_listener(port: u16) -> TcpListener {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("the port is free")
+}
+
+/// A TCP socket that is not bound yet. Without `CLOEXEC`, the processes that parallel tests start would keep it open.
+pub fn tcp_socket() -> OwnedFd {
+    socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)
+        .expect("a socket")
 }
 
 /// Whether a connection to the port succeeds.

@@ -16,7 +16,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketType, bind, socket, sockopt};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
 
 use super::firewall::Firewall;
 use super::processes;
@@ -80,7 +80,7 @@ fn probe(port: u16) -> Probe {
 }
 
 fn try_bind(kind: SocketType, family: AddressFamily, port: u16, reuse: bool) -> Result<(), Errno> {
-    let socket = socket(family, kind, None)?;
+    let socket = socket_with(family, kind, SocketFlags::CLOEXEC, None)?;
     if reuse {
         sockopt::set_socket_reuseaddr(&socket, true)?;
     }
@@ -114,7 +114,9 @@ pub fn describe_owner(port: u16) -> String {
 #[cfg(test)]
 mod tests {
     use std::fmt::Debug;
+    use std::io::Read as _;
     use std::net::{TcpListener, TcpStream, UdpSocket};
+    use std::os::fd::OwnedFd;
     use std::sync::atomic::{AtomicU16, Ordering};
     use std::time::{Duration, Instant};
 
@@ -156,6 +158,15 @@ mod tests {
         });
     }
 
+    fn tcp_socket() -> OwnedFd {
+        socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).unwrap()
+    }
+
+    /// Closes a connection after the server has closed it. A process that another test is starting can delay that.
+    fn close_after_server(mut client: TcpStream) {
+        assert_eq!(client.read(&mut [0]).unwrap(), 0);
+    }
+
     fn listen(address: &str, port: u16) -> TcpListener {
         eventually(|| TcpListener::bind((address, port)))
     }
@@ -191,7 +202,7 @@ mod tests {
     #[test]
     fn port_that_is_bound_with_reuseaddr_is_in_use() {
         let port = free_port();
-        let bound = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+        let bound = tcp_socket();
         sockopt::set_socket_reuseaddr(&bound, true).unwrap();
         eventually(|| bind(&bound, &SocketAddr::from(([127, 0, 0, 1], port))));
         assert!(in_use(&probe(port), "TCP 0.0.0.0"));
@@ -205,7 +216,7 @@ mod tests {
         let (server, _) = listener.accept().unwrap();
         // The server closes first, so its side of the connection stays in TIME_WAIT.
         drop((server, listener));
-        drop(client);
+        close_after_server(client);
         let left = sockets().unwrap();
         assert!(left.iter().any(|s| s.port == port && s.state == State::Closing), "{left:?}");
         until(port, Probe::Closing { reusable: true });
@@ -215,14 +226,13 @@ mod tests {
     #[test]
     fn closed_connections_of_a_server_without_reuseaddr_are_no_conflict() {
         let port = free_port();
-        let strict = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+        let strict = tcp_socket();
         eventually(|| bind(&strict, &SocketAddr::from(([127, 0, 0, 1], port))));
-        rustix::io::fcntl_setfd(&strict, rustix::io::FdFlags::CLOEXEC).unwrap();
         rustix::net::listen(&strict, 1).unwrap();
         let listener = TcpListener::from(strict);
         let client = TcpStream::connect(("127.0.0.1", port)).unwrap();
         drop((listener.accept().unwrap(), listener));
-        drop(client);
+        close_after_server(client);
         until(port, Probe::Closing { reusable: false });
     }
 
