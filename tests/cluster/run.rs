@@ -63,6 +63,9 @@ pub fn child_of(pid: u32) -> u32 {
 }
 
 /// Asserts that there are no allocations and no leases.
+///
+/// The cluster must have one node. With more, a client repeats its request for a lease at another node if the first
+/// one is silent for 800 ms. The first lease then stays until it expires.
 fn assert_nothing_left(cluster: &Cluster) {
     assert_eq!(cluster.list(), Vec::<Value>::new());
     assert_eq!(cluster.cli(&["lease", "list", "-o", "json"]).ok(), json!([]));
@@ -72,7 +75,7 @@ fn assert_nothing_left(cluster: &Cluster) {
 /// starts the program. If a port is in use, it reports the conflict and gets another port.
 #[test]
 fn run_skips_ports_in_use() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     let first = worker_here(&cluster, 4);
     let _listeners = [first, first + 1, first + 2].map(foreign_listener);
     let mut run = run_server(&cluster, "a", &["--ports", "1"]);
@@ -93,7 +96,7 @@ fn run_skips_ports_in_use() {
 #[test]
 #[ignore = "slow"]
 fn run_lists_all_ports_that_it_tried() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     let first = worker_here(&cluster, 3);
     let ports = [first, first + 1, first + 2];
     let _listeners = ports.map(foreign_listener);
@@ -122,7 +125,7 @@ fn run_lists_all_ports_that_it_tried() {
 /// codes 126 and 127 of a shell. In each case it releases everything.
 #[test]
 fn run_exits_with_the_code_of_its_program() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     worker_here(&cluster, 4);
     for (program, code) in [
         (&["sh", "-c", "exit 7"][..], 7),
@@ -291,7 +294,7 @@ fn starting_program_is_stopped_when_its_allocation_is_released() {
 /// environment and its arguments.
 #[test]
 fn gpustack_4312() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     let first = worker_here(&cluster, 16);
     // The second port is in use, and one in the middle of the block that would be granted first.
     let _listeners = [first + 1, first + 4].map(foreign_listener);
@@ -329,7 +332,7 @@ fn gpustack_4312() {
 
 #[test]
 fn program_that_lost_its_port_is_restarted_on_the_next() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     let first = worker_here(&cluster, 4);
     // At its first start the program waits until another process has taken the port, and fails.
     let started = cluster.dir().join("started");
@@ -354,7 +357,7 @@ fn program_that_lost_its_port_is_restarted_on_the_next() {
 /// and has no parent.
 #[test]
 fn daemon_is_stopped_before_its_port_is_released() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     worker_here(&cluster, 4);
     let (daemon, go) = (cluster.dir().join("daemon"), cluster.dir().join("go"));
     let script = format!(
@@ -381,7 +384,7 @@ fn daemon_is_stopped_before_its_port_is_released() {
 #[test]
 #[ignore = "slow"]
 fn suspended_program_keeps_its_lease() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     worker_here(&cluster, 4);
     let mut run = run_server(&cluster, "a", &["--ports", "1", "--lease-ttl", "3s"]);
     let allocation = wait_until_bound(&cluster, "a");
@@ -409,7 +412,7 @@ fn suspended_program_keeps_its_lease() {
 #[test]
 #[ignore = "slow"]
 fn term_to_run_and_its_program_releases_everything() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     worker_here(&cluster, 4);
     for _ in 0..4 {
         let mut run = run_server(&cluster, "a", &["--ports", "1"]);
@@ -462,7 +465,7 @@ fn listener_of_another_process_does_not_count_as_the_program() {
 #[test]
 #[ignore = "slow"]
 fn signals_are_forwarded_and_leftover_processes_stopped() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     let first = worker_here(&cluster, 4);
     let traps = "trap 'exit 42' USR1; while :; do sleep 0.02; done";
     let flags = ["--ports", "1", "--listens", "none"];
@@ -533,7 +536,7 @@ fn resumed_supervisor_without_lease_stops_its_program() {
 #[test]
 #[ignore = "slow"]
 fn forced_release_stops_the_program() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(1);
     worker_here(&cluster, 1);
     let flags = ["--ports", "1", "--lease-ttl", "10s", "--on-lease-lost", "keep"];
     let mut run = run_server(&cluster, "a", &flags);
