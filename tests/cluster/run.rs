@@ -467,10 +467,11 @@ fn listener_of_another_process_does_not_count_as_the_program() {
 fn signals_are_forwarded_and_leftover_processes_stopped() {
     let cluster = Cluster::start(1);
     let first = worker_here(&cluster, 4);
-    let traps = "trap 'exit 42' USR1; while :; do sleep 0.02; done";
+    let traps = "trap 'exit 42' USR1; echo ready; while :; do sleep 0.02; done";
     let flags = ["--ports", "1", "--listens", "none"];
     let mut run = run_program(&cluster, "a", &flags, &["sh", "-c", traps]);
     wait_until_bound(&cluster, "a");
+    wait_for("the trap", || run.stdout().contains("ready").then_some(()));
     run.signal("USR1");
     assert_eq!(run.ended(), 42, "{}", run.stderr());
 

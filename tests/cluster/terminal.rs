@@ -199,10 +199,11 @@ fn suspended_job_lingers_and_is_confirmed_again() {
 #[test]
 #[ignore = "slow"]
 fn suspended_job_without_agent_continues_only_with_its_allocation() {
+    // A signal handler could interrupt the first `print`, or run just before `pause`.
     const PROGRAM: &str = "import signal as s
-s.signal(s.SIGCONT, lambda *_: print('continued'))
+s.pthread_sigmask(s.SIG_BLOCK, {s.SIGCONT})
 print('started')
-while True: s.pause()";
+while s.sigwait({s.SIGCONT}): print('continued')";
     let cluster = Cluster::start(1);
     worker_here(&cluster, 2);
     std::fs::write(cluster.dir().join("program.py"), PROGRAM).expect("a file");
