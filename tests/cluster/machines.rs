@@ -50,14 +50,20 @@ fn removed_voter_has_no_access_even_with_the_key_of_the_ca() {
     assert_eq!(admin.column("member list", "name"), ["w1", "w2"]);
     admin.line("member promote w2").ok();
     wait_for("the key of the CA", || fs::metadata(removed.path("data/ca/ca.key")).ok());
-    admin.line("member transfer-leader w2").ok();
+    // The leader refuses the transfer if its probe of w2 takes more than 700 ms.
+    wait_for("w2 to lead", || (admin.line("member transfer-leader w2").code() == 0).then_some(()));
     admin.line("member remove w9").refused(3, "there is no machine w9");
 
     let own = removed.certificate("tls/admin");
     let mut watch = spawn(removed, &format!("watch --from-revision 1 {own}"));
     wait_for("an open stream", || watch.stdout().contains("certificates_recorded").then_some(()));
     admin.line("allocate a --worker w2 --ports 1").ok();
-    admin.line("member remove w2 --timeout 2s").refused(6, "worker w2 still has 1 allocations");
+    // On a slow disk, the timeout can end before the worker is draining.
+    let draining = wait_for("the command to wait for the allocation", || {
+        let ran = admin.line("member remove w2 --timeout 2s");
+        (ran.code() == 0 || ran.stderr().contains("still has")).then_some(ran)
+    });
+    draining.refused(6, "worker w2 still has 1 allocations");
     assert_eq!(admin.column("worker list", "phase"), ["READY", "DRAINING"]);
     admin.line("member remove w2 --force").ok();
     for (list, field) in [("member", "name"), ("worker", "name"), ("certs", "machine")] {

@@ -397,7 +397,8 @@ fn fleet_grows_from_one_machine_and_replaces_a_lost_one() {
         let members = host.cli(&["member", "list", "-o", "json"]).json()?;
         let is_voter = |m: &&Value| m["role"] == "voter" && m["state"] != "unreachable";
         let voters: Vec<_> = members.as_array()?.iter().filter(is_voter).cloned().collect();
-        (voters.len() == 3).then_some(voters)
+        let has_leader = voters.iter().any(|m| m["state"] == "leader");
+        (voters.len() == 3 && has_leader).then_some(voters)
     };
     let voters = wait_for("three voters", || healthy_voters(&hosts[0]));
     // `up` writes the new members to `client.toml`, where the supervisors find them.

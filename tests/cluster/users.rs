@@ -290,7 +290,9 @@ fn lost_cluster_is_restored_while_programs_continue() {
     });
     let programs = in_backup.into_iter().chain([worker.run("carol", "later")]);
     let before = ["a", "b", "later"].map(|name| first.get("root", name).expect("an allocation"));
-    second.sh("root", "ls /var/lib/portwarden/backups/*.backup").ok();
+    wait_for("a backup in the default directory", || {
+        (second.sh("root", "ls /var/lib/portwarden/backups/*.backup").code() == 0).then_some(())
+    });
     let ca = || first.sh("root", "cat /var/lib/portwarden/ca/ca.crt").stdout();
     let old_ca = ca();
     drop(lost);
@@ -371,5 +373,8 @@ fn installed_unit_starts_the_machine_with_its_settings() {
     let flags = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/run/bin/portwarden up"));
     let _up = machine.up("root", flags.expect("the command"));
     machine.cli("alice", "allocate a --worker w1 --ports 1").ok();
-    assert_eq!(machine.cli("alice", "status -o json").ok()["sizing"]["voters"], 1);
+    let voters = wait_for("the leader to record the size", || {
+        machine.cli("alice", "status -o json").ok()["sizing"]["voters"].as_u64()
+    });
+    assert_eq!(voters, 1);
 }
