@@ -70,7 +70,8 @@ impl Change<'_> {
 /// Returns a copy of the worker on which an ordinary placement grants everything that the claim may adopt.
 fn opened_for(claim: &Claim, before: &Worker, is_operator: bool) -> Worker {
     let mut worker = before.clone();
-    if is_operator || !matches!(before.phase, WorkerPhase::Cordoned | WorkerPhase::Draining) {
+    // A cordon or a drain of a lost or unverified worker is only in `phase_before`.
+    if is_operator || before.phase_before == WorkerPhase::Ready {
         worker.phase = WorkerPhase::Ready;
     }
     for (index, quarantine) in before.gpu_quarantines() {

@@ -187,11 +187,16 @@ fn only_an_operator_adopts_what_an_operator_has_taken_out_of_use() {
         phase("w", WorkerPhase::Draining),
         quarantine_gpus("w", &[0]),
     ] {
-        let mut t = table_after(command);
-        for caller in [&bob, &caller("w", Role::Agent, "", "")] {
-            assert!(t.apply_as(caller, adopt_gpu(0)).is_err(), "{caller:?}");
+        for is_restored in [false, true] {
+            let mut t = table_after(command.clone());
+            if is_restored {
+                t.state = t.state.restored(Millis(0));
+            }
+            for caller in [&bob, &caller("w", Role::Agent, "", "")] {
+                assert!(t.apply_as(caller, adopt_gpu(0)).is_err(), "{caller:?} {is_restored}");
+            }
+            t.ok_as(&root, adopt_gpu(0));
         }
-        t.ok_as(&root, adopt_gpu(0));
     }
 
     // The process of a user causes a quarantine, and outlives a restore.
