@@ -48,8 +48,10 @@ impl Change<'_> {
         let is_operator = self.caller.is_none_or(|caller| caller.role.allows(Role::Operator));
         let mut draft = self.state.clone();
         draft.put_worker(opened_for(claim, &before, is_operator));
-        let fit = place(&draft, claim, &mut Budget::new(&draft))?;
-        let grant = fit.take(&mut draft, claim);
+        let mut budget = Budget::new(&draft);
+        let fit = place(&draft, claim, &mut budget);
+        self.work += budget.work();
+        let grant = fit?.take(&mut draft, claim);
         let taken = draft.worker(name).expect("the claim was placed on it");
         let worker = Worker {
             phase: before.phase,

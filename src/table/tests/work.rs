@@ -38,6 +38,14 @@ fn caller_uses_up_its_own_share_first() {
 }
 
 #[test]
+fn adoption_counts_like_any_other_claim() {
+    let (mut table, mut budget) = (Table::with_ports(40009), EntryBudget::default());
+    let ports = Ports::Specific(port(40000), 1024);
+    let adoption = allocate(&[claim("large", "w").ask(None, ports).adopts("b")]);
+    assert_eq!(runs(&mut budget, &mut table.state, &ORIGIN, &adoption), WORK_PER_CALLER_MAX / 128);
+}
+
+#[test]
 fn work_is_unlimited_below_feature_level_4() {
     let mut table = Table { state: State::at_level(3), ..Table::default() };
     table.ok(register("w", spec(&[("service", 40000, 40009)], &[])));
