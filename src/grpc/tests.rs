@@ -362,6 +362,8 @@ fn each_difference_has_the_name_of_its_enum_value() {
         match difference {
             Difference::Unspecified => unreachable!("it has the number 0"),
             Difference::Uid => changed.uid = "rival".into(),
+            // These requests have no caller.
+            Difference::Owner => continue,
             Difference::Placement => {
                 changed.placement = Some(v1::claim::Placement::Select(v1::Selection::default()));
             }
