@@ -391,28 +391,10 @@ impl Worker {
         }
     }
 
-    /// Returns the worker with another spec. Holders, quarantines and the order of freed ports stay. The caller
-    /// must have checked with [`Worker::describe_loss`] that nothing held is lost.
-    ///
-    /// With `keeps_pools`, both workers share the state of their ports. The specs must then have the same ports.
-    pub(super) fn with_spec(
-        &self,
-        spec: WorkerSpec,
-        keeps_pools: bool,
-        revision: Revision,
-    ) -> Worker {
-        let (pools, past) = if keeps_pools {
-            (self.pools.clone(), self.past.clone())
-        } else {
-            let inherit = |range| {
-                let mut pool = new_pool(range, &spec);
-                self.pools.iter().for_each(|old| pool.inherit(old));
-                pool
-            };
-            let mut pools: SmallVec<[Pool; 1]> = spec.ranges.iter().map(inherit).collect();
-            let past = self.restore_past(&mut pools, revision);
-            (pools, past)
-        };
+    /// Returns the worker with another spec. Holders and quarantines stay. The caller must have checked with
+    /// [`Worker::describe_loss`] that nothing held is lost. If the spec has other ports, it must then call
+    /// [`Worker::rebuild_pools`].
+    pub(super) fn with_spec(&self, spec: WorkerSpec, revision: Revision) -> Worker {
         let gpus = spec
             .gpus
             .iter()
@@ -446,16 +428,20 @@ impl Worker {
             (Some(old), Some(new)) if old.boot_id == new.boot_id => self.booted,
             (Some(_), Some(_)) => revision,
         };
-        Worker {
-            spec: Arc::new(spec),
-            pools,
-            gpus,
-            past,
-            quarantined_gpus,
-            version: revision,
-            booted,
-            ..self.clone()
-        }
+        let spec = Arc::new(spec);
+        Worker { spec, gpus, quarantined_gpus, version: revision, booted, ..self.clone() }
+    }
+
+    /// Replaces the pools with those of the current spec. Holders, quarantines and the order of freed ports stay.
+    pub(super) fn rebuild_pools(&mut self, revision: Revision) {
+        let inherit = |range: &RangeSpec| {
+            let mut pool = new_pool(range, &self.spec);
+            self.pools.iter().for_each(|old| pool.inherit(old));
+            pool
+        };
+        let mut pools: SmallVec<[Pool; 1]> = self.spec.ranges.iter().map(inherit).collect();
+        self.past = self.restore_past(&mut pools, revision);
+        self.pools = pools;
     }
 
     /// Gives ports that are in a range again their last state back. Returns the states that remain to be stored

@@ -69,7 +69,10 @@ impl Change<'_> {
         if let Some(what) = worker.describe_loss(&spec) {
             return Err(Refusal::WouldLose { worker: name.clone(), what });
         }
-        let next = worker.with_spec(spec, keeps_pools, self.revision);
+        let mut next = worker.with_spec(spec, self.revision);
+        if !keeps_pools {
+            next.rebuild_pools(self.revision);
+        }
         let (old, new) = match (&worker.spec.identity, &next.spec.identity) {
             (Some(old), Some(new)) if !old.is_same_namespace(new) => (old, new),
             _ => return Ok(self.put_worker(next)),
