@@ -46,25 +46,15 @@ impl<'a> From<&'a table::CertificateRecord> for CertificateRecord<'a> {
 
 impl CertificateRecord<'_> {
     pub(super) fn restore(self) -> Checked<table::CertificateRecord> {
-        let CertificateRecord {
-            name,
-            machine,
-            node,
-            client,
-            host,
-            join_token,
-            member,
-            recorded_at,
-        } = self;
         Ok(table::CertificateRecord {
-            name: name.into(),
-            machine: machine.map(table::WorkerName::parse).transpose()?,
-            node,
-            client,
-            host: host.into(),
-            join_token: join_token.map(Arc::from),
-            member,
-            recorded_at: Millis(recorded_at),
+            name: self.name.into(),
+            machine: self.machine.map(table::WorkerName::parse).transpose()?,
+            node: self.node,
+            client: self.client,
+            host: self.host.into(),
+            join_token: self.join_token.map(Arc::from),
+            member: self.member,
+            recorded_at: Millis(self.recorded_at),
         })
     }
 }
