@@ -95,6 +95,22 @@ pub fn check_unchanged(args: &Args, data_dir: &Path, pid: u32) -> anyhow::Result
     Ok(())
 }
 
+/// Fails for a directory that is shared for another purpose, such as `/tmp`, because `up` would lock its users out.
+fn check_dedicated(data_dir: &Path) -> anyhow::Result<()> {
+    let is_own = DataDir::owner(data_dir).is_ok() || data_dir.join(SETTINGS).exists();
+    let is_shared = fs::metadata(data_dir).is_ok_and(|dir| dir.permissions().mode() & 0o077 != 0);
+    let mut entries = fs::read_dir(data_dir).into_iter().flatten().flatten();
+    match entries.find(|entry| entry.file_name() != "lost+found") {
+        Some(entry) if is_shared && !is_own => Err(usage(format!(
+            "--data-dir: {} has other files, such as {}, and would become private; pass a new directory, such as {}",
+            data_dir.display(),
+            entry.file_name().display(),
+            data_dir.join("portwarden").display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// Copies the settings and the credentials from the data directory of a machine to another one. Returns false if
 /// `portwarden up` has not created the directory.
 pub fn copy_settings(from: &Path, to: &Path) -> io::Result<bool> {
@@ -130,6 +146,7 @@ impl Machine {
     pub fn new(args: &Args, data_dir: &Path) -> anyhow::Result<Machine> {
         // `client.toml` gets the paths of the certificates.
         let data_dir = std::path::absolute(data_dir)?;
+        check_dedicated(&data_dir)?;
         let (stored, has_cluster) = (Settings::load(&data_dir)?, DataDir::has_cluster(&data_dir));
         let shown = data_dir.display();
         if has_cluster && stored.join.is_none() && args.join.is_some() {
@@ -447,6 +464,17 @@ mod tests {
         let (name, cert) = chain(&moved);
         assert_eq!(name, before.0);
         assert_ne!(cert, before.1, "it is not valid for the new address");
+    }
+
+    #[test]
+    fn shared_directory_with_other_files_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        fs::create_dir(dir.path().join("lost+found")).unwrap();
+        machine("", dir.path()).unwrap();
+        fs::create_dir(dir.path().join("datasets")).unwrap();
+        let why = machine("", dir.path()).err().unwrap().to_string();
+        assert!(why.contains("has other files, such as datasets"), "{why}");
     }
 
     #[test]
