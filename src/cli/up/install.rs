@@ -4,6 +4,7 @@
 //! needs no flags for them, and no join token.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -11,6 +12,7 @@ use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
 use serde_json::json;
 use tokio::process::Command;
+use tracing::warn;
 
 use super::machine::Machine;
 use super::{Args, REPLACE_AFTER, VOTERS};
@@ -43,7 +45,16 @@ pub fn check_possible() -> anyhow::Result<()> {
 pub async fn run(machine: &Machine, args: &Args, globals: &Globals) -> anyhow::Result<ExitCode> {
     machine.open(args.join_token_file.as_deref()).await?.close().await;
     machine.keep_worker(&machine.worker())?;
-    let command = command_line(machine, args, globals)?;
+    let program = std::env::current_exe()?;
+    if let Some(path) = program.ancestors().find(|path| is_open_to_users(path)) {
+        warn!(
+            "systemd runs {} as root, but another user can change {}; copy the program to /usr/local/bin, and \
+             repeat this command with the copy",
+            program.display(),
+            path.display()
+        );
+    }
+    let command = command_line(&program, machine, args, globals)?;
     let local = Path::new(LOCAL_UNITS).join(NAME);
     // A copy would hide later versions of the package's unit.
     let is_packaged = command == PACKAGED_COMMAND && Path::new(PACKAGED_UNITS).join(NAME).exists();
@@ -64,9 +75,19 @@ pub async fn run(machine: &Machine, args: &Args, globals: &Globals) -> anyhow::R
     Ok(ExitCode::SUCCESS)
 }
 
+/// Whether a file or a directory belongs to another user than root, or is writable for all.
+fn is_open_to_users(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|file| file.uid() != 0 || file.mode() & 0o002 != 0)
+}
+
 /// Returns the command of the unit. It has only the flags that the data directory does not keep.
-fn command_line(machine: &Machine, args: &Args, globals: &Globals) -> anyhow::Result<String> {
-    let mut words = vec![std::env::current_exe()?.display().to_string(), "up".into()];
+fn command_line(
+    program: &Path,
+    machine: &Machine,
+    args: &Args,
+    globals: &Globals,
+) -> anyhow::Result<String> {
+    let mut words = vec![program.display().to_string(), "up".into()];
     if machine.data_dir != paths::data_dir()? {
         words.push(format!("--data-dir={}", machine.data_dir.display()));
     }
