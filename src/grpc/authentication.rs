@@ -85,7 +85,10 @@ impl Api {
                  or with --token-file",
             )),
             (Caller::Known(certified), None) => {
-                let caller = user.map_or_else(|| certified.clone(), |user| self.limit_user(user));
+                let caller = match user {
+                    Some(user) => self.limit_user(user, deadline).await?,
+                    None => certified.clone(),
+                };
                 let (caller, certificate) = (Caller::Known(caller), certificate.cloned());
                 let identity = Identity { caller, token: None, certificate };
                 if self.check_valid(&identity).is_err() {
@@ -101,16 +104,21 @@ impl Api {
         self.inner.is_local.load(Ordering::Relaxed)
     }
 
+    /// Whether the cluster has the feature level at which allocations have owners.
+    async fn has_owners(&self, deadline: Deadline) -> Result<bool, Status> {
+        let has_level = || self.inner.node.feature_level() >= OWNERS_LEVEL;
+        if !has_level() {
+            // After its start, the node may not have applied the entry that raises the level yet.
+            Box::pin(self.reach_newest_revision(true, deadline)).await?;
+        }
+        Ok(has_level())
+    }
+
     /// Admits a client that has used `portwarden up` without an identity before an upgrade, until the feature level is
     /// raised.
     async fn admit_anonymous(&self, deadline: Deadline) -> Result<Identity, Status> {
         static WARNING: Once = Once::new();
-        let level = || self.inner.node.feature_level();
-        if level() < OWNERS_LEVEL {
-            // After a restart, the node may not have applied the entry that raises the level yet.
-            Box::pin(self.reach_newest_revision(true, deadline)).await?;
-        }
-        if level() >= OWNERS_LEVEL {
+        if self.has_owners(deadline).await? {
             return Err(Status::unauthenticated(
                 "`portwarden up` identifies its users at its Unix socket, which it prints at its start: omit \
                  --endpoints, or connect to unix:PATH_OF_THE_SOCKET",
@@ -127,13 +135,16 @@ impl Api {
 
     /// Makes a user a reader while the table does not protect the allocations of others. A node that admits anonymous
     /// clients gains nothing from that.
-    fn limit_user(&self, user: &Arc<Principal>) -> Arc<Principal> {
-        let is_safe = self.is_local() || self.inner.node.feature_level() >= OWNERS_LEVEL;
-        if is_safe || !user.is_limited_to_own() {
-            return user.clone();
+    async fn limit_user(
+        &self,
+        user: &Arc<Principal>,
+        deadline: Deadline,
+    ) -> Result<Arc<Principal>, Status> {
+        if self.is_local() || !user.is_limited_to_own() || self.has_owners(deadline).await? {
+            return Ok(user.clone());
         }
         let (name, scope) = (user.name.clone(), Default::default());
-        Arc::new(Principal { name, role: Role::Reader, scope })
+        Ok(Arc::new(Principal { name, role: Role::Reader, scope }))
     }
 
     /// Returns the caller with this token. Asks the leader before it refuses an unknown token.
@@ -245,7 +256,8 @@ mod tests {
         let role_of = async |name, administers| {
             let user = machine.user(name, administers).map(Arc::new);
             let (shown, headers) = (Caller::Known(machine.clone()), HeaderMap::new());
-            let identity = node.api.identify(&shown, user.as_ref(), None, &headers, Instant::now());
+            let deadline = Instant::now() + Duration::from_secs(60);
+            let identity = node.api.identify(&shown, user.as_ref(), None, &headers, deadline);
             identity.await.unwrap().caller.principal().unwrap().role
         };
         assert_eq!(role_of("unix:bob", false).await, Role::Reader);

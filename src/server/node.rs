@@ -171,6 +171,15 @@ impl Node {
         Ok(written)
     }
 
+    /// Waits until a restarted leader has applied the entries that may raise its feature level. With too low a level,
+    /// [`Node::for_level`] would turn a release that must linger into an immediate one.
+    async fn wait_for_feature_level(&self, deadline: Deadline) -> Result<(), CallError> {
+        if !self.has_recovered() && self.feature_level() < portwarden_table::FEATURE_LEVEL {
+            Box::pin(self.read(deadline)).await?;
+        }
+        Ok(())
+    }
+
     /// Removes the optional parts of a command that the cluster's feature level lacks.
     fn for_level(&self, command: Command) -> Command {
         // Most commands do not need the lock of the table.
@@ -214,6 +223,9 @@ impl Node {
         caller: Option<&Arc<Principal>>,
         deadline: Deadline,
     ) -> Vec<Result<Written, CallError>> {
+        if let Err(error) = self.wait_for_feature_level(deadline).await {
+            return commands.iter().map(|_| Err(error.clone())).collect();
+        }
         let mut admitted = Vec::with_capacity(commands.len());
         // The answer for each command that is refused without a proposal.
         let mut refused = Vec::with_capacity(commands.len());
