@@ -153,6 +153,8 @@ pub fn report(
         gpus,
         drift: drift(view, &ports, seen),
         gpu_faults,
+        gpus_pending: seen.gpu_error.is_some()
+            || seen.gpus.as_ref().is_some_and(|look| !look.pending.is_empty()),
         closed: seen_open.newly_closed(view, &ports),
         findings: Vec::new(),
     }

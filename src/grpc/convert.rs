@@ -263,6 +263,7 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         closed: closed.into_iter().collect(),
         gpus: request.gpus.iter().map(gpu_in_use).collect(),
         gpu_faults: gpu_faults.into_iter().collect(),
+        gpus_pending: request.gpus_pending,
         drift: drift(&request.drift)?,
     })
 }

@@ -106,6 +106,8 @@ pub struct Sample {
     pub gpus: BTreeMap<u32, GpuUse>,
     /// The GPUs that cannot be used, with the reason.
     pub gpu_faults: BTreeMap<u32, String>,
+    /// The driver has not responded for some GPUs.
+    pub gpus_pending: bool,
     pub drift: Drift,
 }
 
@@ -240,7 +242,8 @@ fn end_evidence(
     let uses_own_gpu = held.gpus.iter().any(|gpu| gpu.exclusive && processes(gpu) > Some(0));
     let vacant = || held.gpus.iter().map(|gpu| is_vacant(held, gpu, sample));
     // Without a driver, no sample will ever show more than the closed ports.
-    if held.is_released() && closed && vacant().all(|vacant| vacant != Some(false)) {
+    if held.is_released() && closed && vacant().all(|vacant| vacant.unwrap_or(!sample.gpus_pending))
+    {
         let reason = "it was released, and its ports and GPUs are no longer in use";
         return Some((Proof::Samples(GONE_SAMPLES), reason.into()));
     }

@@ -51,6 +51,7 @@ fn sample() -> Sample {
         closed: BTreeSet::new(),
         gpus: BTreeMap::new(),
         gpu_faults: BTreeMap::new(),
+        gpus_pending: false,
         drift: Drift::default(),
     }
 }
@@ -348,6 +349,10 @@ async fn released_gpu_without_a_handle_is_free_once_it_is_vacant() {
         s.ok(make::release_may_run("a", s.held("a").token));
         s.sample.gpus.insert(0, in_use);
         s.report(700).await;
+        (s.sample.gpus, s.sample.gpus_pending) = (BTreeMap::new(), true);
+        s.report(10).await;
+        assert!(s.is_held("a"), "a slow driver proves nothing");
+        s.sample.gpus_pending = false;
         s.sample.gpus = vacant.map(|seen| (0, seen)).into_iter().collect();
         s.report(2).await;
         assert!(s.is_held("a"), "{in_use:?}");
