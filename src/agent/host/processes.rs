@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
+use std::time::{Duration, Instant};
 
 use nix::unistd::User;
 use portwarden_identity::user_name;
@@ -18,6 +19,9 @@ use crate::processes::{Process, Processes};
 
 /// `PROC_PID_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial PID namespace.
 const INIT_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
+
+/// Longest wait for a process that is inside `exec`.
+const EXEC_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The environment variables in which `run` passes the name and the token of an allocation to its program.
 pub const NAME_VARIABLE: &str = "PORTWARDEN_NAME";
@@ -149,13 +153,29 @@ pub fn lives(pid: u32) -> bool {
 /// The allocation that the environment of a process names. All processes that a program of `run` starts inherit it.
 /// The environments of other users' processes may be unreadable.
 pub fn instance_of(pid: u32) -> Option<Instance> {
-    let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
+    let environment = environment_of(pid)?;
     let value = |name: &str| {
         let mut variables = environment.split(|byte| *byte == 0);
         let value = variables.find_map(|v| v.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
         std::str::from_utf8(value).ok()
     };
     Some((value(NAME_VARIABLE)?.into(), value(TOKEN_VARIABLE)?.parse().ok()?))
+}
+
+/// Reads the environment of a process. It seems empty during `exec`, so this function waits for the end of that call.
+fn environment_of(pid: u32) -> Option<Vec<u8>> {
+    let read = || fs::read(format!("/proc/{pid}/environ")).ok();
+    let environment = read()?;
+    if !environment.is_empty() {
+        return Some(environment);
+    }
+    let (process, began) = (Proc::new(pid.try_into().ok()?).ok()?, Instant::now());
+    // Kernel threads and zombies have no environment either, but also no memory.
+    let is_in_exec = || process.stat().is_ok_and(|stat| stat.vsize > 0 && stat.env_end == Some(0));
+    while is_in_exec() && began.elapsed() < EXEC_TIMEOUT {
+        std::thread::yield_now();
+    }
+    read()
 }
 
 /// Whether an environment names this allocation. A process keeps its token when a restore gives the allocation a new one.
