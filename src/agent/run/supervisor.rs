@@ -12,6 +12,7 @@ use std::time::Duration;
 use portwarden_client::{StartAttempt, StartError};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
+use rustix::process::Signal;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
@@ -179,7 +180,7 @@ impl<'a> Supervisor<'a> {
                     Event::Ended(code) => return Ok(Some(Outcome::Failed(code))),
                     Event::Suspended => {
                         let since = Instant::now();
-                        suspend(child, hold).await?;
+                        self.suspend(child, hold).await?;
                         deadline += since.elapsed();
                     }
                 },
@@ -224,7 +225,7 @@ impl<'a> Supervisor<'a> {
             };
             match event {
                 Event::Ended(code) => return Ok(code),
-                Event::Suspended => suspend(child, hold).await?,
+                Event::Suspended => self.suspend(child, hold).await?,
             }
         };
         warn!("stopping the program");
@@ -244,6 +245,39 @@ impl<'a> Supervisor<'a> {
             child.forward(received);
         }
         event
+    }
+
+    /// Stops this process with its suspended program, and returns after `fg` or `bg`. The lease is not renewed meanwhile.
+    async fn suspend(&mut self, child: &mut Running, hold: &mut Hold) -> Result<(), RunError> {
+        let Some(signal) = child.process().suspended_by() else { return Ok(()) };
+        if !hold.stops_without_lease() {
+            child.process().stop_supervisor(signal);
+            self.resume(child);
+            return Ok(());
+        }
+        warn!(
+            "a suspended job does not renew its lease; unless it continues within {} s, it loses its \
+             allocation and is killed",
+            hold.lease_remaining().as_secs()
+        );
+        let _frozen = child.process().freeze()?;
+        child.process().stop_supervisor(signal);
+        let checked = hold.check_after_suspension().await;
+        match checked {
+            // Another program may already have the ports and GPUs.
+            Err(StopReason::LeaseEnds) => child.kill(),
+            _ => self.resume(child),
+        }
+        Ok(checked?)
+    }
+
+    /// Continues the program, and discards the SIGCONT that has continued this process. If it were handled later, it
+    /// could undo the next Ctrl-Z.
+    fn resume(&mut self, child: &mut Running) {
+        let mut received: Vec<_> = std::iter::from_fn(|| self.signals.try_next()).collect();
+        received.retain(|received| received.signal != Signal::CONT);
+        child.process().resume();
+        received.into_iter().for_each(|received| child.forward(received));
     }
 
     /// Ends all remaining processes of the program, with SIGTERM and after the grace period with SIGKILL.
@@ -316,30 +350,6 @@ async fn replace_handle(
         let result = timeout(at_most, hold.confirm(Some(liveness))).await;
         info!(?process, ?result, "tried to replace the handle of the allocation");
     }
-}
-
-/// Stops this process with its suspended program, and returns after `fg` or `bg`. The lease is not renewed meanwhile.
-async fn suspend(child: &mut Running, hold: &mut Hold) -> Result<(), RunError> {
-    let Some(signal) = child.process().suspended_by() else { return Ok(()) };
-    if !hold.stops_without_lease() {
-        child.process().stop_supervisor(signal);
-        child.process().resume();
-        return Ok(());
-    }
-    warn!(
-        "a suspended job does not renew its lease; unless it continues within {} s, it loses its \
-         allocation and is killed",
-        hold.lease_remaining().as_secs()
-    );
-    let _frozen = child.process().freeze()?;
-    child.process().stop_supervisor(signal);
-    let checked = hold.check_after_suspension().await;
-    match checked {
-        // Another program may already have the ports and GPUs.
-        Err(StopReason::LeaseEnds) => child.kill(),
-        _ => child.process().resume(),
-    }
-    Ok(checked?)
 }
 
 /// Confirms the allocation, then keeps it until the program must stop.
