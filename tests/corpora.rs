@@ -170,7 +170,7 @@ mod seeds {
             claim("a", v1::claim::Placement::Worker("w".into())),
             claim("b", v1::claim::Placement::Select(select)),
         ];
-        let allocate = v1::AllocateRequest { claims, dry_run: false };
+        let allocate = v1::AllocateRequest { claims, ..Default::default() };
         let name = || "a".to_string();
         let confirm = v1::ConfirmRequest { name: name(), token: 2, ..Default::default() };
         let conflict =

@@ -514,7 +514,7 @@ impl Caller for Calls {
                 true => release(&claim.name, TOKEN),
                 false => CommandKind::Allocate(v1::AllocateRequest {
                     claims: vec![claim.clone()],
-                    dry_run: false,
+                    ..Default::default()
                 }),
             };
             BatchCommand { command: Some(command) }

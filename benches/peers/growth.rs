@@ -601,7 +601,10 @@ async fn fill(client: &Client, workers: u32, from: u64, to: u64) -> anyhow::Resu
                 let command = |i: u64| {
                     let on = worker((i % u64::from(workers)) as u32);
                     let claim = bench::claim(&format!("scale-{i}"), &on, 1);
-                    Command::Allocate(v1::AllocateRequest { claims: vec![claim], dry_run: false })
+                    Command::Allocate(v1::AllocateRequest {
+                        claims: vec![claim],
+                        ..Default::default()
+                    })
                 };
                 let batch = (first..to.min(first + BATCH as u64)).map(command).collect();
                 for answer in batcher.run(batch).await {

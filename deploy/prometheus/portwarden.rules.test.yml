@@ -476,3 +476,18 @@ tests:
             exp_annotations:
               summary: The certificate of the node at b expires in less than 14 days
               description: Without a new certificate, the node can then reach no other node and no client.
+  - interval: 1m
+    input_series:
+      # The oldest request of cluster b is granted after 5 hours, and the next one has waited for one hour by then.
+      - {series: 'portwarden_queue_oldest_seconds{cluster="a"}', values: '0+60x400'}
+      - {series: 'portwarden_queue_oldest_seconds{cluster="b"}', values: '0+60x300 3600+60x100'}
+    alert_rule_test:
+      - eval_time: 6h
+        alertname: PortwardenRequestWaits
+      - eval_time: 6h10m
+        alertname: PortwardenRequestWaits
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a}
+            exp_annotations:
+              summary: A request has waited in the queue for more than 6 hours
+              description: "`portwarden queue` shows the reason, and names the holders."

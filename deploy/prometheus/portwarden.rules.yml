@@ -195,6 +195,13 @@ groups:
         annotations:
           summary: "{{ $value }} allocations linger"
           description: Their holders are silent and nothing proves them gone. Look at the workers.
+      - alert: PortwardenRequestWaits
+        expr: max by (cluster) (portwarden_queue_oldest_seconds) > 6 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A request has waited in the queue for more than 6 hours
+          description: "`portwarden queue` shows the reason, and names the holders."
       - alert: PortwardenDrift
         expr: sum by (cluster, kind) (portwarden_drift) > 0
         for: 10m

@@ -77,8 +77,9 @@ impl Caller for Batches {
         let commands: Vec<Command> = match releasing {
             true => self.held.drain(..).map(|held| release(&held.name, held.token)).collect(),
             false => {
-                let allocate =
-                    |claims| Command::Allocate(v1::AllocateRequest { claims, dry_run: false });
+                let allocate = |claims| {
+                    Command::Allocate(v1::AllocateRequest { claims, ..Default::default() })
+                };
                 self.gangs.iter().cloned().map(allocate).collect()
             }
         };

@@ -14,12 +14,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{ArgGroup, ValueEnum};
-use portwarden_proto::v1;
+use portwarden_client::ClientError;
+use portwarden_proto::{Precondition, Reason, v1};
 use portwarden_table::{InstanceName, RangeName, Uid, WorkerName, limits};
 use serde::Deserialize;
 
 use super::error::CliError;
 use super::globals::Globals;
+use super::queue::{self, RankFlags};
 use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
@@ -41,6 +43,18 @@ pub struct Args {
         value_parser = parse::id()
     )]
     lease: Option<u64>,
+    /// Wait this long in the queue (0s to 24h); then the exit code is 5
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "0s",
+        conflicts_with_all = ["dry_run", "bound"],
+        value_parser = parse::wait,
+        help_heading = "Queue"
+    )]
+    wait: Duration,
+    #[command(flatten)]
+    rank: RankFlags,
     /// Show what would be granted, without changing anything
     #[arg(long, help_heading = "Advanced")]
     dry_run: bool,
@@ -209,6 +223,7 @@ Examples:
   portwarden allocate qwen-0 --worker w1 --ports 1 --lease 7 --confirm-within 2m
   portwarden allocate qwen-0 --worker w1 --ports 1 --dry-run
   portwarden allocate -f gang.yaml -o json
+  portwarden allocate -f gang.yaml --wait 1h --priority 10
 
 A file contains a list of claims, either directly or under the key `claims`:
   claims:
@@ -257,6 +272,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         None => (client.new_uid(), client.known_revision().await?),
     };
     let gang = args.source.file.is_some();
+    let has_own_uid = args.source.uid.is_some();
     let mut claims = args.source.claims()?;
     for claim in &mut claims {
         if claim.uid.is_empty() || claim.uid == uid {
@@ -266,16 +282,25 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             claim.lease = args.lease.unwrap_or(0);
         }
     }
-    let answer = match args.dry_run {
-        true => client.allocate_dry_run(claims).await?,
-        false => {
+    let (RankFlags { priority, preemptible }, dry_run) = (args.rank, args.dry_run);
+    let mut request = v1::AllocateRequest { claims, dry_run, priority, preemptible, wait_lease: 0 };
+    // The first attempt does not wait. So a repeated command finds its allocations, and never cancels them.
+    let granted = match client.submit(request.clone()).await {
+        Ok(response) => response.allocations,
+        Err(error) if !args.wait.is_zero() && can_wait_after(&error) => {
+            // With uids of its own, the client can submit the request again after a restore.
+            let chosen = request.claims.iter_mut().filter(|claim| !has_own_uid && claim.uid == uid);
+            chosen.for_each(|claim| claim.uid.clear());
+            queue::wait_for_grant(&client, request, args.wait).await?
+        }
+        Err(error) => {
             let again = CliError::repeat_with(format!("--uid {uid} --known-revision {known}"));
-            client.allocate(claims).await.map_err(again)?
+            return Err(again(error).into());
         }
     };
-    let allocations: Vec<_> = answer.allocations.iter().map(output::Allocation).collect();
+    let allocations: Vec<_> = granted.iter().map(output::Allocation).collect();
     let table = || {
-        let table = output::allocations_table(&answer.allocations);
+        let table = output::allocations_table(&granted);
         if args.dry_run { format!("{table}\ndry run: nothing was changed") } else { table }
     };
     match allocations.as_slice() {
@@ -283,6 +308,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         all => output::print(globals.output, &all, table)?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether a request that was refused with this error may be granted later.
+fn can_wait_after(error: &ClientError) -> bool {
+    matches!(error.reason(), Some(Reason::Capacity | Reason::PortsClosing))
+        || matches!(error, ClientError::Refused(why) if why.is_for(Precondition::WorkerNotReady))
+        || matches!(error, ClientError::Unavailable { overloaded: true, .. })
 }
 
 impl Source {

@@ -57,6 +57,7 @@ Examples:
   portwarden demo
   portwarden demo --replicas 20 --schedulers 8 -o json
   portwarden demo --lifecycle
+  portwarden demo --queue
 
 The exit code is 1 if two instances get the same port.")]
 pub struct Args {
@@ -69,6 +70,9 @@ pub struct Args {
     /// Show how ports are released after failures: killed instances, failed starts, conflicts, lost supervisors
     #[arg(long, conflicts_with_all = ["replicas", "schedulers"])]
     lifecycle: bool,
+    /// Show how three users share four GPUs: turns, priorities, reservations and preemption
+    #[arg(long, conflicts_with_all = ["replicas", "schedulers", "lifecycle"])]
+    queue: bool,
 }
 
 /// An allocation, as a scheduler received it.
@@ -92,6 +96,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     log_to_stderr("off", LogFormat::Text)?;
     if args.lifecycle {
         return super::lifecycle::run(globals).await;
+    }
+    if args.queue {
+        return super::queue_demo::run(globals).await;
     }
     let naive = naive(args.replicas, args.schedulers).await;
 

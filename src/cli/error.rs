@@ -46,7 +46,7 @@ pub enum CliError {
     /// Another owner has the object, or it is in the wrong state.
     #[error("{0}")]
     Conflict(String),
-    /// `run` found every port that it tried in use, and no other port is left.
+    /// The time in the queue is over, or `run` found every port that it tried in use.
     #[error("{0}")]
     NothingFits(String),
     #[error("{0}")]
@@ -283,6 +283,8 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
     let kind = refused.details.resource_info().map(|info| info.resource_type.as_str());
     let violation = refused.details.precondition_failure().and_then(|p| p.violations.first());
     let violation = violation.and_then(|v| Precondition::from_str_name(&v.r#type));
+    let has_fact =
+        |key| refused.details.error_info().is_some_and(|info| info.metadata.contains_key(key));
     let text = match (refused.status.code(), error.reason()) {
         (Code::InvalidArgument, _) => "correct the fields above; `--help` shows their format",
         (Code::Unauthenticated, _) => {
@@ -304,12 +306,21 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         }
         (Code::NotFound, _) if kind == Some("member") => "`portwarden member list` shows all nodes",
         (Code::NotFound, _) => "`portwarden list` shows all allocations",
+        (_, Some(Reason::NameTaken)) if has_fact("ticket") => {
+            "use another name, or take that request out of the queue with `portwarden stop NAME`"
+        }
         (_, Some(Reason::NameTaken)) => {
             "`portwarden get NAME` shows the allocation; release it, or use another name"
         }
         (_, Some(Reason::UidExpired)) => "omit --uid, so that a new one is chosen",
         (_, Some(Reason::AddressTaken)) => "`portwarden worker get WORKER` shows the other worker",
         (_, Some(Reason::IdentityTaken)) => "first remove it from the worker that has it now",
+        (_, Some(Reason::Capacity)) if has_fact("quota") => {
+            "`portwarden quota list` shows the limits and their use; --preemptible can exceed them"
+        }
+        (_, Some(Reason::Capacity)) if has_fact("reserved_for") => {
+            "--wait joins the queue, and `portwarden queue` shows it; --preemptible can use what is reserved"
+        }
         (_, Some(Reason::Capacity)) => {
             "request less, release allocations or add workers; `portwarden worker list` shows the free \
              ports and GPUs, and which workers are not READY"

@@ -58,6 +58,9 @@ mod output;
 mod parse;
 mod paths;
 mod question;
+mod queue;
+mod queue_demo;
+mod quota;
 mod recover;
 mod release;
 mod replica;
@@ -146,6 +149,10 @@ pub enum Everyday {
     Adopt(adopt::Args),
     /// List allocations
     List(list::Args),
+    /// List the requests that wait, and why
+    Queue(queue::Args),
+    /// Show and limit what each user can hold
+    Quota(quota::Args),
     /// Show one allocation
     Get(get::Args),
     /// Show the health of the cluster and its nodes
@@ -285,6 +292,8 @@ async fn run(cli: Cli) -> ExitCode {
             Everyday::Stop(args) => stop::run(args, globals).await,
             Everyday::Adopt(args) => adopt::run(args, globals).await,
             Everyday::List(args) => list::run(args, globals).await,
+            Everyday::Queue(args) => queue::run(args, globals).await,
+            Everyday::Quota(args) => quota::run(args, globals).await,
             Everyday::Get(args) => get::run(args, globals).await,
             Everyday::Status(args) => status::run(args, globals).await,
             Everyday::Down(args) => down::run(args, globals).await,

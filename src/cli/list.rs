@@ -77,6 +77,20 @@ enum Phase {
 }
 
 impl Selection {
+    /// Returns the selected requests of the queue, by position. They have neither a phase nor ports yet.
+    pub async fn waiting(&self, client: &Client) -> Result<Vec<v1::WaitingRequest>, ClientError> {
+        if self.phase.is_some() || self.port.is_some() {
+            return Ok(Vec::new());
+        }
+        let request = v1::ListQueueRequest {
+            worker: self.worker.clone().unwrap_or_default(),
+            selector: self.selector.clone().unwrap_or_default(),
+            name_prefix: self.prefix.clone().unwrap_or_default(),
+            ..Default::default()
+        };
+        Ok(client.queue(request).await?.items)
+    }
+
     /// Returns the selected allocations, sorted by name. It is an error if the worker does not exist.
     pub async fn list(
         self,

@@ -107,7 +107,7 @@ pub(super) use json_objects;
 json_objects! {
     Allocation(a: v1::Allocation) {
         name, uid,
-        owner: non_empty(&a.granted_by),
+        owner: non_empty(owner(a)),
         worker, address,
         ports: a.ports.iter().map(Port).collect_vec(),
         gpus: a.gpus.iter().map(Gpu).collect_vec(),
@@ -124,6 +124,7 @@ json_objects! {
         confirm_within_ms, swaps, memory_bytes,
         program: non_empty(&a.program),
         stop: a.stop.as_ref().map(Stop),
+        preemptible,
     }
 
     Stop(s: v1::Stop) { cause: s.cause().as_str_name(), reason: non_empty(&s.reason), by: non_empty(&s.by), at_ms }
@@ -180,6 +181,12 @@ pub fn non_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
+/// Returns the team or the caller that owns an allocation. It is empty for a caller without an identity.
+fn owner(a: &v1::Allocation) -> &str {
+    // Nodes of version 0.1.0 send no owner.
+    if a.granted_by.is_empty() || a.owner.is_empty() { &a.granted_by } else { &a.owner }
+}
+
 /// Returns the description of a worker. Nodes always send it, but protobuf has no required fields.
 fn spec(worker: &v1::Worker) -> &v1::WorkerSpec {
     static EMPTY: LazyLock<v1::WorkerSpec> = LazyLock::new(v1::WorkerSpec::default);
@@ -209,7 +216,7 @@ fn allocation_row(a: &v1::Allocation) -> Vec<String> {
 }
 
 /// Formats a token, version or lease. 0 means that there is none, as in the result of a dry run.
-fn number_or_dash(number: u64) -> String {
+pub fn number_or_dash(number: u64) -> String {
     if number == 0 { "-".into() } else { number.to_string() }
 }
 
@@ -232,7 +239,7 @@ pub fn allocations_list(allocations: &[v1::Allocation], now_ms: u64, wide: bool)
     }
     let rows = allocations.iter().map(|a| {
         let mut row = allocation_row(a);
-        row.push(none_as_dash(a.granted_by.clone()));
+        row.push(none_as_dash(owner(a).into()));
         row.push(none_as_dash(a.program.clone()));
         row.push(age(now_ms.saturating_sub(a.changed_at_ms)));
         if lingers {
@@ -254,7 +261,7 @@ fn labels_text(labels: &BTreeMap<String, String>) -> String {
 }
 
 /// Formats an age in the largest unit that gives a number of at least 2, such as `119s` or `47h`.
-fn age(ms: u64) -> String {
+pub fn age(ms: u64) -> String {
     let seconds = ms / 1000;
     match seconds {
         0..120 => format!("{seconds}s"),
@@ -297,6 +304,9 @@ pub fn allocation_text(allocation: &v1::Allocation, now_ms: u64) -> String {
     }
     if let Some(stop) = &allocation.stop {
         lines.push(format!("{stop} ({} ago)", age(stop.at_ms)));
+    }
+    if allocation.preemptible {
+        lines.push("preemptible: it is asked to end when another request needs it".into());
     }
     if !allocation.program.is_empty() {
         lines.push(format!("program {}", allocation.program));

@@ -71,6 +71,12 @@ pub fn wait(text: &str) -> Result<Duration, String> {
     duration.ok_or_else(|| "must be 0s to 24h, such as 30s or 5m".into())
 }
 
+pub fn priority(text: &str) -> Result<i32, String> {
+    let most = limits::PRIORITY_MAX;
+    let priority = text.parse().ok().filter(|priority| (-most..=most).contains(priority));
+    priority.ok_or_else(|| format!("must be -{most} to {most}"))
+}
+
 /// Parses the number of voters that a cluster maintains automatically.
 pub fn voters(text: &str) -> Result<u32, String> {
     let voters = text.parse().ok().filter(|voters| (1..=limits::VOTERS_MAX).contains(voters));

@@ -20,10 +20,13 @@ use super::client_config::ClientConfig;
 use super::error::{CliError, usage};
 use super::globals::Globals;
 use super::logging::{LogFormat, log_to_stderr};
+use super::queue::RankFlags;
 use super::{parse, up};
 
 /// Time for a confirmation after `--start-timeout`, when `--confirm-within` is not given.
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
+/// The exit code after a preemption: `EX_TEMPFAIL` of sysexits.h.
+const PREEMPTED: u8 = 75;
 /// Length of the program's name in a generated name.
 const NAME_STEM_BYTES: usize = 32;
 
@@ -36,6 +39,8 @@ const NAME_STEM_BYTES: usize = 32;
     override_usage = "portwarden run [OPTIONS] [NAME] -- <CMD>...",
     after_long_help = "Examples:
   portwarden run --gpus 1 -- python train.py
+  portwarden run --gpus 2 --wait 10m --priority 10 -- python train.py
+  portwarden run --gpus 4 --preemptible --requeue -- python sweep.py
   portwarden run web --ports 1 -- python3 -m http.server {port}
   portwarden run api --port http=any --port metrics=any \\
     -- ./api --listen {address}:{port:http}
@@ -45,6 +50,9 @@ const NAME_STEM_BYTES: usize = 32;
 `run` allocates on a new lease, replaces ports that are in use, prints one line
 on stderr, and starts the program. It confirms the allocation once the program
 listens, and releases it when all processes of the program have ended.
+
+If the ports or GPUs are busy, `run` waits for its turn, and prints its place
+and the reason. Ctrl-C leaves the queue; `portwarden queue` shows it.
 
 {port}, {ports}, {port:NAME}, {address} and {cidfile} are replaced in the
 arguments, except after a $. The environment has PORT (the first port), PORTS,
@@ -84,10 +92,11 @@ The program has the terminal, the pipes and the job control that it has under
 The exit code is that of the program, or 128 + n if signal n ended it.
 Otherwise:
   4        the allocation is lost, or the worker is not this host
-  5        no free port is left
+  5        nothing was free within --wait, or the request can never fit
   6        the program did not listen in time, or the lease was lost
+  75       the program was preempted
   126, 127 the program cannot be started
-  143      `portwarden stop` has ended the program"
+  143      `portwarden stop` has ended the program or the wait"
 )]
 pub struct Args {
     /// Name of the instance, unique in the cluster [default: the program's name with a random suffix]
@@ -126,16 +135,15 @@ pub struct Args {
         help_heading = "Startup"
     )]
     start_timeout: Duration,
-    /// How long to retry after transient errors: the agent has not reported yet, a port is still closing, or a
-    /// killed run with this name still has a process (0s to 24h)
-    #[arg(
-        long,
-        value_name = "DURATION",
-        default_value = "90s",
-        value_parser = parse::wait,
-        help_heading = "Startup"
-    )]
-    wait: Duration,
+    /// Give up if the ports and GPUs are not available after this time (0s to 24h) [default: wait in the queue
+    /// without a limit, and retry transient errors for 90s]
+    #[arg(long, value_name = "DURATION", value_parser = parse::wait, help_heading = "Queue")]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    rank: RankFlags,
+    /// After a preemption, wait for the next turn and start the program again
+    #[arg(long, requires = "preemptible", help_heading = "Queue")]
+    requeue: bool,
     /// Name or id of the container that the program starts
     #[arg(long, value_name = "NAME", conflicts_with = "cgroup", help_heading = "Containers")]
     container: Option<String>,
@@ -203,8 +211,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         return Err(CliError::Usage(text).into());
     }
     if claim.confirm_within_ms == 0 {
-        // `--wait` counts too: the program may have to wait for closing connections on its ports.
-        let within = parse::ms(args.start_timeout + args.wait + CONFIRM_MARGIN);
+        // The program may also have to wait for closing connections on its ports.
+        let wait = args.wait.unwrap_or(run::RETRY_TIMEOUT);
+        let within = parse::ms(args.start_timeout + wait + CONFIRM_MARGIN);
         claim.confirm_within_ms = within.min(limits::SPAN_MAX_MS);
     }
     let cidfile = run::names_cidfile(&args.command).then_some(ContainerSource::Cidfile);
@@ -220,6 +229,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         command: args.command,
         contained: cidfile.or(named),
         wait: args.wait,
+        priority: args.rank.priority,
+        preemptible: args.rank.preemptible,
+        requeue: args.requeue,
         retries: args.retries,
         lease_ttl: args.lease_ttl,
         on_lease_lost: args.on_lease_lost.map(|on| match on {
@@ -283,13 +295,14 @@ fn to_cli_error(error: RunError) -> anyhow::Error {
     let text = error.to_string();
     match error {
         RunError::Call(error) => error.into(),
-        RunError::NoPortLeft(_) => CliError::NothingFits(text).into(),
+        RunError::NoPortLeft(_) | RunError::NotGranted(_) => CliError::NothingFits(text).into(),
         RunError::Elsewhere(_) | RunError::Gone(_) | RunError::Held(_) => {
             CliError::Conflict(text).into()
         }
         RunError::NotListening { .. }
         | RunError::PortClosing { .. }
         | RunError::LeaseEnds
+        | RunError::PlaceLost
         | RunError::AgentBehind(_) => CliError::TimedOut(text).into(),
         RunError::NotStarted { error, .. } => {
             // The same codes as a shell uses.
@@ -302,6 +315,7 @@ fn to_cli_error(error: RunError) -> anyhow::Error {
         }
         // A shell shows this code for a program that SIGTERM has ended.
         RunError::Requested(_) => CliError::Program { text, code: 143 }.into(),
+        RunError::Preempted(_) => CliError::Program { text, code: PREEMPTED }.into(),
         RunError::Host(_) => anyhow::anyhow!(text),
     }
 }

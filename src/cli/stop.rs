@@ -1,4 +1,5 @@
-//! `portwarden stop`: asks instances to end, and waits until their allocations have ended.
+//! `portwarden stop`: asks instances to end, and waits until their allocations have ended. It also takes requests out of
+//! the queue.
 //!
 //! The command only sets the stop mark of each allocation. The holder, such as `portwarden run`, ends the instance and
 //! releases the allocation. So the command works from any machine, and never sends a signal itself.
@@ -18,6 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::error::CliError;
 use super::globals::Globals;
 use super::list::{SELECTION, Selection};
+use super::queue::{self, Named};
 use super::{output, parse, question};
 
 /// The command reports what it waits for after this time. Most programs have ended by then.
@@ -36,8 +38,9 @@ const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 stay allocated until the instance has ended. A job that is suspended with Ctrl-Z
 reacts only after `fg` or `bg`, and does not renew its lease.
 
-Without a name, the command stops every allocation that matches the other flags.
-It shows them and asks first; scripts must pass --yes.
+A request that still waits leaves the queue at once. Without a name, the command
+stops every allocation and request that matches the other flags. It shows them
+and asks first; scripts must pass --yes.
 
 Exit code 3: there is no such allocation. Exit code 6: --wait is over. The
 request to stop stays valid then, and also if you interrupt the command.")]
@@ -75,15 +78,16 @@ type Marked = BTreeMap<String, v1::Allocation>;
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let client = globals.client()?;
-    let found = match &args.name {
-        Some(name) => client.get(name, None).await?.allocation.into_iter().collect(),
-        None => args.selection.list(&client, v1::ReadOptions::default(), false).await?,
+    let (waiting, found) = match &args.name {
+        Some(name) => match queue::look_up(&client, name).await? {
+            Named::Granted(held) => (Vec::new(), vec![*held]),
+            Named::Waiting(request) => (vec![*request], Vec::new()),
+        },
+        None => select(&client, args.selection, args.yes).await?,
     };
-    if args.name.is_none() && !found.is_empty() && !args.yes {
-        let table = output::allocations_list(&found, wall_clock_ms(), false);
-        output::note(&format!("these allocations are selected:\n{table}"));
-        question::ask(&format!("{} allocations are selected", found.len()), "Stop them?", false)?;
-    }
+    // The waiting requests leave first, so that they do not get what the others release.
+    let (dequeued, granted) = queue::remove(&client, &waiting, &args.reason).await?;
+    let found = found.into_iter().chain(granted).unique_by(|held| held.name.clone()).collect_vec();
     let mut left = mark(&client, &found, &args.reason).await?;
     if args.wait != Some(Duration::ZERO) {
         if args.wait.is_none() {
@@ -98,7 +102,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     }
     let (stopping, stopped) =
         found.into_iter().map(|held| held.name).partition(|name| left.contains_key(name));
-    let done = Stopped { stopped, stopping };
+    let done = Stopped { stopped: [dequeued, stopped].concat(), stopping };
     output::print(globals.output, &done, || {
         let stopped = done.stopped.iter().map(|name| format!("stopped {name}"));
         let stopping = done.stopping.iter().map(|name| format!("asked {name} to stop"));
@@ -106,6 +110,31 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         if lines.is_empty() { "no allocation is selected".into() } else { lines }
     })?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the selected requests and allocations, after the user has agreed.
+async fn select(
+    client: &Client,
+    selection: Selection,
+    has_agreed: bool,
+) -> anyhow::Result<(Vec<v1::WaitingRequest>, Vec<v1::Allocation>)> {
+    let waiting = selection.waiting(client).await?;
+    let found = selection.list(client, v1::ReadOptions::default(), false).await?;
+    if has_agreed || waiting.is_empty() && found.is_empty() {
+        return Ok((waiting, found));
+    }
+    let mut selected = Vec::new();
+    if !waiting.is_empty() {
+        output::note(&format!("these waiting requests are selected:\n{}", queue::table(&waiting)));
+        selected.push(format!("{} waiting requests", waiting.len()));
+    }
+    if !found.is_empty() {
+        let table = output::allocations_list(&found, wall_clock_ms(), false);
+        output::note(&format!("these allocations are selected:\n{table}"));
+        selected.push(format!("{} allocations", found.len()));
+    }
+    question::ask(&format!("{} are selected", selected.join(" and ")), "Stop them?", false)?;
+    Ok((waiting, found))
 }
 
 /// Sets the stop marks. Returns the allocations that still exist.

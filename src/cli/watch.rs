@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::globals::Globals;
 use super::output::Format;
 use super::service::stop_signals;
-use super::{output, parse};
+use super::{output, parse, queue};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -26,11 +26,12 @@ use super::{output, parse};
 Each change is printed once and in order, even if nodes stop and start
 meanwhile.
 
-Types: allocated, confirmed, swapped, attached, stopping, lingering, released,
-reclaimed, worker, worker_removed, lease_granted, lease_ended, feature_level,
-sizing, token_created, token_revoked, certificates_recorded,
-certificates_revoked. With a filter, only changes of allocations are printed.
---worker also prints the changes of that worker.
+Types: allocated, confirmed, swapped, attached, stopping, overdue, lingering,
+released, reclaimed, queued, queue_changed, dequeued, cancelled, quota,
+worker, worker_removed, lease_granted, lease_ended, feature_level, sizing,
+token_created, token_revoked, certificates_recorded, certificates_revoked.
+With a filter, only changes of allocations are printed. --worker also prints
+the changes of that worker.
 
 Each node keeps the newest 100 000 changes in memory. After a restart it has
 only those since its last snapshot, and the watch asks the other nodes for older
@@ -58,7 +59,7 @@ pub struct Args {
 struct Event<'a> {
     revision: u64,
     r#type: &'a str,
-    /// Name of the allocation or the worker, or the id of the lease.
+    /// Name of the allocation, the request or the worker, or the id of the lease.
     name: String,
     at_ms: u64,
     /// The caller that made the change.
@@ -72,17 +73,28 @@ struct Event<'a> {
     worker: Option<output::Worker<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<&'a v1::Lease>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    waiting: Option<queue::Request<'a>>,
 }
 
 impl<'a> From<&'a v1::WatchEvent> for Event<'a> {
     fn from(event: &'a v1::WatchEvent) -> Self {
-        let v1::WatchEvent { r#type, revision, allocation, reason, worker, lease, by, at_ms } =
-            event;
+        let v1::WatchEvent {
+            r#type,
+            revision,
+            allocation,
+            reason,
+            worker,
+            lease,
+            by,
+            at_ms,
+            waiting,
+        } = event;
         let name = match (allocation, worker, lease) {
             (Some(allocation), ..) => allocation.name.clone(),
             (_, Some(worker), _) => worker.name.clone(),
             (.., Some(lease)) => lease.id.to_string(),
-            _ => String::new(),
+            _ => waiting.as_ref().map_or("", v1::WaitingRequest::name).into(),
         };
         // The event for a removed worker only contains its name.
         let worker = worker.as_ref().filter(|worker| worker.spec.is_some());
@@ -96,6 +108,7 @@ impl<'a> From<&'a v1::WatchEvent> for Event<'a> {
             allocation: allocation.as_ref().map(output::Allocation),
             worker: worker.map(output::Worker),
             lease: lease.as_ref(),
+            waiting: waiting.as_ref().map(queue::Request),
         }
     }
 }
@@ -116,7 +129,9 @@ impl Event<'_> {
                 let ttl = humantime::format_duration(Duration::from_millis(lease.ttl_ms));
                 format!("{ttl}, {} allocations", lease.allocations)
             }
-            _ => String::new(),
+            _ => self.waiting.as_ref().map_or(String::new(), |queue::Request(r)| {
+                format!("{} GPUs, {} ports, priority {}", r.gpus, r.ports, r.priority)
+            }),
         };
         if !self.by.is_empty() {
             let separator = if detail.is_empty() { "" } else { ", " };

@@ -9,7 +9,7 @@
 //! let batcher = client.batcher();
 //! // Each claim is an allocation of its own here, and all of them are sent together.
 //! let commands = claims.into_iter().map(|claim| {
-//!     Command::Allocate(v1::AllocateRequest { claims: vec![claim], dry_run: false })
+//!     Command::Allocate(v1::AllocateRequest { claims: vec![claim], ..Default::default() })
 //! });
 //! for result in batcher.run(commands.collect()).await {
 //!     match result {
@@ -113,7 +113,7 @@ impl Batcher {
         &self,
         claims: Vec<v1::Claim>,
     ) -> Result<v1::AllocateResponse, ClientError> {
-        let request = v1::AllocateRequest { claims, dry_run: false };
+        let request = v1::AllocateRequest { claims, ..Default::default() };
         match self.run_one(Command::Allocate(request)).await? {
             Answer::Allocate(response) => Ok(response),
             other => Err(unexpected(other)),
@@ -659,7 +659,7 @@ mod tests {
             }
         });
         let claims = vec![v1::Claim::default()];
-        let allocate = Command::Allocate(v1::AllocateRequest { claims, dry_run: false });
+        let allocate = Command::Allocate(v1::AllocateRequest { claims, ..Default::default() });
         let results = batcher.run(vec![allocate, release("a", 1)]).await;
         let [Err(ClientError::Unavailable { why, .. }), Ok(Answer::Release(_))] = &results[..]
         else {

@@ -46,6 +46,12 @@ impl Refused {
         failure.is_some_and(|failure| failure.violations.iter().any(|one| one.r#type == kind))
     }
 
+    /// If the call was refused because a waiting request has the name, returns the uid and the ticket of that request.
+    pub fn waiting_request(&self) -> Option<(&str, u64)> {
+        let facts = &self.details.error_info()?.metadata;
+        Some((facts.get("uid")?, facts.get("ticket")?.parse().ok()?))
+    }
+
     /// If the request was refused because its uids have expired, returns the current revision. A
     /// new uid must be chosen at this revision.
     pub fn uid_expired_at(&self) -> Option<u64> {

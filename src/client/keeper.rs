@@ -116,6 +116,10 @@ impl Keeper {
         Keeper { client, clock, commands }
     }
 
+    pub(super) fn client(&self) -> &Client {
+        &self.client
+    }
+
     /// The current time of the keeper's clock. Compare it with the time in [`LeaseStatus::Held`].
     pub fn now(&self) -> Duration {
         (self.clock)()

@@ -70,6 +70,7 @@
 //!
 //! - [`Batcher`] sends the commands of many callers in shared requests.
 //! - [`Keeper`] keeps leases alive.
+//! - [`Keeper::wait_for`] waits in the queue until a request is granted.
 //! - [`Client::watch`] returns every change of the table, in order and without gaps.
 //! - [`Client::follow`] maintains a local copy of the allocations.
 //! - [`Client::wait_for_stop`] tells a holder when its instance should end.
@@ -85,6 +86,7 @@ mod error;
 mod follow;
 mod keeper;
 mod leases;
+mod queue;
 mod rotation;
 mod saved_members;
 mod stop;
@@ -93,6 +95,7 @@ mod test_proxy;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod waiter;
 mod watch;
 
 use std::net::SocketAddr;
@@ -121,6 +124,7 @@ pub use self::follow::{Filter, Follow, FollowUpdate};
 pub use self::keeper::{Clock, Holding, Keeper, LeaseStatus};
 use self::saved_members::SavedMembers;
 pub use self::tokens::{TOKEN_PREFIX, TokenFile, TokenFileError, read_token};
+pub use self::waiter::{Progress, WaitError, Waiter};
 pub use self::watch::{Watch, WatchUpdate};
 
 /// An endpoint that begins with this is the path of the Unix socket of `portwarden up`.
@@ -361,18 +365,28 @@ impl Client {
     /// [`Reason::PortsClosing`] and [`Reason::NameTaken`].
     pub async fn allocate(
         &self,
-        mut claims: Vec<v1::Claim>,
+        claims: Vec<v1::Claim>,
     ) -> Result<v1::AllocateResponse, ClientError> {
+        self.submit(v1::AllocateRequest { claims, ..Default::default() }).await
+    }
+
+    /// Like [`Client::allocate`], with full control over the request, such as its priority.
+    pub async fn submit(
+        &self,
+        mut request: v1::AllocateRequest,
+    ) -> Result<v1::AllocateResponse, ClientError> {
+        if request.dry_run {
+            self.give_uids(&mut request.claims, 0);
+            return self.call(methods::DRY_RUN, request).await;
+        }
         let deadline = Instant::now() + self.timeout;
         let client = || self.with_timeout(deadline.saturating_duration_since(Instant::now()));
-        let chosen = client().choose_uids(&mut claims).await?;
-        let request = v1::AllocateRequest { claims: claims.clone(), dry_run: false };
-        let mut answer = client().call(methods::ALLOCATE, request).await;
+        let chosen = client().choose_uids(&mut request.claims).await?;
+        let mut answer = client().call(methods::ALLOCATE, request.clone()).await;
         if chosen
             && let Err(ClientError::Refused(refused)) = &answer
-            && self.renew_uids(&mut claims, refused)
+            && self.renew_uids(&mut request.claims, refused)
         {
-            let request = v1::AllocateRequest { claims, dry_run: false };
             answer = client().call(methods::ALLOCATE, request).await;
         }
         self.record_revision(answer.as_ref().map_or(0, |answer| answer.revision));
@@ -426,10 +440,9 @@ impl Client {
     /// New allocations in it have neither token nor version.
     pub async fn allocate_dry_run(
         &self,
-        mut claims: Vec<v1::Claim>,
+        claims: Vec<v1::Claim>,
     ) -> Result<v1::AllocateResponse, ClientError> {
-        self.give_uids(&mut claims, 0);
-        self.call(methods::DRY_RUN, v1::AllocateRequest { claims, dry_run: true }).await
+        self.submit(v1::AllocateRequest { claims, dry_run: true, ..Default::default() }).await
     }
 
     /// Reports for each examined worker whether the claims fit there and, if not, what is missing.

@@ -464,7 +464,7 @@ async fn overloaded_commands_are_sent_again_together() {
     let overloaded = CallError::Overloaded { retry_after: Duration::from_millis(500) };
     let asked = |i: usize| {
         let claims = vec![claim(&format!("b{i}"))];
-        Command::Allocate(v1::AllocateRequest { claims, dry_run: false })
+        Command::Allocate(v1::AllocateRequest { claims, ..Default::default() })
     };
     *proxy.failures.lock().unwrap() = vec![overloaded.clone(); 50].into();
     let all = batcher.run((0..60).map(asked).collect());

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use portwarden_proto::{methods, v1};
 use portwarden_table::{
     self as table, Authority, Claim, Command, GpuChoice, InstanceName, Invalid, Millis, Origin,
-    Outcome, Placement, Port, PortRequest, Ports, Refusal, Revision, State, Token, WorkerName,
-    limits,
+    Outcome, Placement, Port, PortRequest, Ports, Refusal, Revision, State, Terms, Token,
+    WorkerName, limits,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -22,7 +22,7 @@ use super::convert::FindSpec;
 use super::filter::Filter;
 use super::method::{Encoded, Failure, Freshness, Method, Read, Write, propose};
 use super::pagination::{PageToken, fill, page_size};
-use super::{convert, errors};
+use super::{convert, errors, queue};
 
 /// Size limit for the workers in an explanation. The other parts of the response are far smaller
 /// than the rest of the maximum response.
@@ -37,7 +37,15 @@ pub(super) struct Claims {
     claims: Vec<Arc<Claim>>,
     /// See [`convert::oldest_known_revision`].
     known: Revision,
+    terms: Terms,
     dry_run: bool,
+}
+
+impl Claims {
+    /// `confirm_within` is the leader's default for the confirm deadline.
+    pub(super) fn command(&self, confirm_within: Millis) -> Command {
+        allocate_command(self.claims.clone(), confirm_within, self.known, self.terms)
+    }
 }
 
 impl Method for Allocate {
@@ -49,30 +57,34 @@ impl Method for Allocate {
     fn parse(request: &v1::AllocateRequest) -> Result<Claims, Status> {
         let claims = convert::claims(&request.claims)?;
         let known = convert::oldest_known_revision(&request.claims);
-        allocate_command(&claims, known).validate().map_err(errors::invalid)?;
-        Ok(Claims { claims, known, dry_run: request.dry_run })
+        let v1::AllocateRequest { dry_run, priority, preemptible, wait_lease, .. } = *request;
+        let wait = convert::lease(wait_lease).filter(|_| !dry_run);
+        let parsed =
+            Claims { claims, known, terms: Terms { priority, preemptible, wait }, dry_run };
+        parsed.command(Millis(limits::SPAN_MAX_MS)).validate().map_err(errors::invalid)?;
+        Ok(parsed)
     }
 
     async fn run(
         api: &Api,
-        Claims { claims, known, dry_run }: &Claims,
+        parsed: &Claims,
         context: &Context,
     ) -> Result<Encoded<v1::AllocateResponse>, Failure> {
         let node = &api.inner.node;
-        if *dry_run {
+        if parsed.dry_run {
             let (mut view, turn) =
                 api.view_and_turn(Freshness::Linearizable, context.deadline).await?;
             let revision = view.revision.0;
-            let simulation = Simulation::new(claims.clone(), node.confirm_within(), context);
+            let simulation = Simulation::new(parsed, node.confirm_within(), context);
             let result = turn.run(move || simulation.run(&mut view)).await;
             let (allocations, repeated_request) =
                 result.map_err(Failure::Call)?.map_err(Failure::Status)?;
-            let response = v1::AllocateResponse { allocations, repeated_request, revision };
+            let response =
+                v1::AllocateResponse { allocations, repeated_request, revision, waiting: None };
             return Ok(Encoded::new(&response));
         }
-        api.check_adoption(claims, context).await?;
-        let confirm_within = node.confirm_within();
-        let command = Command::Allocate { claims: claims.clone(), confirm_within, known: *known };
+        api.check_adoption(&parsed.claims, context).await?;
+        let command = parsed.command(node.confirm_within());
         propose(api, command, context).await?.response(Self::METHOD.info.path, Self::answer)
     }
 }
@@ -83,12 +95,17 @@ impl Allocate {
         outcome: Outcome,
         specs: &impl FindSpec,
     ) -> Option<v1::AllocateResponse> {
-        let Outcome::Allocated { allocations, repeated } = outcome else { return None };
-        Some(v1::AllocateResponse {
-            allocations: allocations.iter().map(|a| convert::allocation(a, specs)).collect(),
-            repeated_request: repeated,
-            revision,
-        })
+        let mut response = v1::AllocateResponse { revision, ..Default::default() };
+        match outcome {
+            Outcome::Allocated { allocations, repeated } => {
+                response.allocations =
+                    allocations.iter().map(|a| convert::allocation(a, specs)).collect();
+                response.repeated_request = repeated;
+            }
+            Outcome::Waiting(request) => response.waiting = Some(queue::message(&request)),
+            _ => return None,
+        }
+        Some(response)
     }
 }
 
@@ -218,8 +235,11 @@ impl Write for Stop {
     }
 
     fn answer(revision: u64, outcome: Outcome, specs: &impl FindSpec) -> Option<v1::StopResponse> {
-        let Outcome::Stopping(allocation) = outcome else { return None };
-        let allocation = allocation.map(|a| convert::allocation(&a, specs));
+        let allocation = match outcome {
+            Outcome::Stopping(allocation) => allocation.map(|a| convert::allocation(&a, specs)),
+            Outcome::Cancelled => None,
+            _ => return None,
+        };
         Some(v1::StopResponse { allocation, revision })
     }
 }
@@ -283,6 +303,9 @@ pub(super) fn get(
     context: &Context,
 ) -> Result<v1::GetResponse, Status> {
     let Some(found) = view.allocation(name) else {
+        if let Some(request) = view.request(name) {
+            return Err(errors::still_waiting(name, request));
+        }
         let departed = view.tombstone(name).cloned();
         return Err(errors::refusal(Refusal::NoAllocation { name: name.clone(), departed }));
     };
@@ -295,13 +318,13 @@ pub(super) struct Explain;
 impl Method for Explain {
     type Request = v1::ExplainRequest;
     type Response = v1::ExplainResponse;
-    type Parsed = (Freshness, Vec<Arc<Claim>>);
+    type Parsed = (Freshness, Claims);
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::EXPLAIN;
     const IS_LARGE: bool = true;
 
     fn parse(request: &v1::ExplainRequest) -> Result<Self::Parsed, Status> {
-        let claims = convert::claims(&request.claims)?;
-        allocate_command(&claims, Revision(0)).validate().map_err(errors::invalid)?;
+        let claims = request.claims.clone();
+        let claims = Allocate::parse(&v1::AllocateRequest { claims, ..Default::default() })?;
         Ok((Freshness::parse(request.read.as_ref())?, claims))
     }
 
@@ -316,7 +339,7 @@ impl Method for Explain {
     ) -> Result<Encoded<v1::ExplainResponse>, Failure> {
         let (view, turn) = api.view_and_turn(*freshness, context.deadline).await?;
         let within = api.inner.node.confirm_within();
-        let simulation = Simulation::new(claims.clone(), within, context);
+        let simulation = Simulation::new(claims, within, context);
         let explained = turn.run(move || Encoded::new(&explain_claims(view, &simulation)));
         explained.await.map_err(Failure::Call)
     }
@@ -399,13 +422,19 @@ fn limited_explanation(
 #[derive(Clone)]
 struct Simulation {
     claims: Vec<Arc<Claim>>,
+    terms: Terms,
     confirm_within: Millis,
     context: Context,
 }
 
 impl Simulation {
-    fn new(claims: Vec<Arc<Claim>>, confirm_within: Millis, context: &Context) -> Simulation {
-        Simulation { claims, confirm_within, context: context.clone() }
+    fn new(parsed: &Claims, confirm_within: Millis, context: &Context) -> Simulation {
+        Simulation {
+            claims: parsed.claims.clone(),
+            terms: parsed.terms,
+            confirm_within,
+            context: context.clone(),
+        }
     }
 
     /// Applies the allocation to `copy` and returns its result, and whether it had been granted before.
@@ -414,8 +443,9 @@ impl Simulation {
     /// also accepts uids that have expired.
     fn run(&self, copy: &mut State) -> Result<(Vec<v1::Allocation>, bool), Status> {
         copy.clear_fence();
-        let command = Command::allocate(self.claims.iter().cloned(), self.confirm_within)
-            .for_level(copy.feature_level);
+        let command =
+            allocate_command(self.claims.clone(), self.confirm_within, Revision(0), self.terms)
+                .for_level(copy.feature_level);
         let origin =
             Origin { caller: self.context.caller.principal().cloned(), ..Origin::default() };
         let (applied, _) = table::apply(copy, &origin, &command);
@@ -433,11 +463,17 @@ impl Simulation {
     }
 }
 
-/// Creates the command for validation. The leader sets the real default of the confirm deadline
-/// when it proposes the command.
-pub(super) fn allocate_command(claims: &[Arc<Claim>], known: Revision) -> Command {
-    let confirm_within = Millis(limits::SPAN_MAX_MS);
-    Command::Allocate { claims: claims.to_vec(), confirm_within, known }
+/// Creates the command for a request. Only `Allocate` accepts an adoption, and only `Submit` has terms.
+fn allocate_command(
+    claims: Vec<Arc<Claim>>,
+    confirm_within: Millis,
+    known: Revision,
+    terms: Terms,
+) -> Command {
+    match terms == Terms::default() {
+        true => Command::Allocate { claims, confirm_within, known },
+        false => Command::Submit { claims, confirm_within, known, terms },
+    }
 }
 
 pub(super) struct List;

@@ -19,6 +19,7 @@ use super::errors;
 use super::large_responses::Builders;
 use super::limits::{CALLS_IN_FLIGHT_MAX, URGENT_CALLS_MAX};
 use super::pagination::{PageToken, VIEW_EXPIRY_INTERVAL, Views};
+use super::queue::Order;
 use super::telemetry::DenialLog;
 
 /// The gRPC API of one node.
@@ -44,6 +45,8 @@ pub(super) struct Inner {
     pub bootstrap_secret: OnceLock<TokenHash>,
     /// Whether only the users of this machine reach the node. Below feature level 4, they need no identity.
     pub is_local: AtomicBool,
+    /// The order of the queue that was computed last.
+    pub queue_order: Mutex<Option<Arc<Order>>>,
     stop: watch::Sender<bool>,
     views: Mutex<Views>,
 }
@@ -71,6 +74,7 @@ impl Api {
                 inquiries: Inquiries::default(),
                 bootstrap_secret: OnceLock::new(),
                 is_local: AtomicBool::new(false),
+                queue_order: Mutex::default(),
                 stop: watch::Sender::new(false),
                 views: Mutex::new(Views::default()),
             }),

@@ -13,7 +13,7 @@ use tonic::Status;
 use v1::batch_command::Command as CommandMessage;
 use v1::batch_result::Answer;
 
-use super::allocator::{Allocate, Attach, Confirm, Release, ReportConflict, allocate_command, get};
+use super::allocator::{Allocate, Attach, Claims, Confirm, Release, ReportConflict, get};
 use super::api::{Api, Context};
 use super::method::{Encoded, Failure, Method, Write, denial_of};
 use super::{convert, errors};
@@ -30,6 +30,7 @@ pub(super) struct ParsedBatch {
 /// A parsed command.
 #[allow(clippy::large_enum_variant)] // most are writes
 enum ParsedCommand {
+    Allocate(Claims),
     Write(Command),
     Read(InstanceName),
     /// The command is invalid. The others in the batch still run.
@@ -61,7 +62,7 @@ impl Method for Batch {
     fn denial(batch: &ParsedBatch, caller: &Principal) -> Option<&'static str> {
         batch.commands.iter().find_map(|command| match command {
             ParsedCommand::Write(command) => denial_of(command, caller),
-            ParsedCommand::Read(_) | ParsedCommand::Rejected(_) => None,
+            _ => None,
         })
     }
 
@@ -89,7 +90,7 @@ impl Method for Batch {
         let result = |command: &ParsedCommand| {
             let answer = match (command, &read) {
                 (ParsedCommand::Rejected(status), _) => Err(status.clone()),
-                (ParsedCommand::Write(_), _) => match applied.next() {
+                (ParsedCommand::Allocate(_) | ParsedCommand::Write(_), _) => match applied.next() {
                     Some(applied) => write_answer(applied),
                     None => Err(errors::outcome_unknown("the command got no answer")),
                 },
@@ -117,10 +118,7 @@ impl ParsedCommand {
     /// confirm deadline.
     fn write(&self, within: Millis) -> Option<Command> {
         match self {
-            ParsedCommand::Write(Command::Allocate { claims, known, .. }) => {
-                let (claims, known) = (claims.clone(), *known);
-                Some(Command::Allocate { claims, confirm_within: within, known })
-            }
+            ParsedCommand::Allocate(claims) => Some(claims.command(within)),
             ParsedCommand::Write(command) => Some(command.clone()),
             ParsedCommand::Read(_) | ParsedCommand::Rejected(_) => None,
         }
@@ -130,9 +128,7 @@ impl ParsedCommand {
 /// Parses one command.
 fn parse_command(message: Option<&CommandMessage>) -> Result<ParsedCommand, Status> {
     fn write<W: Write>(request: &W::Request) -> Result<ParsedCommand, Status> {
-        checked(W::command(request)?)
-    }
-    fn checked(command: Command) -> Result<ParsedCommand, Status> {
+        let command = W::command(request)?;
         command.validate().map_err(errors::invalid)?;
         Ok(ParsedCommand::Write(command))
     }
@@ -147,8 +143,7 @@ fn parse_command(message: Option<&CommandMessage>) -> Result<ParsedCommand, Stat
             Err(invalid("adopt", "given", "left out in a batch"))
         }
         Some(CommandMessage::Allocate(request)) => {
-            let claims = convert::claims(&request.claims)?;
-            checked(allocate_command(&claims, convert::oldest_known_revision(&request.claims)))
+            Allocate::parse(request).map(ParsedCommand::Allocate)
         }
         Some(CommandMessage::Confirm(request)) => write::<Confirm>(request),
         Some(CommandMessage::Attach(request)) => write::<Attach>(request),
@@ -190,7 +185,7 @@ fn write_answer(applied: Result<Written, CallError>) -> Result<Answer, Status> {
     let outcome = applied.outcome.map_err(errors::refusal)?;
     let revision = applied.revision.0;
     let answer = match &outcome {
-        Outcome::Allocated { .. } => {
+        Outcome::Allocated { .. } | Outcome::Waiting(_) => {
             Allocate::answer(revision, outcome, specs).map(Answer::Allocate)
         }
         Outcome::Confirmed(_) => Confirm::answer(revision, outcome, specs).map(Answer::Confirm),

@@ -46,6 +46,11 @@ impl CallBudget {
         budget.start_call(is_urgent).map(Some).ok_or_else(overloaded)
     }
 
+    /// Counts a call that waits for an event, until the permits are dropped. Returns `None` if it must not wait.
+    pub fn hold_call(&self) -> Option<Option<[CallPermit<'_>; 3]>> {
+        self.0.as_ref().map_or(Some(None), |budget| budget.hold_call().map(Some))
+    }
+
     /// Counts a stream, such as a watch, until the permits are dropped.
     pub fn start_stream(&self) -> Result<ResponsePermits, Status> {
         let permits = ResponsePermits::default();

@@ -489,12 +489,15 @@ pub fn allocation(allocation: &Allocation, specs: &impl FindSpec) -> v1::Allocat
         memory_bytes: allocation.claim.memory_bytes,
         program: allocation.claim.program.as_deref().unwrap_or_default().into(),
         stop: allocation.stop.as_deref().map(stop),
+        owner: allocation.owner.as_str().into(),
+        preemptible: allocation.preemptible.is_some(),
     }
 }
 
 fn stop(Stop { cause, reason, by, at }: &Stop) -> v1::Stop {
     let cause = match cause {
-        StopCause::Preempted | StopCause::Requested => v1::stop::Cause::Requested,
+        StopCause::Preempted => v1::stop::Cause::Preempted,
+        StopCause::Requested => v1::stop::Cause::Requested,
         StopCause::Released => v1::stop::Cause::Released,
         StopCause::Forced => v1::stop::Cause::Forced,
     };

@@ -85,7 +85,7 @@ mod tests {
         assert!(size_of::<v1::Claim>() <= 2 * claim_bytes, "the estimate must stay realistic");
         let check_claims = |count| {
             let claims = vec![v1::Claim::default(); count];
-            check(&kind, &v1::AllocateRequest { claims, dry_run: false }.encode_to_vec())
+            check(&kind, &v1::AllocateRequest { claims, ..Default::default() }.encode_to_vec())
         };
         let most = DECODED_REQUEST_MAX_BYTES / claim_bytes;
         assert_eq!(check_claims(most), Ok(()));

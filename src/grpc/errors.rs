@@ -12,8 +12,8 @@ use portwarden_proto::{DOMAIN, Precondition, Reason};
 use portwarden_server::leader::membership::NotChanged;
 use portwarden_server::{CallError, RETRY_AFTER};
 use portwarden_table::{
-    Allocation, Invalid, Lack, LackKind, Refusal, ReleaseReason, Revision, Shortage, Tombstone,
-    WorkerName,
+    Allocation, InstanceName, Invalid, Lack, LackKind, Refusal, ReleaseReason, Request, Revision,
+    Shortage, Tombstone, WorkerName,
 };
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -130,7 +130,12 @@ pub fn refusal(refusal: Refusal) -> Status {
             ];
             capacity(text, metadata(facts))
         }
-        Refusal::NameWaits { .. } => Status::already_exists(text),
+        Refusal::NameWaits { name, request, difference } => {
+            let mut facts = request_facts(name, request);
+            facts.insert("difference".into(), difference.to_string());
+            let details = ErrorDetails::with_error_info(Reason::NameTaken, DOMAIN, facts);
+            Status::with_error_details(Code::AlreadyExists, text, details)
+        }
         Refusal::Overloaded => overloaded(RETRY_AFTER),
         Refusal::Denied { .. } => Status::permission_denied(text),
         Refusal::AccessTokenTaken { name } => {
@@ -186,6 +191,21 @@ fn name_taken(text: &str, holder: &Allocation, difference: &str) -> Status {
     ]);
     details.set_error_info(Reason::NameTaken, DOMAIN, facts);
     Status::with_error_details(Code::AlreadyExists, text, details)
+}
+
+/// `NOT_FOUND` with reason `WAITING`: the name has no allocation yet.
+pub fn still_waiting(name: &InstanceName, request: &Request) -> Status {
+    let text = format!("{name} has no allocation yet: it waits in the queue");
+    let mut details = ErrorDetails::with_resource_info("allocation", name.as_str(), "", &text);
+    details.set_error_info(Reason::Waiting, DOMAIN, request_facts(name, request));
+    Status::with_error_details(Code::NotFound, text, details)
+}
+
+/// The metadata about the waiting request that has this name.
+fn request_facts(name: &InstanceName, request: &Request) -> HashMap<String, String> {
+    let claim = request.claims.iter().find(|claim| claim.name == *name);
+    let uid = claim.map(|claim| claim.uid.to_string()).unwrap_or_default();
+    metadata([("uid", uid), ("ticket", request.arrived.to_string())])
 }
 
 /// The metadata about an ended allocation: cause, worker, token, revision and time.

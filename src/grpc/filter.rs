@@ -1,6 +1,6 @@
 //! The filter of listings and watches.
 
-use portwarden_table::{Allocation, Selector, WorkerName, check_text, limits};
+use portwarden_table::{Allocation, Claim, Placement, Selector, WorkerName, check_text, limits};
 use tonic::Status;
 
 use super::{convert, errors};
@@ -25,10 +25,19 @@ impl Filter {
     }
 
     pub fn matches(&self, allocation: &Allocation) -> bool {
-        let Filter { worker, selector, prefix } = self;
-        worker.as_ref().is_none_or(|worker| *worker == allocation.worker)
-            && allocation.name().as_str().starts_with(prefix.as_str())
-            && selector.matches(&allocation.claim.labels)
+        self.worker.as_ref().is_none_or(|worker| *worker == allocation.worker)
+            && self.matches_name_and_labels(&allocation.claim)
+    }
+
+    /// Like [`Filter::matches`], for a claim that is not granted yet. It matches a worker only if it names it.
+    pub fn matches_claim(&self, claim: &Claim) -> bool {
+        let is_named = |worker| matches!(&claim.placement, Placement::Worker(w) if w == worker);
+        self.worker.as_ref().is_none_or(is_named) && self.matches_name_and_labels(claim)
+    }
+
+    fn matches_name_and_labels(&self, claim: &Claim) -> bool {
+        claim.name.as_str().starts_with(self.prefix.as_str())
+            && self.selector.matches(&claim.labels)
     }
 
     /// Returns true if the filter selects allocations by name or label. It then excludes workers

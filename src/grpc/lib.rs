@@ -1,4 +1,4 @@
-//! The services for clients: `Allocator`, `Workers`, `Leases`, `Cluster` and `Tokens`. Clients call them with gRPC, or
+//! The services for clients: `Allocator`, `Queue`, `Workers`, `Leases`, `Cluster` and `Tokens`. Clients call them with gRPC, or
 //! with JSON over HTTP ([`json`]).
 //!
 //! A unary request passes these modules, from top to bottom.
@@ -18,7 +18,8 @@
 //! streams. Listings return all their pages at one revision ([`pagination`]), and large responses are
 //! built outside the async runtime ([`large_responses`]).
 //!
-//! This layer stores nothing except the cached views of unfinished listings, and the inquiries about [`adoptions`].
+//! This layer stores nothing except the cached views of unfinished listings, the order of the queue, and the inquiries
+//! about [`adoptions`].
 //!
 //! [`startup`] starts a node with all its listeners.
 
@@ -44,6 +45,8 @@ mod leases;
 mod limits;
 mod method;
 mod pagination;
+mod queue;
+mod quotas;
 #[cfg(any(test, feature = "testing"))]
 pub mod replay;
 mod request;

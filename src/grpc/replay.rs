@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::api::Context;
-use super::method::{Read as _, Write as _};
-use super::{allocator, convert, errors, leases, watch, workers};
+use super::method::{Method as _, Read as _, Write as _};
+use super::{allocator, errors, leases, watch, workers};
 
 macro_rules! calls {
     ($($name:ident: $request:ident => $response:ident,)*) => {
@@ -57,11 +57,7 @@ impl Request {
     /// server's default for the confirm deadline.
     pub fn command(&self, confirm_within: Millis) -> Result<Option<Command>, Status> {
         let command = match self {
-            Request::Allocate(r) => {
-                let (claims, known) =
-                    (convert::claims(&r.claims)?, convert::oldest_known_revision(&r.claims));
-                Command::Allocate { claims, confirm_within, known }
-            }
+            Request::Allocate(r) => allocator::Allocate::parse(r)?.command(confirm_within),
             Request::Confirm(r) => allocator::Confirm::command(r)?,
             Request::Attach(r) => allocator::Attach::command(r)?,
             Request::Release(r) => allocator::Release::command(r)?,

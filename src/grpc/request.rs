@@ -104,8 +104,10 @@ impl Services {
     ) -> Result<Response<Body>, Status> {
         let path = handler.method.path;
         let is_batch = path == methods::BATCH.info.path;
+        let held = (path == methods::AWAIT.info.path).then(|| budget.hold_call()).flatten();
         // The node finds out later whether a batch is urgent, and has its own limit for calls that are not.
-        let _permit = budget.start_call(handler.method.is_urgent() || is_batch)?;
+        let is_urgent = handler.method.is_urgent() || is_batch;
+        let _permit = if held.is_some() { None } else { budget.start_call(is_urgent)? };
         if handler.is_large || protocol == Protocol::Json && json::is_large(path, request.body()) {
             call.large_response = budget.large_response();
         }
@@ -113,7 +115,10 @@ impl Services {
         let response_bytes = AtomicUsize::new(0);
         let serve = async |message: Bytes| {
             let _counted = budget.count_request(&message)?;
-            let response = self.api.serve_unary(handler, &call, message).await?;
+            let response = match held {
+                Some(_) => Box::pin(self.api.hold_await(&call, message)).await?,
+                None => self.api.serve_unary(handler, &call, message).await?,
+            };
             response_bytes.store(response.len(), Ordering::Relaxed);
             Ok(response)
         };

@@ -17,11 +17,12 @@ use super::api::{Api, Context};
 use super::method::{Failure, Handler, LargeRead, ReadMethod, WriteMethod};
 use super::revision::NEWEST_REVISION;
 use super::telemetry::span;
-use super::{allocator, batch, certificates, cluster, leases, tokens, workers};
+use super::{allocator, batch, certificates, cluster, leases, queue, quotas, tokens, workers};
 
 /// The services for clients. The peer protocol has its own listener.
-pub(super) const SERVICES: [&str; 5] = [
+pub(super) const SERVICES: [&str; 6] = [
     "portwarden.v1.Allocator",
+    "portwarden.v1.Queue",
     "portwarden.v1.Workers",
     "portwarden.v1.Leases",
     "portwarden.v1.Cluster",
@@ -40,6 +41,12 @@ const HANDLERS: &[Handler] = &[
     Handler::of::<ReadMethod<allocator::Get>>(),
     Handler::of::<LargeRead<allocator::List>>(),
     Handler::of::<allocator::Explain>(),
+    Handler::of::<queue::Await>(),
+    Handler::of::<WriteMethod<queue::Cancel>>(),
+    Handler::of::<LargeRead<queue::List>>(),
+    Handler::of::<quotas::SetQuota>(),
+    Handler::of::<quotas::SetTeam>(),
+    Handler::of::<LargeRead<quotas::List>>(),
     Handler::of::<WriteMethod<leases::Grant>>(),
     Handler::of::<WriteMethod<leases::Revoke>>(),
     Handler::of::<leases::KeepAlive>(),

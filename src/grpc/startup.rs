@@ -25,13 +25,13 @@ use futures::future::LocalBoxFuture;
 use futures::{Stream, StreamExt as _};
 use metrics::gauge;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use portwarden_identity::Role;
+use portwarden_identity::{Principal, Role};
 use portwarden_net::connections::{self, Caller, Connection, Kind, tcp_incoming};
 use portwarden_net::tls::{NodeTls, ServerTls};
 use portwarden_proto::{Precondition, methods, v1};
-use portwarden_server::{Node, NodeConfig, StartError, formation, telemetry};
+use portwarden_server::{LocalCalls as _, Node, NodeConfig, StartError, formation, telemetry};
 use portwarden_storage::bootstrap_secret;
-use prost::Message as _;
+use prost::Message;
 use prost::bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -171,6 +171,20 @@ pub struct Server {
 }
 
 impl Server {
+    /// Runs a call for a caller that this process vouches for, as if a peer had forwarded it. Works only on the leader.
+    pub async fn call_as<Req: Message, Res: Message + Default>(
+        &self,
+        caller: &Arc<Principal>,
+        method: methods::Method<Req, Res>,
+        request: Req,
+    ) -> Result<Res, Status> {
+        let (request, deadline) =
+            (request.encode_to_vec().into(), Instant::now() + DEFAULT_TIMEOUT);
+        let response =
+            self.api.call(method.info.path, request, "", Some(caller.clone()), None, deadline);
+        Res::decode(response.await?).map_err(|error| Status::internal(error.to_string()))
+    }
+
     /// Starts a server and returns as soon as its listeners are served.
     ///
     /// The node may still be waiting for its cluster at this point. [`Server::enter_cluster`] waits
@@ -440,6 +454,7 @@ async fn drain_histograms(metrics: PrometheusHandle, stopped: impl Future<Output
 
 /// Returns the recorder of metrics for this process. All nodes in the process share it.
 fn recorder() -> PrometheusHandle {
+    const WAITS: &[f64] = &[0.1, 1.0, 10.0, 60.0, 600.0, 3600.0, 21_600.0, 86_400.0, 604_800.0];
     const SECONDS: &[f64] =
         &[0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
     const COUNTS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0];
@@ -450,6 +465,12 @@ fn recorder() -> PrometheusHandle {
                 .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), SECONDS)
                 .and_then(|b| b.set_buckets_for_metric(Matcher::Suffix("_commands".into()), COUNTS))
                 .and_then(|b| b.set_buckets_for_metric(Matcher::Suffix("_readers".into()), COUNTS))
+                .and_then(|b| {
+                    b.set_buckets_for_metric(
+                        Matcher::Full(telemetry::QUEUE_WAIT_SECONDS.into()),
+                        WAITS,
+                    )
+                })
                 .unwrap_or_else(|_| PrometheusBuilder::new());
             let recorder = builder.build_recorder();
             let handle = recorder.handle();

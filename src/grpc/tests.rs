@@ -136,7 +136,7 @@ fn largest_valid_request_fits_the_size_limit() {
     };
     let claims: Vec<_> = (0..limits::CLAIMS_MAX).map(claim).collect();
     checked(claims.clone()).unwrap();
-    let bytes = v1::AllocateRequest { claims, dry_run: false }.encoded_len();
+    let bytes = v1::AllocateRequest { claims, ..Default::default() }.encoded_len();
     assert!(bytes <= super::REQUEST_MAX_BYTES, "{bytes}");
 }
 
@@ -380,6 +380,8 @@ fn each_difference_has_the_name_of_its_enum_value() {
             Difference::Memory => changed.memory_bytes = 1,
             // The ports of `a` are not specific, so an adoption differs in them first.
             Difference::Adopt => continue,
+            // The tests of the queue have these.
+            Difference::Priority | Difference::Preemptible | Difference::Wait => continue,
         }
         let name = difference.as_str_name().to_lowercase();
         assert_eq!(name_taken(&claims)["difference"], name);
@@ -476,7 +478,7 @@ async fn forward(
 }
 
 fn allocate(name: &str) -> v1::AllocateRequest {
-    v1::AllocateRequest { claims: vec![claim(name)], dry_run: false }
+    v1::AllocateRequest { claims: vec![claim(name)], ..Default::default() }
 }
 
 fn get(name: &str) -> v1::GetRequest {
@@ -855,7 +857,7 @@ async fn batch_limits_are_exact() {
     let gang = |claims: usize, ports: u32| {
         let claim = |i| v1::Claim { ports: vec![count(ports)], ..claim(&format!("g{i}")) };
         let claims = (0..claims).map(claim).collect();
-        BatchCommand::Allocate(v1::AllocateRequest { claims, dry_run: false })
+        BatchCommand::Allocate(v1::AllocateRequest { claims, ..Default::default() })
     };
     for (largest, too_large, field) in [
         (vec![read.clone(); 256], vec![read; 257], "commands"),

@@ -17,7 +17,10 @@ use portwarden_server::watch::{
     EventBatch, Group, Hub, SubscribeError, Subscription, WatchEnd, WatchMessage,
 };
 use portwarden_server::{Deadline, RETRY_AFTER};
-use portwarden_table::{Allocation, ChangeKind, Event, ReleaseReason, Revision, Specs, WorkerName};
+use portwarden_table::{
+    self as table, Allocation, ChangeKind, Event, ReleaseReason, Request, Revision, Specs,
+    WorkerName,
+};
 use prost::Message;
 use prost::bytes::Bytes;
 use tokio::sync::mpsc;
@@ -30,7 +33,7 @@ use super::authentication::Identity;
 use super::call::Call;
 use super::convert::FindSpec;
 use super::filter::Filter;
-use super::{convert, errors};
+use super::{convert, errors, queue};
 
 /// Time between two progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
@@ -82,6 +85,11 @@ pub(super) fn watch_event(
         reason,
         ..shown(kind)
     };
+    let of_request = |kind: &str, request: &Request, reason: &str| v1::WatchEvent {
+        waiting: Some(queue::message(request)),
+        reason: reason.into(),
+        ..shown(kind)
+    };
     match event {
         Event::Allocated(allocation) => of("allocated", allocation, String::new()),
         Event::Changed(allocation) => {
@@ -103,6 +111,22 @@ pub(super) fn watch_event(
                 ReleaseReason::ByHolder | ReleaseReason::Forced { .. } => "released",
             };
             of(kind, allocation, why.to_string())
+        }
+        Event::Overdue(allocation) => of("overdue", allocation, String::new()),
+        Event::Queued(request) => of_request("queued", request, ""),
+        Event::RequestChanged(request) => {
+            let status = match request.status {
+                table::Status::Waiting => "waiting",
+                table::Status::Parked(_) => "over quota",
+                table::Status::Reserved(_) => "reserved",
+            };
+            of_request("queue_changed", request, status)
+        }
+        Event::Dequeued { request, why } => of_request("dequeued", request, why.name()),
+        Event::UidFenced(name) => v1::WatchEvent { reason: name.to_string(), ..shown("cancelled") },
+        Event::Quota(owner) => {
+            let reason = owner.as_ref().map_or("default".into(), ToString::to_string);
+            v1::WatchEvent { reason, ..shown("quota") }
         }
         Event::Worker(worker) => {
             v1::WatchEvent { worker: Some(convert::worker(worker)), ..shown("worker") }
@@ -131,12 +155,6 @@ pub(super) fn watch_event(
         Event::FeatureLevel(level) => {
             v1::WatchEvent { reason: format!("level {level}"), ..shown("feature_level") }
         }
-        Event::Overdue(allocation) => of("overdue", allocation, String::new()),
-        Event::Queued(_) => shown("queued"),
-        Event::RequestChanged(_) => shown("queue_changed"),
-        Event::Dequeued { .. } => shown("dequeued"),
-        Event::UidFenced(_) => shown("cancelled"),
-        Event::Quota(_) => shown("quota"),
         Event::Sizing(sizing) => v1::WatchEvent { reason: sizing.to_string(), ..shown("sizing") },
         Event::LeaseEnded { lease, expired } => v1::WatchEvent {
             lease: Some(convert::lease_message(lease)),

@@ -9,12 +9,14 @@
 //! | bytes of requests | 24 MiB | 96 MiB | 256 MiB |
 //! | large responses | 4 | 16 | |
 //! | bytes of responses that are not sent yet | | | 256 MiB |
+//! | held calls of `Await` | 512 | 4 096 | 65 536 |
 //! | watches and other streams | 64 | 1 024 | 65 536 watches |
 //!
 //! All connections with the same name in their certificate or access token belong to one caller. Without TLS callers
 //! have no names, so each connection is a caller of its own.
 //!
-//! - A request above a limit fails with `OVERLOADED`. A large response waits until the deadline of its call.
+//! - A request above a limit fails with `OVERLOADED`. A large response waits until the deadline of its call. A call
+//!   of `Await` is answered at once.
 //! - A finished response cannot be refused, because the change that it reports is made. If clients do not read their
 //!   responses, the node closes the connection with the most bytes, of the caller with the most bytes.
 //! - Messages up to [`UNCOUNTED_MAX_BYTES`] do not count. The limits on calls are enough for them.
@@ -49,6 +51,12 @@ pub const LARGE_PER_CALLER_MAX: usize = 16;
 pub const WATCHES_PER_CONNECTION_MAX: usize = 64;
 /// Maximum number of watches and other streams of one caller.
 pub const WATCHES_PER_CALLER_MAX: usize = 1_024;
+/// Maximum number of held calls on one connection: half of the streams that it can have.
+pub const HELD_PER_CONNECTION_MAX: usize = 512;
+/// Maximum number of held calls of one caller.
+pub const HELD_PER_CALLER_MAX: usize = 4_096;
+/// Maximum number of held calls on one node.
+pub const HELD_MAX: usize = 65_536;
 /// Maximum size of the responses on one node that are not sent yet.
 pub const UNSENT_MAX_BYTES: usize = 256 << 20;
 /// Messages up to this size do not count. All renewals of leases are smaller.
@@ -60,6 +68,7 @@ const NAMES_MIN: usize = 64;
 #[derive(Default)]
 pub struct NodeBudget {
     request_bytes: AtomicUsize,
+    held_calls: AtomicUsize,
     callers: Mutex<Callers>,
     unsent: Mutex<Unsent>,
 }
@@ -92,6 +101,7 @@ impl Callers {
 struct CallerBudget {
     connections: AtomicUsize,
     calls: AtomicUsize,
+    held_calls: AtomicUsize,
     request_bytes: AtomicUsize,
     large_responses: Arc<Semaphore>,
     streams: Arc<Semaphore>,
@@ -105,6 +115,7 @@ impl Default for CallerBudget {
         CallerBudget {
             connections: AtomicUsize::new(1),
             calls: AtomicUsize::new(0),
+            held_calls: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
             large_responses: Arc::new(Semaphore::new(LARGE_PER_CALLER_MAX)),
             streams: Arc::new(Semaphore::new(WATCHES_PER_CALLER_MAX)),
@@ -120,6 +131,7 @@ pub struct ConnectionBudget {
     caller: OnceLock<Arc<CallerBudget>>,
     id: u64,
     closing: Arc<CloseSignal>,
+    held_calls: AtomicUsize,
     request_bytes: AtomicUsize,
     large_responses: Arc<Semaphore>,
     streams: Arc<Semaphore>,
@@ -132,6 +144,7 @@ impl ConnectionBudget {
             caller: OnceLock::new(),
             id: slot.id(),
             closing: slot.closing().clone(),
+            held_calls: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
             large_responses: Arc::new(Semaphore::new(LARGE_PER_CONNECTION_MAX)),
             streams: Arc::new(Semaphore::new(WATCHES_PER_CONNECTION_MAX)),
@@ -159,9 +172,16 @@ impl ConnectionBudget {
     /// Starts a call, which lasts until the permit is dropped. Returns `None` if the caller has too many calls.
     pub fn start_call(&self, is_urgent: bool) -> Option<CallPermit<'_>> {
         let urgent = if is_urgent { URGENT_CALLS_PER_CALLER_MAX } else { 0 };
-        let calls = &self.caller().calls;
-        let permit = CallPermit(calls);
-        (calls.fetch_add(1, Relaxed) < CALLS_PER_CALLER_MAX + urgent).then_some(permit)
+        CallPermit::acquire(&self.caller().calls, CALLS_PER_CALLER_MAX + urgent)
+    }
+
+    /// Starts a call that waits for an event, instead of an ordinary one. Returns `None` if there are too many.
+    pub fn hold_call(&self) -> Option<[CallPermit<'_>; 3]> {
+        Some([
+            CallPermit::acquire(&self.held_calls, HELD_PER_CONNECTION_MAX)?,
+            CallPermit::acquire(&self.caller().held_calls, HELD_PER_CALLER_MAX)?,
+            CallPermit::acquire(&self.node.held_calls, HELD_MAX)?,
+        ])
     }
 
     /// The permits that a call needs before its large response is built.
@@ -206,6 +226,13 @@ impl Drop for ConnectionBudget {
 
 /// A call in progress.
 pub struct CallPermit<'a>(&'a AtomicUsize);
+
+impl CallPermit<'_> {
+    fn acquire(calls: &AtomicUsize, limit: usize) -> Option<CallPermit<'_>> {
+        let permit = CallPermit(calls);
+        (calls.fetch_add(1, Relaxed) < limit).then_some(permit)
+    }
+}
 
 impl Drop for CallPermit<'_> {
     fn drop(&mut self) {
@@ -409,6 +436,28 @@ mod tests {
         assert!(held.iter().all(Option::is_some));
         assert!(connections.open("a").1.start_stream().is_none());
         assert!(connections.open("b").1.start_stream().is_some());
+    }
+
+    #[test]
+    fn held_calls_have_limits_of_their_own() {
+        let connections = Connections::new();
+        let per_caller = HELD_PER_CALLER_MAX / HELD_PER_CONNECTION_MAX;
+        let callers = 0..HELD_MAX / HELD_PER_CALLER_MAX;
+        let open = |caller: usize| connections.open(&caller.to_string()).1;
+        let budgets: Vec<Vec<_>> =
+            callers.map(|caller| (0..per_caller).map(|_| open(caller)).collect()).collect();
+        let mut held = Vec::new();
+        for (caller, budgets) in budgets.iter().enumerate() {
+            for budget in budgets {
+                held.extend((0..HELD_PER_CONNECTION_MAX).map(|_| budget.hold_call().unwrap()));
+                assert!(budget.hold_call().is_none());
+            }
+            assert!(open(caller).hold_call().is_none());
+        }
+        assert!(open(usize::MAX).hold_call().is_none());
+        assert!(open(0).start_call(false).is_some());
+        held.pop();
+        assert!(open(usize::MAX).hold_call().is_some());
     }
 
     #[test]

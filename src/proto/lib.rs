@@ -6,6 +6,7 @@
 mod bytes_codec;
 mod identity;
 pub mod methods;
+mod queue;
 mod stop;
 
 pub use v1::error::{Precondition, Reason};

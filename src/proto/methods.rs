@@ -113,6 +113,13 @@ methods! {
     // A batch is urgent if one of its commands is. The client retries commands, not batches.
     BATCH: Once, Normal, Scheduler, "Allocator/Batch", BatchRequest => BatchResponse;
 
+    AWAIT: Read, Normal, Reader, "Queue/Await", AwaitRequest => AwaitResponse;
+    CANCEL: Fenced, Urgent, Scheduler, "Queue/Cancel", CancelRequest => CancelResponse;
+    QUEUE_LIST: Read, Normal, Reader, "Queue/List", ListQueueRequest => ListQueueResponse;
+    QUOTA_SET: Idempotent, Normal, Operator, "Queue/SetQuota", SetQuotaRequest => SetQuotaResponse;
+    TEAM_SET: Idempotent, Normal, Operator, "Queue/SetTeam", SetTeamRequest => SetQuotaResponse;
+    QUOTA_LIST: Read, Normal, Reader, "Queue/ListQuotas", ListQuotasRequest => ListQuotasResponse;
+
     WORKER_REGISTER: Idempotent, Normal, Agent, "Workers/Register", RegisterRequest => WorkerResponse;
     WORKER_UPDATE: Idempotent, Normal, Agent, "Workers/Update", UpdateRequest => WorkerResponse;
     WORKER_SET_PHASE: Idempotent, Normal, Operator, "Workers/SetPhase", SetPhaseRequest => WorkerResponse;

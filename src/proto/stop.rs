@@ -11,6 +11,7 @@ impl fmt::Display for Stop {
             Cause::Unspecified | Cause::Requested => "asked to stop",
             Cause::Released => "released",
             Cause::Forced => "forced out",
+            Cause::Preempted => "preempted",
         })?;
         if !self.by.is_empty() {
             write!(f, " by {}", self.by)?;

@@ -16,7 +16,7 @@ use portwarden_raft::NodeId;
 use portwarden_raft::{self as raft, ClusterCell, PeerNetwork, Raft, TableView};
 use portwarden_storage::{DataDir, LogStore, StoreError};
 use portwarden_table::Leader;
-use portwarden_table::{Command, Millis, Revision, Specs, State, TokenHash, WorkerName};
+use portwarden_table::{Command, Millis, Request, Revision, Specs, State, TokenHash, WorkerName};
 use prost::bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
@@ -26,6 +26,7 @@ use tracing::warn;
 
 use crate::certificates::CertificateCache;
 use crate::config::NodeConfig;
+use crate::departures::Departures;
 use crate::health::digests::ConsistencyCheck;
 use crate::health::disk_space::{self, Space};
 use crate::health::table_stats::{StatsCache, TableStats};
@@ -80,6 +81,7 @@ pub(crate) struct Inner {
     pub reads: reads::Reads,
     pub readers: ReaderLimits,
     pub hub: watch::Hub,
+    pub departures: Departures,
     pub leader: LeaderState,
     pub health: Health,
     pub recovery: Recovery,
@@ -341,6 +343,16 @@ impl Node {
             true => Specs::new(),
             false => self.inner.view.with_table(|table| table.state.specs_of(workers)),
         }
+    }
+
+    /// Reads this node's own table without a copy. `apply` waits meanwhile, so `read` must be short.
+    pub fn with_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        self.inner.view.with_table(|table| read(&table.state))
+    }
+
+    /// Returns once a request has left the queue in this node's own copy, or a snapshot has replaced that copy.
+    pub async fn wait_for_departure(&self, request: &Request) {
+        self.inner.departures.wait_for(request, &self.inner.view).await;
     }
 
     /// The hub through which watchers receive the changes that this node applies.

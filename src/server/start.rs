@@ -25,12 +25,13 @@ use super::certificates::CertificateCache;
 use super::config::{ClusterStart, NodeConfig};
 use super::credentials::Credentials;
 use super::critical_task::spawn_critical;
+use super::departures::Departures;
 use super::forward::Hooks;
 use super::health::{
     consistency_check, digests, disk_check, disk_space, disk_stall, leader_failure, rollback_check,
     table_stats,
 };
-use super::leader::{membership, replacements, sizing, sweeper, timer_queue, timers};
+use super::leader::{dispatcher, membership, replacements, sizing, sweeper, timer_queue, timers};
 use super::node::{
     Health, Inner, LeaderState, Node, PeerListener, ReaderLimits, Recovery, STALE_READERS_MAX,
 };
@@ -114,12 +115,15 @@ impl Node {
         let credentials = Credentials::new(&config.data_dir);
         let certificates =
             CertificateCache::new(config.machine.is_some() && credentials.has_certificates());
+        let (departures, backlog) = (Departures::default(), Arc::<dispatcher::Backlog>::default());
         let observers = observers::Observers(vec![
             Arc::new(applied.clone()),
             Arc::new(consistency.clone()),
             Arc::new(timers.clone()),
             Arc::new(sweeper.clone()),
             Arc::new(certificates.clone()),
+            Arc::new(departures.clone()),
+            backlog.clone(),
             Arc::new(hub.clone()),
         ]);
         let (machine, view) = StateMachine::open(snapshots.clone(), Arc::new(observers))?;
@@ -186,6 +190,7 @@ impl Node {
                     backups: Arc::new(Semaphore::new(backups::READ_AT_ONCE_MAX)),
                 },
                 hub,
+                departures,
                 leader: LeaderState {
                     timers,
                     sweeper,
@@ -231,6 +236,7 @@ impl Node {
         spawn_critical("the number of voters", sizing::run(node.clone()));
         spawn_critical("the leader failure check", leader_failure::watch(node.clone()));
         spawn_critical("the timers", timers::run(node.clone()));
+        spawn_critical("the dispatcher of the queue", dispatcher::run(node.clone(), backlog));
         spawn_critical("compaction", compaction::run(node.clone(), log));
         if let Some(plan) = backup_plan {
             spawn_critical("the backups", backups::run(node.clone(), plan));

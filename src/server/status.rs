@@ -1,12 +1,13 @@
 //! The cluster status, as any node can report it, even without a leader or a quorum.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures::future::join_all;
 use itertools::Itertools as _;
 use portwarden_proto::peer;
 use portwarden_raft::{Member, NodeId};
-use portwarden_table::{FEATURE_LEVEL, Millis, Phase, Sizing};
+use portwarden_table::{FEATURE_LEVEL, Millis, Phase, Request, Sizing, State};
 use tokio::time::Instant;
 
 use super::health::lag::LAG_PROBLEM_ENTRIES;
@@ -19,6 +20,8 @@ use super::{Deadline, Node};
 const EXPIRY_NOTICE_DAYS: u64 = 30;
 /// The status mentions clocks that differ by more than this.
 const CLOCK_SKEW_NOTICE_MS: u64 = 60_000;
+/// A request that has waited for longer is a problem. The alert `PortwardenRequestWaits` has the same limit.
+const LONG_WAIT: Duration = Duration::from_secs(6 * 3600);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// The response to a status request.
@@ -215,8 +218,28 @@ impl Node {
                 ),
             });
         }
+        problems.extend(queue_problems(&table.state));
         problems
     }
+}
+
+/// Returns the request that has waited for longest, and for how long.
+pub(crate) fn oldest_request(state: &State) -> Option<(&Request, Duration)> {
+    let oldest = state.requests().next()?;
+    Some((oldest, Duration::from_millis(wall_clock().0.saturating_sub(oldest.requested_at.0))))
+}
+
+/// Describes a request that has waited for too long, and a holder that does not end.
+fn queue_problems(state: &State) -> impl Iterator<Item = String> {
+    let waits = oldest_request(state).filter(|(_, age)| *age > LONG_WAIT).map(|(request, age)| {
+        let (name, hours) = (request.name(), age.as_secs() / 3600);
+        format!("{name} has waited in the queue for {hours} h; `portwarden queue` shows why")
+    });
+    let stays = state.overdue().next().map(|held| {
+        let (name, worker, owner) = (held.name(), &held.worker, held.owner.short());
+        format!("{name} of {owner} on worker {worker} was asked to end, and has not ended in time")
+    });
+    waits.into_iter().chain(stays)
 }
 
 /// Whether the leader can promote this member automatically.

@@ -17,13 +17,14 @@ use portwarden_raft::{ApplyObserver, Metrics, NodeId};
 use portwarden_runtime::guard;
 use portwarden_table::limits::{ALLOCATIONS_MAX, LEASES_MAX, WORKERS_MAX};
 use portwarden_table::{
-    Applied, Cause, ChangeKind, Command, Event, FEATURE_LEVEL, Origin, Outcome, Phase, Refusal,
-    ReleaseReason, State, WorkerPhase,
+    Applied, Cause, ChangeKind, Command, Departure, Event, FEATURE_LEVEL, Millis, Origin, Outcome,
+    Phase, Refusal, ReleaseReason, State, StopCause, WorkerPhase,
 };
 
 use super::Node;
 use super::health::lag::Lags;
 use super::leader::sizing;
+use super::status::oldest_request;
 use super::ticks::ticks;
 
 /// How often gauges are updated.
@@ -31,6 +32,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the statistics of the table are updated.
 const TABLE_STATS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The histogram of waiting times. It needs buckets of up to days.
+pub const QUEUE_WAIT_SECONDS: &str = "portwarden_queue_wait_seconds";
 
 /// Registers all metrics with their units and descriptions. Call it once per process, after the recorder is set.
 pub fn describe() {
@@ -44,6 +48,8 @@ pub fn describe() {
         ("portwarden_reclaims_total", "Allocations reclaimed by the system, by cause"),
         ("portwarden_lingering_total", "Allocations that started to linger, by cause"),
         ("portwarden_workers_lost_total", "Workers marked lost because their agent was silent"),
+        ("portwarden_preemptions_total", "Preemptible allocations that were asked to end"),
+        ("portwarden_overdue_total", "Allocations that did not end in time after a stop or a loss"),
         ("portwarden_keepalives_total", "Lease keepalives, by result"),
         ("portwarden_reports_total", "Reports of agents, by result"),
         ("portwarden_backups_total", "Scheduled backups, by result"),
@@ -74,6 +80,7 @@ pub fn describe() {
     }
     for (name, text) in [
         ("portwarden_queue_seconds", "Time from the arrival of a command until it joins an entry"),
+        (QUEUE_WAIT_SECONDS, "Time that granted requests have waited for ports and GPUs"),
         ("portwarden_proposal_seconds", "Time from the proposal of an entry until it is applied"),
         ("portwarden_read_round_seconds", "Duration of a read round"),
         ("portwarden_snapshot_seconds", "Time to write a snapshot to disk"),
@@ -103,6 +110,9 @@ pub fn describe() {
         ("portwarden_workers", "Workers in the table, by phase"),
         ("portwarden_allocations", "Allocations in the table, by phase"),
         ("portwarden_leases", "Leases in the table"),
+        ("portwarden_queue_length", "Requests that wait for ports and GPUs"),
+        ("portwarden_queue_oldest_seconds", "Age of the oldest waiting request; 0 without one"),
+        ("portwarden_queue_idle", "GPUs and ports that are free but reserved, by kind"),
         ("portwarden_ports", "Managed ports, by state"),
         (
             "portwarden_ranges",
@@ -181,6 +191,8 @@ pub fn describe() {
         counter!("portwarden_lingering_total", "cause" => cause.name()).absolute(0);
     }
     counter!("portwarden_workers_lost_total").absolute(0);
+    counter!("portwarden_preemptions_total").absolute(0);
+    counter!("portwarden_overdue_total").absolute(0);
     counter!("portwarden_watchers_cut_off_total").absolute(0);
     gauge!("portwarden_watchers").set(0.0);
     for kind in Kind::ALL {
@@ -226,6 +238,8 @@ enum Counted {
     Conflict { outcome: &'static str },
     Quarantined,
     WorkerLost,
+    Preempted,
+    Overdue,
 }
 
 impl ApplyMetrics {
@@ -244,11 +258,18 @@ impl Tally {
         *self.0.entry(what).or_default() += 1;
     }
 
-    fn command(&mut self, command: &Command, applied: &Applied, events: &[Event]) {
+    fn command(&mut self, at: Millis, command: &Command, applied: &Applied, events: &[Event]) {
         let outcome = match &applied.outcome {
             Ok(_) => "ok",
             Err(Refusal::Invalid(_)) => "invalid",
-            Err(Refusal::NothingFits { .. } | Refusal::TableFull { .. }) => "full",
+            Err(
+                Refusal::NothingFits { .. }
+                | Refusal::NeverFits { .. }
+                | Refusal::Reserved { .. }
+                | Refusal::OverQuota(_)
+                | Refusal::QueueFull { .. }
+                | Refusal::TableFull { .. },
+            ) => "full",
             Err(Refusal::Overloaded) => "overloaded",
             Err(Refusal::NoWorker(_) | Refusal::NoAllocation { .. } | Refusal::NoLease(_)) => {
                 "not_found"
@@ -263,7 +284,7 @@ impl Tally {
             }
             _ => {}
         }
-        events.iter().for_each(|event| self.event(event));
+        events.iter().for_each(|event| self.event(at, event));
         match &applied.outcome {
             Ok(Outcome::Swapped(_)) => self.count(Counted::Conflict { outcome: "swapped" }),
             Ok(Outcome::Reclaimed { .. }) => self.count(Counted::Conflict { outcome: "reclaimed" }),
@@ -271,7 +292,7 @@ impl Tally {
         }
     }
 
-    fn event(&mut self, event: &Event) {
+    fn event(&mut self, at: Millis, event: &Event) {
         match event {
             Event::Released { why, .. } => {
                 let reason = match why {
@@ -284,6 +305,16 @@ impl Tally {
                 };
                 self.count(Counted::Released { reason });
             }
+            Event::Dequeued { request, why: Departure::Granted } => {
+                let waited = Duration::from_millis(at.0.saturating_sub(request.requested_at.0));
+                histogram!(QUEUE_WAIT_SECONDS).record(waited);
+            }
+            Event::Stopping(allocation)
+                if allocation.stop.as_ref().is_some_and(|it| it.cause == StopCause::Preempted) =>
+            {
+                self.count(Counted::Preempted);
+            }
+            Event::Overdue(_) => self.count(Counted::Overdue),
             // The allocation has just started to linger. Its next change ends that.
             Event::Changed(allocation) => {
                 let change = allocation.last_change.as_ref().map(|change| &change.kind);
@@ -315,6 +346,8 @@ impl Tally {
                 }
                 Counted::Quarantined => counter!("portwarden_quarantines_total"),
                 Counted::WorkerLost => counter!("portwarden_workers_lost_total"),
+                Counted::Preempted => counter!("portwarden_preemptions_total"),
+                Counted::Overdue => counter!("portwarden_overdue_total"),
             };
             counter.increment(count);
         }
@@ -322,9 +355,9 @@ impl Tally {
 }
 
 impl ApplyObserver for ApplyMetrics {
-    fn applied(&self, _: &Origin, command: &Command, applied: &Applied, events: &[Event]) {
+    fn applied(&self, origin: &Origin, command: &Command, applied: &Applied, events: &[Event]) {
         if self.0.counts.load(Ordering::Acquire) {
-            self.tally().command(command, applied, events);
+            self.tally().command(origin.at, command, applied, events);
         }
     }
 
@@ -361,6 +394,7 @@ pub(super) async fn report(node: Node) {
             return;
         }
         let table = node.table();
+        let oldest = oldest_request(&table.state);
         let applied = raft.last_applied.map_or(0, |id| id.index());
         for (name, value) in [
             ("portwarden_is_leader", u64::from(raft.state == ServerState::Leader)),
@@ -370,6 +404,8 @@ pub(super) async fn report(node: Node) {
             ("portwarden_log_applied_index", applied),
             ("portwarden_revision", table.state.revision.0),
             ("portwarden_leases", table.state.lease_count() as u64),
+            ("portwarden_queue_length", table.state.queue_len() as u64),
+            ("portwarden_queue_oldest_seconds", oldest.map_or(0, |(_, age)| age.as_secs())),
             ("portwarden_log_purged_index", raft.purged.map_or(0, |id| id.index())),
             ("portwarden_snapshot_index", raft.snapshot.map_or(0, |id| id.index())),
         ] {

@@ -204,6 +204,10 @@ fn events_of(groups: &[Group]) -> usize {
 fn weight(event: &Event, command: &Command) -> usize {
     let bytes = match (event, event.allocation()) {
         (_, Some(allocation)) => allocation.data_bytes(),
+        (Event::Queued(request) | Event::RequestChanged(request), _)
+        | (Event::Dequeued { request, .. }, _) => {
+            request.claims.iter().map(|claim| claim.data_bytes()).sum()
+        }
         (Event::Worker(worker), _) => {
             // The versions of a worker share their ports, unless a new spec has other ranges.
             let has_new_spec =

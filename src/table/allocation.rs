@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::claim::{Claim, GpuShare, Placement};
+use super::claim::{Claim, GpuShare};
 use super::limits::{
     ADDRESS_MAX_BYTES, CGROUP_MAX_BYTES, CONTAINER_ID_MAX_BYTES, CONTAINER_ID_MIN_BYTES,
 };
 use super::name::{
     InstanceName, Invalid, LeaseId, Millis, PortName, RangeName, Revision, Token, WorkerName,
-    check_text, label_bytes,
+    check_text,
 };
 use super::queue::Owner;
 
@@ -119,21 +119,12 @@ impl Allocation {
 
     /// An estimate of the memory for the parts whose size the caller chooses.
     pub fn data_bytes(&self) -> usize {
-        let claim = &self.claim;
-        let terms = match &claim.placement {
-            Placement::Worker(_) => 0,
-            Placement::Select { selector, .. } => selector.data_bytes(),
-        };
         let handle = self.liveness.as_ref().map_or(0, |liveness| match &liveness.handle {
             Handle::Process { .. } => 0,
             Handle::Cgroup(text) | Handle::Container(text) => text.len(),
         });
-        let names = claim.name.as_str().len() + claim.uid.as_str().len();
-        let lists = size_of_val(&*claim.ports) + size_of_val(&*self.ports);
         let gpus: usize = self.gpus.iter().map(|gpu| size_of_val(gpu) + gpu.uuid.len()).sum();
-        let models = claim.gpus.iter().flat_map(|gpus| &gpus.filter.models);
-        let models: usize = models.map(|model| size_of_val(model) + model.len()).sum();
-        names + terms + handle + lists + gpus + models + label_bytes(&claim.labels)
+        self.claim.data_bytes() + handle + size_of_val(&*self.ports) + gpus
     }
 
     /// The name that the claim gives to one of the ports.

@@ -13,7 +13,7 @@ use super::gpu_filter::{GpuFilter, GpuKind};
 use super::limits::*;
 use super::name::{
     InstanceName, Invalid, Labels, LeaseId, Millis, Port, PortName, RangeName, Uid, WorkerName,
-    check_count, check_text,
+    check_count, check_text, label_bytes,
 };
 use super::selector::Selector;
 use super::worker::Worker;
@@ -191,6 +191,18 @@ pub enum GpuShare {
 }
 
 impl Claim {
+    /// An estimate of the memory for the parts whose size the caller chooses.
+    pub fn data_bytes(&self) -> usize {
+        let terms = match &self.placement {
+            Placement::Worker(_) => 0,
+            Placement::Select { selector, .. } => selector.data_bytes(),
+        };
+        let names = self.name.as_str().len() + self.uid.as_str().len();
+        let models = self.gpus.iter().flat_map(|gpus| &gpus.filter.models);
+        let models: usize = models.map(|model| size_of_val(model) + model.len()).sum();
+        names + terms + size_of_val(&*self.ports) + models + label_bytes(&self.labels)
+    }
+
     pub(super) fn has_selector(&self) -> bool {
         matches!(self.placement, Placement::Select { .. })
     }

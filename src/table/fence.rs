@@ -78,7 +78,7 @@ impl Fence {
     }
 
     /// Whether an allocation of this name and uid has ended, as far as the fence stores it.
-    pub(super) fn has_ended(&self, name: &InstanceName, uid: &Uid) -> bool {
+    pub fn has_ended(&self, name: &InstanceName, uid: &Uid) -> bool {
         !self.ended.is_empty() && self.fingerprints.contains(&fingerprint(name, uid))
     }
 

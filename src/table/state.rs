@@ -111,6 +111,8 @@ pub(super) struct Indexes {
     pub lingering: OrdSet<InstanceName>,
     /// The allocations that are expected to end soon.
     pub leaving: OrdSet<InstanceName>,
+    /// The allocations that were asked to end, and are overdue without lingering.
+    pub overdue: OrdSet<InstanceName>,
     /// The preemptible allocations by gang.
     pub preemptible: OrdSet<(Revision, InstanceName)>,
     /// The number of preemptible allocations on each worker that has any.
@@ -326,6 +328,11 @@ impl State {
     /// The allocations in the phase `Lingering`, ordered by name.
     pub fn lingering(&self) -> impl Iterator<Item = &Arc<Allocation>> {
         self.indexes.lingering.iter().filter_map(|name| self.allocations.get(name))
+    }
+
+    /// The allocations that were asked to end, and are overdue without lingering, ordered by name.
+    pub fn overdue(&self) -> impl Iterator<Item = &Arc<Allocation>> {
+        self.indexes.overdue.iter().filter_map(|name| self.allocations.get(name))
     }
 
     /// The allocations for which [`Allocation::is_leaving`] holds, ordered by name.
@@ -559,6 +566,7 @@ impl Indexes {
         update(&mut self.reserved, |held| held.phase == Phase::Reserved);
         update(&mut self.lingering, |held| held.phase == Phase::Lingering);
         update(&mut self.leaving, Allocation::is_leaving);
+        update(&mut self.overdue, |held| held.overdue && held.phase != Phase::Lingering);
         // The owner and the amounts of an allocation never change.
         match (held.preemptible, old, new) {
             (_, Some(_), Some(_)) => {}

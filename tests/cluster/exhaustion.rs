@@ -85,7 +85,7 @@ fn batch_of_expensive_claims_is_spread_over_several_log_entries() {
             ports: vec![ports(Ports::Specific(9))],
             ..claim(&format!("claim-{number}"), "", 1)
         }];
-        Allocate(v1::AllocateRequest { claims, dry_run: false })
+        Allocate(v1::AllocateRequest { claims, ..Default::default() })
     };
     runtime.block_on(async {
         let workers = (0..200).map(async |number| {

@@ -82,7 +82,7 @@ fn every_node_serves_every_method() {
                 share: Some(v1::gpu_request::Share::Exclusive(true)),
                 ..Default::default()
             });
-            let request = v1::AllocateRequest { claims: vec![wanted], dry_run: false };
+            let request = v1::AllocateRequest { claims: vec![wanted], ..Default::default() };
             let granted = client.allocator.allocate(request.clone()).await.unwrap().into_inner();
             assert_increases(granted.revision);
             assert!(!granted.repeated_request);
@@ -305,7 +305,7 @@ fn errors_are_the_same_through_every_node() {
             let (field, _) = violation(client.allocate(claim("a b", "w", 1)).await);
             assert_eq!(field, "claims[0].name");
             let gang = (0..65).map(|i| claim(&format!("g{i}"), "w", 1)).collect();
-            let gang = v1::AllocateRequest { claims: gang, dry_run: false };
+            let gang = v1::AllocateRequest { claims: gang, ..Default::default() };
             let (field, text) = violation(client.allocator.allocate(gang).await);
             assert_eq!(
                 (field.as_str(), text.as_str()),
@@ -396,7 +396,7 @@ async fn run(client: &mut NodeClient, commands: Vec<Command>) -> Vec<Answer> {
 /// A command that allocates `ports` ports of worker w.
 fn allocate(name: &str, ports: u32) -> Command {
     let claims = vec![claim(name, "w", ports)];
-    Command::Allocate(v1::AllocateRequest { claims, dry_run: false })
+    Command::Allocate(v1::AllocateRequest { claims, ..Default::default() })
 }
 
 fn get(name: &str) -> Command {
@@ -694,7 +694,7 @@ fn requests_with_a_tiny_deadline_get_true_errors() {
         for i in 0..60 {
             let name = format!("i{i}");
             let request =
-                v1::AllocateRequest { claims: vec![claim(&name, "w", 1)], dry_run: false };
+                v1::AllocateRequest { claims: vec![claim(&name, "w", 1)], ..Default::default() };
             let mut request = Request::new(request);
             request.set_timeout(Duration::from_millis(1));
             replies.push((name, clients[i % 3].allocator.allocate(request).await));

@@ -144,7 +144,7 @@ fn errors_name_the_invalid_field_and_its_limit() {
     block_on(async {
         for mut client in NodeClient::all(&cluster) {
             let gang = (0..65).map(|i| claim(&format!("g{i}"), "w", 1)).collect();
-            let gang = v1::AllocateRequest { claims: gang, dry_run: false };
+            let gang = v1::AllocateRequest { claims: gang, ..Default::default() };
             let (named, text) = violation(client.allocator.allocate(gang).await);
             assert_eq!(
                 (named.as_str(), text.as_str()),

@@ -32,7 +32,7 @@ fn large_listings_do_not_block_allocations() {
         for first in (0..ALLOCATIONS).step_by(GANG) {
             let names = (first..first + GANG).map(|i| format!("i{i:05}"));
             let claims = names.map(|name| claim(&name, "w", 1)).collect();
-            let request = v1::AllocateRequest { claims, dry_run: false };
+            let request = v1::AllocateRequest { claims, ..Default::default() };
             client.allocator.allocate(request).await.expect("the worker has enough ports");
         }
 
@@ -49,7 +49,7 @@ fn large_listings_do_not_block_allocations() {
         while !listings.is_empty() {
             let name = format!("during-{written}");
             let request =
-                v1::AllocateRequest { claims: vec![claim(&name, "w", 1)], dry_run: false };
+                v1::AllocateRequest { claims: vec![claim(&name, "w", 1)], ..Default::default() };
             client.allocator.allocate(request).await.expect("allocations still work");
             written += 1;
             while let Some(listing) = listings.try_join_next() {

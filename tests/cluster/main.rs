@@ -39,6 +39,7 @@ mod outcomes;
 mod pause;
 mod peer_attacks;
 mod power_loss;
+mod queue;
 mod refusals;
 mod run;
 mod sizing;

@@ -126,7 +126,7 @@ async fn allocate(
     within: Duration,
 ) -> Result<v1::Allocation, Status> {
     let claims = vec![claim(name, "w", 1)];
-    let mut request = Request::new(v1::AllocateRequest { claims, dry_run: false });
+    let mut request = Request::new(v1::AllocateRequest { claims, ..Default::default() });
     request.set_timeout(within);
     let response = client.allocator.allocate(request).await?.into_inner();
     Ok(response.allocations.into_iter().next().expect("one of one claim"))
@@ -273,7 +273,8 @@ fn request_is_forwarded_only_once() {
             counter.fetch_add(1, Ordering::AcqRel);
         };
         fail::cfg_callback("forward-before-send", count).unwrap();
-        let request = v1::AllocateRequest { claims: vec![claim("a", "w", 1)], dry_run: false };
+        let request =
+            v1::AllocateRequest { claims: vec![claim("a", "w", 1)], ..Default::default() };
         let deadline = tokio::time::Instant::now() + LONG;
         let path = "/portwarden.v1.Allocator/Allocate";
         let answer =

@@ -68,7 +68,7 @@ impl NodeClient {
 
     /// Allocates a single claim, and returns its allocation.
     pub async fn allocate(&mut self, claim: v1::Claim) -> Result<v1::Allocation, Status> {
-        let request = v1::AllocateRequest { claims: vec![claim], dry_run: false };
+        let request = v1::AllocateRequest { claims: vec![claim], ..Default::default() };
         let response = self.allocator.allocate(request).await?.into_inner();
         Ok(response.allocations.into_iter().next().expect("one allocation of one claim"))
     }

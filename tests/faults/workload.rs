@@ -142,7 +142,7 @@ impl Actor {
 
     /// Requests a gang, and returns its allocations. Empty if the request did not succeed.
     async fn allocate(&mut self, claims: Vec<v1::Claim>) -> Vec<v1::Allocation> {
-        let request = v1::AllocateRequest { claims, dry_run: false };
+        let request = v1::AllocateRequest { claims, ..Default::default() };
         match self.call(Request::Allocate(request)).await.ok() {
             Some(Response::Allocate(r)) => r.allocations,
             _ => Vec::new(),
@@ -460,7 +460,7 @@ async fn library(a: &mut Actor) {
     let shared = format!("shared{}", a.rng.random_range(0..SHARED_NAMES));
     let name = if a.rng.random_bool(0.3) { shared } else { a.own_name() };
     let claim = v1::Claim { bound: a.rng.random(), ..hot_claim(name.clone(), a.uid()) };
-    let request = v1::AllocateRequest { claims: vec![claim], dry_run: false };
+    let request = v1::AllocateRequest { claims: vec![claim], ..Default::default() };
     let granted = a.library.call(Request::Allocate(request)).await.ok();
     a.library.call(Request::Get(v1::GetRequest { name, read: None })).await;
     let Some(Response::Allocate(r)) = granted else { return };

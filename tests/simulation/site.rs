@@ -466,7 +466,7 @@ impl Supervisor {
             }
         }
         let claim = self.claim(holding.as_ref().map_or(0, Holding::id));
-        let request = v1::AllocateRequest { claims: vec![claim], dry_run: false };
+        let request = v1::AllocateRequest { claims: vec![claim], ..Default::default() };
         let Some(Ok(Response::Allocate(granted))) =
             self.call_until_answered(Request::Allocate(request), 4).await
         else {
@@ -496,7 +496,7 @@ impl Supervisor {
         let ports = Some(v1::port_request::Ports::Specific(port));
         let ports = vec![v1::PortRequest { ports, ..Default::default() }];
         let claim = v1::Claim { ports, gpus: None, adopt: Some(handle), ..self.claim(0) };
-        let request = v1::AllocateRequest { claims: vec![claim], dry_run: false };
+        let request = v1::AllocateRequest { claims: vec![claim], ..Default::default() };
         match self.call_until_answered(Request::Allocate(request), 4).await {
             Some(Ok(Response::Allocate(granted))) => {
                 self.kernel.confirmed(pid, &granted.allocations[0]);

@@ -60,6 +60,8 @@ pub enum StopReason {
     Gone(String),
     /// A caller has asked the program to end; the text has the details.
     Requested(String),
+    /// A waiting request needs the ports or GPUs; the text has the details.
+    Preempted(String),
 }
 
 /// An allocation, the lease that it is on, and the deadlines that follow from both.
@@ -260,15 +262,21 @@ impl Hold {
         Monitor::new(client, held, self.restored.clone()).run(self.lease.ttl() / 3)
     }
 
-    /// Releases the allocation and its lease. The caller ensures that the program has ended.
-    pub async fn release(self) {
-        release_with_lease(&self.client, &self.lease, &self.held).await;
+    /// Releases the allocation and its lease. The caller ensures that the program has ended. Returns the stop mark that
+    /// the allocation had at its end.
+    pub async fn release(self) -> Option<StopReason> {
+        let last = release_with_lease(&self.client, &self.lease, &self.held).await?;
+        stop_reason(&last, &last)
     }
 }
 
 /// Releases an allocation, and reports whether its ports are closed: if so, the cluster can grant them again at once.
-/// A restored cluster may have another token for the allocation; then the release is retried with that one.
-pub async fn release_allocation(client: &Client, held: &v1::Allocation) -> Result<(), ClientError> {
+/// A restored cluster may have another token for the allocation; then the release is retried with that one. Returns
+/// the allocation as it was, unless it had already ended.
+pub async fn release_allocation(
+    client: &Client,
+    held: &v1::Allocation,
+) -> Result<Option<v1::Allocation>, ClientError> {
     let probed = probe_ports(&port_numbers(held)).await;
     let closed = probed.is_ok_and(|probed| probed.in_use.is_none() && !probed.unknown);
     let mut released = client.release_closed(&held.name, held.token, closed).await;
@@ -278,28 +286,34 @@ pub async fn release_allocation(client: &Client, held: &v1::Allocation) -> Resul
     {
         released = client.release_closed(&held.name, found.token, closed).await;
     }
-    released.map(drop)
+    released.map(|response| response.allocation)
 }
 
 /// Releases an allocation and revokes its lease. If the release fails, the cluster reclaims the allocation later:
 /// when the lease has expired and, on a worker with an agent, the agent has seen that the program is gone.
-pub async fn release_with_lease(client: &Client, lease: &Holding, held: &v1::Allocation) {
-    match release_allocation(client, held).await {
-        Ok(()) => debug!(name = held.name, "released the allocation"),
+pub async fn release_with_lease(
+    client: &Client,
+    lease: &Holding,
+    held: &v1::Allocation,
+) -> Option<v1::Allocation> {
+    let last = match release_allocation(client, held).await {
+        Ok(last) => last,
         Err(error) => {
             warn!(
                 name = held.name,
                 %error,
                 "cannot release the allocation; the cluster reclaims it after the lease has expired"
             );
-            return;
+            return None;
         }
-    }
-    revoke(client, lease).await;
+    };
+    debug!(name = held.name, "released the allocation");
+    revoke(client, lease.id()).await;
+    last
 }
 
-pub async fn revoke(client: &Client, lease: &Holding) {
-    if let Err(error) = client.lease_revoke(lease.id()).await {
+pub async fn revoke(client: &Client, lease: u64) {
+    if let Err(error) = client.lease_revoke(lease).await {
         debug!(%error, "cannot revoke the lease; it will expire");
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The normal path:
 //!
-//! 1. Grant a new lease, and allocate the ports and GPUs on it ([`reserve`](mod@reserve)).
+//! 1. Grant a new lease, and allocate the ports and GPUs on it ([`reserve`](mod@reserve)). If they are busy, wait in
+//!    the queue ([`waiting`]).
 //! 2. Probe each port by binding it ([`ports`]), then start the program with the ports in its environment and
 //!    arguments ([`program`]).
 //! 3. Wait until the program listens on its ports ([`readiness`]), then confirm the allocation. The confirmation
@@ -16,6 +17,7 @@
 //! - A port is in use: `run` reports the conflict, and tries the next port. [`supervisor`] has the rule for a program
 //!   that was already started.
 //! - The program is the client of a container engine, such as `docker run`: see [`container`].
+//! - The allocation is preempted: `run` stops the program. With [`Job::requeue`], it starts again at step 1.
 //! - The lease is lost: see [`hold`].
 //! - `run` itself is killed: the kernel kills the program. Processes that the program has started may survive. The
 //!   agent finds them by their environment, and the allocation stays.
@@ -32,13 +34,14 @@ mod program;
 mod readiness;
 mod reserve;
 mod supervisor;
+mod waiting;
 
 use std::ffi::OsString;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_client::{Client, ClientError, Keeper, NoPortLeft};
+use portwarden_client::{Client, ClientError, Keeper, NoPortLeft, WaitError};
 use portwarden_proto::v1;
 use rustix::process::Signal;
 use tokio::time::timeout;
@@ -51,13 +54,18 @@ pub use self::program::{check as check_command, names_cidfile};
 pub use self::readiness::Ready;
 use self::reserve::{Reserved, reserve};
 use self::supervisor::Supervisor;
+use self::waiting::Pending;
+pub use self::waiting::PlaceReport;
 use super::host::signals::{Received, Sender, Signals, raise_with_default_action};
 use super::host::{Host, boot_clock};
 
-/// The log target of the one line that shows the user what was granted.
+/// The log target of the lines that show the user the place in the queue, and the grant.
 pub const SUMMARY_TARGET: &str = "portwarden_agent::run::summary";
 /// The release is tried for at least this long, even if signals arrive that ask `run` to stop.
 const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+
+/// How long `run` retries after transient errors if the job has no time limit.
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The program to run, what it needs, and the time limits.
 pub struct Job {
@@ -67,8 +75,13 @@ pub struct Job {
     pub command: Vec<OsString>,
     /// How to find the container that the command starts, if it starts one.
     pub contained: Option<ContainerSource>,
-    /// How long to retry after transient errors.
-    pub wait: Duration,
+    /// How long to wait for the ports and GPUs, in the queue and after transient errors. `None`: the wait in the queue
+    /// has no limit.
+    pub wait: Option<Duration>,
+    pub priority: i32,
+    pub preemptible: bool,
+    /// Whether the program starts again after a preemption.
+    pub requeue: bool,
     /// How many port conflicts to report before giving up. After each one, the cluster grants another port.
     pub retries: u32,
     pub lease_ttl: Duration,
@@ -81,6 +94,13 @@ pub struct Job {
     pub stop_grace: Duration,
     /// Whether a program without an allocated GPU sees all GPUs of the host.
     pub all_gpus_visible: bool,
+}
+
+impl Job {
+    /// How long to retry after transient errors.
+    fn retry_timeout(&self) -> Duration {
+        self.wait.unwrap_or(RETRY_TIMEOUT)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -123,6 +143,14 @@ pub enum RunError {
     /// A caller has asked the program to end, with `portwarden stop`.
     #[error("{0}")]
     Requested(String),
+    /// The program was stopped, because a waiting request needs its ports or GPUs.
+    #[error("{0}")]
+    Preempted(String),
+    /// The request was still in the queue at the end of [`Job::wait`].
+    #[error("{0}")]
+    NotGranted(String),
+    #[error("{}", WaitError::Lost)]
+    PlaceLost,
     #[error("cannot use this host: {0}")]
     Host(#[from] io::Error),
     /// A signal arrived while the program did not run.
@@ -136,6 +164,7 @@ impl From<StopReason> for RunError {
             StopReason::LeaseEnds => RunError::LeaseEnds,
             StopReason::Gone(why) => RunError::Gone(why),
             StopReason::Requested(why) => RunError::Requested(why),
+            StopReason::Preempted(why) => RunError::Preempted(why),
         }
     }
 }
@@ -148,7 +177,13 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
     const CTRL_C: Received = Received { signal: Signal::INT, sender: Sender::Terminal };
     const INTERRUPTED: u8 = 128 + Signal::INT.as_raw() as u8;
     let mut signals = Signals::listen()?;
-    let ended = run_job(client, host, job, &mut signals).await;
+    let ended = loop {
+        match run_job(client.clone(), host.clone(), &job, &mut signals).await {
+            Ok(Ended::Requeue(why)) => warn!("{why}; the program starts again at its next turn"),
+            Ok(Ended::Exited(code)) => break Ok(code),
+            Err(error) => break Err(error),
+        }
+    };
     // A shell leaves its loop or script after Ctrl-C only if the command has died of the signal.
     if matches!(ended, Ok(INTERRUPTED) | Err(RunError::Stopped(Signal::INT)))
         && signals.last_termination() == Some(CTRL_C)
@@ -158,21 +193,31 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
     ended
 }
 
+/// The end of one allocation of a job.
+enum Ended {
+    Exited(u8),
+    /// The program was preempted, and all its processes have ended. The text has the details.
+    Requeue(String),
+}
+
 async fn run_job(
     client: Client,
     host: Arc<dyn Host>,
-    job: Job,
+    job: &Job,
     signals: &mut Signals,
-) -> Result<u8, RunError> {
+) -> Result<Ended, RunError> {
     let keeper = Keeper::start_with(client.clone(), boot_clock());
     // `reserve` has its own retry loop, and logs why.
     let impatient = client.failing_fast();
+    let mut pending = Pending::default();
     let reserved = tokio::select! {
-        reserved = reserve(&impatient, &host, &keeper, &job) => reserved?,
-        // An allocation that was granted meanwhile expires with its lease.
-        signal = signals.next_termination() => return Err(RunError::Stopped(signal)),
+        reserved = reserve(&impatient, &host, &keeper, job, &mut pending) => reserved,
+        signal = signals.next_termination() => Err(RunError::Stopped(signal)),
     };
-    let Reserved { lease, requested_at, held, has_agent } = reserved;
+    if reserved.is_err() {
+        pending.leave(&impatient).await;
+    }
+    let Reserved { lease, requested_at, held, has_agent } = reserved?;
     let id = lease.id();
     let default = if has_agent { OnLeaseLost::Keep } else { OnLeaseLost::Stop };
     let on_lease_lost = job.on_lease_lost.unwrap_or(default);
@@ -185,26 +230,46 @@ async fn run_job(
         "allocated ports and GPUs"
     );
     let mut hold = Hold::new(client, keeper, lease, on_lease_lost, requested_at, held);
-    let mut supervisor = Supervisor::new(host, &job, signals);
+    let mut supervisor = Supervisor::new(host, job, signals);
     let ended = supervisor.supervise(&mut hold).await;
-    match supervisor.processes_left {
-        true => warn!("cannot end all processes of the program; its allocation is not released"),
-        false => {
-            let mut released = std::pin::pin!(hold.release());
-            // Supervisors and users may send the signal more than once; ignore the earlier ones.
-            if timeout(RELEASE_TIMEOUT_MIN, &mut released).await.is_err() {
-                signals.last_termination();
-                tokio::select! {
-                    () = released => {}
-                    _ = signals.next_termination() => warn!(
-                        "stopped before the allocation was released; the cluster reclaims it after \
-                         the lease has expired"
-                    ),
-                }
-            }
+    if supervisor.processes_left {
+        warn!("cannot end all processes of the program; its allocation is not released");
+        return ended.map(Ended::Exited);
+    }
+    let last_reason = release(hold, signals).await;
+    match (ended, last_reason) {
+        // `portwarden stop` has replaced the mark of the preemption while the program was ending.
+        (
+            Err(RunError::Preempted(_)),
+            Some(reason @ (StopReason::Requested(_) | StopReason::Gone(_))),
+        ) => Err(reason.into()),
+        (Err(RunError::Preempted(why)), _)
+            if job.requeue && signals.last_termination().is_none() =>
+        {
+            Ok(Ended::Requeue(why))
+        }
+        (ended, _) => ended.map(Ended::Exited),
+    }
+}
+
+/// Releases the allocation, unless a signal interrupts that. Returns the stop mark that it had at its end.
+async fn release(hold: Hold, signals: &mut Signals) -> Option<StopReason> {
+    let mut released = std::pin::pin!(hold.release());
+    if let Ok(reason) = timeout(RELEASE_TIMEOUT_MIN, &mut released).await {
+        return reason;
+    }
+    // Supervisors and users may send the signal more than once; ignore the earlier ones.
+    signals.last_termination();
+    tokio::select! {
+        reason = released => reason,
+        _ = signals.next_termination() => {
+            warn!(
+                "stopped before the allocation was released; the cluster reclaims it after the \
+                 lease has expired"
+            );
+            None
         }
     }
-    ended
 }
 
 /// Checks that a worker is this host, and returns whether the worker has an agent. A worker without an agent has no

@@ -210,6 +210,7 @@ pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<Stop
     if let Some(stop) = &found.stop {
         return Some(match stop.cause() {
             Cause::Released | Cause::Forced => StopReason::Gone(format!("{name} was {stop}")),
+            Cause::Preempted => StopReason::Preempted(format!("{name} was {stop}")),
             Cause::Requested | Cause::Unspecified => {
                 StopReason::Requested(format!("{name} was {stop}"))
             }

@@ -82,7 +82,7 @@ pub async fn prepare(
     held: &v1::Allocation,
     replaced: &[u16],
 ) -> Result<Probed, RunError> {
-    let deadline = Instant::now() + job.wait;
+    let deadline = Instant::now() + job.retry_timeout();
     let mut waiting = RepeatedWarning::default();
     loop {
         let mut probed = probe_ports(&port_numbers(held)).await?;
@@ -102,7 +102,7 @@ pub async fn prepare(
             return Ok(probed);
         };
         if Instant::now() >= deadline {
-            return Err(RunError::PortClosing { port, waited: job.wait });
+            return Err(RunError::PortClosing { port, waited: job.retry_timeout() });
         }
         waiting.warn(&format!(
             "old connections of port {port} are still closing, which takes about 60 s after a \

@@ -9,7 +9,9 @@
 //! | no node is reachable, or the cluster is low on disk space | the cluster has recovered |
 //!
 //! A supervisor such as systemd restarts a service after 100 ms, and gives up after five attempts. All conditions in
-//! the table last longer. So `run` itself retries, for as long as [`Job::wait`] allows.
+//! the table last longer. So `run` itself retries, for as long as [`Job::retry_timeout`] allows.
+//!
+//! A claim that lacks ports or GPUs waits in the queue instead ([`waiting`]), unless the cluster is below feature level 4.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +24,7 @@ use tonic::Code;
 use tracing::{debug, info, warn};
 
 use super::predecessor::{self, Predecessor, remains_of};
+use super::waiting::{self, Pending};
 use super::{Job, RunError, check_host, hold};
 use crate::host::Host;
 
@@ -48,27 +51,34 @@ enum AfterRefusal {
     GiveUp(RunError),
 }
 
-/// Allocates the ports and GPUs of the job on a new lease, and retries until [`Job::wait`] is over. The leases of
-/// failed attempts are revoked, or expire.
+/// Allocates the ports and GPUs of the job on a new lease, within the limits of [`Job::wait`]. The leases of failed
+/// attempts are revoked, or expire. A caller that drops the future should call [`Pending::leave`].
 pub async fn reserve(
     client: &Client,
     host: &Arc<dyn Host>,
     keeper: &Keeper,
     job: &Job,
+    pending: &mut Pending,
 ) -> Result<Reserved, RunError> {
-    let began = Instant::now();
+    let mut began = Instant::now();
+    let deadline = job.wait.map(|wait| began + wait);
     let mut last_warning = String::new();
     loop {
-        let refused = match attempt(client, &**host, keeper, job).await {
+        let refused = match attempt(client, &**host, keeper, job, pending, deadline).await {
             Ok(reserved) => return Ok(reserved),
             Err(refused) => refused,
         };
+        // If the outcome is unknown, the allocation may still exist. The next attempt then finds it under its name.
+        pending.leave(client).await;
+        if matches!(refused, RunError::PlaceLost) && deadline.is_none() {
+            began = Instant::now();
+        }
         let why = match after_refusal(client, host, job, refused).await {
             AfterRefusal::Again => continue,
             AfterRefusal::GiveUp(error) => return Err(error),
             AfterRefusal::Wait(error) => error,
         };
-        let left = job.wait.saturating_sub(began.elapsed());
+        let left = job.retry_timeout().saturating_sub(began.elapsed());
         if left.is_zero() {
             return Err(why);
         }
@@ -88,6 +98,8 @@ async fn attempt(
     host: &dyn Host,
     keeper: &Keeper,
     job: &Job,
+    pending: &mut Pending,
+    deadline: Option<Instant>,
 ) -> Result<Reserved, RunError> {
     let check_named_worker = async {
         match &job.claim.placement {
@@ -99,21 +111,15 @@ async fn attempt(
     };
     let (has_agent, lease) = tokio::join!(check_named_worker, keeper.grant(job.lease_ttl));
     if let (Err(_), Ok(lease)) = (&has_agent, &lease) {
-        hold::revoke(client, lease).await;
+        hold::revoke(client, lease.id()).await;
     }
-    let (has_agent, lease) = (has_agent?, lease?);
+    let (has_agent, mut lease) = (has_agent?, lease?);
     let known_revision = client.known_revision().await?;
     let uid = predecessor::uid(client.new_uid());
     let claim = v1::Claim { lease: lease.id(), uid, known_revision, ..job.claim.clone() };
-    let requested_at = keeper.now();
-    let held = match client.allocate(vec![claim]).await {
-        Ok(granted) => granted.allocations.into_iter().next().unwrap_or_default(),
-        Err(error) => {
-            // If the outcome is unknown, the allocation may exist. The next attempt then finds it under its name.
-            hold::revoke(client, &lease).await;
-            return Err(error.into());
-        }
-    };
+    let request = waiting::request(job, claim);
+    let (held, requested_at) =
+        pending.allocate(client, keeper, request, &mut lease, deadline).await?;
     let has_agent = match has_agent {
         Some(has_agent) => Ok(has_agent),
         None => check_host(client, host, &held.worker).await,
@@ -136,7 +142,7 @@ async fn after_refusal(
 ) -> AfterRefusal {
     let RunError::Call(error) = &refused else {
         return match refused {
-            RunError::AgentBehind(_) => AfterRefusal::Wait(refused),
+            RunError::AgentBehind(_) | RunError::PlaceLost => AfterRefusal::Wait(refused),
             _ => AfterRefusal::GiveUp(refused),
         };
     };
@@ -197,7 +203,7 @@ async fn any_holder_may_end(client: &Client, host: &Arc<dyn Host>, holders: &str
 }
 
 /// Handles a name that is already allocated. If the holder is an earlier `run` on this host whose processes have all
-/// ended, its allocation is released, and the job can have the name at once.
+/// ended, its allocation is released, and the job can have the name at once. The same holds for a waiting request.
 async fn take_over_name(
     client: &Client,
     host: &Arc<dyn Host>,
@@ -207,12 +213,23 @@ async fn take_over_name(
     let name = &job.claim.name;
     let held = match client.get(name, None).await {
         Ok(answer) => answer.allocation.unwrap_or_default(),
-        Err(error) if error.code() == Some(Code::NotFound) => return AfterRefusal::Again,
+        Err(ClientError::Refused(why)) if why.status.code() == Code::NotFound => {
+            let Some((uid, _)) = why.waiting_request() else { return AfterRefusal::Again };
+            v1::Allocation { name: name.clone(), uid: uid.into(), ..Default::default() }
+        }
         Err(_) => return AfterRefusal::Wait(refused),
     };
     match find_remains(held.clone(), host).await {
         Predecessor::Nothing | Predecessor::Own => {
-            match hold::release_allocation(client, &held).await {
+            let released = match held.phase() {
+                // The request has no phase while it waits.
+                v1::Phase::Unspecified => {
+                    let claim = v1::ClaimId { name: name.clone(), uid: held.uid.clone() };
+                    client.cancel(&[claim]).await.map(drop)
+                }
+                _ => hold::release_allocation(client, &held).await.map(drop),
+            };
+            match released {
                 Ok(()) => {
                     let token = held.token;
                     info!(name, token, "released the allocation of an earlier run that has ended");

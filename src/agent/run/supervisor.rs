@@ -219,6 +219,8 @@ impl<'a> Supervisor<'a> {
         let lost = loop {
             let lost = hold.wait_until_lost();
             let event = tokio::select! {
+                // A program that has finished must not count as preempted, and run again.
+                biased;
                 event = self.next_event(child) => event,
                 lost = confirm_and_keep(hold, liveness.clone()) => break lost,
                 lost = lost => break lost,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use metrics::gauge;
 use portwarden_runtime::blocking;
-use portwarden_table::{Pool, Quarantine, Revision, State, WorkerName, WorkerPhase};
+use portwarden_table::{Pool, Quarantine, Revision, State, Usage, WorkerName, WorkerPhase};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -32,6 +32,8 @@ pub(crate) struct TableStats {
     gpu_bytes: u64,
     gpu_held_bytes: u64,
     quarantined_gpus: u64,
+    /// Free, but reserved for waiting requests.
+    idle: Usage,
     /// An example of a quarantined GPU, with the reason.
     quarantined_gpu: Option<String>,
     /// For each phase, the first worker by name.
@@ -62,7 +64,8 @@ impl Ranges {
 
 impl TableStats {
     fn of(state: &State) -> TableStats {
-        let mut stats = TableStats { revision: state.revision, ..TableStats::default() };
+        let (revision, idle) = (state.revision, state.idle_reserved());
+        let mut stats = TableStats { revision, idle, ..TableStats::default() };
         for worker in state.workers_after(None) {
             if let Some(at) = WorkerPhase::ALL.iter().position(|phase| *phase == worker.phase) {
                 stats.workers[at] += 1;
@@ -140,6 +143,8 @@ impl TableStats {
         ] {
             set("portwarden_ports", ("state", state), count);
         }
+        set("portwarden_queue_idle", ("kind", "gpus"), self.idle.gpus);
+        set("portwarden_queue_idle", ("kind", "ports"), self.idle.ports);
         set("portwarden_ranges", ("state", "full"), self.full.count);
         set("portwarden_ranges", ("state", "nearly_full"), self.nearly_full.count);
         set("portwarden_gpu_bytes", ("state", "held"), self.gpu_held_bytes);

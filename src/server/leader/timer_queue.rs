@@ -18,6 +18,8 @@ use crate::outcome::CallError;
 
 /// A longer pause between two ticks means that this process was stalled. Keepalives may then still be queued.
 pub const TICK_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long an allocation can linger or have a stop mark until waiting requests no longer count on its end.
+const OVERDUE_TIMEOUT: Millis = Millis(60_000);
 /// Maximum number of timers that are handled in one tick.
 const DUE_MAX: usize = 1024;
 
@@ -28,6 +30,8 @@ pub enum Key {
     Lease(LeaseId),
     /// The allocation was not confirmed in time.
     Confirm(InstanceName),
+    /// The allocation should have ended by now.
+    Overdue(InstanceName),
     /// The agent of the worker does not report.
     Silent(WorkerName),
     /// The quarantine of a port ends, on a worker without an agent.
@@ -170,6 +174,17 @@ impl TimerQueue {
         });
     }
 
+    /// Starts the timer of an allocation when it begins to linger or gets a stop mark. Further changes do not restart it.
+    fn track_end(&mut self, allocation: &Allocation) {
+        let (name, token) = (allocation.name().clone(), allocation.token);
+        let key = Key::Overdue(name.clone());
+        if !allocation.is_leaving() {
+            self.stop(&key);
+        } else if !self.deadlines.contains_key(&key) {
+            self.start(key, OVERDUE_TIMEOUT, |under| Command::MarkOverdue { name, token, under });
+        }
+    }
+
     /// Updates the timers of a worker: for its silent agent, and for each quarantined port if it has no agent.
     fn track_worker(&mut self, worker: &Worker) {
         let key = Key::Silent(worker.name.clone());
@@ -238,15 +253,19 @@ impl TimerQueue {
 
     fn on_event(&mut self, event: &Event) {
         match event {
-            Event::Allocated(allocation) | Event::Changed(allocation) => self.track(allocation),
+            Event::Allocated(allocation) => self.track(allocation),
+            Event::Changed(allocation) => {
+                self.track(allocation);
+                self.track_end(allocation);
+            }
+            Event::Stopping(allocation) | Event::Overdue(allocation) => self.track_end(allocation),
             Event::Released { allocation, .. } => {
                 self.stop(&Key::Confirm(allocation.name().clone()));
+                self.stop(&Key::Overdue(allocation.name().clone()));
             }
             Event::LeaseGranted(lease) => self.start_lease(lease),
             Event::LeaseEnded { lease, .. } => self.stop(&Key::Lease(lease.id)),
-            Event::Stopping(_)
-            | Event::Overdue(_)
-            | Event::Queued(_)
+            Event::Queued(_)
             | Event::RequestChanged(_)
             | Event::Dequeued { .. }
             | Event::UidFenced(_)
@@ -293,6 +312,11 @@ impl TimerQueue {
         let others =
             state.workers_after(None).filter(|worker| !workers_seen.contains(&worker.name));
         others.for_each(|worker| self.track_worker(worker));
+        for allocation in state.leaving() {
+            if !self.deadlines.contains_key(&Key::Overdue(allocation.name().clone())) {
+                self.track_end(allocation);
+            }
+        }
         for allocation in state.reserved() {
             if !self.deadlines.contains_key(&Key::Confirm(allocation.name().clone())) {
                 self.track(allocation);
@@ -385,7 +409,10 @@ impl ApplyObserver for Timers {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_table::{Identity, Origin, RangeSpec, WorkerPatch, WorkerSpec, apply};
+    use portwarden_table::make::Ask as _;
+    use portwarden_table::{
+        Claim, Identity, Origin, RangeSpec, WorkerPatch, WorkerSpec, apply, make,
+    };
 
     use super::*;
 
@@ -558,6 +585,28 @@ mod tests {
         change(&mut table, remove).iter().for_each(|event| timers.on_event(event));
         timers.catch_up(&stale);
         assert_eq!(keys(&timers), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn allocation_is_overdue_a_fixed_time_after_its_stop_mark() {
+        let ((mut state, _), name) = (unwatched(), make::instance("a"));
+        change(
+            &mut state,
+            make::allocate(&[Claim { bound: true, ..make::claim("a", "w").count(1) }]),
+        );
+        let (token, mut timers) = (state.allocation(&name).unwrap().token, leading());
+        let stop = Command::Stop { name: name.clone(), token, reason: String::new() };
+        change(&mut state, stop).iter().for_each(|event| timers.on_event(event));
+        let mut successor = leading();
+        successor.catch_up(&state);
+        assert_eq!(keys(&successor), [Key::Overdue(name.clone())]);
+        pass(OVERDUE_TIMEOUT.0 - 1).await;
+        timers.on_event(&Event::Changed(state.allocation(&name).unwrap().clone()));
+        assert!(!timers.is_due());
+        pass(1).await;
+        let (_, command) = timers.take_due(&mut Instant::now()).remove(0);
+        change(&mut state, command).iter().for_each(|event| timers.on_event(event));
+        assert_eq!((state.overdue().count(), keys(&timers)), (1, Vec::new()));
     }
 
     #[tokio::test(start_paused = true)]

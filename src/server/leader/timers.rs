@@ -1,5 +1,6 @@
 //! Timers that run on the leader. They end leases that are not renewed, allocations that are not confirmed, and
-//! quarantines on workers without an agent. They also mark workers lost whose agent has stopped reporting.
+//! quarantines on workers without an agent. They also mark workers lost whose agent has stopped reporting, and
+//! allocations overdue that do not end.
 //!
 //! When a timer expires, the leader proposes a command for it, such as `ExpireLease`. The timer itself proves nothing:
 //! the command names the leader's term and the state that the leader has seen. The table refuses it if another node
@@ -25,7 +26,7 @@ use futures::future::join_all;
 use metrics::counter;
 use portwarden_identity::Principal;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_table::{Applied, Command, Leader, Lease, LeaseId, Millis, Phase};
+use portwarden_table::{Applied, Command, Leader, Lease, LeaseId, Millis, Outcome, Phase};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -172,9 +173,13 @@ async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
             return node.apply_outside_log(command).await;
         }
         let by = Instant::now() + PROPOSE_TIMEOUT;
-        let written = node.inner.proposer.propose(command.clone(), by).await;
+        let written = node.propose(command.clone(), by).await;
         let answer = written.map(|written| written.applied);
         match &answer {
+            Ok(Applied { outcome: Ok(Outcome::Stopping(Some(held))), .. }) => {
+                let (name, worker, owner) = (held.name(), &held.worker, &held.owner);
+                warn!(%name, %worker, %owner, "allocation has not ended in time");
+            }
             Ok(Applied { outcome: Ok(_), revision }) => {
                 info!(?key, %revision, "timer ran out");
             }

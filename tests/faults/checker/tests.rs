@@ -193,7 +193,7 @@ fn claim_port(name: &str, bound: bool) -> v1::AllocateRequest {
         bound,
         ..Default::default()
     };
-    v1::AllocateRequest { claims: vec![claim], dry_run: false }
+    v1::AllocateRequest { claims: vec![claim], ..Default::default() }
 }
 
 /// The next start attempt of the same instance, which has its own uid.
@@ -266,6 +266,7 @@ fn fake_response(name: &str, uid: &str, token: u64, port: u32) -> Response {
         allocations,
         repeated_request: false,
         revision: token,
+        waiting: None,
     })
 }
 
@@ -669,7 +670,7 @@ fn rejects_decreasing_revision() {
 fn rejects_partially_granted_gang() {
     let gang = |names: [&str; 2]| {
         let claims = names.into_iter().flat_map(|name| claim_port(name, true).claims).collect();
-        Request::Allocate(v1::AllocateRequest { claims, dry_run: false })
+        Request::Allocate(v1::AllocateRequest { claims, ..Default::default() })
     };
     let Response::Allocate(mut whole) = fake_response("a", "u", 9, 40_000) else { panic!() };
     let Response::Allocate(b) = fake_response("b", "v", 9, 40_001) else { panic!() };

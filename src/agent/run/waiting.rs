@@ -1,0 +1,150 @@
+//! Waits in the queue of the cluster until the claim of a job is granted.
+//!
+//! The lease of the claim is also the waiting lease. So the program can start without a further request, and the request
+//! of a killed `run` leaves the queue when that lease expires.
+
+use std::time::Duration;
+
+use portwarden_client::{Client, Holding, Keeper, LeaseStatus, WaitError, Waiter};
+use portwarden_proto::v1;
+use tokio::time::{Instant, timeout};
+use tracing::{debug, info};
+
+use super::{Job, RunError, SUMMARY_TARGET, hold};
+
+/// Longest time between two lines about a place that has changed.
+const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// Longest wait for the cluster when a request leaves the queue. Otherwise it leaves when its lease expires.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Decides when to show the place of a request. The lines become rarer as the wait gets longer.
+#[derive(Default)]
+pub struct PlaceReport {
+    shown: String,
+    /// The time of the first line, and the earliest time of the next one.
+    times: Option<(Instant, Instant)>,
+}
+
+impl PlaceReport {
+    /// Returns the text of a place if the user should see it now.
+    pub fn update(&mut self, place: &v1::WaitingRequest) -> Option<&str> {
+        let (text, now) = (place.to_string(), Instant::now());
+        let (first, next) = self.times.get_or_insert((now, now));
+        if text == self.shown || now < *next {
+            return None;
+        }
+        (*next, self.shown) = (now + (now - *first).min(REPORT_INTERVAL_MAX), text);
+        Some(&self.shown)
+    }
+}
+
+/// The request of a job while it is not granted. It outlives the future that waits, so that `run` can leave the queue
+/// after a signal.
+#[derive(Default)]
+pub struct Pending {
+    lease: Option<u64>,
+    waiter: Option<Waiter>,
+}
+
+impl Pending {
+    /// Requests a claim that is on `lease`, and waits for its turn until `deadline`. Returns the allocation, and a time
+    /// of the keeper's clock before its grant. After an error, the caller must call [`Pending::leave`].
+    pub async fn allocate(
+        &mut self,
+        client: &Client,
+        keeper: &Keeper,
+        request: v1::AllocateRequest,
+        lease: &mut Holding,
+        deadline: Option<Instant>,
+    ) -> Result<(v1::Allocation, Duration), RunError> {
+        self.lease = Some(lease.id());
+        let first = |granted: Vec<v1::Allocation>| granted.into_iter().next().unwrap_or_default();
+        if request.wait_lease == 0 {
+            let requested_at = keeper.now();
+            return Ok((first(client.submit(request).await?.allocations), requested_at));
+        }
+        let waiter = self.waiter.insert(keeper.wait_for(request));
+        let (mut report, mut has_waited) = (PlaceReport::default(), false);
+        let show = |place: &v1::WaitingRequest| {
+            has_waited = true;
+            if let Some(text) = report.update(place) {
+                info!(target: SUMMARY_TARGET, "{text}");
+            }
+        };
+        let held = first(waiter.granted_before(deadline, show).await?);
+        if has_waited && !wait_until_renewed(lease, keeper).await {
+            hold::release_allocation(client, &held).await?;
+            return Err(RunError::PlaceLost);
+        }
+        Ok((held, waiter.not_granted_at()))
+    }
+
+    /// Withdraws the request, including a grant that is still on its way, and revokes the lease.
+    pub async fn leave(&mut self, client: &Client) {
+        let cancel = async {
+            if let Some(waiter) = self.waiter.take()
+                && let Err(error) = waiter.cancel().await
+            {
+                debug!(%error, "cannot cancel the request; it ends with its lease");
+            }
+        };
+        let revoke = async {
+            if let Some(lease) = self.lease.take() {
+                hold::revoke(client, lease).await;
+            }
+        };
+        let _ = timeout(LEAVE_TIMEOUT, futures::future::join(cancel, revoke)).await;
+    }
+}
+
+/// Creates the request for a claim of the job, which waits on the lease of the claim.
+pub fn request(job: &Job, claim: v1::Claim) -> v1::AllocateRequest {
+    // The cluster does not queue a claim with `bound`, because nothing would end a grant that is never collected.
+    let waits = job.wait != Some(Duration::ZERO) && !claim.bound;
+    v1::AllocateRequest {
+        wait_lease: if waits { claim.lease } else { 0 },
+        claims: vec![claim],
+        priority: job.priority,
+        preemptible: job.preemptible,
+        dry_run: false,
+    }
+}
+
+/// Waits until half of the lease's time is certainly left, and returns false if it has ended. After an outage, the grant
+/// can arrive before the next renewal.
+async fn wait_until_renewed(lease: &mut Holding, keeper: &Keeper) -> bool {
+    loop {
+        match lease.status() {
+            LeaseStatus::Held { until } if until >= keeper.now() + lease.ttl() / 2 => return true,
+            LeaseStatus::Gone => return false,
+            _ => lease.changed().await,
+        };
+    }
+}
+
+impl From<WaitError> for RunError {
+    fn from(error: WaitError) -> RunError {
+        match error {
+            WaitError::Call(error) => RunError::Call(error),
+            WaitError::Lost => RunError::PlaceLost,
+            WaitError::Removed(_) => RunError::Requested(error.to_string()),
+            WaitError::TimedOut(_) => RunError::NotGranted(error.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_of_the_place_are_shown_at_doubling_intervals() {
+        let (mut report, mut shown_at) = (PlaceReport::default(), Vec::new());
+        for seconds in (0..200).step_by(5) {
+            let place = v1::WaitingRequest { position: seconds.min(50), ..Default::default() };
+            shown_at.extend(report.update(&place).map(|_| seconds));
+            tokio::time::advance(Duration::from_secs(5)).await;
+        }
+        assert_eq!(shown_at, [0, 5, 10, 20, 40, 80]);
+    }
+}

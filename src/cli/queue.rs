@@ -1,0 +1,202 @@
+//! `portwarden queue`: lists the waiting requests. The file also has what other commands need for the queue.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_agent::run::PlaceReport;
+use portwarden_client::{Client, ClientError, Keeper, WaitError};
+use portwarden_proto::{Precondition, v1};
+use portwarden_table::WorkerName;
+use tokio::time::Instant;
+use tonic::Code;
+
+use super::error::CliError;
+use super::globals::Globals;
+use super::output::{self, json_objects};
+use super::parse;
+use super::service::stop_signals;
+
+/// The exit code that a shell shows after Ctrl-C.
+const INTERRUPTED: u8 = 130;
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  portwarden queue
+  portwarden queue --worker gpu1 -o json
+
+A higher priority goes first. At equal priority, owners take turns. The position
+is an estimate: a request can pass those that need other ports and GPUs.
+
+`portwarden stop NAME` takes a request out of the queue.")]
+pub struct Args {
+    /// Only requests that name this worker
+    #[arg(long, value_parser = parse::name::<WorkerName>)]
+    worker: Option<String>,
+    /// Only requests with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    #[arg(long, value_parser = parse::selector)]
+    selector: Option<String>,
+    /// Only requests whose names have this prefix
+    #[arg(long)]
+    prefix: Option<String>,
+}
+
+/// The flags that decide the rank of a request.
+#[derive(Debug, clap::Args)]
+pub(super) struct RankFlags {
+    /// Priority in the queue, -1000 to 1000; a higher one goes first
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        allow_negative_numbers = true,
+        value_parser = parse::priority,
+        help_heading = "Queue"
+    )]
+    pub priority: i32,
+    /// Use what is idle, also beyond your quota, and end when another request needs it
+    #[arg(long, help_heading = "Queue")]
+    pub preemptible: bool,
+}
+
+json_objects! {
+    Request(r: v1::WaitingRequest) {
+        name: r.name(),
+        position: std::num::NonZero::new(r.position),
+        owner, priority,
+        reason: output::non_empty(&r.reason),
+        names, uid, ticket, preemptible, lease, queued_at_ms, gpus, ports,
+    }
+}
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    let request = v1::ListQueueRequest {
+        worker: args.worker.unwrap_or_default(),
+        selector: args.selector.unwrap_or_default(),
+        name_prefix: args.prefix.unwrap_or_default(),
+        ..Default::default()
+    };
+    let requests = globals.client()?.queue(request).await?.items;
+    let json: Vec<_> = requests.iter().map(Request).collect();
+    output::print(globals.output, &json, || table(&requests))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn table(requests: &[v1::WaitingRequest]) -> String {
+    let header = ["POSITION", "NAME", "OWNER", "PRIORITY", "GPUS", "PORTS", "WAITING", "REASON"];
+    let now_ms = wall_clock_ms();
+    let rows = requests.iter().map(|r| {
+        let name = match r.names.len() {
+            0 | 1 => r.name().to_string(),
+            count => format!("{} (+{})", r.name(), count - 1),
+        };
+        let preemptible = if r.preemptible { ", preemptible" } else { "" };
+        vec![
+            r.position.to_string(),
+            name,
+            r.owner.clone(),
+            format!("{}{preemptible}", r.priority),
+            output::number_or_dash(r.gpus.into()),
+            output::number_or_dash(r.ports.into()),
+            output::age(now_ms.saturating_sub(r.queued_at_ms)),
+            output::none_as_dash(r.reason.clone()),
+        ]
+    });
+    output::table(&header, rows)
+}
+
+/// Waits in the queue for at most `wait`, and shows the place on stderr. The request leaves the queue after an error and
+/// after a signal.
+pub(super) async fn wait_for_grant(
+    client: &Client,
+    request: v1::AllocateRequest,
+    wait: Duration,
+) -> anyhow::Result<Vec<v1::Allocation>> {
+    let interrupted = stop_signals(1)?;
+    let mut waiter = Keeper::start(client.clone()).wait_for(request);
+    let mut report = PlaceReport::default();
+    let show = |place: &v1::WaitingRequest| report.update(place).into_iter().for_each(output::note);
+    let granted = tokio::select! {
+        granted = waiter.granted_before(Some(Instant::now() + wait), show) => granted.map_err(to_cli_error),
+        () = interrupted => {
+            Err(CliError::Program { text: "stopped by a signal".into(), code: INTERRUPTED })
+        }
+    };
+    tokio::select! {
+        left = waiter.cancel() => if let (Err(error), Err(_)) = (left, &granted) {
+            output::note(&format!("the request leaves the queue when its lease expires: {error}"));
+        },
+        () = stop_signals(2)? => {}
+    }
+    Ok(granted?)
+}
+
+fn to_cli_error(error: WaitError) -> CliError {
+    match error {
+        WaitError::Call(error) => error.into(),
+        WaitError::TimedOut(_) => CliError::NothingFits(error.to_string()),
+        WaitError::Removed(_) | WaitError::Lost => CliError::Conflict(error.to_string()),
+    }
+}
+
+/// The owner of a name.
+pub(super) enum Named {
+    Granted(Box<v1::Allocation>),
+    Waiting(Box<v1::WaitingRequest>),
+}
+
+/// Returns the allocation or the waiting request with this name.
+pub(super) async fn look_up(client: &Client, name: &str) -> Result<Named, ClientError> {
+    loop {
+        let refused = match client.get(name, None).await {
+            Err(ClientError::Refused(refused)) => refused,
+            found => return Ok(Named::Granted(Box::new(found?.allocation.unwrap_or_default()))),
+        };
+        let Some((uid, _)) = refused.waiting_request() else {
+            return Err(ClientError::Refused(refused));
+        };
+        let claim = v1::ClaimId { name: name.into(), uid: uid.into() };
+        // Otherwise the request has just left the queue.
+        if let Some(request) = client.await_request(&[claim], Duration::ZERO).await?.waiting {
+            return Ok(Named::Waiting(Box::new(request)));
+        }
+    }
+}
+
+/// Takes requests out of the queue. Returns their names, and the allocations of those that were granted first.
+pub(super) async fn remove(
+    client: &Client,
+    requests: &[v1::WaitingRequest],
+    reason: &str,
+) -> Result<(Vec<String>, Vec<v1::Allocation>), ClientError> {
+    let (mut removed, mut granted) = (Vec::new(), Vec::new());
+    // The last ones leave first, so that they are not granted what an earlier one had reserved.
+    for request in requests.iter().rev() {
+        match client.stop(request.name(), request.ticket, reason).await {
+            Ok(_) => removed.extend(request.names.iter().cloned()),
+            Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => {
+                granted.extend(allocations_of(client, request).await?);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok((removed, granted))
+}
+
+/// Returns the allocations of a request that has left the queue.
+async fn allocations_of(
+    client: &Client,
+    request: &v1::WaitingRequest,
+) -> Result<Vec<v1::Allocation>, ClientError> {
+    let mut found = Vec::new();
+    for name in &request.names {
+        match client.get(name, None).await {
+            Err(error) if error.code() == Some(Code::NotFound) => {}
+            response => found.extend(response?.allocation),
+        }
+    }
+    // Another request may have the names by now. The allocations of a gang have the same token.
+    let token = found.first().filter(|first| first.uid == request.uid).map(|first| first.token);
+    found.retain(|held| Some(held.token) == token);
+    Ok(found)
+}

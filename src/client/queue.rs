@@ -1,0 +1,89 @@
+//! Single calls for the queue and for quotas. A [`Waiter`](super::Waiter) runs a whole wait.
+
+use std::time::Duration;
+
+use portwarden_proto::{methods, v1};
+
+use super::{Client, ClientError, Listing};
+
+impl Client {
+    /// Returns the state of the request with these claims. While it is in the queue, the call takes up to `wait`.
+    ///
+    /// The call can also return earlier without a change, for example if its node fails.
+    pub async fn await_request(
+        &self,
+        claims: &[v1::ClaimId],
+        wait: Duration,
+    ) -> Result<v1::AwaitResponse, ClientError> {
+        let request = |wait_ms| v1::AwaitRequest { claims: claims.to_vec(), wait_ms };
+        if !wait.is_zero() {
+            // An ordinary call would take the silence of the node for a failure, and probe it several times a second.
+            let mut rotation = self.rotation();
+            let held = request(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
+            let time_limit = wait.saturating_add(self.shared.attempt_timeout);
+            let response = self.call_once(methods::AWAIT, rotation.endpoint(), &held, time_limit);
+            if let Ok(response) = response.await {
+                rotation.answered();
+                return Ok(response);
+            }
+        }
+        self.call(methods::AWAIT, request(0)).await
+    }
+
+    /// Removes a request from the queue, or releases its allocations if it was granted meanwhile. No instance of the
+    /// request may run. The cluster never grants these uids afterwards.
+    pub async fn cancel(&self, claims: &[v1::ClaimId]) -> Result<v1::CancelResponse, ClientError> {
+        let response =
+            self.call(methods::CANCEL, v1::CancelRequest { claims: claims.to_vec() }).await?;
+        self.record_revision(response.revision);
+        Ok(response)
+    }
+
+    /// Returns the waiting requests by position, at one revision, like [`Client::list`].
+    pub async fn queue(
+        &self,
+        request: v1::ListQueueRequest,
+    ) -> Result<Listing<v1::WaitingRequest>, ClientError> {
+        self.all_pages(async |page_token| {
+            let request = v1::ListQueueRequest { page_token, ..request.clone() };
+            let page = self.call(methods::QUEUE_LIST, request).await?;
+            Ok((page.requests, page.next_page_token, page.revision))
+        })
+        .await
+    }
+
+    /// Replaces the quota of an owner, or the default quota if `owner` is empty. A quota without limits removes it.
+    pub async fn quota_set(
+        &self,
+        owner: &str,
+        quota: v1::Quota,
+    ) -> Result<v1::SetQuotaResponse, ClientError> {
+        let request = v1::SetQuotaRequest { owner: owner.into(), quota: Some(quota) };
+        self.call(methods::QUOTA_SET, request).await
+    }
+
+    /// Replaces the members of a team, whose name begins with `@`.
+    pub async fn team_set(
+        &self,
+        team: &str,
+        members: Vec<String>,
+    ) -> Result<v1::SetQuotaResponse, ClientError> {
+        self.call(methods::TEAM_SET, v1::SetTeamRequest { team: team.into(), members }).await
+    }
+
+    /// Returns the default quota, and the quota and the use of `owner`, or of all owners if it is empty.
+    pub async fn quotas(
+        &self,
+        owner: &str,
+    ) -> Result<(v1::Quota, Vec<v1::OwnerQuota>), ClientError> {
+        let pages = self.all_pages(async |page_token| {
+            let request =
+                v1::ListQuotasRequest { owner: owner.into(), page_token, ..Default::default() };
+            let page = self.call(methods::QUOTA_LIST, request).await?;
+            Ok((vec![(page.default_quota, page.owners)], page.next_page_token, page.revision))
+        });
+        let pages = pages.await?.items;
+        let default = pages.first().and_then(|(default, _)| *default).unwrap_or_default();
+        Ok((default, pages.into_iter().flat_map(|(_, owners)| owners).collect()))
+    }
+}

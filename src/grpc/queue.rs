@@ -1,0 +1,423 @@
+//! The methods of `portwarden.v1.Queue` for waiting requests. [`super::quotas`] has the methods for quotas.
+//!
+//! **A held `Await`** does not take the path of other calls, so that waiting clients cannot starve them:
+//!
+//! - The node that receives it catches up with the leader, and then waits on its own copy of the table. So the call
+//!   occupies no stream between nodes, and continues through an election.
+//! - While it waits, it does not count as a call of the node or of its caller. It has a budget of its own. Above that
+//!   budget, it is an ordinary read that responds at once.
+//!
+//! **Positions and reasons** need a sorted queue and a search, so they are computed like large responses.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use portwarden_proto::v1::await_response::State as RequestState;
+use portwarden_proto::{methods, v1};
+use portwarden_runtime::guard;
+use portwarden_server::wall_clock;
+use portwarden_table::{
+    Command, InstanceName, Invalid, Outcome, Phase, Request, Revision, State, Uid, limits,
+};
+use prost::Message as _;
+use prost::bytes::Bytes;
+use tokio::time::{Instant, sleep_until};
+use tonic::Status;
+
+use super::api::{Api, Context};
+use super::call::Call;
+use super::convert::FindSpec;
+use super::errors;
+use super::filter::Filter;
+use super::method::{Encoded, Failure, Freshness, Method, Read, Write};
+use super::pagination::{PageToken, fill, page_size};
+
+/// For a longer queue, `Await` can use an order that is up to [`ORDER_TTL`] old.
+const SHORT_QUEUE: usize = 1000;
+const ORDER_TTL: Duration = Duration::from_secs(1);
+/// A held call leaves this part of its time for the response: a tenth.
+const RESPONSE_TIME_DIVISOR: u32 = 10;
+
+/// The names and uids of the claims of one request. It is not empty.
+pub(super) type ClaimIds = Vec<(InstanceName, Uid)>;
+
+pub(super) fn claim_ids(claims: &[v1::ClaimId]) -> Result<ClaimIds, Status> {
+    if !(1..=limits::CLAIMS_MAX).contains(&claims.len()) {
+        let limit = format!("1 to {} claims", limits::CLAIMS_MAX);
+        return Err(errors::invalid(Invalid::new("claims", claims.len(), limit)));
+    }
+    let parse = |id: &v1::ClaimId| Ok((InstanceName::parse(&id.name)?, Uid::parse(&id.uid)?));
+    let invalid = |i, error: Invalid| errors::invalid(error.within(format!("claims[{i}]")));
+    claims.iter().enumerate().map(|(i, id)| parse(id).map_err(|e| invalid(i, e))).collect()
+}
+
+/// Converts a request, without its position and its reason.
+pub(super) fn message(request: &Request) -> v1::WaitingRequest {
+    let claims = || request.claims.iter();
+    let gpus = claims().filter_map(|claim| claim.gpus.as_ref()).map(|gpus| gpus.which.count());
+    let ports = claims().flat_map(|claim| &claim.ports).map(|request| request.ports.count());
+    v1::WaitingRequest {
+        names: claims().map(|claim| claim.name.to_string()).collect(),
+        uid: request.claims[0].uid.to_string(),
+        ticket: request.arrived.0,
+        owner: request.owner.to_string(),
+        priority: request.priority,
+        preemptible: request.preemptible,
+        lease: request.lease.0,
+        queued_at_ms: request.requested_at.0,
+        gpus: gpus.sum::<usize>() as u32,
+        ports: ports.sum(),
+        ..Default::default()
+    }
+}
+
+/// The waiting requests of one revision, in their expected order.
+pub(super) struct Order {
+    revision: Revision,
+    sorted_at: Instant,
+    requests: Vec<Arc<Request>>,
+    /// The index in `requests`, by the arrival of a request.
+    indexes: BTreeMap<Revision, usize>,
+}
+
+impl Order {
+    /// A request that is newer than this order is the last one.
+    fn position(&self, request: &Request) -> usize {
+        self.indexes.get(&request.arrived).unwrap_or(&self.requests.len()) + 1
+    }
+}
+
+impl Api {
+    /// Returns the order of the queue in `view`, or one that is younger than `ttl`. It blocks while it sorts.
+    fn queue_order(&self, view: &State, ttl: Duration) -> Arc<Order> {
+        let mut cached = guard(&self.inner.queue_order);
+        cached.take_if(|order| order.revision != view.revision && order.sorted_at.elapsed() >= ttl);
+        let sort = || {
+            let requests = view.queue_order();
+            let indexes = requests.iter().enumerate().map(|(i, r)| (r.arrived, i)).collect();
+            Arc::new(Order {
+                revision: view.revision,
+                sorted_at: Instant::now(),
+                requests,
+                indexes,
+            })
+        };
+        cached.get_or_insert_with(sort).clone()
+    }
+
+    /// Serves an `Await` that the budget of its caller allows to be held. Both messages are encoded.
+    pub(super) async fn hold_await(&self, call: &Call, message: Bytes) -> Result<Bytes, Status> {
+        let start = async {
+            let request = v1::AwaitRequest::decode(message).map_err(|error| {
+                Status::invalid_argument(format!("cannot decode the request for Await: {error}"))
+            })?;
+            let claims = Await::parse(&request)?;
+            self.latest_revision(call.deadline).await?;
+            Ok((claims, Duration::from_millis(request.wait_ms)))
+        };
+        let (claims, wait) = self.start_stream(methods::AWAIT.info, call, start).await?;
+        let time = call.deadline - call.arrived;
+        let until = call.arrived + wait.min(time - time / RESPONSE_TIME_DIVISOR);
+        let node = &self.inner.node;
+        if let Some(request) = node.with_state(|state| find(state, &claims).cloned()) {
+            tokio::select! {
+                biased;
+                () = node.wait_for_departure(&request) => {}
+                () = self.stopping() => return Err(errors::not_ready("this node is stopping")),
+                () = sleep_until(until) => {}
+            }
+        }
+        self.check_valid(&call.identity)?;
+        let caller = call.identity.caller.clone();
+        let context = Context { caller, certificate: None, deadline: call.deadline };
+        let response = self.await_response(&claims, &context).await;
+        Ok(response.map_err(Failure::into_status)?.encode_to_vec().into())
+    }
+
+    /// Answers `Await` from this node's copy of the table. A grant needs no turn, so listings cannot delay it.
+    async fn await_response(
+        &self,
+        claims: &ClaimIds,
+        context: &Context,
+    ) -> Result<v1::AwaitResponse, Failure> {
+        let response = self.inner.node.with_state(|state| state_of(state, claims, context));
+        if response.waiting.is_none() {
+            return Ok(response);
+        }
+        let turn = self.inner.builders.turn(context.deadline).await.map_err(Failure::Call)?;
+        let (api, claims, context) = (self.clone(), claims.clone(), context.clone());
+        let with_place = move || {
+            let view = api.inner.node.with_state(State::clone);
+            let ttl = if view.queue_len() > SHORT_QUEUE { ORDER_TTL } else { Duration::ZERO };
+            let place = |request: &Arc<Request>| v1::WaitingRequest {
+                position: api.queue_order(&view, ttl).position(request) as u64,
+                reason: reason(&mut view.clone(), request),
+                ..message(request)
+            };
+            let waiting = find(&view, &claims).map(place);
+            v1::AwaitResponse { waiting, ..state_of(&view, &claims, &context) }
+        };
+        turn.run(with_place).await.map_err(Failure::Call)
+    }
+}
+
+fn reason(copy: &mut State, request: &Arc<Request>) -> String {
+    copy.wait_reason(request).sentence(wall_clock())
+}
+
+fn find<'a>(view: &'a State, claims: &ClaimIds) -> Option<&'a Arc<Request>> {
+    let (name, uid) = &claims[0];
+    let has_claim = |request: &&Arc<Request>| {
+        request.claims.iter().any(|claim| (&claim.name, &claim.uid) == (name, uid))
+    };
+    view.request(name).filter(has_claim)
+}
+
+/// Returns the state of a request, without its position and its reason.
+pub(super) fn state_of(view: &State, claims: &ClaimIds, context: &Context) -> v1::AwaitResponse {
+    let mut response = v1::AwaitResponse { revision: view.revision.0, ..Default::default() };
+    let held = |(name, uid): &(InstanceName, Uid)| {
+        view.allocation(name).filter(|allocation| allocation.claim.uid == *uid)
+    };
+    let held: Vec<_> = claims.iter().filter_map(held).collect();
+    let state = if let Some(request) = find(view, claims) {
+        response.waiting = Some(message(request));
+        RequestState::Waiting
+    } else if held.len() == claims.len() && held.iter().all(|a| a.phase != Phase::Lingering) {
+        response.allocations = held.iter().map(|a| context.shown(a, view)).collect();
+        RequestState::Granted
+    } else if !held.is_empty() || claims.iter().any(|(name, uid)| view.fence().has_ended(name, uid))
+    {
+        RequestState::Ended
+    } else {
+        RequestState::Unknown
+    };
+    response.set_state(state);
+    response
+}
+
+/// `Await` for a call that is not held.
+pub(super) struct Await;
+
+impl Method for Await {
+    type Request = v1::AwaitRequest;
+    type Response = v1::AwaitResponse;
+    type Parsed = ClaimIds;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::AWAIT;
+
+    fn parse(request: &v1::AwaitRequest) -> Result<ClaimIds, Status> {
+        claim_ids(&request.claims)
+    }
+
+    async fn run(
+        api: &Api,
+        claims: &ClaimIds,
+        context: &Context,
+    ) -> Result<Encoded<v1::AwaitResponse>, Failure> {
+        api.inner.node.read(context.deadline).await.map_err(Failure::Call)?;
+        Ok(Encoded::new(&api.await_response(claims, context).await?))
+    }
+}
+
+pub(super) struct Cancel;
+
+impl Write for Cancel {
+    type Request = v1::CancelRequest;
+    type Response = v1::CancelResponse;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::CANCEL;
+
+    fn command(request: &v1::CancelRequest) -> Result<Command, Status> {
+        Ok(Command::Cancel { claims: claim_ids(&request.claims)? })
+    }
+
+    fn answer(revision: u64, outcome: Outcome, _: &impl FindSpec) -> Option<v1::CancelResponse> {
+        matches!(outcome, Outcome::Cancelled).then_some(v1::CancelResponse { revision })
+    }
+}
+
+pub(super) struct List;
+
+pub(super) struct ListQuery {
+    filter: Filter,
+    size: usize,
+    token: Option<PageToken>,
+}
+
+impl Read for List {
+    type Request = v1::ListQueueRequest;
+    type Response = v1::ListQueueResponse;
+    type Query = ListQuery;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::QUEUE_LIST;
+
+    fn query(request: &v1::ListQueueRequest) -> Result<(Freshness, ListQuery), Status> {
+        let query = ListQuery {
+            filter: Filter::parse(&request.worker, &request.selector, &request.name_prefix)?,
+            size: page_size(request.page_size)?,
+            token: PageToken::parse(&request.page_token)?,
+        };
+        Ok((Freshness::parse(request.read.as_ref())?, query))
+    }
+
+    fn resumes(query: &ListQuery) -> Option<&PageToken> {
+        query.token.as_ref()
+    }
+
+    fn answer(
+        api: &Api,
+        view: &State,
+        query: &ListQuery,
+        context: &Context,
+    ) -> Result<v1::ListQueueResponse, Status> {
+        let order = api.queue_order(view, Duration::ZERO);
+        let position_of = |name: &str| {
+            let request = InstanceName::parse(name).ok().and_then(|name| view.request(&name));
+            request.map(|request| order.position(request)).ok_or(())
+        };
+        let skipped = query.token.as_ref().map_or(Ok(0), |token| token.position(position_of))?;
+        // Each reason can need a search. The page is complete in any case, but omits the reasons for which it has no time.
+        let explain_until = Instant::now() + (context.deadline - Instant::now()) / 2;
+        let mut copy = view.clone();
+        let mut shown = |request: &Arc<Request>| {
+            let mut shown = message(request);
+            shown.position = order.position(request) as u64;
+            if Instant::now() < explain_until {
+                shown.reason = reason(&mut copy, request);
+            }
+            shown
+        };
+        let requests = order.requests.iter().skip(skipped).map(|request| {
+            let matches = request.claims.iter().any(|claim| query.filter.matches_claim(claim));
+            (request.name().as_str(), matches.then(|| shown(request)))
+        });
+        let page = fill(requests, query.size);
+        Ok(v1::ListQueueResponse {
+            requests: page.items,
+            next_page_token: api.next_page_token(view, query.token.as_ref(), page.after, context),
+            revision: view.revision.0,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use portwarden_identity::{Principal, Role, Scope};
+    use portwarden_server::LocalCalls as _;
+    use portwarden_table::{Actor, WorkerPhase};
+    use tonic::Code;
+    use tonic_types::StatusExt as _;
+
+    use super::*;
+    use crate::convert;
+    use crate::testing::{TestNode, claim, count, request, spec};
+
+    /// Calls a method as this Unix user. Root is an admin.
+    async fn call<Req: prost::Message, Res: prost::Message + Default>(
+        node: &TestNode,
+        user: &str,
+        method: methods::Method<Req, Res>,
+        request: Req,
+    ) -> Result<Res, Status> {
+        let role = if user == "root" { Role::Admin } else { Role::Scheduler };
+        let user =
+            Arc::new(Principal::new(&format!("unix:{user}"), role, Scope::default()).unwrap());
+        let (request, deadline) =
+            (request.encode_to_vec(), Instant::now() + Duration::from_secs(60));
+        let response =
+            node.api.call(method.info.path, request.into(), "", Some(user), None, deadline);
+        Ok(Res::decode(response.await?).unwrap())
+    }
+
+    async fn submit(node: &TestNode, user: &str, claim: v1::Claim) -> v1::AllocateRequest {
+        let grant = v1::GrantRequest { ttl_ms: 3_600_000 };
+        let lease = call(node, user, methods::LEASE_GRANT, grant).await.unwrap().lease.unwrap();
+        let request =
+            v1::AllocateRequest { claims: vec![claim], wait_lease: lease.id, ..Default::default() };
+        let response = call(node, user, methods::ALLOCATE, request.clone()).await.unwrap();
+        assert!(response.waiting.is_some() && response.allocations.is_empty());
+        request
+    }
+
+    /// A claim for the port that the allocation `a` holds.
+    fn busy(name: &str) -> v1::Claim {
+        v1::Claim { ports: vec![request(v1::port_request::Ports::Specific(40000))], ..claim(name) }
+    }
+
+    #[tokio::test]
+    async fn other_users_neither_cancel_a_request_nor_see_the_token_of_its_grant() {
+        let node = TestNode::start().await;
+        let claims = vec![v1::ClaimId::from(&submit(&node, "alice", busy("b")).await.claims[0])];
+        let cancel = async || {
+            let request = v1::CancelRequest { claims: claims.clone() };
+            call(&node, "bob", methods::CANCEL, request).await.unwrap_err().code()
+        };
+        assert_eq!(cancel().await, Code::PermissionDenied);
+        let authority = Some(v1::release_request::Authority::Token(2));
+        let release = v1::ReleaseRequest { name: "a".into(), authority, ..Default::default() };
+        call(&node, "root", methods::RELEASE, release).await.unwrap();
+        assert_eq!(cancel().await, Code::PermissionDenied);
+        for (user, sees_token) in [("alice", true), ("bob", false)] {
+            let request = v1::AwaitRequest { claims: claims.clone(), wait_ms: 0 };
+            let granted = call(&node, user, methods::AWAIT, request).await.unwrap().allocations;
+            assert_eq!(granted[0].token != 0, sees_token);
+        }
+    }
+
+    #[tokio::test]
+    async fn changed_repeat_of_a_waiting_request_names_the_difference() {
+        let node = TestNode::start().await;
+        let first = submit(&node, "alice", busy("b")).await;
+        for (user, difference, repeat) in [
+            ("alice", "priority", v1::AllocateRequest { priority: 1, ..first.clone() }),
+            ("alice", "preemptible", v1::AllocateRequest { preemptible: true, ..first.clone() }),
+            ("alice", "wait", v1::AllocateRequest { wait_lease: 0, ..first.clone() }),
+            ("bob", "owner", v1::AllocateRequest { wait_lease: 0, ..first.clone() }),
+        ] {
+            let status = call(&node, user, methods::ALLOCATE, repeat).await.unwrap_err();
+            assert_eq!(status.get_details_error_info().unwrap().metadata["difference"], difference);
+        }
+    }
+
+    #[tokio::test]
+    async fn pages_of_the_queue_follow_the_turns_of_users_and_teams() {
+        let node = TestNode::start().await;
+        let team =
+            v1::SetTeamRequest { team: "@t".into(), members: vec!["al".into(), "bo".into()] };
+        call(&node, "root", methods::TEAM_SET, team).await.unwrap();
+        for (user, name) in [("al", "z"), ("bo", "y"), ("cy", "x")] {
+            submit(&node, user, busy(name)).await;
+        }
+        let mut request = v1::ListQueueRequest { page_size: 1, ..Default::default() };
+        for expected in [(1, "z", "@t"), (2, "x", "unix:cy"), (3, "y", "@t")] {
+            let page = call(&node, "cy", methods::QUEUE_LIST, request.clone()).await.unwrap();
+            let [shown] = &page.requests[..] else { panic!("{page:?}") };
+            assert_eq!((shown.position, shown.name(), &*shown.owner), expected);
+            assert!(!shown.reason.is_empty());
+            request.page_token = page.next_page_token;
+        }
+        assert_eq!(request.page_token, "");
+    }
+
+    #[tokio::test]
+    async fn leader_continues_when_the_grants_exceed_the_budget_of_an_entry() {
+        let (node, name) =
+            (TestNode::start().await, "w".parse::<portwarden_table::WorkerName>().unwrap());
+        let mut spec = spec();
+        (spec.ranges[0].first, spec.ranges[0].last) = (1, 65_535);
+        let spec = convert::worker_spec(Some(&spec)).unwrap();
+        node.apply(Command::RegisterWorker { name: name.clone(), spec }).await;
+        let set =
+            |phase| Command::SetWorkerPhase { name: name.clone(), phase, by: Actor::Operator };
+        node.apply(set(WorkerPhase::Cordoned)).await;
+        for i in 0..60 {
+            submit(&node, "al", v1::Claim { ports: vec![count(1024)], ..claim(&format!("b{i}")) })
+                .await;
+        }
+        let last = node.state().requests().last().unwrap().clone();
+        let entries = || node.node.table().applied.map(|applied| applied.index).unwrap();
+        let before = entries();
+        tokio::join!(node.node.wait_for_departure(&last), node.apply(set(WorkerPhase::Ready)));
+        assert_eq!(node.state().allocation_count(), 61);
+        assert!(entries() > before + 1, "one entry was enough");
+    }
+}

@@ -1,0 +1,172 @@
+//! The methods of `portwarden.v1.Queue` for quotas and teams.
+//!
+//! A request names owners as people type them, such as `alice`. The leader resolves these names before it proposes a
+//! command, because their meaning depends on the tokens and certificates that exist.
+
+use std::collections::BTreeMap;
+
+use portwarden_proto::{methods, v1};
+use portwarden_table::{Command, Invalid, Outcome, Owner, Quota, State, limits};
+use tonic::Status;
+
+use super::api::{Api, Context};
+use super::errors;
+use super::method::{Encoded, Failure, Freshness, Method, Read, propose};
+use super::pagination::{PageToken, fill, page_size};
+
+/// Resolves the name of an owner. An empty name stands for the default quota.
+fn owner_or_default(view: &State, name: &str) -> Result<Option<Owner>, Invalid> {
+    (!name.is_empty()).then(|| view.resolve_owner(name)).transpose()
+}
+
+/// Proposes the command that `resolve` builds from the current table.
+async fn set(
+    api: &Api,
+    context: &Context,
+    path: &str,
+    resolve: impl FnOnce(&State) -> Result<Command, Invalid>,
+) -> Result<Encoded<v1::SetQuotaResponse>, Failure> {
+    let command = resolve(&api.inner.node.read(context.deadline).await.map_err(Failure::Call)?);
+    let command = command.and_then(|command| command.validate().map(|()| command));
+    let command = command.map_err(|error| Failure::Status(errors::invalid(error)))?;
+    propose(api, command, context).await?.response(path, |revision, outcome, _| {
+        matches!(outcome, Outcome::QuotaSet).then_some(v1::SetQuotaResponse { revision })
+    })
+}
+
+pub(super) struct SetQuota;
+
+impl SetQuota {
+    pub(super) fn command(request: &v1::SetQuotaRequest, view: &State) -> Result<Command, Invalid> {
+        let v1::Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting } =
+            request.quota.unwrap_or_default();
+        let quota = Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting };
+        Ok(Command::SetQuota { owner: owner_or_default(view, &request.owner)?, quota })
+    }
+}
+
+impl Method for SetQuota {
+    type Request = v1::SetQuotaRequest;
+    type Response = v1::SetQuotaResponse;
+    type Parsed = v1::SetQuotaRequest;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::QUOTA_SET;
+
+    fn parse(request: &Self::Request) -> Result<Self::Parsed, Status> {
+        Ok(request.clone())
+    }
+
+    async fn run(
+        api: &Api,
+        request: &Self::Parsed,
+        context: &Context,
+    ) -> Result<Encoded<Self::Response>, Failure> {
+        set(api, context, Self::METHOD.info.path, |view| Self::command(request, view)).await
+    }
+}
+
+pub(super) struct SetTeam;
+
+impl Method for SetTeam {
+    type Request = v1::SetTeamRequest;
+    type Response = v1::SetQuotaResponse;
+    type Parsed = v1::SetTeamRequest;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::TEAM_SET;
+
+    fn parse(request: &Self::Request) -> Result<Self::Parsed, Status> {
+        let (count, most) = (request.members.len(), limits::TEAM_MEMBERS_MAX);
+        match count <= most {
+            true => Ok(request.clone()),
+            false => {
+                Err(errors::invalid(Invalid::new("members", count, format!("at most {most}"))))
+            }
+        }
+    }
+
+    async fn run(
+        api: &Api,
+        request: &Self::Parsed,
+        context: &Context,
+    ) -> Result<Encoded<Self::Response>, Failure> {
+        let resolve = |view: &State| {
+            let members = request.members.iter().map(|member| view.resolve_owner(member));
+            let members = members.collect::<Result<_, _>>()?;
+            Ok(Command::SetTeam { team: Owner::parse(&request.team)?, members })
+        };
+        set(api, context, Self::METHOD.info.path, resolve).await
+    }
+}
+
+pub(super) struct List;
+
+pub(super) struct ListQuery {
+    owner: String,
+    size: usize,
+    token: Option<PageToken>,
+}
+
+impl Read for List {
+    type Request = v1::ListQuotasRequest;
+    type Response = v1::ListQuotasResponse;
+    type Query = ListQuery;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::QUOTA_LIST;
+
+    fn query(request: &v1::ListQuotasRequest) -> Result<(Freshness, ListQuery), Status> {
+        let query = ListQuery {
+            owner: request.owner.clone(),
+            size: page_size(request.page_size)?,
+            token: PageToken::parse(&request.page_token)?,
+        };
+        Ok((Freshness::parse(request.read.as_ref())?, query))
+    }
+
+    fn resumes(query: &ListQuery) -> Option<&PageToken> {
+        query.token.as_ref()
+    }
+
+    fn answer(
+        api: &Api,
+        view: &State,
+        query: &ListQuery,
+        context: &Context,
+    ) -> Result<v1::ListQuotasResponse, Status> {
+        let only = owner_or_default(view, &query.owner).map_err(errors::invalid)?;
+        let mut owners = BTreeMap::<&Owner, v1::OwnerQuota>::new();
+        for owner in view.usages().map(|(owner, _)| owner).chain(&only) {
+            owners.entry(owner).or_default();
+        }
+        for (owner, quota) in view.quotas() {
+            owners.entry(owner).or_default().quota = Some(message(quota));
+        }
+        for (member, team) in view.teams() {
+            owners.entry(team).or_default().members.push(member.to_string());
+        }
+        let after = query.token.as_ref().map(|token| token.position(Owner::parse)).transpose()?;
+        let is_wanted = |owner: &Owner| {
+            only.as_ref().is_none_or(|only| only == owner) && after.as_ref() < Some(owner)
+        };
+        let shown = owners.into_iter().filter(|(owner, _)| is_wanted(owner)).map(|(owner, row)| {
+            let usage = view.usage_of(owner);
+            let row = v1::OwnerQuota {
+                owner: owner.to_string(),
+                gpus: usage.gpus,
+                gpu_memory_bytes: usage.gpu_memory_bytes,
+                ports: usage.ports,
+                waiting: view.waiting_of(owner),
+                ..row
+            };
+            (owner.as_str(), Some(row))
+        });
+        let page = fill(shown, query.size);
+        Ok(v1::ListQuotasResponse {
+            owners: page.items,
+            default_quota: Some(message(&view.default_quota())),
+            next_page_token: api.next_page_token(view, query.token.as_ref(), page.after, context),
+            revision: view.revision.0,
+        })
+    }
+}
+
+fn message(quota: &Quota) -> v1::Quota {
+    let Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting } = *quota;
+    v1::Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting }
+}

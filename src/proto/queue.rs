@@ -1,0 +1,29 @@
+//! Conversions of the messages of the queue.
+
+use std::fmt;
+
+use crate::v1::{Claim, ClaimId, WaitingRequest};
+
+impl From<&Claim> for ClaimId {
+    fn from(claim: &Claim) -> ClaimId {
+        ClaimId { name: claim.name.clone(), uid: claim.uid.clone() }
+    }
+}
+
+impl WaitingRequest {
+    /// The name of the first claim, which stands for the request.
+    pub fn name(&self) -> &str {
+        self.names.first().map_or("", String::as_str)
+    }
+}
+
+impl fmt::Display for WaitingRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.position {
+            0 => write!(f, "{} is in the queue", self.name()),
+            position => {
+                write!(f, "{} is number {position} in the queue: {}", self.name(), self.reason)
+            }
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Wakes the calls that wait for a request when it leaves the queue.
+//!
+//! A watch would show the same, but its events are sent in batches, up to 10 ms later. Here a departure wakes only the
+//! calls for that request, as soon as readers can see it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use portwarden_raft::{ApplyObserver, TableView};
+use portwarden_runtime::guard;
+use portwarden_table::{Applied, Command, Event, Origin, Request, Revision, State};
+use tokio::sync::watch::Sender;
+
+/// Clones share their listeners.
+#[derive(Clone, Default)]
+pub(crate) struct Departures(Arc<Mutex<Listeners>>);
+
+/// Dropping a sender wakes its receivers.
+#[derive(Default)]
+struct Listeners {
+    /// The key is the arrival of a request. Its entry stays until the request has left the queue.
+    waiting: BTreeMap<Revision, Sender<()>>,
+    /// The requests that have left, but that readers still see.
+    left: Vec<Sender<()>>,
+}
+
+impl Departures {
+    /// Returns once the table no longer has this request, or a snapshot has replaced the table.
+    pub async fn wait_for(&self, request: &Request, view: &TableView) {
+        let ticket = request.arrived;
+        // `apply` holds the lock of the table, so no departure falls between the lookup and the subscription.
+        let receiver = view.with_table(|table| {
+            table.state.request(request.name()).filter(|found| found.arrived == ticket)?;
+            Some(guard(&self.0).waiting.entry(ticket).or_default().subscribe())
+        });
+        if let Some(mut receiver) = receiver {
+            let _ = receiver.changed().await;
+        }
+    }
+}
+
+impl ApplyObserver for Departures {
+    fn applied(&self, _: &Origin, _: &Command, _: &Applied, events: &[Event]) {
+        for event in events {
+            if let Event::Dequeued { request, .. } = event {
+                let Listeners { waiting, left } = &mut *guard(&self.0);
+                left.extend(waiting.remove(&request.arrived));
+            }
+        }
+    }
+
+    fn published(&self, _: &State) {
+        guard(&self.0).left.clear();
+    }
+
+    fn installed(&self, _: &State) {
+        *guard(&self.0) = Listeners::default();
+    }
+}

@@ -1,0 +1,58 @@
+//! Continues to serve the queue when the budget of a log entry has ended.
+//!
+//! Every node serves the queue after each command, so most grants need no command of their own. If work is left after
+//! an entry, the leader proposes `Dispatch`, one at a time, until the table needs no more.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use portwarden_raft::ApplyObserver;
+use portwarden_table::{Applied, Command, Event, Origin, State};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use crate::Node;
+
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay after a failed proposal, and between the checks of a follower whose table has work left.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Notified when the table has work left.
+#[derive(Default)]
+pub(crate) struct Backlog(Notify);
+
+impl ApplyObserver for Backlog {
+    fn applied(&self, _: &Origin, _: &Command, _: &Applied, _: &[Event]) {}
+
+    fn published(&self, state: &State) {
+        if state.needs_dispatch() {
+            self.0.notify_one();
+        }
+    }
+
+    fn installed(&self, state: &State) {
+        self.published(state);
+    }
+}
+
+/// Runs until Raft ends.
+pub(crate) async fn run(node: Node, backlog: Arc<Backlog>) {
+    let dispatch = async {
+        loop {
+            while node.inner.view.with_table(|table| table.state.needs_dispatch()) {
+                let deadline = Instant::now() + PROPOSE_TIMEOUT;
+                if node.leads().is_none()
+                    || node.propose(Command::Dispatch, deadline).await.is_err()
+                {
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+            backlog.0.notified().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = node.raft_ended() => {}
+        () = dispatch => {}
+    }
+}
