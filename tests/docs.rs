@@ -115,6 +115,11 @@ fn field_failures_page_names_existing_tests() {
         let mut source = None;
         let mut tests = 0;
         for word in row[3].split('`').filter(|word| !word.trim_matches([',', ' ']).is_empty()) {
+            if word.contains("/scripts/") {
+                assert!(read(word).contains(&format!("# {}:", row[0])), "{word} lacks {}", row[0]);
+                tests += 1;
+                continue;
+            }
             if word.ends_with(".rs") {
                 source = Some(read(word));
                 continue;

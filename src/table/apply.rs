@@ -98,6 +98,11 @@ impl EntryBudget {
             .then(|| self.apply(state, &Origin { caller: None, ..*origin }, &Command::Dispatch))
     }
 
+    /// The units of work of the entry so far.
+    pub fn work(&self) -> u64 {
+        self.total + self.of_queue
+    }
+
     fn is_spent(&self, origin: &Origin) -> bool {
         let of_caller = || self.by_caller.get(&account(origin)).copied().unwrap_or(0);
         self.total >= WORK_PER_ENTRY_MAX || self.total > 0 && of_caller() >= WORK_PER_CALLER_MAX

@@ -80,6 +80,8 @@ mod name;
 mod outcome;
 mod place;
 mod ports;
+#[cfg(any(test, feature = "testing"))]
+pub mod promises;
 mod queue;
 mod refusal;
 mod restore;

@@ -1,5 +1,7 @@
 //! Short functions that build commands, claims and workers for tests.
 
+use portwarden_identity::{Principal, Role, Scope};
+
 use super::*;
 
 pub const GIB: u64 = 1 << 30;
@@ -262,6 +264,12 @@ pub fn cancel(claims: &[Claim]) -> Command {
 
 pub fn mark_overdue(name: &str, token: Token) -> Command {
     Command::MarkOverdue { name: instance(name), token, under: ORIGIN.leader }
+}
+
+/// The origin of a command from a scheduler with this name.
+pub fn origin_of(name: &str) -> Origin {
+    let caller = Principal::new(name, Role::Scheduler, Scope::default()).unwrap();
+    Origin { caller: Some(caller.into()), ..ORIGIN }
 }
 
 pub fn owner(name: &str) -> Owner {

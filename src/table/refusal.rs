@@ -69,12 +69,12 @@ pub enum Refusal {
     NothingFits { name: InstanceName, shortage: Shortage },
     #[error("cannot place {name}, even if all workers were idle: {shortage}")]
     NeverFits { name: InstanceName, shortage: Shortage },
-    #[error("cannot place {name}: what it needs is reserved for {} of {}, which waits in the queue",
-        .request.name(), .request.owner.short())]
+    #[error("cannot place {name}: what it needs is reserved for {}, which waits in the queue",
+        .request.owner.qualify(.request.name()))]
     Reserved { name: InstanceName, request: Arc<Request> },
     #[error("{0}")]
     OverQuota(Excess),
-    #[error("{} already has {limit} {what}, which is the limit", .owner.short())]
+    #[error("{} has reached its limit of {what}, which is {limit}", .owner.short())]
     QueueFull { owner: Owner, what: &'static str, limit: u64 },
     #[error("the cluster has feature level {held}, which cannot be lowered to {asked}")]
     FeatureLevelPassed { asked: u32, held: u32 },

@@ -110,7 +110,7 @@ impl State {
         cursors.any(|cursor| self.next_front(worker, kind, *cursor).is_some_and(|head| head < rank))
     }
 
-    fn schedule_offer(&mut self, worker: &WorkerName) {
+    pub(crate) fn schedule_offer(&mut self, worker: &WorkerName) {
         let visit = Visit::Offer(worker.clone());
         if let Some(first) = self.next_head(&visit, Rank::default()) {
             self.queue.agenda.schedule(visit, first);

@@ -6,7 +6,7 @@ use portwarden_identity::{Principal, Role, Scope};
 use smol_str::SmolStr;
 
 use crate::limits::TEAM_MEMBERS_MAX;
-use crate::name::{Invalid, check_count};
+use crate::name::{InstanceName, Invalid, check_count};
 use crate::outcome::{Event, Outcome};
 use crate::refusal::Refusal;
 use crate::rules::change::{Change, check_room};
@@ -45,6 +45,15 @@ impl Owner {
     /// The name for sentences. It does not tell a user from a token.
     pub fn short(&self) -> &str {
         self.0.strip_prefix(USER).unwrap_or(&self.0)
+    }
+
+    /// `alice/train-7`, or only the name if there is no identity.
+    pub(crate) fn qualify(&self, name: &InstanceName) -> String {
+        if *self == Owner::ANONYMOUS {
+            name.to_string()
+        } else {
+            format!("{}/{name}", self.short())
+        }
     }
 
     pub fn is_team(&self) -> bool {

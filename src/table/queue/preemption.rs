@@ -32,7 +32,7 @@ impl Change<'_> {
         let Some((places, victims)) = found else { return false };
         let reservation = Reservation { places, has_victims: true };
         self.set_status(head, Status::Reserved(Arc::new(reservation)));
-        let mut reason = format!("preempted for {} of {}", head.name(), head.owner.short());
+        let mut reason = format!("needed for {}", head.owner.qualify(head.name()));
         // Names are ASCII.
         reason.truncate(REASON_MAX_BYTES);
         for victim in victims {

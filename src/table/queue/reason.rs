@@ -141,9 +141,9 @@ impl WaitReason {
 
     /// The reason as a sentence about the request. `now` is the Unix time.
     pub fn sentence(&self, now: Millis) -> String {
-        let of = |request: &Request| format!("{}/{}", request.owner.short(), request.name());
+        let of = |request: &Request| request.owner.qualify(request.name());
         match self {
-            WaitReason::Behind(head) => format!("waits behind {}, which is equal", of(head)),
+            WaitReason::Behind(head) => format!("waits behind {}, which requests the same", of(head)),
             WaitReason::Quota(excess) => excess.to_string(),
             WaitReason::Resources(all) => {
                 let shown = all.iter().take(HOLDERS_SHOWN).map(|busy| busy.describe(now));
@@ -174,7 +174,7 @@ impl Busy {
                 None => "",
             };
             let age = age(now.0.saturating_sub(held.granted_at.0));
-            format!("{}/{} for {age}{remark}", held.owner.short(), held.name())
+            format!("{} for {age}{remark}", held.owner.qualify(held.name()))
         };
         format!("{what}, held by {}", listed(self.holders.iter().map(holder)))
     }

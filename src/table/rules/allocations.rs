@@ -56,6 +56,9 @@ impl Change<'_> {
             last_change: Some(LastChange { from, kind: ChangeKind::Confirmed }),
             ..Allocation::clone(&held)
         });
+        if held.overdue {
+            self.state.schedule_offer(&held.worker);
+        }
         Ok(Outcome::Confirmed(confirmed))
     }
 

@@ -252,7 +252,7 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
             ),
         ],
         3 => vec![("the size", vec![size(3, true), size(5, true), size(5, false), size(2, false)])],
-        4 => vec![("the choice of GPUs", choice_of_gpus())],
+        4 => vec![("the choice of GPUs", choice_of_gpus()), ("the queue", queue())],
         _ => Vec::new(),
     }
 }
@@ -268,6 +268,33 @@ fn choice_of_gpus() -> Vec<Command> {
         allocate(&[any("pb").gpus_alone(1)]),
         allocate(&[any("pc").gpu_gib(1, 8), any("pd").gpus_alone(2), any("pe").gpus_alone(2)]),
         allocate(&[any("pf").gpus_alone(2)]),
+    ]
+}
+
+/// The waiting lease is granted at revision `LEASE`.
+fn queue() -> Vec<Command> {
+    const LEASE: u64 = 61;
+    let job =
+        |name: &str, gpus| [claim(name, "any").select("queue", Policy::Binpack).gpus_alone(gpus)];
+    let wait = waiting(LeaseId(LEASE));
+    let labels = labels(&[("queue", "")]);
+    vec![
+        grant_lease(10_000),
+        register("q1", WorkerSpec { labels, ..machine(&[(4, "H100", 80)]) }),
+        submit(&job("qa", 1), wait),
+        submit(&job("qb", 2), Terms { preemptible: true, ..wait }),
+        submit(&job("qc", 4), wait),
+        submit(&job("qd", 1), wait),
+        allocate(&job("qe", 1)),
+        submit(&job("qf", 5), wait),
+        submit(&job("qg", 2), Terms { priority: 1, ..wait }),
+        mark_overdue("qb", Token(LEASE + 3)),
+        force_now("qb", "stuck"),
+        cancel(&job("qc", 4)),
+        submit(&job("qh", 3), wait),
+        set_team("@team", &["ann"]),
+        set_quota(None, Quota { gpus: Some(4), ..Quota::default() }),
+        force_now("qg", "done"),
     ]
 }
 
@@ -303,6 +330,9 @@ fn play(level: u32) -> String {
             let (applied, _) = apply(&mut state, &ORIGIN, &command);
             check_invariants(&state).unwrap();
             writeln!(played, "{}: {}", command.kind(), answer(&applied.outcome)).unwrap();
+            for (applied, _) in settle(&mut state, &ORIGIN) {
+                writeln!(played, "dispatch: revision {}", applied.revision).unwrap();
+            }
         }
         writeln!(played, "revision {} digest {}\n", state.revision, digest(&state)).unwrap();
     }

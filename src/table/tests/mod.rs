@@ -2,6 +2,7 @@
 //!
 //! - [`scripts`] runs scripts with each command beside its result. New rules are tested there.
 //! - [`properties`] compares the table with a simple [`model`] over random commands.
+//! - [`queue_model`] checks the promises of the queue over random commands.
 //! - [`golden`] compares it with the recorded behavior of each feature level.
 //! - The other files each test the rules of one subject. A test creates a [`Table`], applies commands to it, and
 //!   checks the outcomes and the events. The functions in [`make`] build the commands.
@@ -27,6 +28,8 @@ mod model;
 mod placement;
 mod properties;
 mod quarantines;
+mod queue;
+mod queue_model;
 mod reclaim;
 mod restore;
 mod scripts;
@@ -38,10 +41,10 @@ use crate::make::*;
 
 /// A table under test. After every command, [`Table::apply`] checks that:
 ///
-/// - all invariants hold,
+/// - all invariants and the promises of the queue hold,
 /// - a refused command has changed nothing,
 /// - a change of the table comes with an event, another digest, and a revision that is higher by one,
-/// - a command without a change has none of them.
+/// - a command without a change has none of them. `Dispatch` may advance the agenda of the queue without an event.
 #[derive(Default)]
 struct Table {
     state: State,
@@ -76,6 +79,8 @@ impl Table {
         check_invariants(&self.state).unwrap();
         let changed = before != self.state;
         assert_eq!(changed, digest(&before) != digest(&self.state));
+        promises::check_step(&before, &command, &events, &self.state).unwrap();
+        let changed = changed && (command != Command::Dispatch || !events.is_empty());
         assert_eq!(changed, !events.is_empty(), "{command:?}: a change needs an event");
         assert_eq!(self.state.revision.0, before.revision.0 + u64::from(changed), "{command:?}");
         assert_eq!(applied.revision, self.state.revision);
@@ -226,6 +231,15 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
             let variant = debug.split(|c: char| !c.is_alphanumeric()).next();
             format!("refused {}", variant.unwrap_or_default())
         }
+    }
+}
+
+fn status(request: &Request) -> &'static str {
+    match &request.status {
+        Status::Waiting => "waiting",
+        Status::Parked(_) => "parked",
+        Status::Reserved(reservation) if reservation.has_victims => "preempting",
+        Status::Reserved(_) => "reserved",
     }
 }
 

@@ -738,15 +738,22 @@ fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |n| n.parse().expect("a number"))
 }
 
+/// The number of sequences of a test that has `in_ci` of them in CI.
+pub(super) fn cases(in_ci: u32) -> u32 {
+    let default = if std::env::var_os("CI").is_some() { in_ci } else { in_ci / 10 };
+    number("PORTWARDEN_CASES", default.into()) as u32
+}
+
+pub(super) fn runner(in_ci: u32) -> TestRunner {
+    let mut bytes = [0; 32];
+    bytes[..8].copy_from_slice(&number("PORTWARDEN_SEED", 1).to_le_bytes());
+    let config = Config { cases: cases(in_ci), failure_persistence: None, ..Config::default() };
+    TestRunner::new_with_rng(config, TestRng::from_seed(RngAlgorithm::ChaCha, &bytes))
+}
+
 #[test]
 fn table_agrees_with_model_and_restored_copies() {
-    let seed = number("PORTWARDEN_SEED", 1);
-    let default = if std::env::var_os("CI").is_some() { CASES } else { CASES / 10 };
-    let cases = number("PORTWARDEN_CASES", default.into()) as u32;
-    let mut bytes = [0; 32];
-    bytes[..8].copy_from_slice(&seed.to_le_bytes());
-    let config = Config { cases, failure_persistence: None, ..Config::default() };
-    let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
+    let (seed, cases) = (number("PORTWARDEN_SEED", 1), cases(CASES));
     let seen = RefCell::default();
     let first = WORKERS.map(|w| {
         (any_spec(), any::<bool>()).prop_map(move |(spec, agent)| {
@@ -758,8 +765,7 @@ fn table_agrees_with_model_and_restored_copies() {
         (0..STEPS, 0..2 * STEPS).prop_map(|(snapshot, restore)| CopySteps { snapshot, restore });
     let sequences = (first, proptest::collection::vec(any_op(), 1..STEPS), copy_steps)
         .prop_map(|(first, ops, copy_steps)| ([&first[..], &ops].concat(), copy_steps));
-    let result = TestRunner::new_with_rng(config, rng)
-        .run(&sequences, |(ops, copy_steps)| agree(&ops, copy_steps, &seen));
+    let result = runner(CASES).run(&sequences, |(ops, copy_steps)| agree(&ops, copy_steps, &seen));
     if let Err(TestError::Fail(why, (ops, copy_steps))) = result {
         let steps: String = ops.iter().map(|op| format!("  {op:?}\n")).collect();
         panic!(

@@ -7,10 +7,11 @@
 //!
 //! - `!` marks a command that must be refused, and `(…)` hides the output of one that only prepares the table.
 //! - The prefix `leader:` sends a command as the leader instead of an operator. The prefixes `agent:` and
-//!   `operator:` send it as an identified caller with this role.
+//!   `operator:` send it as an identified caller with this role. Any other prefix is the name of a scheduler.
 //! - The tag `[gang]` keeps the claim of an `allocate`, and sends it together with that of the next one.
 //!
 //! Each command passes the checks of [`Table`]. It prints its outcome, and below it the revision and the events.
+//! The events of the `Dispatch` commands that follow it come next.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -25,7 +26,7 @@ use super::*;
 /// missing `version` turns the check off.
 #[derive(goldenscript::Command)]
 enum Line {
-    /// The range `service` begins at port 40000. `boot` gives the worker an agent.
+    /// The range `service` begins at port 40000. `boot` gives the worker an agent. `gpus` adds GPUs with 80 GiB.
     RegisterWorker {
         name: String,
         #[arg(key)]
@@ -34,6 +35,10 @@ enum Line {
         gpu_gib: Option<u64>,
         #[arg(key)]
         boot: Option<String>,
+        #[arg(key, optional)]
+        gpus: usize,
+        #[arg(key, optional)]
+        model: String,
     },
     SetWorkerPhase(String, String),
     VerifyWorker(String),
@@ -68,7 +73,8 @@ enum Line {
     Member(u64, String),
     /// Prints whether the cluster accepts a certificate with this name and fingerprint.
     Accepts(String, u8),
-    /// Without `worker`, the claim selects among all workers. `port` requests a specific port.
+    /// Without `worker`, the claim selects among all workers. `port` requests a specific port, and `gpus`
+    /// whole GPUs. `wait` is the waiting lease. With it, `priority` or `preemptible`, the command is a `Submit`.
     Allocate {
         name: String,
         #[arg(key)]
@@ -83,7 +89,41 @@ enum Line {
         lease: Option<u64>,
         #[arg(key)]
         uid: Option<String>,
+        #[arg(key)]
+        gpus: Option<u32>,
+        #[arg(key)]
+        model: Option<String>,
+        #[arg(key)]
+        wait: Option<u64>,
+        #[arg(key, optional)]
+        priority: i32,
+        #[arg(key, optional)]
+        preemptible: bool,
     },
+    Cancel(String),
+    MarkOverdue(String),
+    QuarantineGpus(String, u32),
+    /// Without an owner, this sets the default quota.
+    SetQuota {
+        #[arg(key)]
+        owner: Option<String>,
+        #[arg(key)]
+        gpus: Option<u64>,
+        #[arg(key)]
+        gpu_gib: Option<u64>,
+        #[arg(key)]
+        ports: Option<u64>,
+        #[arg(key)]
+        max_priority: Option<i32>,
+        #[arg(key)]
+        max_waiting: Option<u64>,
+    },
+    /// `members` is a list with commas.
+    SetTeam(String, #[arg(key = "members")] String),
+    /// Prints the waiting requests in their order, with the reasons as of two hours later.
+    Queue,
+    /// Replaces the table with the one that its snapshot contains.
+    Restart,
     Confirm(String, #[arg(key = "token")] Option<u64>),
     Attach {
         name: String,
@@ -155,16 +195,18 @@ impl goldenscript::Runner for Runner {
             None => (Actor::Operator, None),
             Some("leader") => (Actor::Leader(LEADER), None),
             Some(role @ ("agent" | "operator")) => (Actor::Operator, Role::from_name(role)),
-            Some(other) => return Err(format!("unknown prefix {other}").into()),
+            Some(_) => (Actor::Operator, Some(Role::Scheduler)),
         };
         let state = &self.table.state;
         let held = |name: &str| state.allocation(&instance(name));
         let token_of = |name: &str, given: Option<u64>| {
-            given.map(Token).or(held(name).map(|held| held.token)).unwrap_or_default()
+            let waiting = state.request(&instance(name)).map(|request| request.token());
+            given.map(Token).or(held(name).map(|held| held.token)).or(waiting).unwrap_or_default()
         };
         let command = match line {
-            Line::RegisterWorker { name, ports, gpu_gib, boot } => {
-                let spec = spec(&[("service", 40000, 39999 + ports)], gpu_gib.as_slice());
+            Line::RegisterWorker { name, ports, gpu_gib, boot, gpus, model } => {
+                let mut spec = spec(&[("service", 40000, 39999 + ports)], gpu_gib.as_slice());
+                spec.gpus.extend(machine(&[(*gpus, model, 80)]).gpus);
                 register(name, WorkerSpec { identity: boot.as_deref().map(booted), ..spec })
             }
             Line::SetWorkerPhase(name, phase) => {
@@ -218,7 +260,20 @@ impl goldenscript::Runner for Runner {
                 let shown = CertificateId { name: name.as_str().into(), fingerprint: [*byte; 32] };
                 return Ok(format!("{name} {byte}: {}", state.certificates().accepts(&shown)));
             }
-            Line::Allocate { name, worker, ports, port, gpu_gib, lease, uid } => {
+            Line::Allocate {
+                name,
+                worker,
+                ports,
+                port,
+                gpu_gib,
+                lease,
+                uid,
+                gpus,
+                model,
+                wait,
+                priority,
+                preemptible,
+            } => {
                 let mut asked = match worker {
                     Some(worker) => claim(name, worker),
                     None => claim(name, "any").select("", Policy::Binpack),
@@ -226,12 +281,39 @@ impl goldenscript::Runner for Runner {
                 asked = ports.iter().fold(asked, |asked, count| asked.count(*count));
                 asked = port.iter().fold(asked, |asked, number| asked.specific(*number));
                 asked = gpu_gib.iter().fold(asked, |asked, gib| asked.gpu_gib(1, *gib));
+                asked = gpus.iter().fold(asked, |asked, count| asked.gpus_alone(*count));
+                asked = model.iter().fold(asked, |asked, model| asked.filter(models(model)));
                 asked = uid.iter().fold(asked, |asked, uid| asked.uid(uid));
                 self.gang.push(Claim { lease: lease.map(LeaseId), ..asked });
                 if context.tags.contains("gang") {
                     return Ok(String::new());
                 }
-                allocate(&std::mem::take(&mut self.gang))
+                let claims = std::mem::take(&mut self.gang);
+                let terms = Terms {
+                    priority: *priority,
+                    preemptible: *preemptible,
+                    wait: wait.map(LeaseId),
+                };
+                match terms == Terms::default() {
+                    true => allocate(&claims),
+                    false => submit(&claims, terms).for_level(state.feature_level),
+                }
+            }
+            Line::Cancel(name) => cancel(&[claim(name, "any")]),
+            Line::MarkOverdue(name) => mark_overdue(name, token_of(name, None)),
+            Line::QuarantineGpus(name, index) => quarantine_gpus(name, &[*index]),
+            &Line::SetQuota { ref owner, gpus, gpu_gib, ports, max_priority, max_waiting } => {
+                let gpu_memory_bytes = gpu_gib.map(|gib| gib * GIB);
+                set_quota(
+                    owner.as_deref(),
+                    Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting },
+                )
+            }
+            Line::SetTeam(team, members) => set_team(team, &Vec::from_iter(members.split(','))),
+            Line::Queue => return Ok(describe_queue(state.clone())?),
+            Line::Restart => {
+                self.table.state = rebuilt(state)?;
+                return Ok(String::new());
             }
             Line::Confirm(name, token) => confirm(name, token_of(name, *token), 0),
             Line::Attach { name, token, version, lease } => {
@@ -282,13 +364,29 @@ impl goldenscript::Runner for Runner {
             }
             Line::Show => return Ok(describe_table(state)?),
         };
-        let origin = Origin { caller: role.map(|role| caller(role.name(), role)), ..ORIGIN };
-        let outcome = answer(&Ok(self.table.apply_from(&origin, command)?));
-        let events: Vec<_> = self.table.events.iter().map(describe_event).collect();
-        Ok(match events.is_empty() {
-            true => format!("{outcome} (no change)"),
-            false => format!("{outcome}\n  @{} {}", self.table.state.revision, events.join("; ")),
-        })
+        let name = context.prefix.as_deref().unwrap_or_default();
+        self.apply(&Origin { caller: role.map(|role| caller(name, role)), ..ORIGIN }, command)
+    }
+}
+
+impl Runner {
+    fn apply(&mut self, origin: &Origin, command: Command) -> Result<String, Box<dyn Error>> {
+        let table = &mut self.table;
+        let mut text = answer(&Ok(table.apply_from(origin, command)?));
+        if table.events.is_empty() {
+            text += " (no change)";
+        }
+        loop {
+            let events: Vec<_> = table.events.iter().map(describe_event).collect();
+            if !events.is_empty() {
+                write!(text, "\n  @{} {}", table.state.revision, events.join("; "))?;
+            }
+            if !table.state.needs_dispatch() {
+                promises::check_settled(&table.state)?;
+                return Ok(text);
+            }
+            table.ok(Command::Dispatch);
+        }
     }
 }
 
@@ -310,8 +408,37 @@ fn describe_event(event: &Event) -> String {
         Event::CertificatesRecorded(record) => format!("recorded {}", record.name),
         Event::CertificatesRevoked(name) => format!("revoked {name}"),
         Event::AccessToken { name, revoked: true } => format!("token {name} revoked"),
+        Event::Queued(request) => format!("queued {}", request.name()),
+        Event::Dequeued { request, why } => format!("{} {}", request.name(), why.name()),
+        Event::RequestChanged(request) => {
+            let places = request.reservation().into_iter().flat_map(|reserved| &reserved.places);
+            let places = places.map(|Place { worker, ports, gpus }| {
+                let ports = Vec::from_iter(ports.iter().map(|port| port.number));
+                let gpus = Vec::from_iter(gpus.iter().map(|gpu| gpu.index));
+                format!(" on {worker} ports {ports:?} gpus {gpus:?}")
+            });
+            format!("{} {}{}", request.name(), status(request), places.collect::<String>())
+        }
+        Event::UidFenced(name) => format!("fenced {name}"),
+        Event::Overdue(held) => format!("overdue {}", held.name()),
+        Event::Quota(owner) => format!("quota {}", owner.as_ref().map_or("default", Owner::as_str)),
         other => format!("{other:?}"),
     }
+}
+
+fn describe_queue(mut state: State) -> Result<String, std::fmt::Error> {
+    let (mut text, now) = (String::new(), Millis(ORIGIN.at.0 + 2 * 3_600_000));
+    for (request, position) in state.queue_order().iter().zip(1..) {
+        writeln!(
+            text,
+            "{position}. {} {}",
+            request.name(),
+            state.wait_reason(request).sentence(now)
+        )?;
+    }
+    let Usage { gpus, ports, .. } = state.idle_reserved();
+    writeln!(text, "idle but reserved: {gpus} GPUs, {ports} ports")?;
+    Ok(text)
 }
 
 fn describe_table(state: &State) -> Result<String, std::fmt::Error> {

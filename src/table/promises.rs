@@ -1,0 +1,413 @@
+//! Checks the promises of the queue (decision 26) by brute force, for tests with small tables.
+//!
+//! The checks share no code with the queue. They find out whether a request fits by sending it to a copy of the table
+//! without a queue. On that copy, a reserved GPU is out of use even if only a share of it is reserved. So a check can miss a
+//! violation, but does not report a false one.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::make::{ORIGIN, force_now};
+use crate::*;
+
+type Checked = Result<(), String>;
+
+macro_rules! ensure {
+    ($holds:expr, $($message:tt)*) => {
+        if !$holds {
+            return Err(format!($($message)*));
+        }
+    };
+}
+
+/// Checks one command or one `Dispatch`.
+pub fn check_step(before: &State, command: &Command, events: &[Event], after: &State) -> Checked {
+    let step = Step { before, command, events, after };
+    step.requests_survive()?;
+    step.reservations_stay()?;
+    step.victims_are_needed()?;
+    for event in events {
+        match event {
+            Event::Allocated(held) if held.claim.adopt.is_none() => {
+                step.respects_reservations(held)?;
+                step.respects_quota(held)?;
+            }
+            Event::Dequeued { request, why: Departure::Granted } => step.keeps_order(request)?,
+            Event::RequestChanged(head) => step.respects_bound(head)?,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Checks a table that does not need a `Dispatch`.
+pub fn check_settled(state: &State) -> Checked {
+    for head in heads(state) {
+        let name = head.name();
+        if is_surely_within_quota(state, head) {
+            ensure!(!fits(available_to(state, head), &head.claims), "{name} waits, but fits");
+            ensure!(!lacks_reservation(state, head), "{name} is first, but has no reservation");
+            let preemptible = |held: &Allocation| held.preemptible.is_some() && !held.overdue;
+            // A head does not preempt if it only lacks ports that are closing.
+            let mut pools = state.workers_after(None).flat_map(|worker| &worker.pools);
+            let could_preempt = !head.preemptible
+                && pools.all(|pool| pool.closing_count() == 0)
+                && !has_victims(head)
+                && fits(without(available_to(state, head), preemptible), &head.claims);
+            ensure!(!could_preempt, "{name} waits for preemptible allocations, but has no victims");
+        }
+        if head.reservation().is_none() {
+            continue;
+        }
+        let amounts = held_by(state, &head.owner).into_iter().zip(wanted(&head.claims, 0));
+        for ((held, wanted), limit) in amounts.zip(limits_of(state, &head.owner)) {
+            ensure!(wanted == 0 || held + wanted <= limit, "{name} reserves above its quota");
+        }
+        let is_second = |other: &Arc<Request>| {
+            other.owner == head.owner && is_rival_ahead(other, head) && !has_victims(other)
+        };
+        ensure!(
+            has_victims(head) || !state.requests().any(is_second),
+            "{} reserves twice",
+            head.owner
+        );
+        for place in places(head) {
+            let is_usable = state.worker(&place.worker).is_some_and(|worker| {
+                worker.phase == WorkerPhase::Ready
+                    && place.gpus.iter().all(|gpu| worker.gpu_quarantine(gpu.index).is_none())
+            });
+            ensure!(is_usable, "{name} has reserved what is out of use on {}", place.worker);
+        }
+    }
+    Ok(())
+}
+
+struct Step<'a> {
+    before: &'a State,
+    command: &'a Command,
+    events: &'a [Event],
+    after: &'a State,
+}
+
+impl Step<'_> {
+    /// Promise 1: no earlier head fits, and the owner's next equal request goes behind those of other owners.
+    fn keeps_order(&self, granted: &Request) -> Checked {
+        let name = granted.name();
+        for other in self.before.requests() {
+            let is_skipped = other.arrived < granted.arrived && is_same_line(other, granted);
+            ensure!(!is_skipped, "{name} is granted before {} of its own line", other.name());
+        }
+        for head in heads(self.before).filter(|head| order(head) < order(granted)) {
+            let is_skipped = is_surely_within_quota(self.before, head)
+                && fits(available_to(self.before, head), &head.claims);
+            ensure!(!is_skipped, "{name} is granted before {}, which fits too", head.name());
+        }
+        let first =
+            heads(self.after).filter(|head| is_equal(head, granted)).min_by_key(|h| order(h));
+        let has_rival = heads(self.after).any(|h| is_equal(h, granted) && h.owner != granted.owner);
+        let keeps_turn = has_rival && first.is_some_and(|first| first.owner == granted.owner);
+        ensure!(!keeps_turn, "{} is first again after {name}", granted.owner);
+        Ok(())
+    }
+
+    /// Promises 2 and 6: a grant takes nothing that an earlier head has reserved, unless it is lent.
+    fn respects_reservations(&self, held: &Allocation) -> Checked {
+        let taker = match (self.before.request(held.name()), self.command) {
+            (Some(request), _) => order(request),
+            (None, Command::Submit { terms, .. }) => order_of_new(*terms, self.after.revision),
+            (None, _) => order_of_new(Terms::default(), self.after.revision),
+        };
+        let worker = self.after.worker(&held.worker).ok_or("a grant has no worker")?;
+        let is_lent = |head: &Request| held.preemptible.is_some() && !has_victims(head);
+        for head in self.before.requests().filter(|head| order(head) < taker && !is_lent(head)) {
+            for place in places(head).iter().filter(|place| place.worker == held.worker) {
+                let takes_gpu = |reserved: &HeldGpu| {
+                    let left = worker.gpus.iter().find(|gpu| gpu.index == reserved.index);
+                    held.gpus.iter().any(|gpu| gpu.index == reserved.index)
+                        && (reserved.exclusive
+                            || left.is_some_and(|gpu| gpu.free_bytes() < reserved.memory_bytes))
+                };
+                let takes_port =
+                    |port: &HeldPort| held.ports.iter().any(|p| p.number == port.number);
+                let takes = place.gpus.iter().any(takes_gpu) || place.ports.iter().any(takes_port);
+                ensure!(!takes, "{} takes what {} has reserved", held.name(), head.name());
+            }
+        }
+        Ok(())
+    }
+
+    /// Promise 2: a head loses its reservation only for one of the permitted causes.
+    fn reservations_stay(&self) -> Checked {
+        for old in self.before.requests().filter(|old| old.reservation().is_some()) {
+            let now = self.after.request(old.name());
+            let has_changed = |place: &Place| {
+                self.after.worker(&place.worker).is_none_or(|worker| worker.version > old.arrived)
+            };
+            let is_cause = |event: &Event| match event {
+                Event::Allocated(_) | Event::Overdue(_) | Event::Changed(_) => true,
+                Event::RequestChanged(other) => {
+                    other.reservation().is_some()
+                        && (other.priority > old.priority || other.owner == old.owner)
+                }
+                _ => false,
+            };
+            let is_lost = now.is_some_and(|now| now.status == Status::Waiting);
+            let has_cause = places(old).iter().any(has_changed) || self.events.iter().any(is_cause);
+            ensure!(!is_lost || has_cause, "{} has lost its reservation", old.name());
+        }
+        Ok(())
+    }
+
+    /// Promise 3: only the first of competing heads may reserve beyond a quarter of the workers.
+    fn respects_bound(&self, head: &Request) -> Checked {
+        let reserved = self.after.requests().flat_map(|other| places(other));
+        let workers: BTreeSet<_> = reserved.map(|place| &place.worker).collect();
+        let is_allowed = head.reservation().is_none_or(|reservation| reservation.has_victims)
+            || workers.len() * 4 <= self.after.worker_count()
+            || !self.after.requests().any(|other| is_rival_ahead(other, head));
+        ensure!(is_allowed, "with {}, {} workers are reserved", head.name(), workers.len());
+        Ok(())
+    }
+
+    /// Promise 4: a request leaves only with an event. Then it is an ordinary grant, or can never be granted.
+    fn requests_survive(&self) -> Checked {
+        let mut grants = 0;
+        for old in self.before.requests() {
+            let name = old.name();
+            let departure = self.events.iter().find_map(|event| match event {
+                Event::Dequeued { request, why } if request.arrived == old.arrived => Some(why),
+                _ => None,
+            });
+            match departure {
+                None => {
+                    let now = self.after.request(name).ok_or(format!("{name} has vanished"))?;
+                    let is_same = (&now.claims, now.arrived) == (&old.claims, old.arrived);
+                    ensure!(is_same, "{name} was replaced");
+                }
+                Some(Departure::Granted) => {
+                    grants += 1;
+                    let is_ordinary = |claim: &Arc<Claim>| {
+                        self.after.allocation(&claim.name).is_some_and(|held| {
+                            (held.phase, held.lease) == (Phase::Reserved, claim.lease)
+                                && held.token.0 == self.after.revision.0
+                        })
+                    };
+                    ensure!(old.claims.iter().all(is_ordinary), "{name} has an unusual grant");
+                    ensure!(grants == 1, "{name} shares its token with another request");
+                }
+                Some(_) => {
+                    let copy = Command::allocate(old.claims.clone(), old.confirm_within);
+                    let outcome = apply(&mut self.after.clone(), &ORIGIN, &copy).0.outcome;
+                    let is_fenced = matches!(outcome, Err(Refusal::UidExpired { .. }));
+                    ensure!(is_fenced, "a late copy of {name} gets {outcome:?}");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Promise 5: a grant does not take its owner beyond a limit.
+    fn respects_quota(&self, held: &Allocation) -> Checked {
+        let amounts = amounts(held).into_iter().zip(held_by(self.after, &held.owner));
+        for ((taken, total), limit) in amounts.zip(limits_of(self.after, &held.owner)) {
+            let is_allowed = held.preemptible.is_some() || taken == 0 || total <= limit;
+            ensure!(is_allowed, "with {}, {} holds {total} of {limit}", held.name(), held.owner);
+        }
+        Ok(())
+    }
+
+    /// Promise 6: the victims are preemptible, and they are sufficient and necessary for the place of one head.
+    fn victims_are_needed(&self) -> Checked {
+        let victims = self.events.iter().filter_map(|event| match event {
+            Event::Stopping(held) if held.stop.as_ref()?.cause == StopCause::Preempted => {
+                Some(held)
+            }
+            _ => None,
+        });
+        let head = self.events.iter().find_map(|event| match event {
+            Event::RequestChanged(head) if has_victims(head) && !head.preemptible => Some(head),
+            _ => None,
+        });
+        let gangs: BTreeSet<_> = victims.clone().map(|held| held.preemptible).collect();
+        for victim in victims {
+            let name = victim.name();
+            let head = head.ok_or(format!("{name} is preempted for nobody"))?;
+            ensure!(victim.preemptible.is_some(), "{name} is not preemptible");
+            let in_way = |held: &Allocation, place: &Place| {
+                let is_held = |index| held.gpus.iter().any(|gpu| gpu.index == index);
+                held.worker == place.worker
+                    && place.gpus.iter().any(|g| g.exclusive && is_held(g.index))
+            };
+            for held in self.after.allocations_after(None).filter(|held| held.stop.is_none()) {
+                let is_in_way = places(head).iter().any(|place| in_way(held, place));
+                ensure!(!is_in_way, "{name} is preempted, but {} stays in the way", held.name());
+                ensure!(held.preemptible != victim.preemptible, "{name} ends without its gang");
+            }
+            let is_other = |held: &Allocation| {
+                held.preemptible != victim.preemptible && gangs.contains(&held.preemptible)
+            };
+            let mut table = without(available_to(self.before, head), is_other);
+            keep_ready(&mut table, |name| places(head).iter().any(|place| place.worker == *name));
+            ensure!(!fits(table, &head.claims), "{} fits without preempting {name}", head.name());
+        }
+        Ok(())
+    }
+}
+
+type Order = (bool, Reverse<i32>, Revision, Revision);
+
+fn order(request: &Request) -> Order {
+    (request.preemptible, Reverse(request.priority), request.turn, request.arrived)
+}
+
+fn order_of_new(terms: Terms, now: Revision) -> Order {
+    (terms.preemptible, Reverse(terms.priority), now, now)
+}
+
+fn places(request: &Request) -> &[Place] {
+    request.reservation().map_or(&[], |reservation| &reservation.places)
+}
+
+fn has_victims(request: &Request) -> bool {
+    request.reservation().is_some_and(|reservation| reservation.has_victims)
+}
+
+fn is_equal(a: &Request, b: &Request) -> bool {
+    let asks =
+        |c: &Arc<Claim>| (c.placement.clone(), c.ports.clone(), c.gpus.clone(), c.memory_bytes);
+    (a.priority, a.preemptible) == (b.priority, b.preemptible)
+        && a.claims.iter().map(asks).eq(b.claims.iter().map(asks))
+}
+
+fn is_same_line(a: &Request, b: &Request) -> bool {
+    a.owner == b.owner && is_equal(a, b)
+}
+
+fn heads(state: &State) -> impl Iterator<Item = &Arc<Request>> {
+    state.requests().filter(|request| {
+        !state
+            .requests()
+            .any(|other| other.arrived < request.arrived && is_same_line(other, request))
+    })
+}
+
+/// Whether `other` is ahead with a reservation, and both ask for whole GPUs of the same workers and models.
+fn is_rival_ahead(other: &Request, head: &Request) -> bool {
+    let whole = |claim: &Arc<Claim>| {
+        let gpus = claim.gpus.as_ref()?;
+        matches!(gpus.which, GpuChoice::Count(_, GpuShare::Exclusive))
+            .then(|| (claim.placement.clone(), gpus.filter.clone()))
+    };
+    let mut wanted = other.claims.iter().filter_map(whole);
+    other.reservation().is_some()
+        && order(other) < order(head)
+        && wanted.any(|gpus| head.claims.iter().filter_map(whole).any(|same| same == gpus))
+}
+
+/// Whether nothing is reserved ahead of a single claim, and a worker that could serve it has an idle GPU for it.
+fn lacks_reservation(state: &State, head: &Request) -> bool {
+    let ([claim], None, false) = (&head.claims[..], head.reservation(), head.preemptible) else {
+        return false;
+    };
+    let Some(gpus) = claim.gpus.as_deref() else { return false };
+    let GpuChoice::Count(_, share) = gpus.which else { return false };
+    let one = GpuRequest { which: GpuChoice::Count(1, share), ..gpus.clone() };
+    let one = Claim { gpus: Some(Box::new(one)), ..Claim::clone(claim) };
+    !state.requests().any(|other| other.reservation().is_some() && order(other) < order(head))
+        && state.workers_after(None).any(|worker| {
+            let mut table = available_to(state, head);
+            keep_ready(&mut table, |name| *name == worker.name);
+            fits(table.clone(), &[Arc::new(one.clone())])
+                && fits(without(table, |held| !held.overdue), &head.claims)
+        })
+}
+
+/// GPUs, bytes of GPU memory, and ports.
+type Amounts = [u64; 3];
+
+fn sum(all: impl Iterator<Item = Amounts>) -> Amounts {
+    all.fold([0; 3], |sum, one| std::array::from_fn(|i| sum[i] + one[i]))
+}
+
+fn amounts(held: &Allocation) -> Amounts {
+    [
+        held.gpus.len() as u64,
+        held.gpus.iter().map(|g| g.memory_bytes).sum(),
+        held.ports.len() as u64,
+    ]
+}
+
+fn held_by(state: &State, owner: &Owner) -> Amounts {
+    let all = state.allocations_after(None);
+    sum(all.filter(|held| held.owner == *owner && held.preemptible.is_none()).map(|h| amounts(h)))
+}
+
+fn wanted(claims: &[Arc<Claim>], bytes_per_gpu: u64) -> Amounts {
+    sum(claims.iter().map(|claim| {
+        let gpus = claim.gpus.as_ref().map_or(0, |gpus| gpus.which.count() as u64);
+        [gpus, gpus * bytes_per_gpu, claim.port_count()]
+    }))
+}
+
+fn limits_of(state: &State, owner: &Owner) -> Amounts {
+    let Quota { gpus, gpu_memory_bytes, ports, .. } = state.quota_of(owner);
+    [gpus, gpu_memory_bytes, ports].map(|limit| limit.unwrap_or(u64::MAX))
+}
+
+/// Whether the quota has room for the head and for all earlier heads of its owner.
+fn is_surely_within_quota(state: &State, head: &Request) -> bool {
+    let earlier = heads(state).filter(|h| h.owner == head.owner && order(h) < order(head));
+    let earlier = earlier.map(|other| wanted(&other.claims, limits::GPU_MEMORY_MAX_BYTES));
+    let own = [wanted(&head.claims, limits::GPU_MEMORY_MAX_BYTES), held_by(state, &head.owner)];
+    let total = sum(earlier.chain(own));
+    head.preemptible || total.iter().zip(limits_of(state, &head.owner)).all(|(n, most)| *n <= most)
+}
+
+/// A table without a queue and quotas, in which the reservations that the head must respect are quarantined.
+fn available_to(state: &State, head: &Request) -> State {
+    let mut table =
+        State { queue: Default::default(), quotas: Default::default(), ..state.clone() };
+    let why = Quarantine { reason: String::new(), source: Source::Operator, since: state.revision };
+    let ahead = state.requests().filter(|other| order(other) < order(head));
+    for other in ahead.filter(|other| has_victims(other) || !head.preemptible) {
+        for (claim, place) in other.claims.iter().zip(places(other)) {
+            let Some(mut worker) = table.worker(&place.worker).map(|w| Worker::clone(w)) else {
+                continue;
+            };
+            for gpu in &place.gpus {
+                worker.quarantined_gpus.insert(gpu.index, Arc::new(why.clone()));
+            }
+            for HeldPort { number, .. } in &place.ports {
+                let pool = worker.pool_of_mut(*number);
+                let pool =
+                    pool.filter(|pool| pool.taken(*number) != Some(PortUnavailable::Reserved));
+                pool.into_iter().for_each(|pool| pool.quarantine(*number, why.clone()));
+            }
+            if claim.memory_bytes > 0 && head.claims.iter().any(|claim| claim.memory_bytes > 0) {
+                worker.phase = WorkerPhase::Cordoned;
+            }
+            table.put_worker(worker);
+        }
+    }
+    table
+}
+
+/// Ends some allocations of a table without a queue.
+fn without(mut table: State, ends: impl Fn(&Allocation) -> bool) -> State {
+    for held in table.clone().allocations_after(None).filter(|held| ends(held)) {
+        apply(&mut table, &ORIGIN, &force_now(held.name().as_str(), ""));
+    }
+    table
+}
+
+/// Cordons the other workers.
+fn keep_ready(table: &mut State, keeps: impl Fn(&WorkerName) -> bool) {
+    for worker in table.clone().workers_after(None).filter(|worker| !keeps(&worker.name)) {
+        table.put_worker(Worker { phase: WorkerPhase::Cordoned, ..Worker::clone(worker) });
+    }
+}
+
+fn fits(mut table: State, claims: &[Arc<Claim>]) -> bool {
+    apply(&mut table, &ORIGIN, &Command::allocate(claims.to_vec(), Millis(1000))).0.outcome.is_ok()
+}

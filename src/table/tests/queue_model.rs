@@ -1,0 +1,330 @@
+//! Checks the [`promises`] of the queue over random sequences of commands, in which a few owners compete for a small
+//! fleet. A copy of the table that went through a snapshot must behave like the original. In the end, every request that
+//! is still possible must be granted.
+//!
+//! `PORTWARDEN_CASES` and `PORTWARDEN_SEED` work as in [`properties`].
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use proptest::sample::select;
+use proptest::test_runner::TestError;
+
+use super::properties::{cases, runner};
+use super::*;
+
+const OWNERS: [&str; 3] = ["ann", "bob", "cy"];
+/// Number of sequences in CI.
+const CASES: u32 = 100;
+/// Events and refusals that must occur in a full run.
+const RESULTS: [&str; 11] = [
+    "granted",
+    "cancelled",
+    "stopped",
+    "lease_ended",
+    "parked",
+    "reserved",
+    "preempting",
+    "overdue",
+    "refused NeverFits",
+    "refused OverQuota",
+    "refused Reserved",
+];
+
+/// A command. Numbers choose among the objects that exist when it is sent.
+#[derive(Debug, Clone)]
+enum Op {
+    Submit {
+        owner: &'static str,
+        claims: Vec<Claim>,
+        terms: Terms,
+    },
+    Release(usize),
+    /// Releases an allocation whose instance may still run.
+    Abandon(usize),
+    Confirm(usize),
+    Conflict(usize),
+    Overdue(usize),
+    Cancel(usize),
+    Stop(usize),
+    EndLease,
+    /// The agent of `w0` has seen all ports closed.
+    Sample,
+    As(Box<Command>),
+}
+
+fn worker_spec(index: usize) -> WorkerSpec {
+    let gpus = [(4, "A100", 80), (2, "T4", 16), (4, "A100", 80), (1, "T4", 16)][index % 4];
+    WorkerSpec {
+        ranges: ranges(&[("service", 40000, 40003)]),
+        labels: labels(&[("zone", ["a", "b"][index % 2])]),
+        memory_bytes: 4 * GIB,
+        identity: (index == 0).then(|| booted("b1")),
+        ..machine(&[gpus])
+    }
+}
+
+fn any_claim() -> impl Strategy<Value = Claim> {
+    let on = |worker| claim("unnamed", worker);
+    let anywhere = |selector| on("any").select(selector, Policy::Binpack);
+    let placed = prop_oneof![
+        5 => Just(anywhere("")),
+        1 => Just(on("any").select("zone=a", Policy::Spread)),
+        2 => select(vec![on("w0"), on("w1")]),
+    ];
+    (placed, 0..12, 1..=4_u32).prop_map(|(claim, kind, n)| match kind {
+        0..=2 => claim.gpus_alone(1),
+        3..=4 => claim.gpus_alone(n),
+        5 => claim.gpus_alone(n).filter(models("A100")).count(1),
+        6 => claim.gpu_gib(1, u64::from(n) * 12),
+        7 => claim.gpus_alone(1).memory_gib(n.into()),
+        8 => claim.gpus(GpuChoice::indexes([n / 2], GpuShare::Exclusive)).specific(40001),
+        9 => claim.count(n),
+        10 => claim.contiguous(n),
+        _ => claim.specific(39999 + n as u16),
+    })
+}
+
+fn any_submit() -> impl Strategy<Value = Op> {
+    let claims = prop_oneof![4 => Just(1), 1 => 2..=3_usize]
+        .prop_flat_map(|count| proptest::collection::vec(any_claim(), count));
+    let priority = select(vec![0, 0, 0, 0, 5, -5]);
+    let terms = (priority, prop::bool::weighted(0.2), prop::option::weighted(0.85, 0..2_u64));
+    (select(OWNERS.to_vec()), claims, terms).prop_map(|(owner, claims, terms)| {
+        let (priority, preemptible, wait) = terms;
+        Op::Submit {
+            owner,
+            claims,
+            terms: Terms { priority, preemptible, wait: wait.map(LeaseId) },
+        }
+    })
+}
+
+fn any_setting() -> impl Strategy<Value = Command> {
+    let name = || select(vec!["w0", "w1"]);
+    let limit = |most: u64| prop::option::weighted(0.5, 1..most);
+    let quota = (limit(6), limit(4), limit(5)).prop_map(|(gpus, cards, ports)| Quota {
+        gpus,
+        gpu_memory_bytes: cards.map(|n| n * 80 * GIB),
+        ports,
+        ..Quota::default()
+    });
+    let owner = select(vec![None, Some("ann"), Some("ann"), Some("@team")]);
+    prop_oneof![
+        3 => (owner, quota).prop_map(|(owner, quota)| set_quota(owner, quota)),
+        1 => select(vec![set_team("@team", &["bob", "cy"]), set_team("@team", &[])]),
+        1 => name().prop_map(|w| phase(w, WorkerPhase::Cordoned)),
+        2 => name().prop_map(|w| phase(w, WorkerPhase::Ready)),
+        1 => (name(), 0..2_u32).prop_map(|(w, gpu)| quarantine_gpus(w, &[gpu])),
+        1 => name().prop_map(|w| lift_gpus(w, &[0, 1])),
+        1 => name().prop_map(|w| quarantine(w, &[40001])),
+        1 => name().prop_map(|w| lift(w, &[40001])),
+        1 => Just(evict("w1", "")),
+        1 => (1..4_usize).prop_map(|index| register("w1", worker_spec(index))),
+    ]
+}
+
+fn any_op() -> impl Strategy<Value = Op> {
+    let of = |op: fn(usize) -> Op| (0..64_usize).prop_map(op);
+    prop_oneof![
+        40 => any_submit(),
+        20 => of(Op::Release),
+        2 => of(Op::Abandon),
+        2 => of(Op::Confirm),
+        1 => of(Op::Conflict),
+        3 => of(Op::Overdue),
+        3 => of(Op::Cancel),
+        1 => of(Op::Stop),
+        1 => Just(Op::EndLease),
+        4 => Just(Op::Sample),
+        8 => any_setting().prop_map(|command| Op::As(command.into())),
+    ]
+}
+
+fn nth<T>(items: impl Iterator<Item = T>, n: usize) -> Option<T> {
+    let mut all: Vec<_> = items.collect();
+    (!all.is_empty()).then(|| all.swap_remove(n % all.len()))
+}
+
+impl Op {
+    fn commands(&self, state: &State) -> Option<Vec<Command>> {
+        let held =
+            |n: &usize| nth(state.allocations_after(None), *n).map(|a| (a.name().as_str(), a));
+        let lease = |n| nth(state.leases_after(None), n).map(|lease| lease.id);
+        Some(vec![match self {
+            Op::Submit { claims, terms, .. } => {
+                let name = |(i, claim): (usize, &Claim)| Claim {
+                    name: instance(&format!("r{}-{i}", state.revision)),
+                    ..claim.clone()
+                };
+                let claims: Vec<_> = claims.iter().enumerate().map(name).collect();
+                submit(
+                    &claims,
+                    Terms { wait: terms.wait.and_then(|n| lease(n.0 as usize)), ..*terms },
+                )
+            }
+            Op::Release(n) => held(n).map(|(name, held)| release(name, held.token))?,
+            Op::Abandon(n) => held(n).map(|(_, held)| reclaim_unconfirmed(held))?,
+            Op::Confirm(n) => held(n).map(|(name, held)| confirm(name, held.token, 0))?,
+            Op::Conflict(n) => held(n)
+                .and_then(|(name, a)| Some(report(name, a.token, 0, a.ports.first()?.number)))?,
+            Op::Overdue(n) => {
+                nth(state.leaving(), *n).map(|a| mark_overdue(a.name().as_str(), a.token))?
+            }
+            Op::Cancel(n) => {
+                let waiting = state.requests().map(|request| &request.claims[0]);
+                let claim = nth(waiting.chain(state.reserved().map(|held| &held.claim)), *n)?;
+                cancel(&[Claim::clone(claim)])
+            }
+            Op::Stop(n) => {
+                nth(state.requests(), *n).map(|r| stop(r.name().as_str(), r.token(), ""))?
+            }
+            Op::EndLease => return Some(vec![expire(lease(0)?), grant_lease(10_000)]),
+            Op::Sample => clear("w0", &[40000, 40001, 40002, 40003], state.revision),
+            Op::As(command) => Command::clone(command),
+        }])
+    }
+}
+
+/// The table under test, and its copy.
+#[derive(Default)]
+struct Run {
+    state: State,
+    copy: Option<State>,
+    seen: BTreeMap<String, usize>,
+}
+
+impl Run {
+    fn apply(&mut self, origin: &Origin, command: &Command) {
+        let before = self.state.clone();
+        let (Applied { outcome, .. }, events) = apply(&mut self.state, origin, command);
+        promises::check_step(&before, command, &events, &self.state).unwrap();
+        if let Some(copy) = &mut self.copy {
+            assert_eq!(apply(copy, origin, command).0.outcome, outcome);
+            assert!(*copy == self.state, "the copy differs after {command:?}");
+        }
+        let events = events.iter().filter_map(|event| match event {
+            Event::Dequeued { why, .. } => Some(why.name()),
+            Event::RequestChanged(head) => Some(status(head)),
+            Event::Overdue(_) => Some("overdue"),
+            _ => None,
+        });
+        for result in events.map(String::from).chain(outcome.is_err().then(|| answer(&outcome))) {
+            *self.seen.entry(result).or_default() += 1;
+        }
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..1000 {
+            if !self.state.needs_dispatch() {
+                check_invariants(&self.state).unwrap();
+                return promises::check_settled(&self.state).unwrap();
+            }
+            self.apply(&ORIGIN, &Command::Dispatch);
+        }
+        panic!("the queue does not settle");
+    }
+
+    /// Repairs the fleet, and ends allocations until nothing more is granted.
+    fn drain(&mut self) {
+        let mut commands = vec![register("w1", worker_spec(1))];
+        for name in self.state.workers_after(None).map(|worker| worker.name.as_str()) {
+            commands.extend([phase(name, WorkerPhase::Ready), lift_gpus(name, &[0, 1])]);
+            commands.push(lift(name, &[40000, 40001, 40002, 40003]));
+        }
+        commands.extend([None, Some("ann"), Some("@team")].map(|o| set_quota(o, Quota::default())));
+        loop {
+            commands.drain(..).for_each(|command| self.apply(&ORIGIN, &command));
+            self.settle();
+            let all = self.state.allocations_after(None);
+            commands.extend(all.map(|held| release_closed(held.name().as_str(), held.token)));
+            if commands.is_empty() {
+                break;
+            }
+        }
+        for request in self.state.clone().requests() {
+            let reason = self.state.wait_reason(request);
+            assert!(matches!(reason.kind(), "unavailable" | "behind"), "{reason:?}");
+        }
+    }
+}
+
+/// Applies the commands. After one with `false`, the budget of the queue counts as spent.
+fn play(workers: usize, ops: &[(Op, bool)], snapshot_at: usize) -> BTreeMap<String, usize> {
+    let mut run = Run::default();
+    (0..workers).for_each(|i| run.apply(&ORIGIN, &register(&format!("w{i}"), worker_spec(i))));
+    (0..2).for_each(|_| run.apply(&ORIGIN, &grant_lease(10_000)));
+    for (step, (op, dispatches)) in ops.iter().enumerate() {
+        let origin = match op {
+            Op::Submit { owner, .. } => origin_of(owner),
+            _ => ORIGIN,
+        };
+        for command in op.commands(&run.state).unwrap_or_default() {
+            run.apply(&origin, &command);
+        }
+        if step == snapshot_at {
+            run.copy = Some(rebuilt(&run.state).unwrap());
+        }
+        if *dispatches {
+            run.settle();
+        }
+    }
+    let mut state = run.state.clone();
+    for request in state.queue_order() {
+        assert!(!state.wait_reason(&request).sentence(ORIGIN.at).is_empty());
+    }
+    run.drain();
+    run.seen
+}
+
+#[test]
+fn queue_keeps_its_promises() {
+    let ops = proptest::collection::vec((any_op(), prop::bool::weighted(0.85)), 1..70);
+    let seen = RefCell::new(BTreeMap::<String, usize>::new());
+    let sequences = (select(vec![2, 2, 3, 8]), ops, 0..70_usize);
+    let result = runner(CASES).run(&sequences, |(workers, ops, snapshot_at)| {
+        for (result, count) in play(workers, &ops, snapshot_at) {
+            *seen.borrow_mut().entry(result).or_default() += count;
+        }
+        Ok(())
+    });
+    if let Err(TestError::Fail(why, (workers, ops, snapshot_at))) = result {
+        let steps: String = ops.iter().map(|op| format!("  {op:?}\n")).collect();
+        panic!("{why}\n{workers} workers, snapshot after step {snapshot_at} of:\n{steps}");
+    }
+    let seen = seen.into_inner();
+    let missing: Vec<_> = RESULTS.iter().filter(|result| !seen.contains_key(**result)).collect();
+    assert!(cases(CASES) < CASES || missing.is_empty(), "{missing:?} are missing in {seen:?}");
+}
+
+/// Small jobs of other owners keep arriving, and end in any order. The gang waits only for those that came before it.
+#[test]
+fn gang_starts_within_a_bounded_number_of_releases() {
+    let small = (select(OWNERS.to_vec()), any_claim(), 0..64_usize);
+    let jobs = proptest::collection::vec(small, 60);
+    let result = runner(CASES / 5).run(&(jobs, 1..8_usize), |(jobs, before)| {
+        let mut run = Run::default();
+        (1..3).for_each(|i| run.apply(&ORIGIN, &register(&format!("w{i}"), worker_spec(i))));
+        run.apply(&ORIGIN, &grant_lease(10_000));
+        let terms = waiting(LeaseId(run.state.revision.0));
+        let gang = [claim("big1", "w1").gpus_alone(2), claim("big2", "w2").gpus_alone(4).count(4)];
+        for (i, (owner, job, n)) in jobs.into_iter().enumerate() {
+            if i == before {
+                run.apply(&origin_of("dee"), &submit(&gang, terms));
+            }
+            let job = Claim { name: instance(&format!("job{i:02}")), ..job };
+            run.apply(&origin_of(owner), &submit(&[job], terms));
+            run.settle();
+            if run.state.allocation(&instance("big1")).is_some() {
+                return Ok(());
+            }
+            let held = nth(run.state.allocations_after(None), n).filter(|_| i >= before);
+            let command = held.map(|held| release(held.name().as_str(), held.token));
+            command.iter().for_each(|command| run.apply(&ORIGIN, command));
+            run.settle();
+        }
+        Err(TestCaseError::fail("the gang starves"))
+    });
+    result.map_err(|error| error.to_string()).unwrap();
+}
