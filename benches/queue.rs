@@ -84,7 +84,7 @@ impl Fleet {
         self.running.extend(granted);
     }
 
-    /// One job arrives, and the oldest one ends.
+    /// Submits a job, and ends the oldest one.
     fn job(&mut self) {
         self.submit();
         let oldest = self.running.pop_front().expect("a job runs");

@@ -7,8 +7,9 @@
 //!    models or without NVLink, a better one among the next [`PLACEMENT_LOOKAHEAD_MAX`] workers is preferred.
 //! 3. [`gpus`] and [`ports`] choose the resources on that worker.
 //!
-//! [`gang`] places the claims of one request together. Every search is limited, and a refusal names the limit that has
-//! ended it. All replicas must choose the same worker, so the code uses integers only.
+//! [`gang`] places the claims of one request together, and [`copies`] lets the queue place them on changed workers.
+//! Every search is limited, and a refusal names the limit that has ended it. All replicas must choose the same worker, so
+//! the code uses integers only.
 
 mod budget;
 mod candidates;

@@ -18,7 +18,7 @@ use crate::shortage::Shortage;
 use crate::state::State;
 use crate::worker::{Gpu, Worker, WorkerPhase};
 
-/// The workers that a search tries. One can appear several times.
+/// The workers that a search tries. A worker can appear several times.
 pub(crate) type Names<'a> = Box<dyn Iterator<Item = &'a WorkerName> + 'a>;
 
 /// The worker that the claim names, or the ready workers that its selector may match.

@@ -96,8 +96,7 @@ impl Queue {
         }
     }
 
-    /// Removes a request. If it was the head, the next request of its line takes over with the turn `turn`, and is
-    /// returned.
+    /// Removes a request. If it was the head, returns the next request of its line, which takes over with `turn`.
     pub(super) fn remove(&mut self, arrived: Revision, turn: Revision) -> Option<Arc<Request>> {
         let (request, shape) = self.requests.remove(&arrived)?;
         self.index_request(&request, shape, false);

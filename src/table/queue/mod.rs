@@ -12,7 +12,7 @@
 //! | file | content |
 //! |---|---|
 //! | `request`, `owner` | the records |
-//! | `lines` | the waiting requests and their indexes |
+//! | `lines`, `index` | the waiting requests and their indexes |
 //! | `agenda` | the heads that are still to be examined |
 //! | `admission` | the arrival and departure of requests |
 //! | `dispatch` | the grant of a head |

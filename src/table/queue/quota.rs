@@ -171,7 +171,7 @@ impl State {
         Limit::ALL.iter().any(|limit| quota.of(*limit).is_some())
     }
 
-    /// The reason why the quota does not allow claims with this rank now. One that waiting cannot resolve comes first.
+    /// The reason why the quota does not allow claims with this rank now. A permanent reason takes precedence.
     pub(crate) fn excess(
         &self,
         owner: &Owner,

@@ -54,19 +54,22 @@ impl State {
         keyed.sorted_by_key(|(key, _)| *key).map(|(_, request)| request.clone()).collect()
     }
 
-    /// Explains why a request of this table waits. This may update the index of free capacity, so it must be called on a
+    /// Explains why a request waits. This may update the index of free capacity, so it must be called on a
     /// copy of the table.
     pub fn wait_reason(&mut self, request: &Request) -> WaitReason {
+        // The caller may have the request from an earlier revision.
+        let Some((request, shape)) = self.queue.requests.get(&request.arrived).cloned() else {
+            return WaitReason::Turn;
+        };
         if let Some(excess) = self.excess(&request.owner, &request.claims, request.rank()) {
             return WaitReason::Quota(excess);
         }
-        let shape = self.queue.requests.get(&request.arrived).map(|(_, shape)| *shape);
-        let head = shape.and_then(|shape| self.queue.head_of_line(shape, &request.owner));
+        let head = self.queue.head_of_line(shape, &request.owner);
         if let Some(head) = head.filter(|head| head.arrived != request.arrived) {
             return WaitReason::Behind(head.clone());
         }
         self.refresh_free_index();
-        let search = Search::of(self, request);
+        let search = Search::of(self, &request);
         let own = request.reservation().map(|reservation| reservation.places.clone());
         let unhindered = Search { rank: Rank::default(), ..search };
         let (places, is_own) = match own.or_else(|| possible_places(search)) {

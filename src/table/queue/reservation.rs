@@ -133,7 +133,7 @@ impl State {
         })
     }
 
-    /// The heads with reservations on workers that the head may accept. One can appear several times.
+    /// The heads with reservations on workers that the head may accept. A head can appear several times.
     fn neighbours<'a>(
         &'a self,
         head: &Request,

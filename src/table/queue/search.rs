@@ -112,7 +112,7 @@ impl<'a> Search<'a> {
         place_among(self.state, views, self.claims, budget).ok()
     }
 
-    /// The workers on which a claim could fit after some holders have ended, the one with the most room first.
+    /// The workers on which a claim could fit after some holders have ended, the emptiest first.
     pub(super) fn all_candidates(self, claim: &'a Claim, budget: &mut Budget) -> Names<'a> {
         let most_free = candidates_for(self.state, claim, Order::MostFree, budget);
         Box::new(most_free.chain(candidates_for(self.state, claim, Order::Installed, budget)))

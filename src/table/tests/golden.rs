@@ -271,8 +271,8 @@ fn choice_of_gpus() -> Vec<Command> {
     ]
 }
 
-/// The waiting lease is granted at revision `LEASE`.
 fn queue() -> Vec<Command> {
+    // The revision of the first command.
     const LEASE: u64 = 61;
     let job =
         |name: &str, gpus| [claim(name, "any").select("queue", Policy::Binpack).gpus_alone(gpus)];

@@ -58,7 +58,7 @@ fn work_of_a_grant_does_not_depend_on_the_length_of_the_queue() {
     assert_eq!(work(10), work(3000));
 }
 
-/// Each of the requests has a shape of its own, and none accepts the worker that becomes free.
+/// Each request has a shape of its own, and only the last one accepts the new worker.
 #[test]
 fn leader_continues_what_exceeds_the_budget_of_an_entry() {
     let (mut state, terms) = full_fleet(1);

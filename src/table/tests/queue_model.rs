@@ -101,6 +101,15 @@ fn any_submit() -> impl Strategy<Value = Op> {
     })
 }
 
+/// Equal requests form lines, and their owners take turns.
+fn common_job(owner: &'static str) -> Op {
+    Op::Submit {
+        owner,
+        claims: vec![claim("unnamed", "w0").gpus_alone(2)],
+        terms: waiting(LeaseId(0)),
+    }
+}
+
 fn any_setting() -> impl Strategy<Value = Command> {
     let name = || select(vec!["w0", "w1"]);
     let limit = |most: u64| prop::option::weighted(0.5, 1..most);
@@ -128,7 +137,8 @@ fn any_setting() -> impl Strategy<Value = Command> {
 fn any_op() -> impl Strategy<Value = Op> {
     let of = |op: fn(usize) -> Op| (0..64_usize).prop_map(op);
     prop_oneof![
-        40 => any_submit(),
+        35 => any_submit(),
+        15 => select(OWNERS.to_vec()).prop_map(common_job),
         20 => of(Op::Release),
         2 => of(Op::Abandon),
         2 => of(Op::Confirm),
