@@ -55,7 +55,12 @@ pub fn find_socket() -> Option<PathBuf> {
     let of_users = entries.map(|entry| entry.path());
     let of_users = of_users.filter(|dir| dir.to_string_lossy().starts_with(USER_SOCKET_DIR));
     let dirs = [SYSTEM_SOCKET_DIR.into()].into_iter().chain(of_users.sorted());
-    dirs.map(|dir| dir.join(SOCKET)).find(|socket| !is_forged(socket) && is_listening(socket))
+    dirs.map(|dir| dir.join(SOCKET)).find(|socket| is_running(socket))
+}
+
+/// Returns true if a `portwarden up` seems to run at the socket.
+pub fn is_running(socket: &Path) -> bool {
+    !is_forged(socket) && is_listening(socket)
 }
 
 /// Returns true if the socket has the path of one user, and its directory belongs to another. Any user can create that

@@ -174,7 +174,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let socket_path = std::path::absolute(paths::socket(globals.client_config.as_deref()))?;
     // Any user can create a socket that `find_socket` finds, and that must not keep root from starting.
     let find_other = || globals.client_config.is_none().then(paths::find_socket).flatten();
-    let running = Some(socket_path.clone()).filter(|path| paths::is_listening(path));
+    let running = Some(socket_path.clone()).filter(|path| paths::is_running(path));
     if let Some(socket) = running.or_else(|| find_other().filter(|_| !paths::is_root())) {
         return runs_for_another(&socket, &args, globals.output);
     }
@@ -187,7 +187,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         None => machine.check_earlier_cluster(&config_path)?,
     }
     if args.install {
-        return install::run(&machine, &args, &globals).await;
+        return install::run(&machine, &config_path, &args, &globals).await;
     }
     let replace_after = Millis(parse::ms(args.replace_after));
     let sizing = Sizing { voters: args.voters, replace_after };

@@ -366,7 +366,7 @@ fn installed_unit_starts_the_machine_with_its_settings() {
     machine.cli("root", install).refused(4, "systemd does not run");
     let systemd = "mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl";
     machine.sh("root", systemd).ok();
-    let calls = machine.cli("root", install).stdout();
+    let calls = machine.cli("root", &format!("{install} --timeout 1ms")).stdout();
     assert!(calls.starts_with("daemon-reload\nenable --now portwarden-up.service\n"), "{calls}");
 
     let unit = machine.sh("root", "cat /etc/systemd/system/portwarden-up.service").stdout();
