@@ -273,6 +273,16 @@ mod tests {
         check(&state.restored(Millis(0)), &idle, &of_alice(&[], &[])).unwrap();
     }
 
+    #[test]
+    fn quota_is_passed_only_for_a_gpu_in_use() {
+        let (mut state, adoption) = (table(), adoption("unix:alice", 40002, 1));
+        let quota = make::set_quota(None, table::Quota { gpus: Some(0), ..Default::default() });
+        table::apply(&mut state, &make::ORIGIN, &quota).0.outcome.unwrap();
+        check(&state, &adoption, &of_alice(&[], &[1])).unwrap();
+        let refused = check(&state, &adoption, &of_alice(&[], &[])).unwrap_err();
+        assert!(refused.message().contains("quota"), "{refused}");
+    }
+
     #[tokio::test(start_paused = true)]
     async fn inquiries_are_limited_and_expire() {
         let (inquiries, worker) = (Inquiries::default(), make::worker("w"));

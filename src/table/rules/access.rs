@@ -153,8 +153,10 @@ impl Access<'_> {
     fn lease(&self, id: Option<LeaseId>) -> Result<(), Refusal> {
         match id.and_then(|id| self.state.lease(id)) {
             Some(lease) if !self.state.may_use(self.caller, lease) => {
-                Err(self
-                    .denied(format!("cannot use lease {}, which another caller owns", lease.id)))
+                let is_own = lease.owner.as_ref() == Some(&self.caller.name);
+                let why =
+                    if is_own { "is in use on another worker" } else { "another caller owns" };
+                Err(self.denied(format!("cannot use lease {}, which {why}", lease.id)))
             }
             _ => Ok(()),
         }
