@@ -78,9 +78,16 @@ impl Services {
 
         let certificate = connection.and_then(|connection| connection.certificate.as_ref());
         let identity = self.api.identify(shown, user, certificate, headers, deadline).await;
-        let identity = identity.inspect_err(|status| {
-            self.api.inner.denials.record(path, &Caller::Anonymous, address, status);
-        })?;
+        let identity = match identity {
+            Ok(identity) => identity,
+            Err(status) => {
+                self.api.inner.denials.record(path, &Caller::Anonymous, address, &status);
+                if protocol == Protocol::Json {
+                    Box::pin(json::discard(request)).await;
+                }
+                return Err(status);
+            }
+        };
         if let Some(connection) = connection {
             connection.set_proven(&identity.caller);
         }

@@ -20,13 +20,14 @@ mod messages;
 mod tests;
 
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::time::Duration;
 
 use http_body::Body as _;
 use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
 use portwarden_proto::methods;
 use prost::bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE};
@@ -48,6 +49,8 @@ const GRPC_TIMEOUT: &str = "grpc-timeout";
 const CONNECT_TIMEOUT: &str = "connect-timeout-ms";
 /// Maximum length of a timeout in the Connect protocol.
 const TIMEOUT_DIGITS: usize = 10;
+/// How long the node waits for the body of a request that it has refused.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks a request that is not gRPC, passes it to `serve`, and converts the status of a failed one.
 pub(super) async fn respond<F: Future<Output = Result<http::Response<Body>, Status>>>(
@@ -57,18 +60,34 @@ pub(super) async fn respond<F: Future<Output = Result<http::Response<Body>, Stat
 ) -> http::Response<Body> {
     let origin = match web.check(&request) {
         Ok(origin) => origin,
-        Err(status) => return error_response::of(&status),
+        Err(status) => {
+            discard(request).await;
+            return error_response::of(&status);
+        }
     };
     let response = if origin.is_some() && request.method() == Method::OPTIONS {
         browsers::preflight()
     } else if let Some(refusal) = refuse(&request) {
+        discard(request).await;
         refusal
     } else if let Err(status) = convert_timeout(request.headers_mut()) {
+        discard(request).await;
         error_response::of(&status)
     } else {
         serve(request).await.unwrap_or_else(|status| error_response::of(&status))
     };
     browsers::allow(response, origin)
+}
+
+/// Reads the small body of a refused request. HTTP/2 resets a stream whose request is incomplete, and curl then drops the
+/// response.
+pub(super) async fn discard(request: http::Request<Body>) {
+    if request.version() == Version::HTTP_2 && is_small(request.body()) {
+        let mut body = pin!(request.into_body());
+        let read =
+            async { while let Some(Ok(_)) = poll_fn(|cx| body.as_mut().poll_frame(cx)).await {} };
+        let _ = timeout(DISCARD_TIMEOUT, read).await; // the response is the same
+    }
 }
 
 /// Returns true for a gRPC request. gRPC needs HTTP/2, which browsers use only over TLS.
@@ -86,8 +105,11 @@ fn is_json(headers: &HeaderMap) -> bool {
 /// Returns true if the conversions of a call can take long. The caller can then have only a few such calls.
 pub(super) fn is_large(path: &str, body: &Body) -> bool {
     let has_many_parts = [methods::ALLOCATE.info.path, methods::BATCH.info.path].contains(&path);
-    let is_small = body.size_hint().upper().is_some_and(|max| max <= UNCOUNTED_MAX_BYTES as u64);
-    has_many_parts || !is_small
+    has_many_parts || !is_small(body)
+}
+
+fn is_small(body: &Body) -> bool {
+    body.size_hint().upper().is_some_and(|max| max <= UNCOUNTED_MAX_BYTES as u64)
 }
 
 /// Returns an error if there is no such method, or if the request does not have its form.
