@@ -47,10 +47,13 @@ impl Change<'_> {
         Err(Refusal::NameWaits { name, request: request.clone(), difference })
     }
 
-    /// Whether claims that may wait certainly have to. This is cheaper than a refusal, which counts its reasons.
+    /// Whether claims that may wait have to: `Dispatch` has not reached earlier heads yet, their line exists, or they do
+    /// not fit. This is cheaper than a refusal, which counts its reasons.
     pub(crate) fn must_wait(&mut self, claims: &[Arc<Claim>], terms: Terms, to: &Grantee) -> bool {
-        !self.state.queue.is_empty()
-            && (self.state.queue.head_of_line(shape(claims, terms), &to.owner).is_some()
+        let queue = &self.state.queue;
+        !queue.is_empty()
+            && (queue.agenda.lowest_cursor().is_some_and(|cursor| cursor < to.rank)
+                || queue.head_of_line(shape(claims, terms), &to.owner).is_some()
                 || self.with_budget(|state, budget| {
                     Search { state, claims, rank: to.rank }.fit(None, budget).is_none()
                 }))

@@ -227,8 +227,8 @@ impl Change<'_> {
 
 /// Finds the places for a reservation, and the later heads of the same owner that lose theirs for it.
 ///
-/// - Among competing heads, an owner has one reservation.
-/// - If an earlier head has reserved something that this one can use, the bound on reserved workers applies.
+/// If an earlier head has reserved something that this one can use, the bound on reserved workers applies. If that head has
+/// the same owner, this one reserves nothing.
 fn find(
     state: &State,
     head: &Request,
@@ -253,11 +253,9 @@ fn find(
     let new = workers.iter().filter(|name| !state.queue.reserved_workers.contains_key(**name));
     let is_allowed =
         (is_first || state.is_within_bound(new.count())) && state.has_room_for(&places);
-    let rivals = own.into_iter().filter(|other| {
-        state.can_use(other, &places, budget) || state.can_use(head, other.places(), budget)
-    });
-    let rivals = rivals.cloned().collect_vec();
-    (is_allowed && rivals.iter().all(|other| other.rank() > rank)).then_some((places, rivals))
+    let later = own.into_iter().filter(|other| other.rank() > rank);
+    let rivals = later.filter(|other| state.can_use(other, &places, budget)).cloned().collect();
+    is_allowed.then_some((places, rivals))
 }
 
 /// Whether a later request could now take something that the claim competes for.
