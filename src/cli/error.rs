@@ -291,6 +291,9 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
             "an admin creates access tokens with `portwarden token create`, and the owner of the CA creates \
              certificates with `portwarden certs client`"
         }
+        (Code::PermissionDenied, _) if refused.status.message().contains("can use priorities") => {
+            "an operator raises the limit with `portwarden quota set OWNER --max-priority N`"
+        }
         (Code::PermissionDenied, _) if refused.status.message().starts_with("unix:") => {
             "users change their own allocations (`portwarden list --mine`), from feature level 4 on; root and the user \
              of `portwarden up` administer, except on a machine that has joined as a worker"
@@ -320,6 +323,9 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         }
         (_, Some(Reason::Capacity)) if has_fact("reserved_for") => {
             "--wait joins the queue, and `portwarden queue` shows it; --preemptible can use what is reserved"
+        }
+        (_, Some(Reason::Capacity)) if has_fact("holders") => {
+            "--wait waits for the holders in the queue; or request less, release allocations or add workers"
         }
         (_, Some(Reason::Capacity)) => {
             "request less, release allocations or add workers; `portwarden worker list` shows the free \

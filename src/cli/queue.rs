@@ -115,7 +115,9 @@ pub(super) async fn wait_for_grant(
     let interrupted = stop_signals(1)?;
     let mut waiter = Keeper::start(client.clone()).wait_for(request);
     let mut report = PlaceReport::default();
-    let show = |place: &v1::WaitingRequest| report.update(place).into_iter().for_each(output::note);
+    let show = |place: &v1::WaitingRequest| {
+        report.update(place).iter().for_each(|text| output::note(text))
+    };
     let granted = tokio::select! {
         granted = waiter.granted_before(Some(Instant::now() + wait), show) => granted.map_err(to_cli_error),
         () = interrupted => {

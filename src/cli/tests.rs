@@ -636,7 +636,7 @@ fn json_of_an_allocation_has_the_documented_fields() {
         }],
         "token": 7, "version": 9, "phase": "BOUND", "lease": null, "labels": {"k": "v"},
         "reason": "shown to people", "liveness": null, "granted_at_ms": 0, "granted_by": "alice",
-        "changed_at_ms": 0, "changed_by": null, "confirm_within_ms": 0, "program": null, "stop": null, "swaps": 1,
+        "changed_at_ms": 0, "changed_by": null, "confirm_within_ms": 0, "program": null, "stop": null, "preemptible": false, "swaps": 1,
         "memory_bytes": 0,
     });
     assert_eq!(shown, expected);

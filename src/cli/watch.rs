@@ -130,7 +130,7 @@ impl Event<'_> {
                 format!("{ttl}, {} allocations", lease.allocations)
             }
             _ => self.waiting.as_ref().map_or(String::new(), |queue::Request(r)| {
-                format!("{} GPUs, {} ports, priority {}", r.gpus, r.ports, r.priority)
+                format!("gpus={} ports={} priority={}", r.gpus, r.ports, r.priority)
             }),
         };
         if !self.by.is_empty() {

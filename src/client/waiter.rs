@@ -282,7 +282,7 @@ impl Drop for Waiter {
 mod tests {
     use futures::StreamExt as _;
     use futures::stream::FuturesUnordered;
-    use portwarden_grpc::testing::{TestNode, claim, request};
+    use portwarden_grpc::testing::{TestNode, claim, request, spec};
 
     use super::*;
     use crate::Options;
@@ -291,12 +291,16 @@ mod tests {
         Client::connect(vec![node.listen().await], Options::default()).unwrap()
     }
 
-    /// Returns a waiter for the port that the allocation `a` holds, and its place in the queue.
-    async fn wait_for_a(client: &Client, name: &str) -> (Waiter, v1::WaitingRequest) {
+    /// Returns a waiter for the port that the allocation `a` holds.
+    fn waiter_for_a(client: &Client, name: &str) -> Waiter {
         let ports = vec![request(v1::port_request::Ports::Specific(40000))];
         let claims = vec![v1::Claim { ports, uid: String::new(), ..claim(name) }];
         let request = v1::AllocateRequest { claims, ..Default::default() };
-        let mut waiter = Keeper::start(client.clone()).wait_for(request);
+        Keeper::start(client.clone()).wait_for(request)
+    }
+
+    async fn wait_for_a(client: &Client, name: &str) -> (Waiter, v1::WaitingRequest) {
+        let mut waiter = waiter_for_a(client, name);
         let place = next_place(&mut waiter).await;
         (waiter, place)
     }
@@ -345,6 +349,18 @@ mod tests {
         let (mut waiter, place) = wait_for_a(&client, "b").await;
         client.switch_to(&connect(&TestNode::restored(&node.state()).await).await);
         assert_ne!(next_place(&mut waiter).await.uid, place.uid);
+    }
+
+    #[tokio::test]
+    async fn cluster_without_a_queue_refuses_a_request_that_does_not_fit() {
+        let node = TestNode::restored(&portwarden_table::State::at_level(3)).await;
+        let client = connect(&node).await;
+        client.worker_register("w", spec()).await.unwrap();
+        client.allocate(vec![claim("a")]).await.unwrap();
+        let refused = waiter_for_a(&client, "b").granted().await;
+        assert!(
+            matches!(refused, Err(WaitError::Call(why)) if why.reason() == Some(Reason::Capacity))
+        );
     }
 
     /// A connection can have 1024 calls at a time, and the node holds 512 of them.

@@ -350,7 +350,7 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
     let mut granted = view.clone();
     let (allocations, is_new, refusal) = match simulation.run(&mut granted) {
         Ok((allocations, repeated)) => (allocations, !repeated, String::new()),
-        Err(refusal) => (Vec::new(), false, refusal.to_string()),
+        Err(refusal) => (Vec::new(), false, refusal.message().into()),
     };
     let revision = view.revision.0;
     let mut answer = v1::ExplainResponse { allocations, refusal, claims: Vec::new(), revision };

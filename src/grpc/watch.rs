@@ -18,8 +18,8 @@ use portwarden_server::watch::{
 };
 use portwarden_server::{Deadline, RETRY_AFTER};
 use portwarden_table::{
-    self as table, Allocation, ChangeKind, Event, ReleaseReason, Request, Revision, Specs,
-    WorkerName,
+    self as table, Allocation, ChangeKind, Departure, Event, ReleaseReason, Request, Revision,
+    Specs, WorkerName,
 };
 use prost::Message;
 use prost::bytes::Bytes;
@@ -121,6 +121,9 @@ pub(super) fn watch_event(
                 table::Status::Reserved(_) => "reserved",
             };
             of_request("queue_changed", request, status)
+        }
+        Event::Dequeued { request, why: Departure::Stopped { reason } } if !reason.is_empty() => {
+            of_request("dequeued", request, &format!("stopped: {reason}"))
         }
         Event::Dequeued { request, why } => of_request("dequeued", request, why.name()),
         Event::UidFenced(name) => v1::WatchEvent { reason: name.to_string(), ..shown("cancelled") },

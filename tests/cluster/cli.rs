@@ -63,7 +63,7 @@ fn allocation() -> Value {
         "token": "number", "version": "number", "phase": "string", "lease": "number?",
         "labels": "map", "reason": "string?", "liveness": "string?", "granted_at_ms": "number",
         "owner": "string?", "granted_by": "string?", "changed_at_ms": "number", "changed_by": "string?",
-        "program": "string?", "stop": "object?",
+        "program": "string?", "stop": "object?", "preemptible": "bool",
         "confirm_within_ms": "number", "swaps": "number", "memory_bytes": "number",
     })
 }

@@ -11,7 +11,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::spawned::Spawned;
-use crate::support::{BINARY, CliOutput, Cluster, wait_for};
+use crate::support::{BINARY, CliOutput, Cluster, run_cli, wait_for};
 use crate::tls::{self, Certificates};
 
 /// Appends the name and the GPUs of the job to the file `$0`, and waits for the end of the input.
@@ -164,6 +164,27 @@ fn preempted_job_exits_or_starts_again() {
     assert_eq!(site.starts(4)[3].0, "again");
     again.finish();
     assert_eq!(site.cluster.metric(0, "portwarden_preemptions_total"), Some(2.0));
+}
+
+#[test]
+fn request_above_the_quota_waits_until_it_is_raised() {
+    let site = Site::new(Cluster::start(1), None);
+    site.cli("", "quota set --default --gpus 1").ok();
+    let changed = site.cli("", "quota set --default --max-priority 0 -o json").ok();
+    assert_eq!(changed[0]["quota"]["gpus"], 1, "other limits stay");
+    site.cli("", "allocate urgent --gpus 1 --priority 1").refused(1, "--max-priority");
+    let jobs = ["first", "second"].map(|name| site.submit("", name, "--gpus 1"));
+    jobs[1].run.wait_for_stderr("quota");
+    assert_eq!(site.cli("", "quota list -o json").ok()[1]["used"]["waiting"], 1);
+    site.cli("", "quota remove --default").ok();
+    site.starts(2);
+    jobs.into_iter().for_each(Job::finish);
+}
+
+#[test]
+fn demo_runs_every_job() {
+    let shown = run_cli("127.0.0.1:1", &["demo", "--queue", "-o", "json"]).ok();
+    assert_eq!(shown["steps"][0]["started"], serde_json::json!(["bob/urgent", "alice/small-1"]));
 }
 
 #[test]

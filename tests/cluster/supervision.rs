@@ -67,7 +67,7 @@ fn kubernetes_42412() {
     // A run under another name waits until the GPU is released.
     successor.kill();
     let mut other = run_server(&cluster, "b", &alone);
-    other.wait_for_stderr("allocation not possible yet");
+    other.wait_for_stderr("is number 1 in the queue");
     cluster.cli(&["lease", "revoke", &after["lease"].to_string()]).ok();
     wait_until_bound(&cluster, "b");
     assert_eq!(other.terminate(), 128 + 15);
@@ -115,7 +115,7 @@ fn nomad_24904() {
     cluster.cli(&next).refused(6, "1 released and not seen closed yet");
     // `run` waits until the port is closed.
     let mut waits = run_server(&cluster, "b", &["--ports", "1"]);
-    waits.wait_for_stderr("allocation not possible yet");
+    waits.wait_for_stderr("is number 1 in the queue");
     assert!(get(&cluster, "b").is_none());
     drop(shutting_down);
     assert_eq!(port(&wait_until_bound(&cluster, "b")), first);
@@ -137,9 +137,9 @@ fn run_waits_until_the_agent_reports_again() {
         (worker["phase"] == "LOST").then_some(())
     });
     let mut given_up = run_server(&cluster, "a", &["--ports", "1", "--wait", "1s"]);
-    assert_eq!(given_up.ended(), 4, "{}", given_up.stderr());
+    assert_eq!(given_up.ended(), 5, "{}", given_up.stderr());
     let mut waits = run_server(&cluster, "a", &["--ports", "1"]);
-    waits.wait_for_stderr("allocation not possible yet");
+    waits.wait_for_stderr("is number 1 in the queue");
     let _after = agent(&cluster);
     wait_until_bound(&cluster, "a");
     assert_eq!(waits.terminate(), 128 + 15);

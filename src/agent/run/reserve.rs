@@ -11,7 +11,7 @@
 //! A supervisor such as systemd restarts a service after 100 ms, and gives up after five attempts. All conditions in
 //! the table last longer. So `run` itself retries, for as long as [`Job::retry_timeout`] allows.
 //!
-//! A claim that lacks ports or GPUs waits in the queue instead ([`waiting`]), unless the cluster is below feature level 4.
+//! From feature level 4 on, a claim that lacks ports, GPUs or a ready worker waits in the queue instead ([`waiting`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,8 +70,11 @@ pub async fn reserve(
         };
         // If the outcome is unknown, the allocation may still exist. The next attempt then finds it under its name.
         pending.leave(client).await;
-        if matches!(refused, RunError::PlaceLost) && deadline.is_none() {
-            began = Instant::now();
+        if let RunError::PlaceLost = refused {
+            warn!("{refused}; submitting it again");
+            // Without a limit for the whole wait, the time in the queue does not count for the retries.
+            began = if deadline.is_none() { Instant::now() } else { began };
+            continue;
         }
         let why = match after_refusal(client, host, job, refused).await {
             AfterRefusal::Again => continue,
@@ -142,7 +145,7 @@ async fn after_refusal(
 ) -> AfterRefusal {
     let RunError::Call(error) = &refused else {
         return match refused {
-            RunError::AgentBehind(_) | RunError::PlaceLost => AfterRefusal::Wait(refused),
+            RunError::AgentBehind(_) => AfterRefusal::Wait(refused),
             _ => AfterRefusal::GiveUp(refused),
         };
     };

@@ -14,12 +14,13 @@ use super::{Job, RunError, SUMMARY_TARGET, hold};
 
 /// Longest time between two lines about a place that has changed.
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(600);
-/// Longest wait for the cluster when a request leaves the queue. Otherwise it leaves when its lease expires.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of each call with which a request leaves the queue. Otherwise it leaves when its lease expires.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Decides when to show the place of a request. The lines become rarer as the wait gets longer.
 #[derive(Default)]
 pub struct PlaceReport {
+    /// The last line, without the ages of the holders.
     shown: String,
     /// The time of the first line, and the earliest time of the next one.
     times: Option<(Instant, Instant)>,
@@ -27,14 +28,17 @@ pub struct PlaceReport {
 
 impl PlaceReport {
     /// Returns the text of a place if the user should see it now.
-    pub fn update(&mut self, place: &v1::WaitingRequest) -> Option<&str> {
+    pub fn update(&mut self, place: &v1::WaitingRequest) -> Option<String> {
         let (text, now) = (place.to_string(), Instant::now());
+        let is_digit = |c: char| c.is_ascii_digit();
+        let ageless: String =
+            text.split(" for ").map(|part| part.trim_start_matches(is_digit)).collect();
         let (first, next) = self.times.get_or_insert((now, now));
-        if text == self.shown || now < *next {
+        if ageless == self.shown || now < *next {
             return None;
         }
-        (*next, self.shown) = (now + (now - *first).min(REPORT_INTERVAL_MAX), text);
-        Some(&self.shown)
+        (*next, self.shown) = (now + (now - *first).min(REPORT_INTERVAL_MAX), ageless);
+        Some(text)
     }
 }
 
@@ -81,19 +85,14 @@ impl Pending {
 
     /// Withdraws the request, including a grant that is still on its way, and revokes the lease.
     pub async fn leave(&mut self, client: &Client) {
-        let cancel = async {
-            if let Some(waiter) = self.waiter.take()
-                && let Err(error) = waiter.cancel().await
-            {
-                debug!(%error, "cannot cancel the request; it ends with its lease");
-            }
-        };
-        let revoke = async {
-            if let Some(lease) = self.lease.take() {
-                hold::revoke(client, lease).await;
-            }
-        };
-        let _ = timeout(LEAVE_TIMEOUT, futures::future::join(cancel, revoke)).await;
+        if let Some(waiter) = self.waiter.take()
+            && !matches!(timeout(LEAVE_TIMEOUT, waiter.cancel()).await, Ok(Ok(())))
+        {
+            debug!("cannot cancel the request; it ends with its lease");
+        }
+        if let Some(lease) = self.lease.take() {
+            let _ = timeout(LEAVE_TIMEOUT, hold::revoke(client, lease)).await;
+        }
     }
 }
 
@@ -141,7 +140,8 @@ mod tests {
     async fn changes_of_the_place_are_shown_at_doubling_intervals() {
         let (mut report, mut shown_at) = (PlaceReport::default(), Vec::new());
         for seconds in (0..200).step_by(5) {
-            let place = v1::WaitingRequest { position: seconds.min(50), ..Default::default() };
+            let (position, reason) = (1 + seconds.min(50), format!("held by a for {seconds} s"));
+            let place = v1::WaitingRequest { position, reason, ..Default::default() };
             shown_at.extend(report.update(&place).map(|_| seconds));
             tokio::time::advance(Duration::from_secs(5)).await;
         }
