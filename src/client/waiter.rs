@@ -190,15 +190,15 @@ impl Waiter {
         Ok(self.poll(Duration::ZERO).await.unwrap_or(Some(Progress::Waiting(waiting))))
     }
 
-    /// Returns the error, unless new uids and a new waiting lease resolve it.
+    /// Returns the error, unless the request only needs new uids or a new waiting lease.
     async fn after_refusal(&mut self, error: ClientError) -> Result<(), WaitError> {
-        let is_stale = error.reason() == Some(Reason::UidExpired)
-            || error.code() == Some(Code::NotFound) && self.has_lease_ended().await?;
-        if !is_stale || !self.can_start_over() {
-            return Err(error.into());
+        if error.reason() == Some(Reason::UidExpired) && self.can_start_over()
+            || error.code() == Some(Code::NotFound) && self.has_lease_ended().await?
+        {
+            self.stage = Stage::Lost;
+            return Ok(());
         }
-        self.stage = Stage::Lost;
-        Ok(())
+        Err(error.into())
     }
 
     async fn poll(&mut self, wait: Duration) -> Result<Option<Progress>, WaitError> {
@@ -243,7 +243,9 @@ impl Waiter {
 
     /// Cancels the lost request, so that its names are free, and prepares a new one.
     async fn start_over(&mut self) -> Result<(), WaitError> {
-        self.client.cancel(&self.claim_ids()).await?;
+        if self.has_waited {
+            self.client.cancel(&self.claim_ids()).await?;
+        }
         (self.stage, self.lease, self.request) = (Stage::New, None, self.given.clone());
         if self.can_start_over() { Ok(()) } else { Err(WaitError::Lost) }
     }

@@ -61,7 +61,7 @@ impl Site {
     fn submit(&self, user: &str, name: &str, flags: &str) -> Job {
         let mut command = Command::new(BINARY);
         command.args(["--endpoints", &self.cluster.endpoints()]).args(self.flags(user));
-        command.args(["run", name, "--worker", "w"]).args(flags.split(' '));
+        command.args(["run", name, "--worker", "w", "--timeout", "60s"]).args(flags.split(' '));
         command.args(["--", "sh", "-c", PROGRAM]).arg(self.starts_file());
         let (output, input) = std::io::pipe().expect("a pipe");
         let run = Spawned::with_stdin(&self.cluster, name.into(), command, output.into());
@@ -79,15 +79,12 @@ impl Site {
         fields.map(|(name, gpus)| (name.into(), gpus.into())).collect()
     }
 
-    fn queue(&self) -> Vec<Value> {
-        self.cli("admin", "queue -o json").ok().as_array().expect("an array").clone()
-    }
-
-    fn waiting_names(&self) -> Vec<String> {
-        self.queue()
-            .iter()
-            .map(|request| request["name"].as_str().expect("a name").into())
-            .collect()
+    /// Waits until the queue has these requests, in this order.
+    fn wait_for_queue(&self, names: &[&str]) {
+        wait_for(&format!("the queue to be {names:?}"), || {
+            let queue = self.cli("admin", "queue -o json").ok();
+            queue.as_array()?.iter().map(|request| &request["name"]).eq(names).then_some(())
+        });
     }
 }
 
@@ -104,7 +101,7 @@ fn three_users_take_turns_while_the_leader_is_killed() {
     let turns = (0..60).map(|turn| jobs[turn % 3].pop_front().expect("a job"));
     let jobs: Vec<Job> = turns.collect();
     let names: Vec<_> = jobs.iter().map(|job| job.name.clone()).collect();
-    assert_eq!(site.waiting_names(), names);
+    site.wait_for_queue(&names.iter().map(String::as_str).collect::<Vec<_>>());
 
     site.cli("admin", "release first --force").ok();
     // The first four jobs start at the same time.
@@ -159,7 +156,7 @@ fn preempted_job_exits_or_starts_again() {
     let urgent = site.submit("", "urgent", "--gpus 4");
     assert_eq!(once.run.ended(), 75);
     assert_eq!(site.starts(3)[2].0, "urgent");
-    again.run.wait_for_stderr("again is number 1 in the queue");
+    site.wait_for_queue(&["again"]);
     urgent.finish();
     assert_eq!(site.starts(4)[3].0, "again");
     again.finish();
@@ -191,20 +188,20 @@ fn demo_runs_every_job() {
 fn every_end_of_a_client_leaves_the_queue() {
     let site = Site::new(Cluster::start(1), None);
     site.cli("", "allocate first --worker w --gpus 4 --bound").ok();
-    site.cli("", "run late --worker w --gpus 1 --wait 10ms -- true").refused(5, "first");
-    site.cli("", "allocate late --gpus 1 --wait 10ms").refused(5, "first");
     site.cli("", "run huge --worker w --gpus 5 -- true").refused(5, "huge");
-    let [mut signalled, mut stopped, mut replaced] =
-        ["signalled", "stopped", "replaced"].map(|name| site.submit("", name, "--gpus 1"));
+    let [mut signalled, mut stopped, mut replaced] = ["signalled", "stopped", "replaced"]
+        .map(|name| site.submit("", name, "--gpus 1 --lease-ttl 10m"));
     site.cli("", "get stopped").refused(3, "stopped is number 2 in the queue");
     assert_eq!(signalled.run.terminate(), 143);
     site.cli("", "stop stopped").ok();
     assert_eq!(stopped.run.ended(), 143);
-    assert_eq!(site.waiting_names(), ["replaced"]);
+    site.cli("", "run late --worker w --gpus 1 --wait 10ms -- true").refused(5, "not granted");
+    site.cli("", "allocate later --gpus 1 --wait 10ms").refused(5, "not granted");
+    site.wait_for_queue(&["replaced"]);
 
     // The successor of a killed `run` takes its name at once, and a dead one leaves with its lease.
     replaced.run.kill();
     site.submit("", "replaced", "--gpus 1 --lease-ttl 1s").run.kill();
-    wait_for("an empty queue", || site.queue().is_empty().then_some(()));
+    site.wait_for_queue(&[]);
     assert!(!site.starts_file().exists());
 }

@@ -70,7 +70,7 @@ pub async fn reserve(
         };
         // If the outcome is unknown, the allocation may still exist. The next attempt then finds it under its name.
         pending.leave(client).await;
-        if let RunError::PlaceLost = refused {
+        if matches!(refused, RunError::PlaceLost) && deadline.is_none_or(|at| Instant::now() < at) {
             warn!("{refused}; submitting it again");
             // Without a limit for the whole wait, the time in the queue does not count for the retries.
             began = if deadline.is_none() { Instant::now() } else { began };

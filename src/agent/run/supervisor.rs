@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::container::Running;
 use super::hold::{Hold, StopReason};
-use super::monitor::own_process;
+use super::monitor::{own_process, stop_reason};
 use super::ports::{self, Conflict, port_numbers, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
 use super::{Job, RunError, SUMMARY_TARGET, program};
@@ -142,6 +142,10 @@ impl<'a> Supervisor<'a> {
             return Err(
                 std::io::Error::other("processes of the last start are still running").into()
             );
+        }
+        // A grant from the queue can have a stop mark before it arrives.
+        if let Some(reason) = stop_reason(&hold.held, &hold.held) {
+            return Err(reason.into());
         }
         // The requests to the cluster may have taken so long that the lease is about to expire.
         if hold.is_ending() {
