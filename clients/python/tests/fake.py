@@ -54,6 +54,9 @@ class Fake:
         self.events: list[bytes | None] = []
         self.lock = threading.Lock()
         self.has_stopped = threading.Event()
+        self.stalled_method = ""
+        """The node handles the next call of this method, and never responds to it."""
+        self.is_stalled = threading.Event()
         self.state = state or self
         self.revision = 1
         self.held: dict[str, Json] = {}
@@ -177,6 +180,19 @@ class Fake:
         verdict = {"worker": "gpu1", "fits": True}
         return 200, {"claims": [{"name": request["claims"][0]["name"], "workers": [verdict]}]}
 
+    def queue_await(self, request: Json) -> Answer:
+        """The fake has no queue, so each request is granted or has ended."""
+        found = [self.held.get(claim["name"]) for claim in request["claims"]]
+        return 200, {"state": "GRANTED", "allocations": found} if all(found) else {"state": "ENDED"}
+
+    def queue_cancel(self, request: Json) -> Answer:
+        self.ended.update(claim["uid"] for claim in request["claims"])
+        self.held = {name: one for name, one in self.held.items() if one["uid"] not in self.ended}
+        return 200, {}
+
+    def queue_list(self, _: Json) -> Answer:
+        return 200, {}
+
     def workers_list(self, _: Json) -> Answer:
         use = {"name": "service", "first": 40000, "last": 40063, "free": 64 - len(self.held)}
         worker = {
@@ -190,7 +206,7 @@ class Fake:
     def leases_grant(self, request: Json) -> Answer:
         lease = self.change()
         self.leases[lease] = int(request["ttlMs"])
-        return 200, {"lease": {"id": str(lease), "ttlMs": request["ttlMs"]}}
+        return 200, {"lease": {"id": str(lease), "ttlMs": request["ttlMs"]}, "revision": str(lease)}
 
     def leases_keepalive(self, request: Json) -> Answer:
         ttls = [(id, self.leases.get(int(id), 0)) for id in request["ids"]]
@@ -222,6 +238,10 @@ def handler(fake: Fake) -> type[BaseHTTPRequestHandler]:
             answer = planned
             if not isinstance(planned, tuple):
                 answer = None if planned == LOST_REQUEST else fake.handle(method, request)
+            if method.partition("/")[2] == fake.stalled_method:
+                fake.stalled_method, answer = "", None
+                fake.is_stalled.set()
+                fake.has_stopped.wait()
             if isinstance(planned, str) or answer is None:
                 self.close_connection = True
                 return

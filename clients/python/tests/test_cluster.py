@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import threading
 import time
@@ -14,7 +15,19 @@ import pytest
 from nodes import READY_TIMEOUT, Cluster, running
 from test_readme import run_readme
 
-from portwarden_client import Allocation, AsyncClient, Claim, Client, PermissionDenied, Ports
+from portwarden_client import (
+    Allocation,
+    AsyncClient,
+    Claim,
+    Client,
+    Gpus,
+    NoCapacity,
+    OwnerQuota,
+    PermissionDenied,
+    Ports,
+    Quota,
+    RequestEnded,
+)
 
 TTL = 10.0
 """The time to live of the leases. A lease without a holder exists for so long."""
@@ -156,6 +169,70 @@ def test_holder_sees_a_stop(cluster: Cluster) -> None:
             await asyncio.wait_for(both, 60)
 
     asyncio.run(in_asyncio())
+
+
+def job(name: str) -> Claim:
+    """A claim for the only GPU."""
+    return Claim(name, gpus=Gpus(1))
+
+
+def wait_for_queue(pw: Client, *names: str) -> None:
+    deadline = time.monotonic() + READY_TIMEOUT
+    while (found := [request.names[0] for request in pw.queue()]) != list(names):
+        assert time.monotonic() < deadline, f"the queue has {found}"
+        time.sleep(0.02)
+
+
+def test_requests_wait_in_order_through_a_new_leader(cluster: Cluster) -> None:
+    order: list[str] = []
+
+    def run(name: str, priority: int) -> None:
+        with pw.hold(job(name), wait=2 * READY_TIMEOUT, priority=priority):
+            order.append(name)
+
+    with Client(cluster.endpoints, timeout=30) as pw, ThreadPoolExecutor() as pool:
+        with pw.hold(job("first")):
+            with pytest.raises(NoCapacity, match=r"position 1: .*first"):
+                pw.allocate(job("impatient"), wait=0.1)
+            low = pool.submit(run, "low", -1)
+            wait_for_queue(pw, "low")
+            stopped = pool.submit(run, "stopped", 0)
+            high = pool.submit(run, "high", 1)
+            wait_for_queue(pw, "high", "stopped", "low")
+            pw.stop(pw.queue(name_prefix="stopped")[0])
+            assert isinstance(stopped.exception(), RequestEnded)
+            kill_leader(cluster)
+        assert (high.result(), low.result(), order) == (None, None, ["high", "low"])
+        assert not pw.allocations()
+
+
+def test_preemptible_holder_is_asked_to_leave(cluster: Cluster) -> None:
+    async def main() -> None:
+        async with AsyncClient(cluster.endpoints, timeout=30) as pw:
+            async with pw.hold(job("filler"), preemptible=True) as held:
+                urgent = asyncio.create_task(pw.allocate(job("urgent"), wait=math.inf))
+                await asyncio.wait_for(held.stopping.wait(), READY_TIMEOUT)
+                stop = (await pw.get("filler")).stop
+                assert stop and stop.cause == "PREEMPTED"
+                assert not urgent.done()
+                urgent.cancel()
+                await asyncio.wait([urgent])
+                assert not await pw.queue()
+            assert not await pw.allocations()
+
+    asyncio.run(main())
+
+
+def test_quota_is_set_listed_and_removed(cluster: Cluster) -> None:
+    quota = Quota(gpus=0, gpu_memory_bytes=8 << 30, max_priority=-1)
+    with Client(cluster.endpoints) as pw:
+        pw.set_quota("@ml", quota)
+        pw.set_team("@ml", ["unix:alice"])
+        assert pw.quotas() == [OwnerQuota("@ml", quota, ["unix:alice"])]
+        assert pw.default_quota() == Quota()
+        pw.set_quota("@ml", Quota())
+        pw.set_team("@ml", [])
+        assert not pw.quotas()
 
 
 def test_running_process_is_adopted(cluster: Cluster) -> None:

@@ -23,10 +23,10 @@ def test_hold_allocates_confirms_and_releases(node: Fake, pw: Client) -> None:
         server.kill()
         assert held.allocation.phase == "BOUND"
         assert not held.lost.is_set()
-    assert node.methods() == ["Grant", "List", "Allocate", "Confirm", "Release", "Revoke"]
-    confirm = node.requests[3][1]
+    assert node.methods() == ["Grant", "Allocate", "Confirm", "Release", "Revoke"]
+    confirm = node.requests[2][1]
     assert confirm["liveness"]["process"]["pid"] == server.pid
-    assert confirm["lease"] == node.requests[2][1]["claims"][0]["lease"]
+    assert confirm["lease"] == node.requests[1][1]["claims"][0]["lease"]
     assert not node.held
     assert not node.leases
 

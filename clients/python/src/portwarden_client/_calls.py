@@ -23,7 +23,16 @@ from ._endpoints import Endpoints, Rotation
 from ._saved_members import Members
 from ._status import NotDone, Uncertain, read_reply
 from ._transport import Broken, NotSent, Transport, Work
-from .types import Allocation, Explanation, LeaseInfo, Worker, decode
+from .types import (
+    Allocation,
+    Explanation,
+    LeaseInfo,
+    OwnerQuota,
+    Quota,
+    WaitingRequest,
+    Worker,
+    decode,
+)
 
 T = TypeVar("T")
 E = TypeVar("E")
@@ -88,6 +97,7 @@ class WorkersResponse:
 @dataclass(frozen=True)
 class GrantResponse:
     lease: LeaseInfo = field(default_factory=LeaseInfo)
+    revision: int = 0
 
 
 @dataclass(frozen=True)
@@ -98,6 +108,24 @@ class KeepAliveResponse:
 @dataclass(frozen=True)
 class RevokeResponse:
     revoked: bool = False
+
+
+@dataclass(frozen=True)
+class AwaitResponse:
+    state: str = ""
+    waiting: WaitingRequest = field(default_factory=WaitingRequest)
+    allocations: list[Allocation] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class QueueResponse:
+    """The response of the other methods of the queue."""
+
+    requests: list[WaitingRequest] = field(default_factory=list)
+    owners: list[OwnerQuota] = field(default_factory=list)
+    default_quota: Quota = field(default_factory=Quota)
+    next_page_token: str = ""
+    revision: int = 0
 
 
 @dataclass(frozen=True)
@@ -125,6 +153,12 @@ WORKER_LIST = Method("Workers/List", Effect.READ, WorkersResponse)
 LEASE_GRANT = Method("Leases/Grant", Effect.EXPIRING, GrantResponse)
 LEASE_KEEP_ALIVE = Method("Leases/KeepAlive", Effect.READ, KeepAliveResponse)
 LEASE_REVOKE = Method("Leases/Revoke", Effect.FENCED, RevokeResponse)
+AWAIT = Method("Queue/Await", Effect.READ, AwaitResponse)
+CANCEL = Method("Queue/Cancel", Effect.FENCED, QueueResponse)
+QUEUE_LIST = Method("Queue/List", Effect.READ, QueueResponse)
+QUOTA_SET = Method("Queue/SetQuota", Effect.REPEATABLE, QueueResponse)
+TEAM_SET = Method("Queue/SetTeam", Effect.REPEATABLE, QueueResponse)
+QUOTA_LIST = Method("Queue/ListQuotas", Effect.READ, QueueResponse)
 MEMBERS = Method("Cluster/ListMembers", Effect.READ, MembersResponse)
 
 
@@ -155,10 +189,12 @@ class Caller(Generic[E]):
         request: dict[str, Any],
         deadline: float | None = None,
         uncertain: str = "",
+        delay: float = 0,
     ) -> T:
         """Calls a method, with as many attempts as fit into the time.
 
         `uncertain` is the error of an earlier call for the same change, if its outcome is unknown.
+        `delay` is the time for which the request lets a node delay its response.
         """
         deadline = self.deadline() if deadline is None else deadline
         request_id = str(uuid.uuid4())
@@ -170,7 +206,7 @@ class Caller(Generic[E]):
                 await self.find(rotation, deadline, failures)
                 # The endpoints of a round share the time, because one of them may be cut off.
                 left = deadline - time.monotonic()
-                limit = min(left / len(rotation.untried), ATTEMPT_TIMEOUT)
+                limit = min(left / len(rotation.untried), ATTEMPT_TIMEOUT) + delay
                 response = await self.attempt(rotation.endpoint, method, request, limit, request_id)
             except errors.Refused as refused:
                 self.answered(rotation)

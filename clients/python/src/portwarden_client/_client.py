@@ -87,11 +87,29 @@ class Client:
         self.close()
 
     @overload
-    def allocate(self, claims: Claim) -> Allocation: ...
+    def allocate(
+        self, claims: Claim, *, wait: float = 0, priority: int = 0, preemptible: bool = False
+    ) -> Allocation: ...
     @overload
-    def allocate(self, claims: Sequence[Claim]) -> list[Allocation]: ...
-    def allocate(self, claims: Claim | Sequence[Claim]) -> Allocation | list[Allocation]:
-        call: Coroutine[Any, Any, Allocation | list[Allocation]] = self._core.allocate(claims)
+    def allocate(
+        self,
+        claims: Sequence[Claim],
+        *,
+        wait: float = 0,
+        priority: int = 0,
+        preemptible: bool = False,
+    ) -> list[Allocation]: ...
+    def allocate(
+        self,
+        claims: Claim | Sequence[Claim],
+        *,
+        wait: float = 0,
+        priority: int = 0,
+        preemptible: bool = False,
+    ) -> Allocation | list[Allocation]:
+        call: Coroutine[Any, Any, Allocation | list[Allocation]] = self._core.allocate(
+            claims, wait=wait, priority=priority, preemptible=preemptible
+        )
         return run(call)
 
     allocate.__doc__ = Core.allocate.__doc__
@@ -106,6 +124,11 @@ class Client:
     allocations = blocking(Core.allocations)
     workers = blocking(Core.workers)
     explain = blocking(Core.explain)
+    queue = blocking(Core.queue)
+    quotas = blocking(Core.quotas)
+    default_quota = blocking(Core.default_quota)
+    set_quota = blocking(Core.set_quota)
+    set_team = blocking(Core.set_team)
     close = blocking(Core.aclose)
 
     def watch(
@@ -122,8 +145,17 @@ class Client:
     def lease(self, ttl: float = LEASE_TTL) -> AbstractContextManager[Lease[threading.Event]]:
         return _BlockingContext(self._core.lease(ttl), lambda lease: lease)
 
-    def hold(self, claim: Claim, ttl: float = LEASE_TTL) -> AbstractContextManager[Held]:
-        return _BlockingContext(self._core.hold(claim, ttl), Held)
+    def hold(
+        self,
+        claim: Claim,
+        ttl: float = LEASE_TTL,
+        *,
+        wait: float = 0,
+        priority: int = 0,
+        preemptible: bool = False,
+    ) -> AbstractContextManager[Held]:
+        held = self._core.hold(claim, ttl, wait=wait, priority=priority, preemptible=preemptible)
+        return _BlockingContext(held, Held)
 
     watch.__doc__ = Core.watch.__doc__
     lease.__doc__ = Core.lease.__doc__

@@ -7,6 +7,7 @@ import logging
 import math
 import os
 import ssl
+import time
 import uuid
 import weakref
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -21,10 +22,20 @@ from ._credentials import Credentials, File, Sources
 from ._endpoints import Endpoints, parse_endpoints
 from ._leases import E, Keeper, Lease, clock
 from ._liveness import liveness
+from ._queue import Forgotten, Queue
 from ._saved_members import SavedMembers
 from ._transport import Transport
 from ._watch import AsyncWatch
-from .types import Allocation, Claim, Explanation, Listing, Worker
+from .types import (
+    Allocation,
+    Claim,
+    Explanation,
+    Listing,
+    OwnerQuota,
+    Quota,
+    WaitingRequest,
+    Worker,
+)
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -64,6 +75,7 @@ class Core(Generic[E]):
         found = Endpoints(names, saved)
         self._caller = Caller(transport(context, found.socket), credentials, scheme, found, timeout)
         self._keeper = Keeper(self._caller)
+        self._queue = Queue(self._caller)
         self._revision = 0
         _cores.add(self)
 
@@ -73,42 +85,98 @@ class Core(Generic[E]):
         await self._caller.transport.close()
 
     @overload
-    async def allocate(self, claims: Claim) -> Allocation: ...
+    async def allocate(
+        self, claims: Claim, *, wait: float = 0, priority: int = 0, preemptible: bool = False
+    ) -> Allocation: ...
     @overload
-    async def allocate(self, claims: Sequence[Claim]) -> list[Allocation]: ...
-    async def allocate(self, claims: Claim | Sequence[Claim]) -> Allocation | list[Allocation]:
+    async def allocate(
+        self,
+        claims: Sequence[Claim],
+        *,
+        wait: float = 0,
+        priority: int = 0,
+        preemptible: bool = False,
+    ) -> list[Allocation]: ...
+    async def allocate(
+        self,
+        claims: Claim | Sequence[Claim],
+        *,
+        wait: float = 0,
+        priority: int = 0,
+        preemptible: bool = False,
+    ) -> Allocation | list[Allocation]:
         """Allocates ports and GPUs for a claim. A list of claims gets all of them or none.
 
         The claims of a list form a gang: they share one fencing token. The client can repeat the
         request without a second allocation, because it keeps the uids.
 
-        Raises `NoCapacity`, `NameTaken` or `WorkerNotReady`.
+        - `wait`: seconds to wait in the queue if the claims do not fit now, or `math.inf`. If the
+          call fails or is cancelled while it waits, nothing stays allocated for its uids.
+        - `priority`: requests with a higher one go first.
+        - `preemptible`: uses idle capacity, and gets a stop mark when another request needs it.
+
+        Raises `NoCapacity`, `NameTaken`, `WorkerNotReady` or `RequestEnded`.
         """
-        allocations = await self._allocate([claims] if isinstance(claims, Claim) else claims)
+        gang = [claims] if isinstance(claims, Claim) else claims
+        terms = _terms(priority, preemptible)
+        if wait > 0:
+            allocations, lease = await self._wait(lambda _: gang, terms, wait, LEASE_TTL)
+            try:
+                await self._end(lease)
+            except BaseException:
+                await self._queue.cancel(allocations)
+                await self._end(lease)
+                raise
+        else:
+            allocations = await self._allocate(gang, terms)
         return allocations[0] if isinstance(claims, Claim) else allocations
 
-    async def _allocate(self, claims: Sequence[Claim]) -> list[Allocation]:
+    async def _wait(
+        self, gang: Callable[[int], Sequence[Claim]], terms: dict[str, Any], wait: float, ttl: float
+    ) -> tuple[list[Allocation], Lease[E]]:
+        """Waits in the queue on a new lease, from whose id `gang` builds the claims.
+
+        The caller must end the returned lease. If a lease expires or is lost in a restore, the
+        request is submitted again, unless the caller has chosen its uids.
+        """
+        until = time.monotonic() + wait
+        while True:
+            lease = await self._grant(ttl)
+            try:
+                claims = gang(lease.id)
+                named, request = _request(claims, terms, self._revision)
+                request["waitLease"] = str(lease.id)
+                try:
+                    return await self._queue.wait_for(named, request, until), lease
+                except (errors.RequestEnded, errors.StaleToken, errors.NotFound) as error:
+                    is_lost = isinstance(error, Forgotten) or not await self._keeper.renew(lease)
+                    if not is_lost or any(claim.uid for claim in claims):
+                        raise
+            except BaseException:
+                await self._end(lease)
+                raise
+            await self._end(lease)
+
+    async def _allocate(self, claims: Sequence[Claim], terms: dict[str, Any]) -> list[Allocation]:
         deadline = self._caller.deadline()
         revision = 0
         if not all(claim.uid for claim in claims):
             revision = await self._known_revision(deadline)
         try:
-            return await self._request(claims, revision, deadline)
+            return await self._submit(claims, terms, revision, deadline)
         except errors.StaleToken as refused:
             if refused.reason != "UID_EXPIRED" or any(claim.uid for claim in claims):
                 raise
             # The cluster never grants the old uids, so new ones are safe.
             revision = int(refused.metadata.get("revision", 0))
-        return await self._request(claims, revision, deadline)
+        return await self._submit(claims, terms, revision, deadline)
 
-    async def _request(
-        self, claims: Sequence[Claim], revision: int, deadline: float
+    async def _submit(
+        self, claims: Sequence[Claim], terms: dict[str, Any], revision: int, deadline: float
     ) -> list[Allocation]:
-        """Sends an allocation request, with a new uid for each claim that has none."""
-        named = [_with_uid(claim) for claim in claims]
-        messages = [one._message(0 if given.uid else revision) for given, one in zip(claims, named)]
+        named, request = _request(claims, terms, revision)
         try:
-            response = await self._caller.call(calls.ALLOCATE, {"claims": messages}, deadline)
+            response = await self._caller.call(calls.ALLOCATE, request, deadline)
         except errors.OutcomeUnknown as error:
             error.claims = named
             raise
@@ -206,13 +274,17 @@ class Core(Generic[E]):
         self._revision = max(self._revision, response.revision)
         return response.released
 
-    async def stop(self, allocation: Allocation, reason: str = "") -> None:
+    async def stop(self, allocation: Allocation | WaitingRequest, reason: str = "") -> None:
         """Asks the holder of an allocation to end its instance, and does not wait for that.
 
-        The holder sees it in `Held.stopping`, or as the event `stopping` of a watch.
+        The holder sees it in `Held.stopping`, or as the event `stopping` of a watch. A waiting
+        request leaves the queue.
         """
-        request = {"name": allocation.name, "token": str(allocation.token), "reason": reason}
-        await self._caller.call(calls.STOP, request)
+        if isinstance(allocation, WaitingRequest):
+            name, token = allocation.names[0], allocation.ticket
+        else:
+            name, token = allocation.name, allocation.token
+        await self._caller.call(calls.STOP, {"name": name, "token": str(token), "reason": reason})
 
     async def _wait_for_stop(self, held: Allocation) -> None:
         """Returns once an allocation has a stop mark or has ended."""
@@ -268,6 +340,33 @@ class Core(Generic[E]):
         return await self._list(
             calls.WORKER_LIST, {"selector": selector}, lambda page: page.workers
         )
+
+    async def queue(
+        self, *, worker: str = "", selector: str = "", name_prefix: str = ""
+    ) -> Listing[WaitingRequest]:
+        """Returns the waiting requests of which a claim matches the filters, by position."""
+        filters = {"worker": worker, "selector": selector, "namePrefix": name_prefix}
+        return await self._list(calls.QUEUE_LIST, filters, lambda page: page.requests)
+
+    async def quotas(self) -> Listing[OwnerQuota]:
+        """Returns all owners that have a quota, members or allocations, in order of name."""
+        return await self._list(calls.QUOTA_LIST, {}, lambda page: page.owners)
+
+    async def default_quota(self) -> Quota:
+        """Returns the limits that apply where an owner has none of its own."""
+        return (await self._caller.call(calls.QUOTA_LIST, {"pageSize": 1})).default_quota
+
+    async def set_quota(self, owner: str, quota: Quota) -> None:
+        """Replaces a quota, or removes it with `Quota()`. A lower quota ends no allocation.
+
+        `owner` is a user (`unix:alice`), a token or certificate (`token:ci`), a team (`@ml`), or
+        empty for the default quota.
+        """
+        await self._caller.call(calls.QUOTA_SET, {"owner": owner, "quota": quota._message()})
+
+    async def set_team(self, team: str, members: Sequence[str]) -> None:
+        """Replaces the members of a team such as `@ml`, which share its quota and its turns."""
+        await self._caller.call(calls.TEAM_SET, {"team": team, "members": list(members)})
 
     async def _list(
         self, method: Method[R], filters: dict[str, str], items: Callable[[R], list[T]]
@@ -326,7 +425,15 @@ class Core(Generic[E]):
             await self._end(lease)
 
     @asynccontextmanager
-    async def hold(self, claim: Claim, ttl: float = LEASE_TTL) -> AsyncIterator[AsyncHeld[E]]:
+    async def hold(
+        self,
+        claim: Claim,
+        ttl: float = LEASE_TTL,
+        *,
+        wait: float = 0,
+        priority: int = 0,
+        preemptible: bool = False,
+    ) -> AsyncIterator[AsyncHeld[E]]:
         """Allocates ports and GPUs, and releases them at the end of the block.
 
         The allocation is on a lease of its own, which the client keeps alive in the background. If
@@ -336,17 +443,30 @@ class Core(Generic[E]):
         The instance starts on this machine. So a claim without `worker`, `selector` and `spread`
         gets the worker that `PORTWARDEN_WORKER` or `client.toml` names, if there is one.
 
-        Raises the errors of `allocate`.
+        `wait`, `priority`, `preemptible` and the errors are those of `allocate`.
         """
         if not (claim.worker or claim.selector or claim.spread):
             claim = replace(claim, worker=_config.load(Sources()).worker)
-        lease = await self._grant(ttl)
+        # The lease protects the allocation, so an instance can take long to start.
+        claim = replace(claim, confirm_within=claim.confirm_within or CONFIRM_WITHIN_MAX)
+        terms = _terms(priority, preemptible)
+
+        def gang(lease: int) -> list[Claim]:
+            return [replace(claim, lease=lease)]
+
+        granted: list[Allocation] = []
+        if wait > 0:
+            granted, lease = await self._wait(gang, terms, wait, ttl)
+        else:
+            lease = await self._grant(ttl)
         held = None
         try:
-            # The lease protects the allocation, so an instance can take long to start.
-            within = claim.confirm_within or CONFIRM_WITHIN_MAX
-            on_lease = replace(claim, lease=lease.id, confirm_within=within)
-            held = AsyncHeld(self, await self.allocate(on_lease), lease)
+            [allocation] = granted or await self._allocate(gang(lease.id), terms)
+            held = AsyncHeld(self, allocation, lease)
+            if lease._ends_soon():
+                # After an outage of the cluster, `lost` would be set although the lease exists.
+                with contextlib.suppress(errors.Unavailable):
+                    await self._keeper.renew(lease)
             yield held
         finally:
             await self._end(lease, held)
@@ -354,6 +474,7 @@ class Core(Generic[E]):
     async def _grant(self, ttl: float) -> Lease[E]:
         sent_at = clock()
         response = await self._caller.call(calls.LEASE_GRANT, {"ttlMs": str(round(ttl * 1000))})
+        self._revision = max(self._revision, response.revision)
         granted = response.lease
         lease = Lease(granted.id, granted.ttl_ms / 1000, sent_at, self._caller.transport)
         self._keeper.add(lease)
@@ -377,6 +498,7 @@ class Core(Generic[E]):
         """Begins anew in a fork, without the connections and leases of the parent process."""
         self._caller.transport.reset()
         self._keeper = Keeper(self._caller)
+        self._queue = Queue(self._caller)
 
 
 class AsyncHeld(Generic[E]):
@@ -447,6 +569,21 @@ def _holder(allocation: Allocation) -> dict[str, Any]:
     """Returns the fields with which the holder of an allocation identifies itself."""
     token, version = str(allocation.token), str(allocation.version)
     return {"name": allocation.name, "token": token, "version": version}
+
+
+def _terms(priority: int, preemptible: bool) -> dict[str, Any]:
+    """Returns the fields for the queue, without defaults: nodes of version 0.1.0 refuse them."""
+    fields = {"priority": priority, "preemptible": preemptible}
+    return {name: value for name, value in fields.items() if value}
+
+
+def _request(
+    claims: Sequence[Claim], terms: dict[str, Any], revision: int
+) -> tuple[list[Claim], dict[str, Any]]:
+    """Returns the claims, with a new uid for each one that has none, and the request for them."""
+    named = [_with_uid(claim) for claim in claims]
+    messages = [one._message(0 if given.uid else revision) for given, one in zip(claims, named)]
+    return named, {"claims": messages, **terms}
 
 
 def _with_uid(claim: Claim) -> Claim:

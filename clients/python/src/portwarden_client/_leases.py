@@ -62,6 +62,9 @@ class Lease(Generic[E]):
         self._until = sent_at + ttl
         self._due = sent_at + ttl / RENEWALS_PER_TTL
 
+    def _ends_soon(self) -> bool:
+        return self._until - clock() < self._ttl / RENEWALS_PER_TTL
+
     def _is_own(self) -> bool:
         """Returns false in a fork of the process that holds the lease."""
         return self._owner == os.getpid()
@@ -92,6 +95,12 @@ class Keeper(Generic[E]):
     def clear(self) -> None:
         with self._lock:
             self._leases.clear()
+
+    async def renew(self, lease: Lease[E]) -> bool:
+        """Renews a lease now. Returns false if it has ended."""
+        sent_at = clock()
+        response = await self._caller.call(LEASE_KEEP_ALIVE, {"ids": [str(lease.id)]})
+        return self._apply(lease, sent_at, response.renewals[0].ttl_ms)
 
     async def _run(self) -> None:
         rotation = Rotation(self._caller.endpoints)
@@ -135,8 +144,12 @@ class Keeper(Generic[E]):
         if [renewal.id for renewal in response.renewals] != [lease.id for lease in due]:
             raise Uncertain("the response does not match the request")
         for lease, renewal in zip(due, response.renewals):
-            if renewal.ttl_ms:
-                lease._renewed(sent_at, renewal.ttl_ms / 1000)
-            else:
-                lease.lost.set()
-                self.remove(lease)
+            self._apply(lease, sent_at, renewal.ttl_ms)
+
+    def _apply(self, lease: Lease[E], sent_at: float, ttl_ms: int) -> bool:
+        if ttl_ms:
+            lease._renewed(sent_at, ttl_ms / 1000)
+        else:
+            lease.lost.set()
+            self.remove(lease)
+        return ttl_ms > 0

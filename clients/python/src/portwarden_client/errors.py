@@ -82,6 +82,13 @@ class NoCapacity(Refused):
     """
 
 
+class RequestEnded(Refused):
+    """The request has left the queue without a grant, for example by `portwarden stop`.
+
+    To wait again, allocate again. If you choose uids yourself, choose new ones.
+    """
+
+
 class NameTaken(Refused):
     """Another instance has the name. Use another name, or release that allocation first.
 

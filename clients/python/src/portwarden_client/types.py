@@ -206,7 +206,8 @@ class Stop:
     """The mark of an allocation whose instance was asked to end."""
 
     cause: str = ""
-    """`REQUESTED` by `stop`, `RELEASED` while the instance may run, or `FORCED` by an operator."""
+    """`REQUESTED` by `stop`, `RELEASED` while the instance may run, `FORCED` by an operator, or
+    `PREEMPTED` for a waiting request."""
     reason: str = ""
     by: str = ""
     at_ms: int = 0
@@ -242,6 +243,9 @@ class Allocation:
     program: str = ""
     stop: Optional[Stop] = None
     """Set once the instance was asked to end. End it, and then release the allocation."""
+    owner: str = ""
+    """The caller or team whose quota counts the allocation."""
+    preemptible: bool = False
 
     def port(self, name: str | None = None) -> int:
         """Returns the first port with this name, or the first of all ports."""
@@ -274,6 +278,56 @@ class Allocation:
         env["PORTWARDEN_WORKER"] = self.worker
         env["PORTWARDEN_ADDRESS"] = self.address
         return env
+
+
+@dataclass(frozen=True)
+class WaitingRequest:
+    """A request in the queue."""
+
+    names: list[str] = field(default_factory=list)
+    """The names of its claims."""
+    uid: str = ""
+    ticket: int = 0
+    """The revision at which it joined the queue."""
+    owner: str = ""
+    priority: int = 0
+    preemptible: bool = False
+    lease: int = 0
+    queued_at_ms: int = 0
+    position: int = 0
+    """The estimated place in the queue, from 1."""
+    reason: str = ""
+    """Why it waits, as a sentence for people."""
+    gpus: int = 0
+    ports: int = 0
+
+
+@dataclass(frozen=True)
+class Quota:
+    """Limits what an owner holds. None: the limit of the default quota applies, if it has one."""
+
+    gpus: Optional[int] = None
+    gpu_memory_bytes: Optional[int] = None
+    ports: Optional[int] = None
+    max_priority: Optional[int] = None
+    max_waiting: Optional[int] = None
+
+    def _message(self) -> dict[str, Any]:
+        return {_camel_case(name): value for name, value in vars(self).items() if value is not None}
+
+
+@dataclass(frozen=True)
+class OwnerQuota:
+    """The quota of an owner, and how much is in use. Preemptible allocations do not count."""
+
+    owner: str = ""
+    quota: Quota = field(default_factory=Quota)
+    members: list[str] = field(default_factory=list)
+    """The members of a team."""
+    gpus: int = 0
+    gpu_memory_bytes: int = 0
+    ports: int = 0
+    waiting: int = 0
 
 
 @dataclass(frozen=True)
@@ -373,6 +427,8 @@ class Event:
     """The allocation after the change; for `released` and `reclaimed`, before it."""
     worker: Optional[Worker] = None
     lease: Optional[LeaseInfo] = None
+    waiting: Optional[WaitingRequest] = None
+    """The request, for `queued`, `queue_changed` and `dequeued`."""
     reason: str = ""
     by: str = ""
     at_ms: int = 0

@@ -1,0 +1,113 @@
+"""Takes one request through the queue, as `queue.proto` describes it.
+
+The request keeps its place while the cluster is unavailable, so the client retries until the end
+of the wait. If it gives up, it cancels the request. This also releases a grant that came too late.
+If the cancellation fails, the request ends with its lease.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+from . import _calls as calls
+from . import errors
+from ._calls import Caller, Method
+from .types import Allocation, Claim, WaitingRequest
+
+T = TypeVar("T")
+
+log = logging.getLogger("portwarden_client")
+
+LONG_POLL = 5.0
+"""How long a node may delay its response while the request waits."""
+POLL_INTERVAL = 1.0
+"""Minimum time between the starts of two calls for the same request."""
+LONG_POLLS_MAX = 50
+"""Each long poll occupies one of httpx's 100 connections, which keepalives need, too. Further
+requests of a client poll at intervals."""
+
+
+class Forgotten(errors.RequestEnded):
+    """The cluster has no record of the request, as after a restore from a backup."""
+
+
+class Queue:
+    def __init__(self, caller: Caller[Any]) -> None:
+        self._caller = caller
+        self._long_polls = threading.Semaphore(LONG_POLLS_MAX)
+
+    async def wait_for(
+        self, claims: Sequence[Claim], request: dict[str, Any], until: float
+    ) -> list[Allocation]:
+        """Submits the request for these claims, and returns its allocations.
+
+        Raises `RequestEnded` if it leaves the queue without a grant, and `NoCapacity` at `until`.
+        """
+        try:
+            response = await self._retry(calls.ALLOCATE, request, until)
+        except errors.Refused:
+            raise  # the uids may belong to an instance that runs
+        except BaseException:
+            await self.cancel(claims)
+            raise
+        try:
+            return response.allocations or await self._wait_for_grant(claims, until)
+        except BaseException:
+            await self.cancel(claims)
+            raise
+
+    async def cancel(self, claims: Sequence[Claim | Allocation]) -> None:
+        try:
+            await self._caller.call(calls.CANCEL, _ids(claims))
+        except errors.PortwardenError as error:
+            log.warning("cannot cancel the request for %s: %s", claims[0].name, error)
+
+    async def _wait_for_grant(self, claims: Sequence[Claim], until: float) -> list[Allocation]:
+        name = claims[0].name
+        while True:
+            began = time.monotonic()
+            response = await self._poll(claims, until)
+            if response.state == "GRANTED":
+                return response.allocations
+            if response.state != "WAITING":
+                error = Forgotten if response.state == "UNKNOWN" else errors.RequestEnded
+                raise error(f"the request for {name} has left the queue", "aborted")
+            if time.monotonic() >= until:
+                raise _timed_out(name, response.waiting)
+            pause = min(began + POLL_INTERVAL, until) - time.monotonic()
+            await self._caller.transport.sleep(max(pause, 0))
+
+    async def _poll(self, claims: Sequence[Claim], until: float) -> calls.AwaitResponse:
+        if not self._long_polls.acquire(blocking=False):
+            return await self._retry(calls.AWAIT, _ids(claims), until)
+        try:
+            delay = max(min(LONG_POLL, until - time.monotonic()), 0)
+            request = {**_ids(claims), "waitMs": str(round(delay * 1000))}
+            return await self._retry(calls.AWAIT, request, until, delay)
+        finally:
+            self._long_polls.release()
+
+    async def _retry(
+        self, method: Method[T], request: dict[str, Any], until: float, delay: float = 0
+    ) -> T:
+        while True:
+            try:
+                return await self._caller.call(method, request, delay=delay)
+            except (errors.Unavailable, errors.OutcomeUnknown) as error:
+                if time.monotonic() >= until:
+                    # The request is cancelled or expires, so its outcome does not matter.
+                    raise errors.Unavailable(error.args[0]) from error
+            await self._caller.transport.sleep(POLL_INTERVAL)
+
+
+def _ids(claims: Sequence[Claim | Allocation]) -> dict[str, Any]:
+    return {"claims": [{"name": claim.name, "uid": claim.uid} for claim in claims]}
+
+
+def _timed_out(name: str, waiting: WaitingRequest) -> errors.NoCapacity:
+    why = f"{name} was not granted in time, at position {waiting.position}: {waiting.reason}"
+    return errors.NoCapacity(why, "resource_exhausted", "CAPACITY")

@@ -1,0 +1,89 @@
+"""Tests of waiting requests, with the failures that real nodes cannot produce on demand."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import replace
+
+import pytest
+from fake import LOST_RESPONSE, Answer, Fake, Json, reason
+
+from portwarden_client import (
+    AsyncClient,
+    Claim,
+    Client,
+    NameTaken,
+    Ports,
+    RequestEnded,
+    _queue,
+)
+
+JOB = Claim("job", ports=[Ports()])
+QUEUED: Answer = (200, {"waiting": {"names": ["job"]}})
+
+
+def sent(node: Fake, method: str) -> list[str]:
+    """The uid in each request of a method."""
+    return [body["claims"][0]["uid"] for name, body in node.requests if name.endswith(method)]
+
+
+def test_request_keeps_its_uid_while_the_cluster_is_unavailable(
+    node: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_queue, "POLL_INTERVAL", 0)
+    # The client pauses after each error, so these last longer than its timeout.
+    failures = [reason("unavailable", "NOT_READY")] * 8
+    node.answers["Allocator/Allocate"].extend([LOST_RESPONSE, *failures, QUEUED])
+    node.answers["Queue/Await"].extend(failures)
+    with Client(node.url, timeout=1) as pw:
+        job = pw.allocate(JOB, wait=math.inf)
+    assert {*sent(node, "Allocate"), *sent(node, "Await")} == {job.uid}
+    assert not node.leases
+
+
+@pytest.mark.parametrize(
+    ("method", "loss"),
+    [("Leases/KeepAlive", {"renewals": [{"ttlMs": "0"}]}), ("Queue/Await", {"state": "UNKNOWN"})],
+)
+def test_request_is_submitted_again_only_if_it_was_lost(
+    node: Fake, pw: Client, method: str, loss: Json
+) -> None:
+    node.answers[method].append((200, loss))
+    node.answers["Allocator/Allocate"].append(QUEUED)
+    with pw.hold(JOB, wait=math.inf) as held:
+        [old] = sent(node, "Cancel")
+        assert sent(node, "Allocate") == [old, held.allocation.uid]
+        assert held.allocation.uid != old
+        assert list(node.leases) == [held.allocation.lease]
+    node.answers["Allocator/Allocate"].append(QUEUED)
+    with pytest.raises(RequestEnded):
+        pw.allocate(JOB, wait=math.inf)
+    assert not node.leases
+
+
+def test_refused_request_does_not_cancel_the_holder_of_its_uid(node: Fake, pw: Client) -> None:
+    claim = replace(JOB, uid="start-1")
+    pw.allocate(claim)
+    with pytest.raises(NameTaken), pw.hold(claim, wait=60):
+        pass
+    assert list(node.held) == ["job"]
+
+
+@pytest.mark.parametrize("method", ["Allocate", "Await", "Revoke"])
+def test_cancelled_task_releases_a_grant_that_it_has_not_received(node: Fake, method: str) -> None:
+    node.answers["Allocator/Allocate"].extend([LOST_RESPONSE, QUEUED])
+    node.stalled_method = method
+
+    async def main() -> None:
+        async with AsyncClient(node.url, timeout=60) as pw:
+            task = asyncio.create_task(pw.allocate(JOB, wait=math.inf))
+            assert await asyncio.to_thread(node.is_stalled.wait, 60)
+            assert node.held
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+
+    asyncio.run(main())
+    assert not node.held
+    assert not node.leases
