@@ -5,7 +5,7 @@
 use portwarden_grpc::replay::Request;
 use portwarden_proto::{peer, v1};
 use portwarden_storage::codec;
-use portwarden_table::{Millis, Origin, State, apply, check_invariants};
+use portwarden_table::{Millis, Origin, State, apply, check_invariants, settle};
 use prost::Message;
 
 /// A fuzz target.
@@ -34,6 +34,7 @@ pub fn requests(mut bytes: &[u8]) {
             Ok(Some(command)) => {
                 let (applied, _) = apply(&mut state, &Origin::default(), &command);
                 let _ = request.answer(applied, &state); // a refusal is a valid response
+                settle(&mut state, &Origin::default());
             }
             Ok(None) => drop(request.read(&state)),
             Err(_) => {}
@@ -75,6 +76,10 @@ fn next_request(bytes: &[u8]) -> Option<(Option<Request>, &[u8])> {
         GetLease: GetLeaseRequest,
         KeepAlive: KeepAliveRequest,
         Stop: StopRequest,
+        Cancel: CancelRequest,
+        SetQuota: SetQuotaRequest,
+        Await: AwaitRequest,
+        ListQueue: ListQueueRequest,
     };
     Some((request, rest))
 }

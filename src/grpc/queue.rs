@@ -82,6 +82,12 @@ pub(super) struct Order {
 }
 
 impl Order {
+    pub(super) fn of(view: &State) -> Arc<Order> {
+        let requests = view.queue_order();
+        let indexes = requests.iter().enumerate().map(|(i, r)| (r.arrived, i)).collect();
+        Arc::new(Order { revision: view.revision, sorted_at: Instant::now(), requests, indexes })
+    }
+
     /// A request that is newer than this order is the last one.
     fn position(&self, request: &Request) -> usize {
         self.indexes.get(&request.arrived).unwrap_or(&self.requests.len()) + 1
@@ -93,17 +99,7 @@ impl Api {
     fn queue_order(&self, view: &State, ttl: Duration) -> Arc<Order> {
         let mut cached = guard(&self.inner.queue_order);
         cached.take_if(|order| order.revision != view.revision && order.sorted_at.elapsed() >= ttl);
-        let sort = || {
-            let requests = view.queue_order();
-            let indexes = requests.iter().enumerate().map(|(i, r)| (r.arrived, i)).collect();
-            Arc::new(Order {
-                revision: view.revision,
-                sorted_at: Instant::now(),
-                requests,
-                indexes,
-            })
-        };
-        cached.get_or_insert_with(sort).clone()
+        cached.get_or_insert_with(|| Order::of(view)).clone()
     }
 
     /// Serves an `Await` that the budget of its caller allows to be held. Both messages are encoded.
@@ -150,13 +146,7 @@ impl Api {
         let with_place = move || {
             let view = api.inner.node.with_state(State::clone);
             let ttl = if view.queue_len() > SHORT_QUEUE { ORDER_TTL } else { Duration::ZERO };
-            let place = |request: &Arc<Request>| v1::WaitingRequest {
-                position: api.queue_order(&view, ttl).position(request) as u64,
-                reason: reason(&mut view.clone(), request),
-                ..message(request)
-            };
-            let waiting = find(&view, &claims).map(place);
-            v1::AwaitResponse { waiting, ..state_of(&view, &claims, &context) }
+            explained_state_of(&view, &claims, &context, || api.queue_order(&view, ttl))
         };
         turn.run(with_place).await.map_err(Failure::Call)
     }
@@ -174,8 +164,23 @@ fn find<'a>(view: &'a State, claims: &ClaimIds) -> Option<&'a Arc<Request>> {
     view.request(name).filter(has_claim)
 }
 
+/// Returns the state of a request, with its position and its reason if it waits.
+pub(super) fn explained_state_of(
+    view: &State,
+    claims: &ClaimIds,
+    context: &Context,
+    order: impl FnOnce() -> Arc<Order>,
+) -> v1::AwaitResponse {
+    let waiting = find(view, claims).map(|request| v1::WaitingRequest {
+        position: order().position(request) as u64,
+        reason: reason(&mut view.clone(), request),
+        ..message(request)
+    });
+    v1::AwaitResponse { waiting, ..state_of(view, claims, context) }
+}
+
 /// Returns the state of a request, without its position and its reason.
-pub(super) fn state_of(view: &State, claims: &ClaimIds, context: &Context) -> v1::AwaitResponse {
+fn state_of(view: &State, claims: &ClaimIds, context: &Context) -> v1::AwaitResponse {
     let mut response = v1::AwaitResponse { revision: view.revision.0, ..Default::default() };
     let held = |(name, uid): &(InstanceName, Uid)| {
         view.allocation(name).filter(|allocation| allocation.claim.uid == *uid)
@@ -244,6 +249,21 @@ pub(super) struct ListQuery {
     token: Option<PageToken>,
 }
 
+impl ListQuery {
+    /// Returns all matching requests by position, without pages and reasons.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn all(&self, view: &State) -> Vec<v1::WaitingRequest> {
+        let wanted = (1..).zip(view.queue_order()).filter(|(_, request)| self.matches(request));
+        wanted
+            .map(|(position, request)| v1::WaitingRequest { position, ..message(&request) })
+            .collect()
+    }
+
+    fn matches(&self, request: &Request) -> bool {
+        request.claims.iter().any(|claim| self.filter.matches_claim(claim))
+    }
+}
+
 impl Read for List {
     type Request = v1::ListQueueRequest;
     type Response = v1::ListQueueResponse;
@@ -287,8 +307,7 @@ impl Read for List {
             shown
         };
         let requests = order.requests.iter().skip(skipped).map(|request| {
-            let matches = request.claims.iter().any(|claim| query.filter.matches_claim(claim));
-            (request.name().as_str(), matches.then(|| shown(request)))
+            (request.name().as_str(), query.matches(request).then(|| shown(request)))
         });
         let page = fill(requests, query.size);
         Ok(v1::ListQueueResponse {

@@ -5,14 +5,14 @@
 //! table. They run the same code as the services.
 
 use portwarden_proto::v1;
-use portwarden_table::{Applied, Command, Event, LeaseId, Millis, Revision, State};
+use portwarden_table::{Applied, Command, Event, LeaseId, Millis, Outcome, Revision, State};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::api::Context;
 use super::method::{Method as _, Read as _, Write as _};
-use super::{allocator, errors, leases, watch, workers};
+use super::{allocator, errors, leases, queue, quotas, watch, workers};
 
 macro_rules! calls {
     ($($name:ident: $request:ident => $response:ident,)*) => {
@@ -45,6 +45,10 @@ calls! {
     Remove: RemoveRequest => RemoveResponse,
     Quarantine: QuarantineRequest => WorkerResponse,
     LiftQuarantine: LiftQuarantineRequest => WorkerResponse,
+    Cancel: CancelRequest => CancelResponse,
+    SetQuota: SetQuotaRequest => SetQuotaResponse,
+    Await: AwaitRequest => AwaitResponse,
+    ListQueue: ListQueueRequest => ListQueueResponse,
     Get: GetRequest => GetResponse,
     List: ListRequest => ListResponse,
     GetWorker: GetWorkerRequest => WorkerResponse,
@@ -71,7 +75,14 @@ impl Request {
             Request::Remove(r) => workers::Remove::command(r)?,
             Request::Quarantine(r) => workers::Quarantine::command(r)?,
             Request::LiftQuarantine(r) => workers::LiftQuarantine::command(r)?,
-            Request::Get(_)
+            Request::Cancel(r) => queue::Cancel::command(r)?,
+            // Without the table, an owner without a prefix is always a Unix user.
+            Request::SetQuota(r) => {
+                quotas::SetQuota::command(r, &State::default()).map_err(errors::invalid)?
+            }
+            Request::Await(_)
+            | Request::ListQueue(_)
+            | Request::Get(_)
             | Request::List(_)
             | Request::GetWorker(_)
             | Request::GetLease(_)
@@ -123,7 +134,12 @@ impl Request {
             Request::LiftQuarantine(_) => {
                 workers::LiftQuarantine::answer(at, outcome, view).map(Response::LiftQuarantine)
             }
-            Request::Get(_)
+            Request::Cancel(_) => queue::Cancel::answer(at, outcome, view).map(Response::Cancel),
+            Request::SetQuota(_) => matches!(outcome, Outcome::QuotaSet)
+                .then_some(Response::SetQuota(v1::SetQuotaResponse { revision: at })),
+            Request::Await(_)
+            | Request::ListQueue(_)
+            | Request::Get(_)
             | Request::List(_)
             | Request::GetWorker(_)
             | Request::GetLease(_)
@@ -144,6 +160,21 @@ impl Request {
                 let (next_page_token, revision) = (String::new(), view.revision.0);
                 let response = v1::ListResponse { allocations, next_page_token, revision };
                 Ok(Response::List(response))
+            }
+            Request::Await(r) => {
+                let (claims, context) =
+                    (queue::Await::parse(r)?, Context::unchecked(Instant::now()));
+                let order = || queue::Order::of(view);
+                Ok(Response::Await(queue::explained_state_of(view, &claims, &context, order)))
+            }
+            Request::ListQueue(r) => {
+                let requests = queue::List::query(r)?.1.all(view);
+                let (next_page_token, revision) = (String::new(), view.revision.0);
+                Ok(Response::ListQueue(v1::ListQueueResponse {
+                    requests,
+                    next_page_token,
+                    revision,
+                }))
             }
             Request::GetWorker(r) => {
                 workers::get(view, &workers::Get::query(r)?.1).map(Response::GetWorker)

@@ -67,9 +67,10 @@ impl Services {
         protocol: Protocol,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        // The simulation has no TCP connections, and so neither identities nor budgets.
+        // The simulation has no TCP connections, and so no budgets. Its connections have only a `Caller`.
         let connection = request.extensions().get::<ConnectInfo>();
-        let shown = connection.map_or(&Caller::Unchecked, |connection| &connection.caller);
+        let shown = connection.map(|connection| &connection.caller);
+        let shown = shown.or_else(|| request.extensions().get()).unwrap_or(&Caller::Unchecked);
         let user = connection.and_then(|connection| connection.user.as_ref());
         let address = connection.and_then(|connection| connection.tcp.remote_addr());
         let (path, headers) = (request.uri().path(), request.headers());

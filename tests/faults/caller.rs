@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 use v1::allocator_client::AllocatorClient;
 use v1::leases_client::LeasesClient;
+use v1::queue_client::QueueClient;
 use v1::workers_client::WorkersClient;
 
 use crate::checker::inspect::revision;
@@ -49,7 +50,7 @@ pub type Endpoints = Vec<(String, Channel)>;
 /// How a client identifies itself. The default is a client without TLS, which has no name.
 #[derive(Clone, Default)]
 pub struct Credentials {
-    /// The name of the caller, which is also its role.
+    /// The name of the caller.
     pub name: String,
     pub tls: Option<ClientTls>,
     /// The file with the access token of a client without a certificate.
@@ -265,6 +266,10 @@ async fn send(
         Request::Remove(m) => over!(WorkersClient, remove, m, Remove),
         Request::Quarantine(m) => over!(WorkersClient, quarantine, m, Quarantine),
         Request::LiftQuarantine(m) => over!(WorkersClient, lift_quarantine, m, LiftQuarantine),
+        Request::Cancel(m) => over!(QueueClient, cancel, m, Cancel),
+        Request::SetQuota(m) => over!(QueueClient, set_quota, m, SetQuota),
+        Request::Await(m) => over!(QueueClient, r#await, m, Await),
+        Request::ListQueue(m) => over!(QueueClient, list, m, ListQueue),
         Request::Get(m) => over!(AllocatorClient, get, m, Get),
         Request::List(m) => over!(AllocatorClient, list, m, List),
         Request::GetWorker(m) => over!(WorkersClient, get, m, GetWorker),

@@ -32,7 +32,7 @@ pub enum Record {
         at: Nanos,
         op: u64,
         process: u32,
-        /// The name of the caller, which is also its role. Empty without TLS.
+        /// The name of the caller. Empty if it has no identity.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         caller: String,
         /// The client library repeats the request if its outcome is unknown, so it may be executed more

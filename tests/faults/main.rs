@@ -54,7 +54,7 @@ struct Args {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=7))]
     nodes: u64,
-    /// Number of clients
+    /// Number of clients, apart from those of the queue
     #[arg(long, default_value_t = 20)]
     clients: u32,
     /// Use workers with real agents, and instances that listen on their ports

@@ -25,7 +25,7 @@ use crate::rig::disk::Disk;
 use crate::rig::net::Host;
 use crate::rig::{NodeState, Options, Rig};
 use crate::watcher::Watcher;
-use crate::workload::{self, Actor, REAL_WORKLOADS, WORKLOADS, Workload};
+use crate::workload::{self, Actor, REAL_WORKLOADS, WORKLOADS, Workload, queue};
 
 /// How long the cluster may take to serve again after the last fault. Elections and the replay of the log
 /// take a few seconds; the rest is reserve for busy machines.
@@ -207,7 +207,7 @@ impl Run {
         let (stop, stopped) = watch::channel(false);
         let (stop_watching, watching_stopped) = watch::channel(false);
         let watchers = self.watchers(&watching_stopped)?;
-        let threads = self.clients(&stopped);
+        let threads = self.clients(&stopped)?;
         self.inject_faults().await;
         stop.send_replace(true);
         join(threads).await;
@@ -277,25 +277,28 @@ impl Run {
         Err(format!("no agent registered worker {name} within {AVAILABLE_WITHIN:?}"))
     }
 
-    /// Starts all clients. The workloads are assigned in turn.
-    fn clients(&self, stopped: &watch::Receiver<bool>) -> Vec<HostThread> {
+    /// Starts one client on each host, with the workloads in turn. The clients of the queue share these hosts.
+    fn clients(&self, stopped: &watch::Receiver<bool>) -> Result<Vec<HostThread>, String> {
         let workloads = if self.plan.real { REAL_WORKLOADS } else { WORKLOADS };
-        let start = |(at, host): (usize, &Host)| {
-            let workload = &workloads[at % workloads.len()];
+        let clients = workloads.iter().cycle().take(self.clients.len());
+        let clients = clients.map(|workload| (None, workload));
+        let clients = clients.chain(queue::clients().filter(|_| !self.plan.real));
+        let mut threads = Vec::new();
+        for ((me, (owner, workload)), host) in (1..).zip(clients).zip(self.clients.iter().cycle()) {
             let (recorder, endpoints) = (self.recorder.clone(), self.rig.endpoints());
-            let me = at as u32 + 1;
             let seed = self.plan.seed ^ (u64::from(me) << 32);
-            let credentials = match workload.needs_admin() {
-                true => [self.admin.clone(), self.admin.clone()],
-                false => self.schedulers.clone(),
+            let credentials = match owner {
+                Some(owner) => vec![self.rig.certificates.credentials(owner)?],
+                None if workload.needs_admin() => vec![self.admin.clone()],
+                None => self.schedulers.to_vec(),
             };
             self.recorder
                 .fault(format!("processes {me}, 10{me:02}, … run the workload {}", workload.name));
-            HostThread::start(host.clone(), stopped.clone(), move || {
+            threads.push(HostThread::start(host.clone(), stopped.clone(), move || {
                 run_crashing_client(workload, recorder, credentials, endpoints, me, seed)
-            })
-        };
-        self.clients.iter().enumerate().map(start).collect()
+            }));
+        }
+        Ok(threads)
     }
 
     /// Starts one watch of the whole table for each node, and one that is filtered by worker. Each has its
@@ -422,6 +425,11 @@ impl Run {
     /// before and after.
     async fn release_everything(&mut self) -> Result<(), String> {
         self.compare_copies().await?;
+        // All clients have stopped, so their requests leave the queue with their leases.
+        let began = Instant::now();
+        while began.elapsed() < AVAILABLE_WITHIN && !self.is_queue_empty().await? {
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
         // Leased and unconfirmed allocations must end on their own: by a timer, or on evidence if their
         // worker has an agent. This function releases the others.
         let began = Instant::now();
@@ -444,6 +452,7 @@ impl Run {
         }
         self.recorder.put(|at| Record::Emptied { at });
         self.table().await?;
+        self.is_queue_empty().await?;
         for name in self.workers() {
             let get = v1::GetWorkerRequest { name, read: None };
             self.call_until_answered(Request::GetWorker(get)).await?;
@@ -455,6 +464,11 @@ impl Run {
         let authority = Some(v1::release_request::Authority::Token(held.token));
         let release = v1::ReleaseRequest { name: held.name, authority, ..Default::default() };
         self.call_until_answered(Request::Release(release)).await.map(drop)
+    }
+
+    async fn is_queue_empty(&mut self) -> Result<bool, String> {
+        let listed = self.call_until_answered(Request::ListQueue(Default::default())).await?;
+        Ok(checker::inspect::waiting(&listed).is_empty())
     }
 
     /// Lists all allocations.
@@ -501,11 +515,11 @@ fn admin_caller(
 }
 
 /// Runs a workload as a client that crashes every 2 to 20 s, in the middle of any request. A new client
-/// with another process number and the other credentials replaces it.
+/// with another process number and the next credentials replaces it.
 async fn run_crashing_client(
     workload: &Workload,
     recorder: Arc<Recorder>,
-    credentials: [Credentials; 2],
+    credentials: Vec<Credentials>,
     endpoints: Vec<String>,
     me: u32,
     seed: u64,
@@ -513,7 +527,7 @@ async fn run_crashing_client(
     for crash in 0.. {
         let mut rng = StdRng::seed_from_u64(seed ^ u64::from(crash));
         let lives = Duration::from_millis(rng.random_range(2_000..20_000));
-        let credentials = &credentials[(me + crash) as usize % 2];
+        let credentials = &credentials[(me + crash) as usize % credentials.len()];
         let (process, channels) = (me + 1000 * crash, credentials.connect(&endpoints));
         let actor = Actor::new(recorder.clone(), process, channels, rng, credentials);
         let _ = tokio::time::timeout(lives, workload.run(actor, 1)).await; // the timeout is the crash

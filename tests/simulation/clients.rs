@@ -1,16 +1,19 @@
 //! Starts the clients and watchers of a run. Several of them share a host.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::future::{LocalBoxFuture, join_all};
+use portwarden_net::connections;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use crate::caller::{Caller, Credentials, Endpoints};
+use crate::checker::inspect;
 use crate::sim::Sim;
 use crate::watcher::Watcher;
-use crate::workload::{Actor, HOT, WORKLOADS};
+use crate::workload::{Actor, HOT, WORKLOADS, queue};
 use crate::world::HostId;
 
 const CLIENT_HOSTS: u32 = 3;
@@ -33,27 +36,30 @@ fn start_together(sim: &mut Sim, host: HostId, work: Vec<Work>) {
     });
 }
 
-/// Starts all clients. The workloads are assigned in turn.
+/// Starts all clients. Each owner of the queue has its own host, and the other clients have no identity.
 pub fn start_clients(sim: &mut Sim) {
-    let mut work: Vec<Vec<Work>> = (0..CLIENT_HOSTS).map(|_| Vec::new()).collect();
-    let hosts: Vec<_> =
-        (0..CLIENT_HOSTS).map(|i| sim.world.add_host(&format!("clients{i}"))).collect();
-    for number in 0..sim.plan.clients {
+    let in_turn = WORKLOADS.iter().cycle().take(sim.plan.clients as usize);
+    let clients = in_turn.map(|workload| (None, workload)).chain(queue::clients());
+    let mut hosts: BTreeMap<(Option<&str>, u32), Vec<Work>> = BTreeMap::new();
+    for (number, (owner, workload)) in (0..).zip(clients) {
         let me = sim.fresh_process();
-        let workload = &WORKLOADS[number as usize % WORKLOADS.len()];
         sim.fault(format!("process {me} runs the workload {}", workload.name));
-        let at = (number % CLIENT_HOSTS) as usize;
         let rng = StdRng::seed_from_u64(sim.plan.seed ^ (u64::from(me) << 32));
         let (recorder, pace) = (sim.recorder.clone(), sim.plan.pace);
-        work[at].push(Box::new(move |endpoints| {
-            let actor = Actor::new(recorder, me, endpoints, rng, &Credentials::default());
-            Box::pin(workload.run(actor, pace))
+        let credentials = Credentials { name: owner.unwrap_or("").into(), ..Default::default() };
+        let host = (owner, owner.map_or(number % CLIENT_HOSTS, |_| 0));
+        hosts.entry(host).or_default().push(Box::new(move |endpoints| {
+            Box::pin(workload.run(Actor::new(recorder, me, endpoints, rng, &credentials), pace))
         }));
     }
-    for (host, work) in hosts.iter().zip(work) {
-        start_together(sim, *host, work);
+    for (number, ((owner, _), work)) in hosts.into_iter().enumerate() {
+        let host = sim.world.add_host(&format!("clients{number}"));
+        if let Some(principal) = owner.and_then(inspect::principal) {
+            sim.world.net.set_caller(host, connections::Caller::Known(principal));
+        }
+        start_together(sim, host, work);
+        sim.clients.push(host);
     }
-    sim.clients.extend(hosts);
 }
 
 /// Starts one watch of the whole table for each node, and one of the hot worker.

@@ -20,11 +20,12 @@ use crate::entropy::real_now;
 use crate::runner::{self, Args};
 
 /// The bugs that the simulation does not find, each with a filter for the tests to try first.
-const NOT_SIMULATED: [(Bug, &str); 5] = [
+const NOT_SIMULATED: [(Bug, &str); 6] = [
     (Bug::ReadJoinsRound, "reads::"),
     (Bug::DeposedExpiry, "deposed"),
     (Bug::RenewedTooLate, "timers::"),
     (Bug::GangInPart, "gang"),
+    (Bug::UnboundedReservations, "queue_keeps_its_promises"),
     (Bug::DependsOnProcess, "follower_that_differs"),
 ];
 

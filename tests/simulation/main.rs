@@ -19,6 +19,7 @@
 //! | [`nemesis`] | the faults |
 //! | [`moves`] | nodes that move to other machines, and copies of data directories |
 //! | [`spares`] | clusters that replace lost voters automatically |
+//! | [`backlog`] | a leader that fails while it serves a long queue |
 //! | [`background`] | membership changes and reboots, which take a while |
 //! | [`invariants`] | the checks after each step |
 //! | [`runner`] | many seeds, each in its own process |
@@ -30,6 +31,7 @@
 //! far.
 
 mod background;
+mod backlog;
 #[allow(dead_code)] // the part for real sockets
 #[path = "../faults/caller.rs"]
 mod caller;
@@ -57,7 +59,7 @@ mod trace;
 #[path = "../faults/watcher.rs"]
 mod watcher;
 #[allow(dead_code)] // the workloads for real workers
-#[path = "../faults/workload.rs"]
+#[path = "../faults/workload/mod.rs"]
 mod workload;
 mod world;
 

@@ -27,6 +27,7 @@ pub struct Plan {
     pub nodes: u64,
     pub settings: Settings,
     pub network: Quality,
+    /// Number of clients, apart from those of the queue.
     pub clients: u32,
     /// Factor by which clients pause longer than in runs with real processes.
     pub pace: u32,
@@ -39,6 +40,8 @@ pub struct Plan {
     pub spares: u32,
     /// True if the run checks the rules for moved nodes and for spares after the faults.
     pub checks_members: bool,
+    /// True if the run lets the leader fail while it serves a long queue.
+    pub checks_backlog: bool,
     /// True if the run ends with the restore of a backup.
     pub restores: bool,
 }
@@ -84,6 +87,7 @@ impl Plan {
                 .map_or(0, |sizing| sizing.voters + rng.random_range(1..=2) - nodes as u32),
             checks_members: rng.random_bool(0.3),
             restores: rng.random_bool(0.3),
+            checks_backlog: rng.random_bool(0.2),
         }
     }
 }

@@ -25,7 +25,7 @@ impl Sim {
     /// Replaces the cluster by one that is restored from `backup`. Checks that it contains the same
     /// allocations and that all its tokens are above the last revision of the old cluster.
     pub fn restore(&mut self, backup: &State) -> Result<(), Failure> {
-        let old = self.invariants.tables.reference().state().revision.0;
+        let old = self.reference().revision.0;
         self.start_restored_cluster(backup.clone())?;
         let client = self.operator();
         let asked = client.clone();

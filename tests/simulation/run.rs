@@ -69,7 +69,7 @@ pub fn run(plan: Plan, dir: &Path, command: String) -> Result<Outcome, String> {
     let failure = sim.run_phases().err();
     sim.recorder.flush();
     let simulated = sim.now();
-    let revisions = sim.invariants.tables.reference().state().revision.0;
+    let revisions = sim.reference().revision.0;
     let trace = std::mem::take(&mut sim.trace).finish(&history).map_err(|e| e.to_string())?;
     // After an early end, the history has requests without an end and no recovery. The rules accept both.
     let report = checker::check(&History::read(&history)?);
@@ -92,7 +92,7 @@ impl Sim {
             self.start_instances(at);
         }
         nemesis::inject_faults(self)?;
-        let backup = self.invariants.tables.reference().state().clone();
+        let backup = self.reference().clone();
         self.heal()?;
         if self.plan.checks_members {
             self.check_moves()?;
@@ -214,7 +214,7 @@ impl Sim {
 
     /// Repeats a request until it has a definite outcome. Fails if the request is refused, or after
     /// [`AVAILABLE_WITHIN`].
-    fn call_until_answered(&mut self, request: Request) -> Result<Response, Failure> {
+    pub fn call_until_answered(&mut self, request: Request) -> Result<Response, Failure> {
         let what = format!("{request:?}");
         let caller = self.operator_caller();
         let mut answer = self.spawn_as_operator(until_answered(caller, request));
@@ -281,7 +281,7 @@ impl Sim {
             Ok(held.iter().map(|held| format!("{held:?}")).collect())
         })?;
         self.run_until_empty("no port is quarantined, except by operators", FREED_WITHIN, |sim| {
-            let state = sim.invariants.tables.reference().state();
+            let state = sim.reference();
             let pools = state.workers_after(None).flat_map(|worker| &worker.pools);
             let mut quarantines: Vec<_> = pools.flat_map(|pool| pool.quarantines()).collect();
             quarantines.retain(|(_, quarantine)| quarantine.source != table::Source::Operator);
@@ -291,11 +291,14 @@ impl Sim {
             "no allocation is unconfirmed and no lease is left",
             FREED_WITHIN,
             |sim| {
-                let state = sim.invariants.tables.reference().state();
+                let state = sim.reference();
                 let leases = state.leases_after(None).map(|lease| format!("lease {}", lease.id));
                 Ok(state.reserved().map(|held| held.name().to_string()).chain(leases).collect())
             },
         )?;
+        if self.plan.checks_backlog {
+            self.check_backlog()?;
+        }
         for held in self.table()?.allocations {
             let authority = Some(v1::release_request::Authority::Token(held.token));
             self.call_until_answered(Request::Release(v1::ReleaseRequest {
@@ -306,7 +309,8 @@ impl Sim {
         }
         self.recorder.put(|at| Record::Emptied { at });
         self.table()?;
-        let workers = self.invariants.tables.reference().state().workers_after(None);
+        self.call_until_answered(Request::ListQueue(Default::default()))?;
+        let workers = self.reference().workers_after(None);
         let names: Vec<_> = workers.map(|worker| worker.name.to_string()).collect();
         for name in names {
             self.call_until_answered(Request::GetWorker(v1::GetWorkerRequest {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use portwarden_client::{Client, Options};
 use portwarden_server::DISAGREES_EXIT;
 use portwarden_storage::{FATAL_EXIT, SimulatedDisk};
+use portwarden_table::State;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
@@ -111,6 +112,11 @@ impl Sim {
 
     pub fn now(&self) -> Duration {
         self.world.now()
+    }
+
+    /// The table after all committed entries.
+    pub fn reference(&self) -> &State {
+        self.invariants.tables.reference().state()
     }
 
     pub fn fresh_id(&mut self) -> u64 {

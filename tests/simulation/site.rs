@@ -6,7 +6,8 @@
 //! - [`Supervisor`] does what `portwarden run` does: it allocates ports, checks that they are free, starts an
 //!   instance, confirms it, renews the lease, stops the instance, and releases. Some instances die
 //!   unnoticed, and some outlive their supervisor. Some are stopped or released while they run, and some run
-//!   before their allocation, which adopts them.
+//!   before their allocation, which adopts them. An instance with a lease waits in the queue. A preempted one
+//!   continues until its own end.
 //! - On a machine without an agent, only the lease protects the ports. There the supervisor stops an
 //!   instance as soon as its lease may have expired.
 //!
@@ -30,6 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::caller::{Caller, Ended, Endpoints};
 use crate::history::{Record, Recorder};
+use crate::workload::queue::wait_for_grant;
 use crate::world::HostId;
 
 /// The port range of each site: the first port and the number of ports.
@@ -466,13 +468,16 @@ impl Supervisor {
             }
         }
         let claim = self.claim(holding.as_ref().map_or(0, Holding::id));
-        let request = v1::AllocateRequest { claims: vec![claim], ..Default::default() };
-        let Some(Ok(Response::Allocate(granted))) =
-            self.call_until_answered(Request::Allocate(request), 4).await
-        else {
+        let request = v1::AllocateRequest {
+            wait_lease: claim.lease,
+            preemptible: self.rng.random_bool(0.3),
+            claims: vec![claim],
+            ..Default::default()
+        };
+        let patience = Duration::from_millis(self.rng.random_range(1_000..6_000));
+        let Some(held) = wait_for_grant(&mut self.caller, request, patience).await.pop() else {
             return;
         };
-        let Some(held) = granted.allocations.into_iter().next() else { return };
         let Some((held, pid)) = self.start(held).await else { return };
         if self.confirm(&held, pid, 0, 8).await && self.is_safe(holding.as_ref()) {
             self.kernel.confirmed(pid, &held);

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_planted::{self as planted, Bug};
 use portwarden_raft::ApplyObserver;
 use portwarden_table::{Applied, Command, Event, Origin, State};
 use tokio::sync::Notify;
@@ -42,6 +43,7 @@ pub(crate) async fn run(node: Node, backlog: Arc<Backlog>) {
             while node.inner.view.with_table(|table| table.state.needs_dispatch()) {
                 let deadline = Instant::now() + PROPOSE_TIMEOUT;
                 if node.leads().is_none()
+                    || planted::is(Bug::BacklogAbandoned)
                     || node.propose(Command::Dispatch, deadline).await.is_err()
                 {
                     sleep(RETRY_DELAY).await;

@@ -1,7 +1,7 @@
 //! Rule `Healing`: the cluster recovers after the last fault. The rule checks three things:
 //!
 //! - All nodes serve requests again within the limit in the header of the history.
-//! - After everything was released, no port and no GPU memory is held any more.
+//! - After everything was released, no port and no GPU memory is held any more, and no request waits.
 //! - No node exits on its own during the whole run.
 
 use portwarden_grpc::replay::Response;
@@ -54,6 +54,9 @@ fn leaks(history: &History, emptied: Nanos) -> Vec<String> {
         }
         for held in inspect::allocations(response) {
             broken.push(format!("allocation {} is still held (op {})", held.name, op.id));
+        }
+        for request in inspect::waiting(response) {
+            broken.push(format!("the request for {:?} still waits (op {})", request.names, op.id));
         }
         let Response::GetWorker(r) = response else { continue };
         let Some(worker) = &r.worker else { continue };

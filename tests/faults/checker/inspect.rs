@@ -13,13 +13,13 @@ use portwarden_table::{Command, Event, Origin, State};
 
 use crate::history::{End, History, Nanos, Op};
 
-/// The callers of a run with TLS. The name of a caller is also its role.
+/// The callers of a run with TLS whose name is also their role. All other callers are schedulers.
 pub const ADMIN: &str = "admin";
 pub const SCHEDULER: &str = "scheduler";
 
 /// The caller with this name, or `None` for an empty name.
-fn principal(caller: &str) -> Option<Arc<Principal>> {
-    let role = Role::from_name(caller)?;
+pub fn principal(caller: &str) -> Option<Arc<Principal>> {
+    let role = Role::from_name(caller).unwrap_or(Role::Scheduler);
     Principal::new(caller, role, Scope::default()).ok().map(Arc::new)
 }
 
@@ -54,6 +54,17 @@ pub fn allocations(response: &Response) -> &[v1::Allocation] {
         Response::ReportConflict(r) if !r.reclaimed => r.allocation.as_slice(),
         Response::Get(r) => r.allocation.as_slice(),
         Response::List(r) => &r.allocations,
+        Response::Await(r) => &r.allocations,
+        _ => &[],
+    }
+}
+
+/// The waiting requests that a response contains.
+pub fn waiting(response: &Response) -> &[v1::WaitingRequest] {
+    match response {
+        Response::Allocate(r) => r.waiting.as_slice(),
+        Response::Await(r) => r.waiting.as_slice(),
+        Response::ListQueue(r) => &r.requests,
         _ => &[],
     }
 }
@@ -79,6 +90,10 @@ pub fn revision(response: &Response) -> Option<u64> {
         Response::Get(r) => r.revision,
         Response::List(r) => r.revision,
         Response::GetLease(r) => r.revision,
+        Response::Cancel(r) => r.revision,
+        Response::SetQuota(r) => r.revision,
+        Response::Await(r) => r.revision,
+        Response::ListQueue(r) => r.revision,
         Response::KeepAlive(_) => return None,
     })
 }
@@ -91,6 +106,7 @@ pub fn stale(request: &Request) -> Option<u64> {
         Request::List(r) => r.read.as_ref(),
         Request::GetWorker(r) => r.read.as_ref(),
         Request::GetLease(r) => r.read.as_ref(),
+        Request::ListQueue(r) => r.read.as_ref(),
         _ => None,
     };
     read.filter(|read| read.stale).map(|read| read.min_revision)
@@ -105,6 +121,8 @@ pub fn is_write(request: &Request) -> bool {
             | Request::GetWorker(_)
             | Request::GetLease(_)
             | Request::KeepAlive(_)
+            | Request::Await(_)
+            | Request::ListQueue(_)
     )
 }
 
@@ -121,17 +139,24 @@ pub fn of_version(allocation: &v1::Allocation) -> v1::Allocation {
     v1::Allocation { stop: None, ..without_times(allocation) }
 }
 
-/// The event without its timestamp and those of its allocation.
+/// The event without its timestamps.
 pub fn event_without_times(event: &v1::WatchEvent) -> v1::WatchEvent {
-    let allocation = event.allocation.as_ref().map(without_times);
-    v1::WatchEvent { allocation, at_ms: 0, ..event.clone() }
+    let mut event = v1::WatchEvent { at_ms: 0, ..event.clone() };
+    event.allocation.iter_mut().for_each(clear_times);
+    event.waiting.iter_mut().for_each(clear_request_times);
+    event
 }
 
-/// The response without the timestamps of its allocations.
+/// The response without its timestamps.
 pub fn response_without_times(response: &Response) -> Response {
     let mut response = response.clone();
     match &mut response {
-        Response::Allocate(r) => r.allocations.iter_mut().for_each(clear_times),
+        Response::Allocate(v1::AllocateResponse { allocations, waiting, .. })
+        | Response::Await(v1::AwaitResponse { allocations, waiting, .. }) => {
+            allocations.iter_mut().for_each(clear_times);
+            waiting.iter_mut().for_each(clear_request_times);
+        }
+        Response::ListQueue(r) => r.requests.iter_mut().for_each(clear_request_times),
         Response::Confirm(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Attach(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Release(r) => r.allocation.iter_mut().for_each(clear_times),
@@ -147,6 +172,11 @@ pub fn response_without_times(response: &Response) -> Response {
 fn clear_times(allocation: &mut v1::Allocation) {
     (allocation.granted_at_ms, allocation.changed_at_ms) = (0, 0);
     allocation.stop.iter_mut().for_each(|stop| stop.at_ms = 0);
+}
+
+/// The reason contains durations.
+fn clear_request_times(request: &mut v1::WaitingRequest) {
+    (request.queued_at_ms, request.reason) = (0, String::new());
 }
 
 /// The events of each revision, merged from all watches without a filter.
@@ -189,9 +219,13 @@ pub fn all_allocations(history: &History) -> impl Iterator<Item = &v1::Allocatio
         Response::ReportConflict(r) => r.allocation.as_slice(),
         response => allocations(response),
     });
+    answered.chain(all_events(history).filter_map(|event| event.allocation.as_ref()))
+}
+
+/// The events of all watches.
+pub fn all_events(history: &History) -> impl Iterator<Item = &v1::WatchEvent> {
     let messages = history.streams.iter().flat_map(|stream| &stream.messages);
-    let events = messages.flat_map(|(_, message)| &message.events);
-    answered.chain(events.filter_map(|event| event.allocation.as_ref()))
+    messages.flat_map(|(_, message)| &message.events)
 }
 
 /// An allocation in the response of a linearizable request. The allocation was in this state at some moment

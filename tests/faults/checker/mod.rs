@@ -1,7 +1,7 @@
 //! Checks whether a recorded history is one that a correct cluster can produce.
 //!
 //! A history ([`crate::history`]) lists every request with its response and times, every watch message, and
-//! what the test did to the cluster. [`check`] applies eight independent rules to it and returns a
+//! what the test did to the cluster. [`check`] applies nine independent rules to it and returns a
 //! [`Report`] of all violations. Each rule is a module, reads the whole history, and explains at its top
 //! how it decides:
 //!
@@ -12,6 +12,7 @@
 //! | `Growth` | [`growth`] | revisions and tokens only grow; a (name, token) pair identifies one grant |
 //! | `Whole` | [`whole`] | a grant has everything that the request asked for |
 //! | `Survival` | [`survival`] | acknowledged grants persist, released grants stay released, leases last |
+//! | `Queue` | [`queue`] | a request keeps its place, is granted once with its own token, and is gone after its cancellation |
 //! | `Watches` | [`watches`] | no watch skips or repeats a revision; all agree with each other and the table |
 //! | `Replicas` | [`replicas`] | all nodes have the same table at the same revision |
 //! | `Healing` | [`healing`] | after the last fault the cluster recovers in time, and released resources are free |
@@ -24,6 +25,7 @@ mod growth;
 mod healing;
 mod holding;
 pub mod inspect;
+mod queue;
 mod replay;
 mod replicas;
 mod survival;
@@ -44,6 +46,7 @@ pub enum Rule {
     Growth,
     Whole,
     Survival,
+    Queue,
     Watches,
     Replicas,
     Healing,
@@ -98,6 +101,7 @@ pub fn check(history: &History) -> Report {
         (Rule::Growth, growth::check(history)),
         (Rule::Whole, whole::check(history)),
         (Rule::Survival, survival::check(history)),
+        (Rule::Queue, queue::check(history)),
         (Rule::Watches, watches::check(history)),
         (Rule::Replicas, replicas::check(history)),
         (Rule::Healing, healing::check(history)),

@@ -9,7 +9,9 @@ use crate::history::{End, History};
 
 pub fn check(history: &History) -> Vec<String> {
     let answered = history.ops.iter().filter_map(|op| match (&op.request, &op.end) {
-        (Request::Allocate(asked), End::Ok(Response::Allocate(got))) => Some((op.id, asked, got)),
+        (Request::Allocate(asked), End::Ok(Response::Allocate(got))) if got.waiting.is_none() => {
+            Some((op.id, asked, got))
+        }
         _ => None,
     });
     answered.filter_map(|(op, asked, got)| missing(op, asked, got)).collect()

@@ -13,6 +13,7 @@ use portwarden_client::ClientTls;
 use super::LIBFAKETIME;
 use crate::caller::Credentials;
 use crate::checker::inspect::{ADMIN, SCHEDULER};
+use crate::workload::queue::OWNERS;
 
 /// The text of the access token.
 pub const TOKEN: &str = "pwt_faults";
@@ -42,6 +43,9 @@ impl Certificates {
         }
         for role in [ADMIN, SCHEDULER] {
             certificates.add_client(role, role)?;
+        }
+        for owner in OWNERS {
+            certificates.add_client(owner, SCHEDULER)?;
         }
         Ok(certificates)
     }

@@ -14,6 +14,8 @@
 //! | the other voters have the new address of a moved voter | [`members`] | `portwarden_server` |
 //! | term, vote, commit, applied entry and revision never decrease | [`monotonic`] | Raft figure 2 |
 //! | state machine safety, and the invariants of the table | [`tables`] | Raft §5.4.3; `portwarden_table` |
+//! | a release changes only the allocation with its token | [`fencing`] | decision 3 |
+//! | order, reservations, quotas and preemption | [`queue`] | decision 26 |
 //!
 //! "Raft" is Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX ATC 2014.
 //! The leader id of openraft is (term, node), so two leaders of one term differ by their node. This code
@@ -22,10 +24,12 @@
 mod commits;
 mod durability;
 mod elections;
+mod fencing;
 mod leaders;
 mod logs;
 mod members;
 mod monotonic;
+mod queue;
 mod tables;
 
 use std::collections::BTreeMap;

@@ -7,15 +7,15 @@
 
 use std::collections::BTreeMap;
 
-use portwarden_grpc::replay;
 use portwarden_proto::v1;
 use portwarden_server::NodeId;
 use portwarden_storage::LogRecord;
 use portwarden_storage::codec::{self, MembershipRecord, Payload, Position};
-use portwarden_table::{self as table, State, check_invariants};
+use portwarden_table::{self as table, Command, State, check_invariants};
 
-use super::NodeView;
 use super::commits::Commits;
+use super::{NodeView, fencing, queue};
+use crate::checker::inspect;
 
 /// Number of earlier reference tables. The check skips nodes that are further behind.
 const TABLES_KEPT: usize = 4096;
@@ -56,28 +56,42 @@ impl Reference {
                 for (command, caller) in batch.commands().iter().zip(batch.callers()) {
                     let caller = caller.cloned();
                     let origin = table::Origin { leader, at: batch.at(), caller };
-                    let mut next = Some(budget.apply(&mut self.state, &origin, command));
-                    while let Some((applied, events)) = next {
-                        if !events.is_empty() {
-                            let events =
-                                replay::watch_events(&events, applied.revision, &self.state);
-                            let revision = applied.revision.0;
-                            self.unread.push(v1::WatchResponse {
-                                revision,
-                                events,
-                                partial: false,
-                            });
-                        }
-                        next = budget.dispatch(&mut self.state, &origin);
-                    }
+                    self.step(&origin, command, |state| {
+                        Some(budget.apply(state, &origin, command))
+                    })?;
+                    let origin = table::Origin { caller: None, ..origin };
+                    while self.step(&origin, &Command::Dispatch, |state| {
+                        budget.dispatch(state, &origin)
+                    })? {}
                 }
             }
         }
         self.next = at.index + 1;
         if at.index.is_multiple_of(INVARIANTS_EVERY) {
             check_invariants(&self.state).map_err(|why| format!("table invariants: {why}"))?;
+            queue::check_settled(&self.state)?;
         }
         Ok(found)
+    }
+
+    /// Checks and records the effect of one command. Returns false if `apply` has not applied it.
+    fn step(
+        &mut self,
+        origin: &table::Origin,
+        command: &Command,
+        apply: impl FnOnce(&mut State) -> Option<(table::Applied, table::Events)>,
+    ) -> Result<bool, String> {
+        let before = self.state.clone();
+        let Some((applied, events)) = apply(&mut self.state) else { return Ok(false) };
+        fencing::check(command, &events)?;
+        queue::check_step(&before, command, &events, &self.state)?;
+        if !events.is_empty() {
+            let caller = origin.caller.as_ref().map_or("", |caller| &caller.name);
+            let events = inspect::watch_events(&events, caller, &self.state);
+            let revision = applied.revision.0;
+            self.unread.push(v1::WatchResponse { revision, events, partial: false });
+        }
+        Ok(true)
     }
 }
 

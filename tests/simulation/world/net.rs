@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
+use portwarden_net::connections::Caller;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -80,6 +81,8 @@ struct Machine {
     /// this step.
     mute: bool,
     listeners: BTreeMap<u16, Listener>,
+    /// The identity that servers see for the connections of this machine, in place of a certificate.
+    caller: Caller,
     /// Segments that arrived while the machine was down.
     waiting: Vec<Segment>,
 }
@@ -170,6 +173,7 @@ impl Net {
             up: true,
             mute: false,
             listeners: BTreeMap::new(),
+            caller: Caller::Unchecked,
             waiting: Vec::new(),
         });
         let host = state.hosts.len() - 1;
@@ -180,6 +184,10 @@ impl Net {
     /// Gives a host another name or address. A name that belonged to another host now leads to this one.
     pub fn set_name(&self, name: &str, host: HostId) {
         self.state().names.insert(name.into(), host);
+    }
+
+    pub fn set_caller(&self, host: HostId, caller: Caller) {
+        self.state().hosts[host].caller = caller;
     }
 
     /// Delivers all segments that are due.
@@ -594,7 +602,11 @@ impl Drop for Socket {
 }
 
 impl Connected for Socket {
-    type ConnectInfo = ();
+    type ConnectInfo = Caller;
 
-    fn connect_info(&self) {}
+    fn connect_info(&self) -> Caller {
+        let state = self.net.state();
+        let client = state.connections.get(&self.connection).map(|ends| ends[0].host);
+        client.map_or(Caller::Anonymous, |host| state.hosts[host].caller.clone())
+    }
 }

@@ -129,13 +129,15 @@ impl<'a> Facts<'a> {
     pub fn may_have_caused(&self, at: usize, revision: u64) -> bool {
         let op = self.op(at);
         let Request::Allocate(request) = &op.request else { return true };
-        request.claims.iter().all(|claim| {
-            let of_it = self.grants.get(&(claim.name.clone(), claim.uid.clone()));
-            let seen = of_it.is_some_and(|tokens| tokens.contains(&revision));
-            let elsewhere = of_it.is_some() && !op.repeats;
-            let ends_alone = claim.lease != 0 || (!claim.bound && claim.confirm_within_ms != 0);
-            seen || (!elsewhere && (ends_alone || self.freed.contains(&claim.name)))
-        })
+        // A waiting request can leave the queue unseen.
+        request.wait_lease != 0
+            || request.claims.iter().all(|claim| {
+                let of_it = self.grants.get(&(claim.name.clone(), claim.uid.clone()));
+                let seen = of_it.is_some_and(|tokens| tokens.contains(&revision));
+                let elsewhere = of_it.is_some() && !op.repeats;
+                let ends_alone = claim.lease != 0 || (!claim.bound && claim.confirm_within_ms != 0);
+                seen || (!elsewhere && (ends_alone || self.freed.contains(&claim.name)))
+            })
     }
 
     /// Fills `proven_at`, from the last revision to the first, because a later revision proves all earlier ones.
@@ -196,7 +198,7 @@ impl<'a> Facts<'a> {
     /// the schedulers.
     pub fn first_table(&self) -> State {
         let empty = State::default();
-        match self.history.ops.iter().any(|op| !op.caller.is_empty()) {
+        match self.history.ops.iter().any(|op| op.caller == inspect::ADMIN) {
             true => apply_to_copy(&empty, inspect::ADMIN, &inspect::create_token()).1,
             false => empty,
         }
@@ -251,7 +253,20 @@ pub fn apply_to_copy(
     let mut after = state.clone();
     let (applied, events) = apply(&mut after, &inspect::origin(caller), command);
     let shown = inspect::watch_events(&events, caller, &after);
+    dispatch_silently(&mut after);
     (applied, after, shown.iter().map(inspect::event_without_times).collect())
+}
+
+/// Serves the queue, as each node does after each command, up to the next step that has a revision.
+fn dispatch_silently(state: &mut State) {
+    while state.needs_dispatch() {
+        let mut next = state.clone();
+        apply(&mut next, &inspect::origin(""), &Command::Dispatch);
+        if next.revision != state.revision {
+            return;
+        }
+        *state = next;
+    }
 }
 
 /// The subjects of a write: the instances, worker or lease that it can change. The replay uses them to find
@@ -268,6 +283,8 @@ pub fn subjects(request: &Request) -> Vec<String> {
         Request::Release(r) => instance(&r.name),
         Request::Stop(r) => instance(&r.name),
         Request::ReportConflict(r) => instance(&r.name),
+        Request::Cancel(r) => r.claims.iter().flat_map(|claim| instance(&claim.name)).collect(),
+        Request::SetQuota(_) => vec!["a quota".into()],
         Request::GrantLease(_) => vec!["a new lease".into()],
         Request::RevokeLease(r) => vec![format!("lease {}", r.id)],
         Request::Register(r) => worker(&r.name),
@@ -299,7 +316,14 @@ pub fn subjects_of_events(events: &[v1::WatchEvent]) -> BTreeSet<String> {
             "lease_granted" => "a new lease".to_string(),
             _ => format!("lease {}", lease.id),
         });
-        [instance, worker, lease].into_iter().flatten()
+        let other = match event.r#type.as_str() {
+            "cancelled" => Some(format!("instance {}", event.reason)),
+            "quota" => Some("a quota".into()),
+            _ => None,
+        };
+        let waiting = event.waiting.iter().flat_map(|request| &request.names);
+        let waiting: Vec<_> = waiting.map(|name| format!("instance {name}")).collect();
+        [instance, worker, lease, other].into_iter().flatten().chain(waiting)
     };
     events.iter().flat_map(of).collect()
 }

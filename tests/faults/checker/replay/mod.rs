@@ -7,8 +7,8 @@
 //!
 //! 1. It finds the cause of the change. This is a request that was answered with this revision, a
 //!    request without a definite outcome, or an automatic change by the leader (a deadline passed,
-//!    or evidence came in). The replay applies the candidate to the model. The result must equal the
-//!    recorded response and the recorded watch events.
+//!    evidence came in, or the queue was served). The replay applies the candidate to the model. The result must
+//!    equal the recorded response and the recorded watch events.
 //! 2. It answers every read and every repeated request that returned this revision from the model, and
 //!    compares.
 //! 3. It tries to explain responses without a revision, such as refusals. These are correct if the model
@@ -208,7 +208,8 @@ impl Search<'_> {
         let seen: BTreeSet<_> = seen.map(|name| format!("instance {name}")).collect();
         let by_leader = |commands: Vec<Command>| {
             let sizing = initial_sizing(&facts.history.header, state);
-            sizing.into_iter().chain(commands).map(Box::new).map(Cause::System)
+            let dispatch = state.needs_dispatch().then_some(Command::Dispatch);
+            dispatch.into_iter().chain(sizing).chain(commands).map(Box::new).map(Cause::System)
         };
         match facts.events.get(&revision) {
             Some(events) => {

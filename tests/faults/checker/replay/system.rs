@@ -20,6 +20,7 @@ pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Comm
             event.allocation.as_ref().and_then(|a| InstanceName::parse(&a.name).ok())
         {
             commands.extend(unconfirmed(state, &name));
+            commands.extend(overdue(state, &name).filter(|_| event.r#type == "overdue"));
             commands.extend(gone(state, &name, &event.reason));
         }
         if let Some(lease) = event.lease.as_ref().filter(|_| event.r#type == "lease_ended") {
@@ -40,6 +41,7 @@ pub fn possible_system_commands(state: &State) -> Vec<Command> {
     let mut commands: Vec<_> =
         leases.map(|id| Command::ExpireLease { id, under: Leader::default() }).collect();
     commands.extend(state.reserved().filter_map(|held| unconfirmed(state, held.name())));
+    commands.extend(state.leaving().filter_map(|held| overdue(state, held.name())));
     for worker in state.workers_after(None) {
         if worker.has_agent() {
             commands.extend(phases(worker.name.as_str()));
@@ -66,6 +68,12 @@ fn unconfirmed(state: &State, name: &InstanceName) -> Option<Command> {
     let (token, version, ground) = (held.token, held.version, ReclaimReason::Unconfirmed);
     let (name, under) = (name.clone(), Leader::default());
     Some(Command::Reclaim { name, token, version, ground, under })
+}
+
+/// The command that marks an allocation which has not ended in time.
+fn overdue(state: &State, name: &InstanceName) -> Option<Command> {
+    let token = state.allocation(name)?.token;
+    Some(Command::MarkOverdue { name: name.clone(), token, under: Leader::default() })
 }
 
 /// The command that reclaims an allocation on evidence, with the reason from the watch event.

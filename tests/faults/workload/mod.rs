@@ -2,7 +2,9 @@
 //!
 //! A [`Workload`] is a name and a function for one round, for example "allocate, wait, release". A client
 //! repeats the round until the run ends. To add a workload, write its function and add a line to
-//! [`WORKLOADS`].
+//! [`WORKLOADS`]. The clients of [`queue`] run in addition.
+
+pub mod queue;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -92,7 +94,7 @@ pub const REAL_WORKLOADS: &[Workload] = &[
 impl Workload {
     /// True if the workload changes workers, or releases allocations by force.
     pub fn needs_admin(&self) -> bool {
-        matches!(self.name, "operators" | "real-operators")
+        matches!(self.name, "operators" | "real-operators" | "quotas")
     }
 
     /// Repeats the rounds without end; the caller drops the future, which may interrupt any request. `pace`
@@ -177,7 +179,7 @@ fn counted(count: u32) -> v1::PortRequest {
 }
 
 /// A claim for one port of the hot worker.
-fn hot_claim(name: String, uid: String) -> v1::Claim {
+pub fn hot_claim(name: String, uid: String) -> v1::Claim {
     v1::Claim {
         name,
         uid,
@@ -241,6 +243,7 @@ pub fn workers() -> Vec<v1::RegisterRequest> {
     let many = (0..MANY).map(|i| (format!("m{i}"), spec(2 + i, 40_060, 2)));
     std::iter::once(hot)
         .chain(many)
+        .chain(queue::workers())
         .map(|(name, spec)| v1::RegisterRequest { name, spec: Some(spec) })
         .collect()
 }
@@ -413,12 +416,7 @@ async fn operators(a: &mut Actor) {
         i => format!("m{i}"),
     };
     match a.rng.random_range(0..4) {
-        0 => {
-            for phase in [v1::WorkerPhase::Cordoned, v1::WorkerPhase::Ready] {
-                let (name, phase) = (worker.clone(), phase.into());
-                a.call(Request::SetPhase(v1::SetPhaseRequest { name, phase })).await;
-            }
-        }
+        0 => cordon_briefly(a, &worker).await,
         1 => {
             let ports = vec![a.rng.random_range(40_000..40_020)];
             let (worker, reason) = (worker, "an operator".to_string());
@@ -440,6 +438,13 @@ async fn operators(a: &mut Actor) {
             a.call(Request::Release(v1::ReleaseRequest { name, authority, ..Default::default() }))
                 .await;
         }
+    }
+}
+
+async fn cordon_briefly(a: &mut Actor, worker: &str) {
+    for phase in [v1::WorkerPhase::Cordoned, v1::WorkerPhase::Ready] {
+        let (name, phase) = (worker.into(), phase.into());
+        a.call(Request::SetPhase(v1::SetPhaseRequest { name, phase })).await;
     }
 }
 
@@ -506,12 +511,7 @@ async fn unused_allocations(a: &mut Actor) {
 async fn real_operators(a: &mut Actor) {
     let name = REAL_WORKERS[a.rng.random_range(0..REAL_WORKERS.len())].to_string();
     match a.rng.random_range(0..4) {
-        0 => {
-            for phase in [v1::WorkerPhase::Cordoned, v1::WorkerPhase::Ready] {
-                let (name, phase) = (name.clone(), phase.into());
-                a.call(Request::SetPhase(v1::SetPhaseRequest { name, phase })).await;
-            }
-        }
+        0 => cordon_briefly(a, &name).await,
         1 => lift_all(a, name).await,
         _ => {
             a.call(Request::GetWorker(v1::GetWorkerRequest { name, read: None })).await;

@@ -1,0 +1,196 @@
+//! The workloads of the queue. Three owners want more GPUs than three small workers have, while an operator changes
+//! their quotas.
+//!
+//! The GPUs are too small for the other workloads, but those compete for the ports.
+
+use std::time::Duration;
+
+use portwarden_grpc::replay::{Request, Response};
+use portwarden_proto::v1;
+use rand::Rng as _;
+use rand::seq::IndexedRandom as _;
+use tokio::time::{Instant, sleep};
+use v1::await_response::State;
+
+use super::{Actor, Workload, cordon_briefly, counted, grant_lease};
+use crate::caller::{Caller, Ended};
+
+/// The callers that submit jobs. They have the role `scheduler`.
+pub const OWNERS: [&str; 3] = ["alice", "bob", "carol"];
+/// The name of each worker, with the model and the number of its GPUs.
+const WORKERS: [(&str, &str, u32); 3] = [("q0", "A100", 2), ("q1", "A100", 2), ("q2", "V100", 1)];
+const GPU_BYTES: u64 = 4 << 30;
+const FIRST_PORT: u32 = 42_000;
+const PORTS: u32 = 12;
+/// How long a node may hold an `Await`. The client renews its lease between two calls.
+const AWAIT_MS: u64 = 400;
+
+const JOBS: Workload =
+    Workload { name: "jobs", round: |a| Box::pin(jobs(a)), pause: Duration::from_millis(10) };
+const QUOTAS: Workload =
+    Workload { name: "quotas", round: |a| Box::pin(operate(a)), pause: Duration::from_millis(120) };
+
+/// The clients of the queue, each with the name of its owner. The operator has none.
+pub fn clients() -> impl Iterator<Item = (Option<&'static str>, &'static Workload)> {
+    let users = OWNERS.into_iter().chain(OWNERS).map(|owner| (Some(owner), &JOBS));
+    users.chain([(None, &QUOTAS)])
+}
+
+pub(super) fn workers() -> impl Iterator<Item = (String, v1::WorkerSpec)> {
+    WORKERS.into_iter().map(|(name, model, gpus)| {
+        let (first, last) = (FIRST_PORT, FIRST_PORT + PORTS - 1);
+        let gpu = |index| v1::GpuSpec {
+            index,
+            model: model.into(),
+            memory_bytes: GPU_BYTES,
+            ..Default::default()
+        };
+        let spec = v1::WorkerSpec {
+            address: format!("{name}.example"),
+            labels: [("kind".into(), "queue".into())].into(),
+            ranges: vec![v1::PortRange { name: "service".into(), first, last }],
+            gpus: (0..gpus).map(gpu).collect(),
+            ..Default::default()
+        };
+        (name.into(), spec)
+    })
+}
+
+/// The claims of a job, without names. The shapes are numbered from 0 to 19.
+fn gang(shape: u32) -> Vec<v1::Claim> {
+    use v1::gpu_request::Share;
+    let gpus = |count, model: &str, share| {
+        let (models, share) = (vec![model.into()], Some(share));
+        let select = v1::Selection { selector: "kind=queue".into(), ..Default::default() };
+        v1::Claim {
+            placement: Some(v1::claim::Placement::Select(select)),
+            ports: vec![counted(1)],
+            gpus: Some(v1::GpuRequest { count, share, models, ..Default::default() }),
+            confirm_within_ms: 1_000,
+            ..Default::default()
+        }
+    };
+    let whole = |count, model| gpus(count, model, Share::Exclusive(true));
+    let on_q0 = v1::Claim {
+        placement: Some(v1::claim::Placement::Worker("q0".into())),
+        ..whole(1, "A100")
+    };
+    match shape {
+        0..6 => vec![whole(1, "A100")],
+        6..11 => vec![whole(2, "A100")],
+        11..13 => vec![whole(2, "A100"); 2],
+        13..15 => vec![whole(1, "V100")],
+        15..17 => vec![gpus(1, "A100", Share::MemoryBytes(GPU_BYTES / 2))],
+        17 => vec![on_q0],
+        18 => vec![v1::Claim { ports: vec![counted(PORTS / 2)], gpus: None, ..on_q0 }],
+        _ => vec![whole(2, "V100")], // never fits
+    }
+}
+
+/// Submits one job or a series of them, and runs each after its grant. Some clients die in the queue.
+async fn jobs(a: &mut Actor) {
+    let Some(lease) = grant_lease(a).await else { return };
+    // The series of all owners are equal, so the owners must take turns.
+    let (count, mut request) = if a.rng.random_bool(0.3) {
+        (3, v1::AllocateRequest { claims: gang(0), wait_lease: lease, ..Default::default() })
+    } else {
+        let request = v1::AllocateRequest {
+            claims: gang(a.rng.random_range(0..20)),
+            wait_lease: if a.rng.random_bool(0.85) { lease } else { 0 },
+            priority: *[0, 0, 0, 5, 5, -1].choose(&mut a.rng).unwrap_or(&0),
+            preemptible: a.rng.random_bool(0.4),
+            ..Default::default()
+        };
+        (1, request)
+    };
+    // Otherwise the claims get the lease with their confirmation.
+    let is_leased = a.rng.random_bool(0.7);
+    let mut submitted = Vec::new();
+    for job in 0..count {
+        for (i, claim) in request.claims.iter_mut().enumerate() {
+            (claim.name, claim.uid) = (format!("{}-{job}-{i}", a.own_name()), a.uid());
+            claim.lease = if is_leased { lease } else { 0 };
+        }
+        a.call(Request::Allocate(request.clone())).await;
+        submitted.push(request.clone());
+    }
+    if a.rng.random_bool(0.03) {
+        return;
+    }
+    for request in submitted {
+        run_job(a, request, lease).await;
+    }
+    a.call(Request::RevokeLease(v1::RevokeRequest { id: lease })).await;
+}
+
+/// Repeats a request, and holds its grant for a moment. Some clients give up early.
+async fn run_job(a: &mut Actor, request: v1::AllocateRequest, lease: u64) {
+    let patience_ms = if a.rng.random_bool(0.15) { a.rng.random_range(0..200) } else { 10_000 };
+    let granted = wait_for_grant(&mut a.caller, request, Duration::from_millis(patience_ms)).await;
+    for held in &granted {
+        a.confirm(held, lease).await;
+    }
+    if !granted.is_empty() {
+        sleep(Duration::from_millis(a.rng.random_range(0..150))).await;
+    }
+    for held in &granted {
+        a.release(held).await;
+    }
+}
+
+/// Submits a request, renews its waiting lease, and returns its allocations. Empty if the request is refused or ends,
+/// or if the client cancels it after `patience`.
+pub async fn wait_for_grant(
+    caller: &mut Caller,
+    request: v1::AllocateRequest,
+    patience: Duration,
+) -> Vec<v1::Allocation> {
+    let until = Instant::now() + patience;
+    let claims: Vec<_> = request.claims.iter().map(v1::ClaimId::from).collect();
+    let renew = Request::KeepAlive(v1::KeepAliveRequest { ids: vec![request.wait_lease] });
+    let poll = Request::Await(v1::AwaitRequest { claims: claims.clone(), wait_ms: AWAIT_MS });
+    let mut next = Request::Allocate(request);
+    loop {
+        match caller.call(next.clone()).await {
+            Ended::Ok(Response::Allocate(r)) if r.waiting.is_none() => return r.allocations,
+            Ended::Ok(Response::Allocate(_)) => next = poll.clone(),
+            Ended::Ok(Response::Await(r)) if r.state() != State::Waiting => return r.allocations,
+            Ended::Ok(_) => drop(caller.call(renew.clone()).await),
+            Ended::Refused(_) => return Vec::new(),
+            Ended::Lost => sleep(Duration::from_millis(50)).await,
+        }
+        // An impatient client does not ask again, so the grant can precede its cancellation.
+        if Instant::now() + Duration::from_millis(AWAIT_MS) > until {
+            tokio::time::sleep_until(until).await;
+            caller.call(Request::Cancel(v1::CancelRequest { claims })).await;
+            return Vec::new();
+        }
+    }
+}
+
+/// Acts as an operator: changes quotas, cordons workers, and stops waiting requests.
+async fn operate(a: &mut Actor) {
+    match a.rng.random_range(0..5) {
+        0..3 => {
+            let owner = format!("token:{}", OWNERS[a.rng.random_range(0..OWNERS.len())]);
+            let quota = v1::Quota {
+                gpus: a.rng.random_bool(0.4).then(|| a.rng.random_range(1..=4)),
+                max_priority: a.rng.random_bool(0.1).then_some(0),
+                max_waiting: a.rng.random_bool(0.1).then_some(1),
+                ..Default::default()
+            };
+            a.call(Request::SetQuota(v1::SetQuotaRequest { owner, quota: Some(quota) })).await;
+        }
+        3 => {
+            let (worker, ..) = WORKERS[a.rng.random_range(0..WORKERS.len())];
+            cordon_briefly(a, worker).await;
+        }
+        _ => {
+            let listed = a.call(Request::ListQueue(Default::default())).await.ok();
+            let Some(Response::ListQueue(queue)) = listed else { return };
+            let Some(request) = queue.requests.choose(&mut a.rng) else { return };
+            let (name, token) = (request.names[0].clone(), request.ticket);
+            a.call(Request::Stop(v1::StopRequest { name, token, reason: "a user".into() })).await;
+        }
+    }
+}

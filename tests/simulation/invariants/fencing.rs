@@ -1,0 +1,20 @@
+//! Fencing: a release with a token changes only the allocation that has this token (decision 3).
+
+use portwarden_table::{Authority, Command, Event};
+
+pub fn check(command: &Command, events: &[Event]) -> Result<(), String> {
+    use Authority::{Holder, HolderMayRun, HolderSawClosed};
+    let Command::Release {
+        name,
+        authority: Holder(token) | HolderSawClosed(token) | HolderMayRun(token),
+    } = command
+    else {
+        return Ok(());
+    };
+    match events.iter().filter_map(Event::allocation).find(|held| held.token != *token) {
+        Some(held) => {
+            Err(format!("fencing: token {token} has released {name} (token {})", held.token))
+        }
+        None => Ok(()),
+    }
+}
