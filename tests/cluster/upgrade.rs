@@ -234,8 +234,8 @@ fn assert_refused(cluster: &mut Cluster, at: usize, old: &Path) {
     assert_eq!(cluster.ended(at), Some(1));
     let log = cluster.log(at);
     let error = log.lines().rfind(|line| line.starts_with("error: ")).unwrap_or_default();
-    let reasons =
-        [format!("feature level {FEATURE_LEVEL}"), format!("format version {FEATURE_LEVEL}")];
+    // An entry has the oldest format that can hold its commands, which need not be the newest.
+    let reasons = [format!("feature level {FEATURE_LEVEL}"), "has format version".into()];
     assert!(reasons.iter().any(|reason| error.contains(reason)), "{log}");
     println!("{error}");
 }
