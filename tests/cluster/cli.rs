@@ -229,16 +229,21 @@ fn json_output_has_the_documented_shapes() {
     let bench = json!({
         "workload": "string", "clients": "number", "seconds": "decimal", "operations": "number",
         "operations_per_second": "decimal", "ports_per_second": "decimal", "errors": "number",
-        "example_error": "string?",
-        "latency": {"all": latency, "allocate": latency, "release": latency},
+        "example_error": "string?", "latency": "object",
     });
-    let report = ok(&["bench", "--clients", "4", "--seconds", "1", "--workers", "2"]);
-    assert_shape(&report, &bench, "bench");
-    assert_eq!(report["errors"], 0, "{report}");
+    let check_bench = |report: Value| {
+        assert_shape(&report, &bench, "bench");
+        assert_eq!(report["errors"], 0, "{report}");
+        assert_shape(&report["latency"]["all"], &latency, "latency.all");
+        // A kind is listed only if one of its calls has returned in time.
+        for (kind, of_kind) in report["latency"].as_object().expect("an object") {
+            assert!(["all", "allocate", "release"].contains(&kind.as_str()), "{report}");
+            assert_shape(of_kind, &latency, kind);
+        }
+    };
+    check_bench(ok(&["bench", "--clients", "4", "--seconds", "1", "--workers", "2"]));
     let batches = ["bench", "--workload", "batch", "--batch", "300", "--gang", "2"];
-    let report = ok(&[&batches[..], &["--clients", "2", "--seconds", "1"]].concat());
-    assert_shape(&report, &bench, "bench of batches");
-    assert_eq!(report["errors"], 0, "{report}");
+    check_bench(ok(&[&batches[..], &["--clients", "2", "--seconds", "1"]].concat()));
     assert_eq!(ok(&["worker", "list"]), json!([]), "a benchmark leaves nothing behind");
 }
 
