@@ -50,11 +50,11 @@ pub(super) fn in_order<'a>(
 /// The workers that a search for a claim needs.
 #[derive(Clone, Copy)]
 pub(crate) enum Order {
-    /// Those that may have enough free, in the order of the claim's policy.
+    /// Workers that may have enough free, in the order of the claim's policy.
     Policy,
-    /// Those that have anything free of what the claim accepts, the emptiest first.
+    /// Workers with any free resource that the claim accepts, the emptiest first.
     MostFree,
-    /// Those that may have enough if they were idle.
+    /// Workers that may have enough if they were idle.
     Installed,
 }
 
