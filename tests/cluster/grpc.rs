@@ -528,6 +528,7 @@ fn every_node_serves_health_and_reflection() {
                 "portwarden.v1.Allocator",
                 "portwarden.v1.Cluster",
                 "portwarden.v1.Leases",
+                "portwarden.v1.Queue",
                 "portwarden.v1.Tokens",
                 "portwarden.v1.Workers",
             ];
