@@ -19,6 +19,7 @@ use super::gpu_record;
 use super::host::sockets::State;
 use super::host::{SampleRequest, Seen, is_instance};
 use super::ranges::LocalPorts;
+use super::run::supervisor_handle;
 use super::worker_view::WorkerView;
 
 /// Maximum number of drift entries in one report. More of them have a single cause, such as a wrong range.
@@ -41,8 +42,9 @@ impl Plan {
     /// processes are gone.
     pub fn of(view: &WorkerView, boot_id: &str) -> Self {
         let handle = |a: &v1::Allocation| {
-            let liveness = a.liveness.as_ref().filter(|liveness| liveness.boot_id == boot_id)?;
-            Some((a.name.clone(), liveness.handle.clone()?))
+            let of_run = || supervisor_handle(&a.uid).filter(|_| a.phase() == v1::Phase::Lingering);
+            let liveness = a.liveness.clone().or_else(of_run)?;
+            Some((a.name.clone(), liveness.handle.filter(|_| liveness.boot_id == boot_id)?))
         };
         let (names, handles) =
             view.allocations.values().filter_map(handle).take(HANDLES_MAX).unzip();

@@ -50,6 +50,7 @@ use tracing::{info, warn};
 pub use self::container::ContainerSource;
 pub use self::hold::OnLeaseLost;
 use self::hold::{Hold, StopReason};
+pub(crate) use self::predecessor::supervisor_handle;
 pub use self::program::{check as check_command, names_cidfile};
 pub use self::readiness::Ready;
 use self::reserve::{Reserved, reserve};

@@ -4,6 +4,9 @@
 //! the worker's agent has sent a few more reports. A successor on the same host does not have to wait for that. `run`
 //! puts its own pid and start time into the uid of its allocation. So the successor can check whether that process,
 //! its program, and everything that the program has started have ended.
+//!
+//! The agent uses the uid too, for an allocation that has no handle yet. The queue can grant a request whose `run` has
+//! just been killed, and that grant would otherwise stay until its confirm deadline.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -17,6 +20,9 @@ use crate::host::{
     Host, SampleRequest, boot_id, describe_process, instance_of, is_instance, pid_namespace,
     sees_other_users, start_ticks,
 };
+
+/// The end of a uid whose program descends from its `run`. A container does not.
+const DESCENDS: &str = ":child";
 
 /// The process of a `run`. Pids and start times identify a process only on one boot and in one PID
 /// namespace.
@@ -58,8 +64,15 @@ impl Supervisor {
 }
 
 /// A uid that contains the identity of this process, or only `fresh` if the host does not provide it.
-pub fn uid(fresh: String) -> String {
-    Supervisor::this_process().map_or(fresh.clone(), |supervisor| supervisor.uid(&fresh))
+pub fn uid(fresh: String, is_contained: bool) -> String {
+    let end = if is_contained { "" } else { DESCENDS };
+    Supervisor::this_process().map_or(fresh.clone(), |supervisor| supervisor.uid(&fresh) + end)
+}
+
+/// The `run` from which all processes of an unconfirmed instance descend, according to its uid.
+pub fn supervisor_handle(uid: &str) -> Option<v1::Liveness> {
+    let Supervisor { process, boot_id, .. } = Supervisor::of(uid.strip_suffix(DESCENDS)?)?;
+    Some(v1::Liveness { boot_id, handle: Some(Handle::Process(process)) })
 }
 
 /// The processes that remain of an allocation's holder.
@@ -152,12 +165,14 @@ mod tests {
     fn uid_identifies_the_process_and_is_valid() {
         let this = Supervisor::this_process().unwrap();
         let fresh = "0".repeat(36);
-        let uid = uid(fresh.clone());
-        assert!(uid.ends_with(&fresh));
+        assert_eq!(supervisor_handle(&uid(fresh.clone(), true)), None);
+        let uid = uid(fresh.clone(), false);
+        assert!(uid.contains(&fresh));
+        assert_eq!(supervisor_handle(&uid).unwrap().handle, Some(Handle::Process(this.process)));
         assert_eq!(Supervisor::of(&uid), Some(this.clone()));
         let process = v1::Process { pid: u32::MAX, start_ticks: 1 << 40 };
         let longest = Supervisor { process, pid_namespace: u64::from(u32::MAX), ..this };
-        Uid::parse(&longest.uid(&fresh)).unwrap();
+        Uid::parse(&(longest.uid(&fresh) + DESCENDS)).unwrap();
         assert_eq!(Supervisor::of(&fresh), None);
     }
 

@@ -118,7 +118,7 @@ async fn attempt(
     }
     let (has_agent, mut lease) = (has_agent?, lease?);
     let known_revision = client.known_revision().await?;
-    let uid = predecessor::uid(client.new_uid());
+    let uid = predecessor::uid(client.new_uid(), job.contained.is_some());
     let claim = v1::Claim { lease: lease.id(), uid, known_revision, ..job.claim.clone() };
     let request = waiting::request(job, claim);
     let (held, requested_at) =

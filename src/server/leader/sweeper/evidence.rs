@@ -19,6 +19,7 @@
 //! | the ports are closed, no process is on the GPUs, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a released allocation without a handle that the agent can see | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an allocation that was not confirmed by its confirm deadline | reclaimed | [`GONE_SAMPLES`] |
+//! | its `run` has ended, the ports are closed, and no process is on its whole GPUs | an unconfirmed allocation that lingers | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an unconfirmed allocation whose lease expired before its confirm deadline | reclaimed | its whole `confirm_within` |
 //! | the ports are closed, and one of them was in use before | an allocation that was confirmed without a handle of this boot | reclaimed | `zombie_after` |
 //! | no process is on the GPUs | the same, without ports | reclaimed | `zombie_after` |
@@ -272,7 +273,12 @@ fn end_evidence(
     if uses_own_gpu && !of_earlier_boot {
         return None;
     }
+    let has_run_ended = sample.handles.get(held.name()) == Some(&(held.token, false));
     match (held.ports.is_empty(), held.confirmed) {
+        (_, false) if closed && has_run_ended && !sample.gpus_pending => {
+            let reason = "its `portwarden run` has ended before the start was confirmed";
+            Some((Proof::Samples(GONE_SAMPLES), reason.into()))
+        }
         (false, false) if closed => {
             let reason = "its start was not confirmed, and its ports are closed";
             Some((failed_start(held), reason.into()))

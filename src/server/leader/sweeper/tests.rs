@@ -549,6 +549,24 @@ async fn unconfirmed_start_survives_lease_expiry_until_its_deadline() {
     assert!(!s.is_held("a"));
 }
 
+/// The queue can grant the request of a `run` that has just been killed.
+#[tokio::test(start_paused = true)]
+async fn unconfirmed_start_is_reclaimed_once_its_run_has_ended() {
+    let mut s = Scene::new();
+    s.ok(make::allocate(&[make::claim("a", "w").gpus_alone(1)]));
+    let held = s.held("a").clone();
+    s.miss_deadline("a");
+    for (is_alive, processes) in [(true, 0), (false, 1)] {
+        s.sample.handles.insert(held.name().clone(), (held.token, is_alive));
+        s.sample.gpus.insert(0, gpu_use(processes));
+        s.report(4).await;
+        assert!(s.is_held("a"), "{is_alive} {processes}");
+    }
+    s.sample.gpus.clear();
+    s.report(3).await;
+    assert!(!s.is_held("a"));
+}
+
 #[tokio::test(start_paused = true)]
 async fn new_agent_keeps_existing_allocations() {
     let mut s = Scene::new();
