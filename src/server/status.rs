@@ -237,7 +237,7 @@ fn queue_problems(state: &State) -> impl Iterator<Item = String> {
     });
     let stays = state.overdue().next().map(|held| {
         let (name, worker, owner) = (held.name(), &held.worker, held.owner.short());
-        format!("{name} of {owner} on worker {worker} was asked to end, and has not ended in time")
+        format!("{name} of {owner} on worker {worker} was asked to end, and has not ended in time; end its processes there")
     });
     waits.into_iter().chain(stays)
 }

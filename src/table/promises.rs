@@ -164,7 +164,7 @@ impl Step<'_> {
         let reserved = self.after.requests().flat_map(|other| places(other));
         let workers: BTreeSet<_> = reserved.map(|place| &place.worker).collect();
         let is_allowed = head.reservation().is_none_or(|reservation| reservation.has_victims)
-            || workers.len() * 4 <= self.after.worker_count()
+            || workers.len() <= self.after.worker_count().div_ceil(4)
             || !self.after.requests().any(|other| is_rival_ahead(other, head));
         ensure!(is_allowed, "with {}, {} workers are reserved", head.name(), workers.len());
         Ok(())

@@ -174,6 +174,7 @@ impl Busy {
             let remark = match &held.stop {
                 _ if held.overdue => " (overdue)",
                 Some(_) => " (asked to end)",
+                None if held.is_leaving() => " (lingering)",
                 None => "",
             };
             let age = age(now.0.saturating_sub(held.granted_at.0));

@@ -1,8 +1,8 @@
 //! Reservations, which keep resources for a head until its whole gang fits.
 //!
 //! A head reserves when a later request could otherwise take something that it can use. So a backlog of single GPUs on a
-//! full fleet needs no reservations. A reservation never overlaps those of earlier heads when it is made, and an earlier
-//! head ignores it. So two gangs never hold half each.
+//! full fleet needs no reservations. A reservation overlaps those of earlier heads only if there is no other place, and an
+//! earlier head ignores it. So two gangs never hold half each.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -148,7 +148,8 @@ impl State {
 
     /// Whether the workers with reservations are a small enough part of the fleet, with `more` of them.
     fn is_within_bound(&self, more: usize) -> bool {
-        self.queue.reserved_workers.len() + more <= self.worker_count() / RESERVED_WORKERS_DIVISOR
+        self.queue.reserved_workers.len() + more
+            <= self.worker_count().div_ceil(RESERVED_WORKERS_DIVISOR)
             || planted::is(Bug::UnboundedReservations)
     }
 
@@ -248,7 +249,13 @@ fn find(
         return None;
     }
     let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
-    let places = search.clear(names, |held| !held.overdue, budget)?.places;
+    let clear = |rank, budget: &mut _| {
+        Some(Search { rank, ..search }.clear(names, |held| !held.overdue, budget)?.places)
+    };
+    let places = clear(rank, budget).or_else(|| {
+        // The head also needs what earlier ones have reserved. It gets that after them.
+        clear(Rank::default(), budget).filter(|places| search.has_part_of(places, budget))
+    })?;
     let workers: BTreeSet<_> = places.iter().map(|place| &place.worker).collect();
     let new = workers.iter().filter(|name| !state.queue.reserved_workers.contains_key(**name));
     let is_allowed =

@@ -58,14 +58,20 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// The first of these heads that has reserved there any of the kinds of resources that the claim takes.
+    /// One of these heads that has reserved there any of the kinds of resources that the claim takes. It is the first one
+    /// that keeps a GPU idle, or else the first one.
     pub fn rival_on(self, worker: &WorkerName, claim: &Claim) -> Option<&'a Arc<Request>> {
-        self.ahead_on(worker).find(|head| {
+        let rivals = self.ahead_on(worker).filter(|head| {
             head.reserved_on(worker).any(|(other, _)| {
                 claim.gpus.is_some() && other.gpus.is_some()
                     || !claim.ports.is_empty() && !other.ports.is_empty()
                     || claim.memory_bytes > 0 && other.memory_bytes > 0
             })
+        });
+        let gpus = &self.state.worker(worker)?.gpus;
+        let is_idle = |index| gpus.iter().any(|gpu| gpu.index == index && gpu.is_idle());
+        rivals.min_by_key(|head| {
+            !head.reserved_on(worker).any(|(_, at)| at.gpus.iter().any(|gpu| is_idle(gpu.index)))
         })
     }
 
@@ -94,6 +100,20 @@ impl<'a> Search<'a> {
             None => view.free_ports() > 0,
         };
         has_room && worker.phase == WorkerPhase::Ready
+    }
+
+    /// Whether a GPU or a port of these places is free, and not reserved by an earlier head.
+    pub(super) fn has_part_of(self, places: &[Place], budget: &mut Budget) -> bool {
+        places.iter().any(|place| {
+            let Some(worker) = self.state.worker(&place.worker) else { return false };
+            let view = self.view(worker, budget);
+            let is_wanted = |index| place.gpus.iter().any(|gpu| gpu.index == index);
+            let is_free = |port| view.pool_of(port).is_some_and(|pool| pool.is_free(port));
+            match place.gpus.is_empty() {
+                true => place.ports.iter().any(|port| is_free(port.number)),
+                false => view.gpus.iter().any(|gpu| is_wanted(gpu.index) && view.has_room_on(gpu)),
+            }
+        })
     }
 
     /// Finds places that are free now. The worker `first` is tried first.
