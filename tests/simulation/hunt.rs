@@ -23,7 +23,7 @@ use crate::runner::{self, Args};
 const NOT_SIMULATED: [(Bug, &str); 6] = [
     (Bug::ReadJoinsRound, "reads::"),
     (Bug::DeposedExpiry, "deposed"),
-    (Bug::RenewedTooLate, "timers::"),
+    (Bug::RenewedTooLate, "timer_queue::"),
     (Bug::GangInPart, "gang"),
     (Bug::UnboundedReservations, "queue_keeps_its_promises"),
     (Bug::DependsOnProcess, "follower_that_differs"),

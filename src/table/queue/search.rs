@@ -58,8 +58,8 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// One of these heads that has reserved there any of the kinds of resources that the claim takes. It is the first one
-    /// that keeps a GPU idle, or else the first one.
+    /// Finds such a head that has reserved a kind of resource that the claim takes. A head that keeps a GPU idle is
+    /// preferred, and then an earlier one.
     pub fn rival_on(self, worker: &WorkerName, claim: &Claim) -> Option<&'a Arc<Request>> {
         let rivals = self.ahead_on(worker).filter(|head| {
             head.reserved_on(worker).any(|(other, _)| {
