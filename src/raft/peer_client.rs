@@ -306,7 +306,7 @@ impl PeerNetwork {
     }
 
     /// The highest log entry that a member has acknowledged to this node, while this node was the leader.
-    pub(super) fn acknowledged(&self, member: NodeId) -> Option<LogId> {
+    pub fn acknowledged(&self, member: NodeId) -> Option<LogId> {
         guard(&self.acknowledged).get(&member).copied()
     }
 

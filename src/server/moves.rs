@@ -7,7 +7,8 @@
 //! after a pause. The cluster would then count one member twice. These rules prevent it:
 //!
 //! 1. The leader refuses the move while the old address responds as this member.
-//! 2. The node refuses to start if a voter has seen it acknowledge an entry that its directory does not have.
+//! 2. The node refuses to start if a voter has seen it acknowledge an entry that its directory does not have. The leader
+//!    checks its own term again after rule 1, because the original may have continued until then.
 //! 3. The new address is an entry of the log. The moving node does not take part, so the majority that stores this entry
 //!    consists of *other* voters: two of three, or three of five.
 //! 4. A voter that has stored the entry accepts calls only from the process at the new address, and the leader ignores
@@ -27,6 +28,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use openraft::{ChangeMembers, ServerState};
 use portwarden_planted::{self as planted, Bug};
+use portwarden_proto::peer;
 use portwarden_raft::{JoinError, Member};
 use portwarden_runtime::blocking;
 use portwarden_table::Refusal;
@@ -64,8 +66,8 @@ pub(super) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, Star
     let Some(old) = earlier_address(node, probed).await else { return Ok(Settled::Known) };
     check_directory(node, probed)?;
     if node.membership_view().is_only_voter() {
-        let other = session_at(node, id, &old).await;
-        if other.is_some_and(|session| session != node.inner.data.session()) {
+        let other = probe_at(node, id, &old).await;
+        if other.is_some_and(|other| other.session != node.inner.data.session()) {
             let why = still_runs(id, &old);
             return Err(StartError::CannotMove { id, address: address.clone(), why });
         }
@@ -202,15 +204,15 @@ pub(super) async fn record_own(node: Node) {
     }
 }
 
-/// The session of the process that responds as this member at the address, if there is one.
-async fn session_at(node: &Node, id: NodeId, address: &str) -> Option<String> {
+/// The state of the process that responds as this member at the address, if there is one.
+async fn probe_at(node: &Node, id: NodeId, address: &str) -> Option<peer::ProbeResponse> {
     let ask = || node.inner.network.probe(id, address, Default::default(), PROBE_TIMEOUT);
     let answer = match ask().await {
         // The first attempt may have used a connection to an earlier process.
         Err(_) => ask().await,
         answer => answer,
     };
-    answer.ok().map(|answer| answer.session)
+    answer.ok()
 }
 
 fn still_runs(id: NodeId, address: &str) -> String {
@@ -234,15 +236,28 @@ impl Node {
             let refusal = Refusal::NeedsFeatureLevel { needed: 3, held };
             return Err(Status::failed_precondition(refusal.to_string()));
         }
-        let (old, new) = tokio::join!(session_at(self, id, from), session_at(self, id, to));
+        let (old, new) = tokio::join!(probe_at(self, id, from), probe_at(self, id, to));
         let old = old.filter(|_| !planted::is(Bug::MoveWithOldSelfAlive));
-        if old.is_some_and(|old| old != session) {
+        if old.is_some_and(|old| old.session != session) {
             return Err(Status::failed_precondition(still_runs(id, from)));
         }
-        match new {
-            Some(new) if new == session => Ok(()),
-            _ => Err(Status::unavailable(format!("node {id} does not respond at {to}"))),
+        match new.filter(|new| new.session == session) {
+            None => Err(Status::unavailable(format!("node {id} does not respond at {to}"))),
+            // The node then checks its directory again, and exits with the details.
+            Some(new) if self.is_outdated(id, &new) => {
+                Err(Status::unavailable(format!("node {id} at {to} lacks acknowledged entries")))
+            }
+            Some(_) => Ok(()),
         }
+    }
+
+    /// Whether a process lacks an entry of this leader's term that its member has acknowledged.
+    fn is_outdated(&self, id: NodeId, process: &peer::ProbeResponse) -> bool {
+        let term = self.inner.metrics().current_term;
+        let acknowledged = self.inner.network.acknowledged(id);
+        let of_term = acknowledged.filter(|at| at.leader_id.term == term);
+        of_term.is_some_and(|at| (process.term, process.last_log) < (term, at.index))
+            && !planted::is(Bug::MoveOfOutdatedCopy)
     }
 
     /// Writes the new address of a member into the log.
