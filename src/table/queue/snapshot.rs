@@ -65,7 +65,7 @@ impl State {
 }
 
 impl Queue {
-    /// Checks a request by itself, and appends it.
+    /// Validates a single request, and appends it.
     fn restore(&mut self, request: Arc<Request>) -> Result<(), String> {
         let fail = |what: &str| Err(format!("the request of revision {}: {what}", request.arrived));
         let valid = check_claims(&request.claims, request.confirm_within)

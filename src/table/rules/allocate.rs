@@ -167,7 +167,7 @@ impl Change<'_> {
         let grant = |(claim, place): (&Arc<Claim>, Place)| {
             let hold = |worker: &mut Worker| worker.hold(claim, &place.ports, &place.gpus);
             let held = self.state.change_worker(&place.worker, hold);
-            assert_eq!(held, Some(Ok(())), "a copy has no more free than its worker");
+            assert_eq!(held, Some(Ok(())), "the place is free on the real worker too");
             self.create_allocation(claim, place, to)
         };
         claims.iter().zip(places).map(grant).collect()
