@@ -253,6 +253,16 @@ impl Watch {
             }
         }
     }
+
+    /// Like [`Watch::next`], but skips progress events, which can come at any time.
+    async fn next_change(&mut self) -> (String, String, Value) {
+        loop {
+            let event = self.next().await;
+            if event.1 != "progress" {
+                return event;
+            }
+        }
+    }
 }
 
 #[tokio::test]
@@ -260,23 +270,24 @@ async fn watch_resumes_after_the_last_event() {
     let (node, address) = node().await;
     let mut first = Watch::start(&address, "?namePrefix=b&worker=w", "").await;
     assert_eq!(first.next().await, ("2".into(), "progress".into(), json!({"revision": "2"})));
-    for name in ["b1", "c", "b2"] {
-        node.apply(allocate(name)).await;
-    }
-    let (id, kind, data) = first.next().await;
+    node.apply(allocate("b1")).await;
+    let (id, kind, data) = first.next_change().await;
     assert_eq!((id.as_str(), kind.as_str()), ("3", "allocated"));
     assert_eq!((&data["allocation"]["name"], &data["revision"]), (&json!("b1"), &json!("3")));
     drop(first);
+    for name in ["c", "b2"] {
+        node.apply(allocate(name)).await;
+    }
 
     let last = "Last-Event-ID: 3\r\n";
     let mut second = Watch::start(&address, "?fromRevision=1&name_prefix=b", last).await;
     assert_eq!(second.next().await.1, "progress");
-    let (id, _, data) = second.next().await;
+    let (id, _, data) = second.next_change().await;
     assert_eq!((id.as_str(), &data["allocation"]["name"]), ("5", &json!("b2")));
 
     // The node does this when it installs a snapshot.
     node.node.hub().end_all(WatchEnd::Gap);
-    let (id, kind, error) = second.next().await;
+    let (id, kind, error) = second.next_change().await;
     assert_eq!((id.as_str(), kind.as_str()), ("", "end"));
     assert_eq!(detail(&error, "ErrorInfo")["reason"], "COMPACTED");
 }
