@@ -62,7 +62,7 @@ const ROUND_OPS: usize = 1024;
 /// Keys that a purge removes before the writer checks its queue again.
 const PURGE_SLICE_KEYS: usize = 1024;
 /// Limit for flushed entries that stay in memory, in bytes of their payloads.
-const TAIL_BYTES: usize = 16 << 20;
+const TAIL_BYTES: usize = 8 << 20;
 /// Limit for entries that wait for the disk, in bytes of their payloads. Above it, this node accepts no
 /// entries from a leader and should not be the leader itself.
 const UNFLUSHED_FOLLOWER_MAX_BYTES: usize = 32 << 20;
@@ -71,7 +71,7 @@ const UNFLUSHED_FOLLOWER_MAX_BYTES: usize = 32 << 20;
 const UNFLUSHED_MAX_BYTES: usize = 64 << 20;
 /// Limit for flushed entries that are also kept decoded, in bytes of their payloads. Decoded entries
 /// take about ten times as much memory. They are kept because they will soon be applied.
-const DECODED_BYTES: usize = 2 << 20;
+const DECODED_BYTES: usize = 1 << 20;
 /// The same limit for entries that are not flushed or not committed yet.
 const DECODED_AHEAD_BYTES: usize = 8 << 20;
 
