@@ -252,6 +252,9 @@ impl Node {
     }
 
     /// Whether a process lacks an entry of this leader's term that its member has acknowledged.
+    ///
+    /// The leader counts such an acknowledgement towards its commits. Earlier terms need no check: no leader counts their
+    /// acknowledgements any more, and the majority of rule 3 has all entries that were committed in them.
     fn is_outdated(&self, id: NodeId, process: &peer::ProbeResponse) -> bool {
         let term = self.inner.metrics().current_term;
         let acknowledged = self.inner.network.acknowledged(id);

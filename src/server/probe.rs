@@ -2,6 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use fail::fail_point;
 use futures::future::join_all;
 use openraft::ServerState;
 use portwarden_proto::peer;
@@ -35,6 +36,7 @@ impl Node {
 
     /// Requests the state of all other members at the same time.
     pub(super) async fn probe_others(&self, timeout: Duration) -> Probed {
+        fail_point!("probes-lost", |_| Probed::new());
         let membership = self.inner.metrics().membership_config;
         let others = membership.nodes().filter(|(id, _)| **id != self.id());
         let asked =

@@ -661,6 +661,43 @@ fn stale_read_waits_for_its_minimum_revision() {
     });
 }
 
+/// The end of its own log does not show a restarted node how far its table was before.
+#[test]
+#[ignore = "slow"]
+fn restarted_node_refuses_stale_reads_until_it_has_caught_up() {
+    let mut cluster = Cluster::start_with(3, &["--snapshot-every", "10"]);
+    cluster.worker("w", 40_063);
+    let follower = (cluster.leader() + 1) % 3;
+    let own = cluster.nodes[follower].client();
+    // With this snapshot, the node has applied its whole log as soon as it starts.
+    let mut revision = 1.0;
+    wait_for("a snapshot of the whole log", || {
+        let metric = |name| cluster.metric(follower, name);
+        metric("portwarden_revision").filter(|applied| *applied >= revision)?;
+        let after = metric("portwarden_log_last_index")? - metric("portwarden_snapshot_index")?;
+        if (1.0..10.0).contains(&after) {
+            cluster.cli(&["lease", "grant", "--ttl", "1h"]).ok();
+            revision += 1.0;
+        }
+        (after == 0.0).then_some(())
+    });
+    cluster.kill(follower);
+    cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1"]).ok();
+    cluster.kill_all();
+
+    cluster.spawn(follower);
+    let stale = ["list", "--stale", "-o", "json", "--timeout", "1s"];
+    wait_for("the refusal", || {
+        let read = cluster.cli_at(&own, &stale);
+        assert_ne!(read.code(), 0, "{}", read.stdout());
+        read.stderr().contains("still recovering").then_some(())
+    });
+    cluster.spawn((follower + 1) % 3);
+    cluster.spawn((follower + 2) % 3);
+    let listed = wait_for("a stale read", || cluster.cli_at(&own, &stale).json());
+    assert_eq!(listed[0]["name"], "a");
+}
+
 /// Asserts that the node ends a read of `i0` with an error before the deadline.
 ///
 /// The node responds only a tenth of the timeout early. If the response is delayed, the gRPC library reports

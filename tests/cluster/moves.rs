@@ -127,33 +127,58 @@ fn copy_is_refused_while_the_original_runs() {
     assert_eq!(peer_address(&cluster, original), Some(address));
 }
 
-#[test]
-#[ignore = "slow"]
-fn outdated_copy_is_refused_at_another_address() {
-    let mut cluster = Cluster::start(3);
+/// Copies the directory of a follower, lets it acknowledge a further entry, and kills it. Returns the follower, the copy,
+/// and the term of that entry.
+fn outdated_copy(cluster: &mut Cluster) -> (usize, PathBuf, f64) {
     cluster.worker("w", 40_063);
     let leader = cluster.leader();
     let (original, third) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.kill(original);
-    let copy = copy_data(&cluster, original);
+    let copy = copy_data(cluster, original);
     cluster.spawn(original);
     cluster.wait_until_healthy();
     // Without the third node, the original must acknowledge the next entry of the leader.
     cluster.kill(third);
     let id = cluster.nodes[leader].id.to_string();
     let mut attempts = 0..;
-    wait_for("an entry of the leader", || {
+    let term = wait_for("an entry of the leader", || {
         cluster.cli(&["member", "transfer-leader", &id]).ok();
-        allocate(&cluster, &format!("a-{}", attempts.next()?));
-        (cluster.leader() == leader).then_some(())
+        let term = cluster.metric(leader, "portwarden_term")?;
+        allocate(cluster, &format!("a-{}", attempts.next()?));
+        (cluster.leader() == leader).then_some(term)
     });
     cluster.spawn(third);
     cluster.wait_until_healthy();
     cluster.kill(original);
+    (original, copy, term)
+}
+
+#[test]
+#[ignore = "slow"]
+fn outdated_copy_is_refused_at_another_address() {
+    let mut cluster = Cluster::start(3);
+    let (original, copy, _) = outdated_copy(&mut cluster);
     let says = "copy of its data directory that is outdated";
     assert_refused(&cluster, on_copy(&cluster, original, &copy), says);
     cluster.spawn(original);
     cluster.wait_until_healthy();
+}
+
+/// The original can acknowledge entries after the copy has checked its directory.
+#[test]
+#[ignore = "slow"]
+fn leader_refuses_an_outdated_copy_that_has_passed_its_own_check() {
+    let mut cluster = Cluster::start(3);
+    let (original, copy, term) = outdated_copy(&mut cluster);
+    let mut unchecked = on_copy(&cluster, original, &copy);
+    unchecked.env("FAILPOINTS", "probes-lost=return");
+    let unchecked = Spawned::start(&cluster, "the copy".into(), unchecked);
+    // Only a leader of a later term may accept the copy.
+    wait_for("the refusal", || {
+        let is_refused = unchecked.stderr().contains("lacks acknowledged entries");
+        let has_later_term = cluster.metric((original + 1) % 3, "portwarden_term")? > term;
+        (is_refused || has_later_term).then_some(())
+    });
 }
 
 /// A machine is frozen, and its disk continues on another machine. When the first one wakes up, it must not vote.

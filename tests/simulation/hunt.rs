@@ -19,8 +19,10 @@ use portwarden_runtime::guard;
 use crate::entropy::real_now;
 use crate::runner::{self, Args};
 
-/// The bugs that the simulation does not find, each with a filter for the tests to try first.
-const NOT_SIMULATED: [(Bug, &str); 6] = [
+/// The bugs that the simulation rarely or never finds, each with a filter for the tests to try first.
+const NOT_SIMULATED: [(Bug, &str); 8] = [
+    (Bug::RecoveredEarly, "restarted_node_refuses_stale_reads"),
+    (Bug::SecondReplacementEarly, "leader::sizing::"),
     (Bug::ReadJoinsRound, "reads::"),
     (Bug::DeposedExpiry, "deposed"),
     (Bug::RenewedTooLate, "timer_queue::"),
@@ -31,6 +33,8 @@ const NOT_SIMULATED: [(Bug, &str); 6] = [
 
 /// The test targets that run for a bug that no seed finds, as arguments of `cargo test`.
 const OTHER_TESTS: [&str; 2] = ["--lib", "--test=planted"];
+/// This target takes too long as a whole, so it runs only with a filter.
+const FILTERED_TESTS: &str = "--test=cluster";
 
 /// The search for a bug fails after this many runs of the simulation without a result.
 const CRASHES_MAX: usize = 5;
@@ -205,6 +209,7 @@ fn cargo_test(test_args: &[&str], bug: &str) -> Result<String, String> {
     let ran = Command::new("cargo")
         .args(["test", "--locked", "--no-fail-fast"])
         .args(OTHER_TESTS)
+        .args((test_args != [""]).then_some(FILTERED_TESTS))
         .args(["--", "--include-ignored"])
         .args(test_args)
         .env(CHOSEN, bug)
