@@ -935,7 +935,7 @@ async fn tls_mismatch_is_not_reported_as_an_outage() {
         (&secured, flags(&own, &other), "the node refuses the certificate in --cert"),
         (&plain, flags(&own, &own), "the node does not use TLS: omit --ca"),
     ] {
-        let line = format!("--endpoints {address} --timeout 1s {flags} list");
+        let line = format!("--endpoints {address} --timeout 2s {flags} list");
         let client = parse(&line).unwrap().globals.client().unwrap();
         let error = client.list(v1::ListRequest::default()).await.unwrap_err();
         let (code, text) = describe(&error.into());

@@ -109,6 +109,15 @@ impl Client {
                         rotation.answered();
                         return Err(resolve_refusal(effect, uncertain, refused));
                     }
+                    // An attempt that the deadline has cut short must not hide the earlier error of its endpoint.
+                    Err(error)
+                        if Instant::now() >= deadline
+                            && rotation.has_failed()
+                            && (effect == Effect::Read
+                                || matches!(error, AttemptError::NotDone { .. })) =>
+                    {
+                        break;
+                    }
                     Err(AttemptError::NotDone { why, pause }) => {
                         gives_up = rotation.failed(&why);
                         if rotation.endpoint().answered().is_some() {

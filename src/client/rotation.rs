@@ -208,6 +208,11 @@ impl EndpointRotation {
         self.client.fails_fast && self.endpoints.iter().all(is_unreachable)
     }
 
+    /// Whether the current endpoint has failed since the last response.
+    pub fn has_failed(&self) -> bool {
+        self.errors.contains_key(&self.endpoint().name)
+    }
+
     /// Records a response of the current endpoint and makes it the preferred one. Also refreshes the
     /// member list in the background, if that is due.
     pub fn answered(&mut self) {
