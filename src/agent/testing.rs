@@ -1,10 +1,12 @@
 //! Test helpers: a node in memory that listens on a socket, and a client that is connected to it.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use portwarden_client::{Client, Holding, Keeper, Options};
 use portwarden_grpc::testing::{TestNode, claim, spec};
 use portwarden_proto::v1;
+use tokio::time::Instant;
 
 /// Starts a node.
 pub async fn start_node() -> (TestNode, Client) {
@@ -33,4 +35,17 @@ pub async fn allocate_on_lease(
     let leased = v1::Claim { lease: lease.id(), ..claim("b") };
     let held = client.allocate(vec![leased]).await.unwrap().allocations.remove(0);
     (keeper, lease, held)
+}
+
+/// Retries for up to 20 s. Another test may be starting a program, which inherits all open sockets of this process until
+/// its `exec`.
+pub fn eventually<T, E: Debug>(mut attempt: impl FnMut() -> Result<T, E>) -> T {
+    let began = Instant::now();
+    loop {
+        match attempt() {
+            Ok(done) => return done,
+            Err(error) if began.elapsed() > Duration::from_secs(20) => panic!("{error:?}"),
+            Err(_) => std::thread::yield_now(),
+        }
+    }
 }

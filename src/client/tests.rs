@@ -77,10 +77,11 @@ async fn miss_deadline(node: &TestNode, held: &v1::Allocation) {
     node.apply(missed).await;
 }
 
-/// An address without a listener.
+/// An address without a listener. Its socket stays bound, so that no other test gets the port.
 async fn unused_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    listener.local_addr().unwrap().to_string()
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    Box::leak(Box::new(socket)).local_addr().unwrap().to_string()
 }
 
 /// An address that accepts connections and never answers.
@@ -351,7 +352,7 @@ async fn silent_nodes_leave_no_unknown_outcome() {
     let error = client(&[&silent_address().await]).allocate(vec![claim("b")]).await.unwrap_err();
     assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = client(&[&listener.local_addr().unwrap().to_string()]);
+    let client = client(&[&listener.local_addr().unwrap().to_string()]).with_timeout(PATIENT);
     let starting = tokio::spawn(async move { client.force_release("a", "").await });
     sleep(2 * options().attempt_timeout).await;
     serve_on(listener).await;

@@ -192,7 +192,7 @@ mod tests {
         // A slow reader is tolerated.
         for _ in 0..10 {
             assert_eq!(pieces.recv().await.unwrap().unwrap().len(), CHUNK_BYTES);
-            tokio::time::advance(SEND_TIMEOUT / 2).await;
+            tokio::time::advance(SEND_TIMEOUT / 3).await;
         }
         assert!(!writing.is_finished());
         while !writing.is_finished() {

@@ -168,6 +168,9 @@ def test_two_instances_run_on_one_host(host: Host, recipe: str, language: str) -
         assert len(set(bound)) == len(bound), "a port is in use twice"
         assert set(bound) <= set.union(*granted.values()), "a port was not allocated"
     assert not host.client.allocations()
+    # After Ctrl-C, Python's subprocess waits only 0.25 s for its child.
+    if language == "python":
+        wait_for(lambda: host.free_ports() == len(PORTS), "all programs have ended")
     for port in bound:
         socket.create_server(("", port)).close()
     wait_for(lambda: host.free_ports() == len(PORTS), "all ports are free again")

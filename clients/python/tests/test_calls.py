@@ -225,9 +225,14 @@ def precondition(kind: str) -> Answer:
         ((200, {"allocations": 7}), OutcomeUnknown),
     ],
 )
-def test_errors_say_what_to_do(node: Fake, answer: Answer, expected: type[Exception]) -> None:
+def test_errors_say_what_to_do(
+    node: Fake, answer: Answer, expected: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Without time for a retry, no attempt can be cut short by the deadline.
+    for pause in ("PAUSE_MIN", "PAUSE_MAX"):
+        monkeypatch.setattr(f"portwarden_client._endpoints.{pause}", 60)
     node.answers["Allocator/Allocate"].extend([answer] * 99)
-    with Client(node.url, timeout=0.3) as pw, pytest.raises(expected) as error:
+    with Client(node.url, timeout=2) as pw, pytest.raises(expected) as error:
         pw.allocate(Claim("web", worker="gpu1", uid="mine"))
     assert type(error.value) is expected
 

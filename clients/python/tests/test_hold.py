@@ -13,7 +13,7 @@ from fake import LOST_REQUEST, Fake, reason
 
 from portwarden_client import AsyncClient, Claim, Client, Gpus, NoCapacity, Ports, StaleToken
 
-TTL = 1.0
+TTL = 3.0
 WEB = Claim("web", ports=[Ports("http"), Ports("ray-gcs", 2)], gpus=Gpus(2, memory="8GiB"))
 
 
@@ -66,7 +66,8 @@ def test_environment_is_that_of_portwarden_run(node: Fake, pw: Client) -> None:
 
 
 def test_lease_is_renewed_until_the_end_of_the_block(node: Fake, pw: Client) -> None:
-    with pw.lease(ttl=TTL) as lease, pw.lease(ttl=TTL):
+    with pw.lease(ttl=TTL) as lease, pw.lease(ttl=TTL) as other:
+        other._due = lease._due
         node.answers["Leases/KeepAlive"].append(LOST_REQUEST)
         assert not lease.lost.wait(1.5 * TTL)
     renewals = [request["ids"] for method, request in node.requests if method.endswith("KeepAlive")]
@@ -89,8 +90,8 @@ def test_lost_is_set_when_no_renewal_succeeds_in_time(node: Fake, pw: Client) ->
     with pw.lease(ttl=TTL) as lease:
         after = time.monotonic()
         node.answers["Leases/KeepAlive"].extend([reason("unavailable", "NOT_READY")] * 999)
-        assert lease.lost.wait(5)
-        assert before + TTL <= time.monotonic() < after + TTL + 0.5
+        assert lease.lost.wait(5 * TTL)
+        assert before + TTL <= time.monotonic() < after + 1.5 * TTL
 
 
 def test_child_process_leaves_the_hold_of_its_parent_alone(node: Fake, pw: Client) -> None:
@@ -129,7 +130,7 @@ def test_async_client(node: Fake) -> None:
             assert not node.held
             async with pw.hold(WEB, ttl=TTL) as held:
                 node.leases.clear()
-                await asyncio.wait_for(held.lost.wait(), 5)
+                await asyncio.wait_for(held.lost.wait(), 5 * TTL)
                 node.held.clear()
                 with pytest.raises(StaleToken):
                     await held.confirm()

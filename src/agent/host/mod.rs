@@ -357,11 +357,10 @@ mod tests {
         let sees_all = processes::blind_spot().is_none();
         assert_eq!(seen.alive, [Some(true), sees_all.then_some(false)]);
         drop(listener);
-        assert!(
-            host.look(&SampleRequest { ports: vec![port..=port], handles: vec![] })
-                .unwrap()
-                .sockets
-                .is_empty()
-        );
+        crate::testing::eventually(|| {
+            let request = SampleRequest { ports: vec![port..=port], handles: vec![] };
+            let left = host.look(&request).unwrap().sockets;
+            if left.is_empty() { Ok(()) } else { Err(left) }
+        });
     }
 }

@@ -113,14 +113,13 @@ pub fn describe_owner(port: u16) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::fmt::Debug;
     use std::io::Read as _;
     use std::net::{TcpListener, TcpStream, UdpSocket};
     use std::os::fd::OwnedFd;
     use std::sync::atomic::{AtomicU16, Ordering};
-    use std::time::{Duration, Instant};
 
     use super::*;
+    use crate::testing::eventually;
 
     fn in_use(probe: &Probe, shown: &str) -> bool {
         matches!(probe, Probe::InUse(why) if why.starts_with(shown))
@@ -138,22 +137,16 @@ mod tests {
         }
     }
 
-    /// Retries for up to 20 s. Another test may be starting a program, which inherits all open sockets of this
-    /// process until its `exec`, also those of a probe.
-    fn eventually<T, E: Debug>(mut attempt: impl FnMut() -> Result<T, E>) -> T {
-        let began = Instant::now();
-        loop {
-            match attempt() {
-                Ok(done) => return done,
-                Err(error) if began.elapsed() > Duration::from_secs(20) => panic!("{error:?}"),
-                Err(_) => std::thread::yield_now(),
-            }
-        }
-    }
-
     fn until(port: u16, wanted: Probe) {
         eventually(|| match probe(port) {
             found if found == wanted => Ok(()),
+            found => Err(found),
+        });
+    }
+
+    fn until_in_use(port: u16, by: &str) {
+        eventually(|| match probe(port) {
+            found if in_use(&found, by) => Ok(()),
             found => Err(found),
         });
     }
@@ -185,14 +178,12 @@ mod tests {
         drop(listener);
         until(port, Probe::Free);
         let listener = listen("::1", port);
-        let found = probe(port);
-        assert!(in_use(&found, "TCP [::]"), "{found:?}");
+        until_in_use(port, "TCP [::]");
         drop(listener);
         until(port, Probe::Free);
         for (address, shown) in [("127.0.0.1", "UDP 0.0.0.0"), ("::1", "UDP [::]")] {
             let socket = eventually(|| UdpSocket::bind((address, port)));
-            let found = probe(port);
-            assert!(in_use(&found, shown), "{found:?}");
+            until_in_use(port, shown);
             drop(socket);
             until(port, Probe::Free);
         }

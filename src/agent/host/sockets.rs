@@ -212,8 +212,9 @@ mod tests {
         let (server, _) = listener.accept().unwrap();
         drop((server, listener)); // the server closes first, so its side remains
         drop(client);
-        let left: Vec<_> =
-            sockets().unwrap().into_iter().filter(|s| !s.udp && s.port == at.port()).collect();
-        assert!(left.iter().all(|socket| socket.state == State::Closing), "{left:?}");
+        crate::testing::eventually(|| {
+            let mut left = sockets().unwrap().into_iter().filter(|s| !s.udp && s.port == at.port());
+            left.find(|socket| socket.state != State::Closing).map_or(Ok(()), Err)
+        });
     }
 }
