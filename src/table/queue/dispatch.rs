@@ -52,6 +52,12 @@ impl Change<'_> {
             return self.set_status(head, Status::Parked(limit));
         }
         if head.claims.iter().any(|claim| claim.has_selector()) {
+            // A head usually takes what a release has just freed. The index of free capacity is then correct again.
+            let fit =
+                |state: &State, budget: &mut _| Search::of(state, head).fit_on(offered?, budget);
+            if let Some(places) = self.with_budget(fit) {
+                return self.grant(head, places);
+            }
             self.state.refresh_free_index();
         }
         let fit = |state: &State, budget: &mut _| Search::of(state, head).fit(offered, budget);

@@ -14,12 +14,12 @@ use smallvec::SmallVec;
 use super::lines::sites;
 use super::quota::Usage;
 use super::request::{Rank, Request, Status};
-use super::search::{Search, emptied};
+use super::search::{Search, could_serve};
 use crate::allocation::{Allocation, HeldGpu};
 use crate::claim::{Claim, GpuShare, Ports};
 use crate::limits::{PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR};
 use crate::name::WorkerName;
-use crate::place::{Budget, LOOKUP_STEPS, Order, Place, candidates_for, place_among, usable_gpus};
+use crate::place::{Budget, LOOKUP_STEPS, Order, Place, candidates_for, usable_gpus};
 use crate::ports::PortUnavailable;
 use crate::rules::change::Change;
 use crate::state::State;
@@ -125,10 +125,7 @@ impl State {
         let Some(name) = worker else { return true };
         head.reserved_on(name).all(|(claim, place)| {
             self.worker(name).is_some_and(|worker| {
-                let (alone, empty) = (std::slice::from_ref(claim), emptied(worker, budget));
-                claim.placement.accepts(worker)
-                    && worker.can_provide(place)
-                    && place_among(self, vec![empty], alone, budget).is_ok()
+                worker.can_provide(place) && could_serve(self, worker, claim, budget)
             })
         })
     }

@@ -76,7 +76,7 @@ impl<'a> Search<'a> {
     }
 
     /// The worker as the request finds it.
-    fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
+    pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
         let mut view = Cow::Borrowed(worker);
         for head in self.ahead_on(&worker.name) {
             for (claim, place) in head.reserved_on(&worker.name) {
@@ -130,6 +130,17 @@ impl<'a> Search<'a> {
         let workers = suitable(self.state, self.claims, names, view, budget).ok()?;
         let views = workers.iter().map(|worker| self.view(worker, budget).into_owned()).collect();
         place_among(self.state, views, self.claims, budget).ok()
+    }
+
+    /// Finds the place that [`Search::fit`] finds for a single claim that fits on the first worker. This does not read the
+    /// index of free capacity.
+    pub(super) fn fit_on(self, first: &WorkerName, budget: &mut Budget) -> Option<Vec<Place>> {
+        let ([claim], worker) = (self.claims, self.state.worker(first)?) else { return None };
+        if worker.phase != WorkerPhase::Ready || !claim.placement.accepts(worker) {
+            return None;
+        }
+        let view = self.view(worker, budget).into_owned();
+        place_among(self.state, vec![view], self.claims, budget).ok()
     }
 
     /// The workers on which a claim could fit after some holders have ended, the emptiest first.
@@ -262,10 +273,21 @@ impl<'a> Search<'a> {
 }
 
 /// A ready worker with the same spec, and without holders and quarantines.
-pub(super) fn emptied(worker: &Worker, budget: &mut Budget) -> Worker {
+fn emptied(worker: &Worker, budget: &mut Budget) -> Worker {
     let ports: u64 = worker.pools.iter().map(|pool| u64::from(pool.managed_count())).sum();
     budget.spend(COPY_STEPS + ports / 1024 + worker.spec.reserved.len() as u64);
     Worker::new(worker.name.clone(), worker.spec.clone(), worker.created)
+}
+
+/// Whether the claim accepts the worker, and would fit if the worker were ready and idle.
+pub(super) fn could_serve(
+    state: &State,
+    worker: &Worker,
+    claim: &Arc<Claim>,
+    budget: &mut Budget,
+) -> bool {
+    let (alone, empty) = (std::slice::from_ref(claim), emptied(worker, budget));
+    claim.placement.accepts(worker) && place_among(state, vec![empty], alone, budget).is_ok()
 }
 
 /// Groups the members of each preemptible gang, at the position of the first. Other holders stay alone.
