@@ -233,7 +233,8 @@ A file contains a list of claims, either directly or under the key `claims`:
     ports:                     # each with count, specific or contiguous
     - {name: http, count: 1}
     - {range: ray, contiguous: 4}      # and first: 41000 for specific ports
-    gpus: {count: 1, memory: 24GiB}    # or indexes: [0, 1], exclusive: true
+    gpus: {count: 1, memory: 24GiB}    # without memory, whole GPUs
+                               # or indexes: [0, 1]
                                # or memory_by_index: {0: 24GiB, 1: 8GiB}
                                # and models: [A100], min_memory: 40GB,
                                # linked: true
@@ -472,8 +473,7 @@ struct GpusInFile {
     indexes: Vec<u32>,
     memory: Option<String>,
     memory_bytes: Option<u64>,
-    #[serde(default)]
-    exclusive: bool,
+    exclusive: Option<bool>,
     #[serde(default)]
     memory_by_index: BTreeMap<u32, String>,
     #[serde(default)]
@@ -588,10 +588,12 @@ fn ports_from_file(ports: PortsInFile) -> Result<v1::PortRequest, String> {
 fn gpus_from_file(gpus: GpusInFile) -> Result<v1::GpuRequest, String> {
     use v1::gpu_request::Share;
     let share = match (gpus.memory, gpus.memory_bytes, gpus.exclusive) {
-        (Some(text), None, false) => Some(Share::MemoryBytes(size("gpus.memory", &text)?)),
-        (None, Some(bytes), false) => Some(Share::MemoryBytes(bytes)),
-        (None, None, true) => Some(Share::Exclusive(true)),
-        (None, None, false) if !gpus.memory_by_index.is_empty() => None,
+        (Some(text), None, None | Some(false)) => {
+            Some(Share::MemoryBytes(size("gpus.memory", &text)?))
+        }
+        (None, Some(bytes), None | Some(false)) => Some(Share::MemoryBytes(bytes)),
+        (None, None, None | Some(false)) if !gpus.memory_by_index.is_empty() => None,
+        (None, None, None | Some(true)) => Some(Share::Exclusive(true)),
         _ => {
             let one = "one of memory, memory_bytes, exclusive: true, memory_by_index";
             return Err(format!("gpus: must have {one}"));
@@ -630,6 +632,13 @@ mod tests {
         assert_eq!(claims, parse_claims(keyed).unwrap());
         assert_eq!(claims.len(), 2);
         assert_eq!(claims[0].placement, Some(v1::claim::Placement::Worker("w".into())));
+    }
+
+    #[test]
+    fn gpus_in_a_file_are_whole_by_default() {
+        let gpus = |text: &str| parse_claims(&format!("- {{name: a, gpus: {{{text}}}}}"));
+        assert_eq!(gpus("count: 2").unwrap(), gpus("count: 2, exclusive: true").unwrap());
+        assert!(gpus("count: 2, exclusive: false").unwrap_err().contains("memory"));
     }
 
     #[test]

@@ -324,6 +324,9 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         (_, Some(Reason::Capacity)) if has_fact("reserved_for") => {
             "--wait joins the queue, and `portwarden queue` shows it; --preemptible can use what is reserved"
         }
+        (_, Some(Reason::Capacity)) if has_fact("never_fits") => {
+            "request less, or use another worker; `portwarden worker list` shows the ports and GPUs of each"
+        }
         (_, Some(Reason::Capacity)) if has_fact("holders") => {
             "--wait waits for the holders in the queue; or request less, release allocations or add workers"
         }

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use itertools::Itertools as _;
+use nix::unistd::User;
 use portwarden_client::Client;
 use portwarden_proto::v1;
 use serde::Serialize;
@@ -25,7 +26,7 @@ team (@ml). A name without a prefix is a token or certificate if the cluster has
 one with this name, and else a Unix user.
 
 A request above the quota waits. Lowering a quota ends nothing. Preemptible
-allocations do not count.")]
+allocations do not count; the list shows them in a column of their own.")]
 pub struct Args {
     #[command(subcommand)]
     command: Command,
@@ -116,6 +117,7 @@ struct Limits {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let client = globals.client()?;
+    let is_change = matches!(args.command, Command::Set(_) | Command::Team { .. });
     let shown = match args.command {
         Command::List { owner } => owner,
         Command::Set(Set { target, limits }) => {
@@ -137,8 +139,32 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             Some(team)
         }
     };
-    print(globals.output, &rows(&client, shown.as_deref()).await?)?;
+    let shown = rows(&client, shown.as_deref()).await?;
+    print(globals.output, &shown)?;
+    if is_change && let [changed] = &shown[..] {
+        let has_account = |user: &str| !matches!(User::from_name(user), Ok(None));
+        let all = rows(&client, None).await?;
+        notes(changed, &all, has_account).iter().for_each(|text| output::note(text));
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Explains why a change may not have the effect that the operator expects.
+fn notes(changed: &Row, all: &[Row], has_account: impl Fn(&str) -> bool) -> Vec<String> {
+    let Some(owner) = &changed.owner else { return Vec::new() };
+    let teams = all.iter().filter(|row| row.members.contains(owner)).flat_map(|row| &row.owner);
+    let overridden =
+        teams.map(|team| format!("{owner} is a member of {team}, whose quota applies instead"));
+    let is_active = |name: &String| {
+        all.iter().any(|row| row.owner.as_ref() == Some(name) && row.used != Some(Used::default()))
+    };
+    let idle = [owner].into_iter().chain(&changed.members).filter(|name| !is_active(name));
+    // A name with `:` or `/` is an escaped account name or a user id.
+    let users = idle.filter_map(|name| name.strip_prefix("unix:"));
+    let unknown = users.filter(|user| !user.contains([':', '/']) && !has_account(user)).map(|user| {
+        format!("this machine has no user {user}; check the spelling, or write token:{user} for a token or certificate")
+    });
+    overridden.chain(unknown).collect()
 }
 
 /// Returns the limits of `first`, and those of `second` where it has none.
@@ -153,7 +179,7 @@ fn or(first: v1::Quota, second: v1::Quota) -> v1::Quota {
 }
 
 /// A line of the output. The default quota has neither an owner nor a use.
-#[derive(Serialize)]
+#[derive(Serialize, Default)]
 struct Row {
     owner: Option<String>,
     quota: v1::Quota,
@@ -162,23 +188,30 @@ struct Row {
     members: Vec<String>,
 }
 
-#[derive(Serialize, Clone, Copy)]
+#[derive(Serialize, Clone, Copy, Default, PartialEq)]
 struct Used {
     gpus: u64,
     gpu_memory_bytes: u64,
     ports: u64,
     waiting: u64,
+    preemptible_gpus: u64,
+    preemptible_ports: u64,
 }
 
 /// Returns the row of one owner, which is empty for the default quota, or else all rows.
 async fn rows(client: &Client, only: Option<&str>) -> anyhow::Result<Vec<Row>> {
     let (default, owners) = client.quotas(only.unwrap_or_default()).await?;
-    let of_default =
-        Row { owner: None, quota: default, limits: default, used: None, members: Vec::new() };
+    let of_default = Row { quota: default, limits: default, ..Row::default() };
     let of_owners = owners.into_iter().map(|row| {
-        let v1::OwnerQuota { owner, quota, members, gpus, gpu_memory_bytes, ports, waiting } = row;
-        let (quota, used) =
-            (quota.unwrap_or_default(), Used { gpus, gpu_memory_bytes, ports, waiting });
+        let used = Used {
+            gpus: row.gpus,
+            gpu_memory_bytes: row.gpu_memory_bytes,
+            ports: row.ports,
+            waiting: row.waiting,
+            preemptible_gpus: row.preemptible_gpus,
+            preemptible_ports: row.preemptible_ports,
+        };
+        let (owner, quota, members) = (row.owner, row.quota.unwrap_or_default(), row.members);
         Row { owner: Some(owner), quota, limits: or(quota, default), used: Some(used), members }
     });
     Ok(match only {
@@ -189,21 +222,61 @@ async fn rows(client: &Client, only: Option<&str>) -> anyhow::Result<Vec<Row>> {
 }
 
 fn print(format: Format, rows: &[Row]) -> anyhow::Result<()> {
-    let header = ["OWNER", "GPUS", "GPU MEMORY", "PORTS", "WAITING", "MAX PRIORITY", "MEMBERS"];
+    let header = [
+        "OWNER",
+        "GPUS",
+        "GPU MEMORY",
+        "PORTS",
+        "PREEMPTIBLE",
+        "WAITING",
+        "MAX PRIORITY",
+        "MEMBERS",
+    ];
     let cell = |used: Option<u64>, limit: Option<u64>, text: fn(u64) -> String| {
         output::none_as_dash(used.into_iter().chain(limit).map(text).join(" of "))
     };
     let number = |n: u64| n.to_string();
+    let preemptible = |used: Used| {
+        let amounts = [(used.preemptible_gpus, "GPU"), (used.preemptible_ports, "port")];
+        let held = amounts.into_iter().filter(|(count, _)| *count > 0);
+        held.map(|(n, unit)| format!("{n} {unit}{}", if n == 1 { "" } else { "s" })).join(", ")
+    };
     let cells = |Row { owner, limits, used, members, .. }: &Row| {
         vec![
             owner.clone().unwrap_or(DEFAULT.into()),
             cell(used.map(|it| it.gpus), limits.gpus, number),
             cell(used.map(|it| it.gpu_memory_bytes), limits.gpu_memory_bytes, output::bytes),
             cell(used.map(|it| it.ports), limits.ports, number),
+            output::none_as_dash(used.map(preemptible).unwrap_or_default()),
             cell(used.map(|it| it.waiting), limits.max_waiting, number),
             output::none_as_dash(limits.max_priority.iter().join("")),
             output::none_as_dash(members.join(",")),
         ]
     };
     output::print(format, &rows, || output::table(&header, rows.iter().map(cells)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_name_unknown_users_and_overriding_teams() {
+        let row = |owner: &str, gpus, members: &[&str]| Row {
+            owner: Some(owner.into()),
+            used: Some(Used { gpus, ..Used::default() }),
+            members: members.iter().map(ToString::to_string).collect(),
+            ..Row::default()
+        };
+        let all = [
+            row("unix:alcie", 0, &[]),
+            row("unix:alice", 0, &[]),
+            row("@ml", 0, &["unix:alice", "unix:bbo", "unix:remote", "ci"]),
+            row("unix:remote", 1, &[]),
+        ];
+        for (changed, text) in all.iter().zip(["no user alcie", "member of @ml", "no user bbo"]) {
+            let notes = notes(changed, &all, |user| user == "alice");
+            assert!(matches!(&notes[..], [only] if only.contains(text)), "{notes:?}");
+        }
+    }
 }

@@ -21,7 +21,7 @@ use super::error::{CliError, usage};
 use super::globals::Globals;
 use super::logging::{LogFormat, log_to_stderr};
 use super::queue::RankFlags;
-use super::{parse, up};
+use super::{output, parse, up};
 
 /// Time for a confirmation after `--start-timeout`, when `--confirm-within` is not given.
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
@@ -209,6 +209,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             humantime::format_duration(args.start_timeout),
         );
         return Err(CliError::Usage(text).into());
+    }
+    if claim.bound && args.wait.is_some_and(|wait| !wait.is_zero()) {
+        output::note(
+            "--bound does not wait in the queue; --wait limits only the retries after transient errors",
+        );
     }
     if claim.confirm_within_ms == 0 {
         // The program may also have to wait for closing connections on its ports.

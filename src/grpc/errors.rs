@@ -112,7 +112,7 @@ pub fn refusal(refusal: Refusal) -> Status {
         }
         Refusal::NeverFits { name, shortage } => {
             let mut facts = shortage_facts(shortage);
-            facts.insert("claim".into(), name.to_string());
+            facts.extend(metadata([("claim", name.to_string()), ("never_fits", "true".into())]));
             capacity(text, facts)
         }
         Refusal::Reserved { name, request } => {
@@ -271,6 +271,9 @@ fn shortage_facts(shortage: &Shortage) -> HashMap<String, String> {
         facts.insert("holders".into(), holders.iter().join(","));
     }
     let mut add = |key: &str, value: String| facts.insert(key.into(), value);
+    if lack.is_permanent() {
+        add("never_fits", "true".into());
+    }
     match lack {
         Lack::NoRanges => {}
         Lack::NoRange(range) => {

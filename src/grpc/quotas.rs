@@ -131,7 +131,7 @@ impl Read for List {
     ) -> Result<v1::ListQuotasResponse, Status> {
         let only = owner_or_default(view, &query.owner).map_err(errors::invalid)?;
         let mut owners = BTreeMap::<&Owner, v1::OwnerQuota>::new();
-        for owner in view.usages().map(|(owner, _)| owner).chain(&only) {
+        for owner in view.active_owners().chain(&only) {
             owners.entry(owner).or_default();
         }
         for (owner, quota) in view.quotas() {
@@ -145,13 +145,15 @@ impl Read for List {
             only.as_ref().is_none_or(|only| only == owner) && after.as_ref() < Some(owner)
         };
         let shown = owners.into_iter().filter(|(owner, _)| is_wanted(owner)).map(|(owner, row)| {
-            let usage = view.usage_of(owner);
+            let (usage, preemptible) = (view.usage_of(owner), view.preemptible_usage_of(owner));
             let row = v1::OwnerQuota {
                 owner: owner.to_string(),
                 gpus: usage.gpus,
                 gpu_memory_bytes: usage.gpu_memory_bytes,
                 ports: usage.ports,
                 waiting: view.waiting_of(owner),
+                preemptible_gpus: preemptible.gpus,
+                preemptible_ports: preemptible.ports,
                 ..row
             };
             (owner.as_str(), Some(row))

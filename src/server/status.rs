@@ -392,6 +392,32 @@ mod tests {
     }
 
     #[test]
+    fn long_wait_and_overdue_holder_are_problems() {
+        use portwarden_table::make::{self, Ask as _, ORIGIN};
+        use portwarden_table::{LeaseId, Origin, Token, apply};
+        let job = |name| [make::claim(name, "w").gpus_alone(1)];
+        let problems = |waited: Duration, last: &[_]| {
+            let at = Millis(wall_clock().0 - waited.as_millis() as u64);
+            let first = [
+                make::grant_lease(10_000),
+                make::register("w", make::spec(&[], &[80])),
+                make::allocate(&job("a")),
+                make::submit(&job("b"), make::waiting(LeaseId(1))),
+                make::stop("a", Token(3), ""),
+            ];
+            let mut state = State::default();
+            for command in first.iter().chain(last) {
+                apply(&mut state, &Origin { at, ..ORIGIN }, command).0.outcome.unwrap();
+            }
+            queue_problems(&state).join("\n")
+        };
+        assert_eq!(problems(LONG_WAIT / 2, &[]), "");
+        assert!(problems(LONG_WAIT * 2, &[]).starts_with("b has waited in the queue for "));
+        let text = problems(Duration::ZERO, &[make::mark_overdue("a", Token(3))]);
+        assert!(text.starts_with("a of @anonymous on worker w was asked to end"), "{text}");
+    }
+
+    #[test]
     fn certificate_is_mentioned_in_its_last_30_days() {
         let now = 1000 * DAY_MS;
         let note = |expires_at_ms| expiry_note(2, expires_at_ms, now).unwrap_or_default();

@@ -267,6 +267,25 @@ impl Lack {
         }
     }
 
+    /// Whether the worker would also lack this if it were idle.
+    pub fn is_permanent(&self) -> bool {
+        match self {
+            Lack::NoRanges
+            | Lack::NoRange(_)
+            | Lack::NoGpu(_)
+            | Lack::GpuSizeUnknown { .. }
+            | Lack::GpuModel { .. }
+            | Lack::GpuUnsuitable { .. } => true,
+            Lack::Ports { wanted, free, held, quarantined, closing, .. } => {
+                *wanted > free + held + quarantined + closing
+            }
+            Lack::Gpus { wanted, total, .. } => wanted > total,
+            Lack::GpuMemory { wanted_bytes, memory_bytes, .. }
+            | Lack::Memory { wanted_bytes, memory_bytes, .. } => wanted_bytes > memory_bytes,
+            _ => false,
+        }
+    }
+
     pub fn kind(&self) -> LackKind {
         match self {
             _ if self.is_temporary() => LackKind::Closing,

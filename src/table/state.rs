@@ -119,6 +119,8 @@ pub(super) struct Indexes {
     pub preemptible_on: OrdMap<WorkerName, u64>,
     /// The sum of each owner's allocations that are not preemptible.
     pub usage: OrdMap<Owner, Usage>,
+    /// The sum of its other allocations.
+    pub preemptible_usage: OrdMap<Owner, Usage>,
     /// The names that have a tombstone, oldest first.
     pub tombstones_by_age: OrdSet<(Revision, InstanceName)>,
 }
@@ -568,23 +570,26 @@ impl Indexes {
         update(&mut self.leaving, Allocation::is_leaving);
         update(&mut self.overdue, |held| held.overdue && held.phase != Phase::Lingering);
         // The owner and the amounts of an allocation never change.
-        match (held.preemptible, old, new) {
-            (_, Some(_), Some(_)) => {}
-            (Some(gang), None, _) => {
+        if old.is_some() && new.is_some() {
+            return;
+        }
+        match (held.preemptible, new) {
+            (Some(gang), Some(_)) => {
                 self.preemptible.insert((gang, held.name().clone()));
                 *self.preemptible_on.entry(held.worker.clone()).or_default() += 1;
             }
-            (Some(gang), Some(_), None) => {
+            (Some(gang), None) => {
                 self.preemptible.remove(&(gang, held.name().clone()));
                 count_down(&mut self.preemptible_on, &held.worker);
             }
-            (None, ..) => {
-                let usage = self.usage.entry(held.owner.clone()).or_default();
-                usage.count(held, new.is_some());
-                if *usage == Usage::default() {
-                    self.usage.remove(&held.owner);
-                }
-            }
+            (None, _) => {}
+        }
+        let usages =
+            if held.preemptible.is_some() { &mut self.preemptible_usage } else { &mut self.usage };
+        let usage = usages.entry(held.owner.clone()).or_default();
+        usage.count(held, new.is_some());
+        if *usage == Usage::default() {
+            usages.remove(&held.owner);
         }
     }
 

@@ -153,8 +153,10 @@ fn preempted_job_exits_or_starts_again() {
     let again = site.submit("", "again", "--gpus 2 --preemptible --requeue");
     let mut once = site.submit("", "once", "--gpus 2 --preemptible");
     site.starts(2);
+    assert_eq!(site.cli("", "quota list -o json").ok()[1]["used"]["preemptible_gpus"], 4);
     let urgent = site.submit("", "urgent", "--gpus 4");
     assert_eq!(once.run.ended(), 75);
+    once.run.wait_for_stderr("stopping the program: once was preempted");
     assert_eq!(site.starts(3)[2].0, "urgent");
     site.wait_for_queue(&["again"]);
     urgent.finish();
@@ -188,11 +190,16 @@ fn demo_runs_every_job() {
 fn every_end_of_a_client_leaves_the_queue() {
     let site = Site::new(Cluster::start(1), None);
     site.cli("", "allocate first --worker w --gpus 4 --bound").ok();
-    site.cli("", "run huge --worker w --gpus 5 -- true").refused(5, "huge");
+    for line in ["run huge --worker w --gpus 5 -- true", "allocate huge --worker w --gpus 5"] {
+        site.cli("", line).refused(5, "hint: request less, or use another worker");
+    }
+    site.cli("", "run bound --worker w --gpus 1 --bound --wait 1h -- true")
+        .refused(5, "does not wait");
     let [mut signalled, mut stopped, mut replaced] = ["signalled", "stopped", "replaced"]
         .map(|name| site.submit("", name, "--gpus 1 --lease-ttl 10m"));
     site.cli("", "get stopped").refused(3, "stopped is number 2 in the queue");
     assert_eq!(signalled.run.terminate(), 143);
+    signalled.run.wait_for_stderr("before the start of the program");
     site.cli("", "stop stopped").ok();
     assert_eq!(stopped.run.ended(), 143);
     site.cli("", "run late --worker w --gpus 1 --wait 10ms -- true").refused(5, "not granted");

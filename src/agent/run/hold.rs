@@ -52,15 +52,19 @@ pub enum OnLeaseLost {
 }
 
 /// The reasons for which a program must stop.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StopReason {
     /// The lease, or the time for the confirmation, is about to end, and the cluster is unreachable.
+    #[error("its lease or its time for the confirmation is about to end")]
     LeaseEnds,
     /// The allocation was released or changed, or belongs to another instance; the text has the details.
+    #[error("{0}")]
     Gone(String),
     /// A caller has asked the program to end; the text has the details.
+    #[error("{0}")]
     Requested(String),
     /// A waiting request needs the ports or GPUs; the text has the details.
+    #[error("{0}")]
     Preempted(String),
 }
 

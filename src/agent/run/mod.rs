@@ -155,7 +155,7 @@ pub enum RunError {
     #[error("cannot use this host: {0}")]
     Host(#[from] io::Error),
     /// A signal arrived while the program did not run.
-    #[error("stopped by signal {} while the program was not running", .0.as_raw())]
+    #[error("cancelled by signal {} before the start of the program", .0.as_raw())]
     Stopped(Signal),
 }
 

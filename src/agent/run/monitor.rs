@@ -135,7 +135,9 @@ impl Monitor {
     /// Tries once to claim the ports and GPUs of the program again. `missing` describes the failed lookup.
     async fn adopt(&mut self, missing: String) -> Result<(), StopReason> {
         let handle = self.handle().map_err(|why| StopReason::Gone(format!("{missing}; {why}")))?;
-        let error = match self.client.allocate(vec![adoption(&self.held, handle)]).await {
+        let (claims, preemptible) = (vec![adoption(&self.held, handle)], self.held.preemptible);
+        let request = v1::AllocateRequest { claims, preemptible, ..Default::default() };
+        let error = match self.client.submit(request).await {
             Ok(mut granted) => {
                 // The new cluster may know this client under another name.
                 self.held.granted_by = granted.allocations.pop().unwrap_or_default().granted_by;
@@ -308,12 +310,14 @@ mod tests {
     async fn missing_allocation_is_claimed_again_unless_it_has_ended() {
         let (mut monitor, earlier) = monitor_after_restore().await;
         let client = monitor.client.clone();
+        monitor.held.preemptible = true;
         assert_eq!(monitor.look_up().await.unwrap(), None, "the earlier holder may have ended");
         client.release(&earlier.name, earlier.token).await.unwrap();
         monitor.look_up().await.unwrap();
         assert!(monitor.look_up().await.unwrap().is_some());
         let found = client.get("late", None).await.unwrap().allocation.unwrap();
         assert_eq!((found.phase(), &found.ports), (v1::Phase::Bound, &earlier.ports));
+        assert!(found.preemptible);
         client.release("late", found.token).await.unwrap();
         assert!(matches!(monitor.look_up().await, Err(StopReason::Gone(_))));
     }

@@ -188,8 +188,8 @@ impl<'a> Supervisor<'a> {
                         deadline += since.elapsed();
                     }
                 },
-                () = hold.wait_until_ending() => return Err(RunError::LeaseEnds),
-                lost = &mut lost => return Err(lost.into()),
+                () = hold.wait_until_ending() => return Err(announce(StopReason::LeaseEnds)),
+                lost = &mut lost => return Err(announce(lost)),
                 () = sleep(readiness.pause()) => match readiness.run(child).await? {
                     Stage::Ready => return Ok(None),
                     Stage::Foreign { port, pid } => {
@@ -234,8 +234,7 @@ impl<'a> Supervisor<'a> {
                 Event::Suspended => self.suspend(child, hold).await?,
             }
         };
-        warn!("stopping the program");
-        Err(lost.into())
+        Err(announce(lost))
     }
 
     /// Forwards signals until the program has ended or is suspended. Cancel-safe.
@@ -342,6 +341,12 @@ impl<'a> Supervisor<'a> {
             }
         }
     }
+}
+
+/// Prints why the program is about to get SIGTERM. The error appears only after the program has ended.
+fn announce(reason: StopReason) -> RunError {
+    warn!("stopping the program: {reason}");
+    reason.into()
 }
 
 /// Lets the agent watch another process instead of the program. A container stays the handle of its allocation.

@@ -13,7 +13,8 @@ use crate::claim::{Claim, GpuChoice, GpuRequest, Placement, Policy};
 use crate::limits::{
     EXPLAINED_WORKERS_MAX, GPU_KINDS_MAX, PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX,
 };
-use crate::name::WorkerName;
+use crate::name::{Revision, WorkerName};
+use crate::queue::{Rank, Search, Terms};
 use crate::shortage::{KINDS_SHOWN, rounded_size};
 use crate::state::State;
 use crate::worker::{Worker, WorkerPhase};
@@ -56,9 +57,20 @@ pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -
 type Verdict = (WorkerName, Result<(), String>);
 
 fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
+    let rank = Rank::new(Terms::default(), Revision(state.revision.0 + 1));
+    let search = Search { state, claims: &[], rank };
     let check = |worker: &Worker| {
-        let fit = fits(state, worker, claim, &mut Budget::new(state));
-        (worker.name.clone(), fit.map(drop).map_err(|lack| lack.to_string()))
+        let fit = |on: &Worker| fits(state, on, claim, &mut Budget::new(state)).map(drop);
+        let verdict = match (fit(worker), search.rival_on(&worker.name, claim)) {
+            (Ok(()), Some(rival))
+                if fit(&search.view(worker, &mut Budget::new(state))).is_err() =>
+            {
+                let rival = rival.owner.qualify(rival.name());
+                Err(format!("is reserved for {rival}, which waits in the queue"))
+            }
+            (fit, _) => fit.map_err(|lack| lack.to_string()),
+        };
+        (worker.name.clone(), verdict)
     };
     let selector = match &claim.placement {
         Placement::Select { selector, .. } => selector,

@@ -186,8 +186,8 @@ impl Change<'_> {
 pub(crate) fn check_terms(claims: &[Arc<Claim>], terms: Terms) -> Result<(), Invalid> {
     check_priority("priority", terms.priority)?;
     for (i, claim) in claims.iter().enumerate() {
-        if claim.adopt.is_some() {
-            let limit = "absent in a request that waits, is preemptible or has a priority";
+        if claim.adopt.is_some() && (terms.wait.is_some() || terms.priority != 0) {
+            let limit = "absent in a request that waits or has a priority";
             return Err(Invalid::new(format!("claims[{i}].adopt"), "", limit));
         }
         if claim.bound && terms.wait.is_some() {
@@ -209,5 +209,46 @@ pub(crate) fn check_cancelled(claims: &[(InstanceName, Uid)]) -> Result<(), Inva
     match (1..=CLAIMS_MAX).contains(&claims.len()) {
         true => Ok(()),
         false => Err(Invalid::new("claims", claims.len(), format!("1 to {CLAIMS_MAX} claims"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::make::{self, Ask as _, ORIGIN};
+    use crate::{Owner, Revision, State, apply};
+
+    fn submit(state: &mut State, name: &str) -> Result<Outcome, Refusal> {
+        let job = [make::claim(name, "w").gpus_alone(1)];
+        apply(state, &ORIGIN, &make::submit(&job, make::waiting(LeaseId(1)))).0.outcome
+    }
+
+    /// A table with one waiting request. The tests fake the others, which would take minutes to submit.
+    fn with_one_request() -> State {
+        let mut state = State::default();
+        apply(&mut state, &ORIGIN, &make::grant_lease(10_000));
+        apply(&mut state, &ORIGIN, &make::register("w", make::spec(&[], &[80])));
+        ["runs", "waits"].into_iter().for_each(|name| drop(submit(&mut state, name)));
+        state
+    }
+
+    #[test]
+    fn requests_of_an_owner_are_limited_by_default() {
+        let mut state = with_one_request();
+        state.queue.count_by_owner.insert(Owner::ANONYMOUS, WAITING_DEFAULT_MAX - 1);
+        submit(&mut state, "last").unwrap();
+        let refusal = submit(&mut state, "more").unwrap_err();
+        assert!(matches!(refusal, Refusal::QueueFull { limit: WAITING_DEFAULT_MAX, .. }));
+    }
+
+    #[test]
+    fn queue_is_limited() {
+        let mut state = with_one_request();
+        let one = state.queue.requests.values().next().unwrap().clone();
+        let others = (2..QUEUE_MAX as u64).map(|i| (Revision(100 + i), one.clone()));
+        state.queue.requests.extend(others);
+        submit(&mut state, "last").unwrap();
+        let refusal = submit(&mut state, "more").unwrap_err();
+        assert!(matches!(refusal, Refusal::TableFull { limit: QUEUE_MAX, .. }));
     }
 }

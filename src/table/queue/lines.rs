@@ -42,7 +42,7 @@ pub(crate) struct Queue {
     lines: Index<(Shape, Owner), Revision>,
     by_lease: Index<LeaseId, Revision>,
     claims_by_lease: OrdMap<LeaseId, u64>,
-    count_by_owner: OrdMap<Owner, u64>,
+    pub(super) count_by_owner: OrdMap<Owner, u64>,
 
     pub(super) heads: OrdSet<Rank>,
     pub(super) heads_by_owner: Index<(Owner, Site), Revision>,

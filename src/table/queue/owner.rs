@@ -86,6 +86,7 @@ impl State {
             || self.quotas.by_owner.contains_key(&literal)
             || self.quotas.teams.contains_key(&literal)
             || self.indexes.usage.contains_key(&literal)
+            || self.indexes.preemptible_usage.contains_key(&literal)
             || self.waiting_of(&literal) > 0;
         match is_recorded || literal.is_team() || text.starts_with(USER) {
             true => Ok(literal),

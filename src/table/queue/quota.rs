@@ -160,9 +160,15 @@ impl State {
         self.indexes.usage.get(owner).copied().unwrap_or_default()
     }
 
-    /// The owners that hold something.
-    pub fn usages(&self) -> impl Iterator<Item = (&Owner, Usage)> {
-        self.indexes.usage.iter().map(|(owner, usage)| (owner, *usage))
+    /// The sum of the owner's preemptible allocations, which its quota does not count.
+    pub fn preemptible_usage_of(&self, owner: &Owner) -> Usage {
+        self.indexes.preemptible_usage.get(owner).copied().unwrap_or_default()
+    }
+
+    /// The owners that hold something or wait. An owner can appear several times.
+    pub fn active_owners(&self) -> impl Iterator<Item = &Owner> {
+        let holding = self.indexes.usage.keys().chain(self.indexes.preemptible_usage.keys());
+        holding.chain(self.queue.count_by_owner.keys())
     }
 
     /// Whether the owner has a limit on any resource.

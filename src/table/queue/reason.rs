@@ -7,13 +7,15 @@ use itertools::Itertools as _;
 
 use super::quota::Excess;
 use super::request::{Rank, Request};
-use super::search::Search;
-use crate::allocation::Allocation;
+use super::search::{Search, could_serve};
+use crate::allocation::{Allocation, HeldGpu};
 use crate::claim::Claim;
+use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::name::{Millis, WorkerName};
-use crate::place::{Budget, Place};
+use crate::place::{Budget, Order, Place, candidates_for, usable_gpus};
 use crate::shortage::HOLDERS_SHOWN;
 use crate::state::State;
+use crate::worker::{Gpu, Worker, WorkerPhase};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WaitReason {
@@ -24,8 +26,8 @@ pub enum WaitReason {
     Resources(Vec<Busy>),
     /// The resources that the request needs are reserved for this one.
     Reserved(Arc<Request>),
-    /// The workers or GPUs that could serve the request are not ready, are quarantined, or were removed.
-    Unavailable,
+    /// The workers or GPUs that could serve the request are quarantined, were removed, or are not ready like this one.
+    Unavailable(Option<Arc<Worker>>),
     /// The request fits, and `Dispatch` has not reached it yet.
     Turn,
 }
@@ -34,9 +36,13 @@ pub enum WaitReason {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Busy {
     pub worker: WorkerName,
+    /// The busy GPUs that the claim could use. It needs `missing_gpus` of them.
     pub gpus: Vec<u32>,
+    pub missing_gpus: usize,
     pub ports: Vec<u16>,
     pub holders: Vec<Arc<Allocation>>,
+    /// Another worker that could serve the claim.
+    pub alternative: Option<Arc<Worker>>,
 }
 
 impl State {
@@ -76,11 +82,20 @@ impl State {
             Some(places) => (places, true),
             None => match possible_places(unhindered) {
                 Some(places) => (places, false),
-                None => return WaitReason::Unavailable,
+                None => {
+                    let mut workers =
+                        request.claims.iter().filter_map(|c| self.alternative(c, None));
+                    return WaitReason::Unavailable(
+                        workers.find(|w| w.phase != WorkerPhase::Ready),
+                    );
+                }
             },
         };
-        let busy =
-            request.claims.iter().zip(&places).filter_map(|(claim, at)| self.busy(claim, at));
+        let busy = request
+            .claims
+            .iter()
+            .zip(&places)
+            .filter_map(|(claim, at)| self.busy(search, claim, at));
         let busy = busy.collect_vec();
         match places.iter().flat_map(|place| search.ahead_on(&place.worker)).next() {
             Some(ahead) if busy.is_empty() || !is_own => WaitReason::Reserved(ahead.clone()),
@@ -89,11 +104,39 @@ impl State {
         }
     }
 
-    fn busy(&self, claim: &Claim, place: &Place) -> Option<Busy> {
+    /// Finds a worker that could serve the claim if it were ready and idle. Workers that are not ready come first,
+    /// because an operator may be able to change that.
+    fn alternative(&self, claim: &Arc<Claim>, except: Option<&WorkerName>) -> Option<Arc<Worker>> {
+        let budget = &mut Budget::new(self);
+        let not_ready = self.indexes.not_ready.iter().take(PLACEMENT_CANDIDATES_MAX);
+        let not_ready = not_ready.filter(|_| claim.has_selector());
+        let others = candidates_for(self, claim, Order::Installed, budget);
+        let names = not_ready.chain(others.take(PLACEMENT_CANDIDATES_MAX));
+        let mut workers = names.filter(|name| Some(*name) != except).filter_map(|w| self.worker(w));
+        workers.find(|worker| could_serve(self, worker, claim, budget)).cloned()
+    }
+
+    fn busy(&self, search: Search<'_>, claim: &Arc<Claim>, place: &Place) -> Option<Busy> {
         let worker = self.worker(&place.worker)?;
-        let gpus = worker.gpus.iter().filter(|gpu| {
-            place.gpus.iter().any(|wanted| wanted.index == gpu.index && !gpu.fits(wanted.share()))
-        });
+        let lacks = |gpu: &Gpu, wanted: &HeldGpu| !gpu.fits(wanted.share());
+        let is_missing =
+            |gpu: &Gpu| place.gpus.iter().any(|w| w.index == gpu.index && lacks(gpu, w));
+        let missing_gpus = worker.gpus.iter().filter(|gpu| is_missing(gpu)).count();
+        let is_reserved = |gpu: &Gpu| {
+            let mut places =
+                search.ahead_on(&worker.name).flat_map(|h| h.reserved_on(&worker.name));
+            places.any(|(_, other)| other.gpus.iter().any(|held| held.index == gpu.index))
+        };
+        let would_do = |gpu: &Gpu| {
+            missing_gpus > 0
+                && worker.offers(gpu)
+                && lacks(gpu, &place.gpus[0])
+                && !is_reserved(gpu)
+        };
+        let is_spare = |gpu: &Gpu| place.gpus.iter().all(|wanted| wanted.index != gpu.index);
+        let usable =
+            claim.gpus.iter().flat_map(|ask| usable_gpus(worker, ask, &mut Budget::new(self)));
+        let gpus = usable.filter(|gpu| is_missing(gpu) || is_spare(gpu) && would_do(gpu));
         let numbers = place.ports.iter().map(|port| port.number);
         let ports = numbers.filter(|port| worker.pool_of(*port).is_none_or(|p| !p.is_free(*port)));
         let (gpus, ports) = (gpus.collect_vec(), ports.collect_vec());
@@ -108,7 +151,8 @@ impl State {
             return None;
         };
         let gpus = gpus.iter().map(|gpu| gpu.index).collect();
-        Some(Busy { worker: worker.name.clone(), gpus, ports, holders })
+        let alternative = self.alternative(claim, Some(&worker.name));
+        Some(Busy { worker: worker.name.clone(), gpus, missing_gpus, ports, holders, alternative })
     }
 }
 
@@ -122,26 +166,6 @@ fn possible_places(search: Search<'_>) -> Option<Vec<Place>> {
 }
 
 impl WaitReason {
-    /// A stable name for programs.
-    pub fn kind(&self) -> &'static str {
-        match self {
-            WaitReason::Behind(_) => "behind",
-            WaitReason::Quota(_) => "quota",
-            WaitReason::Resources(_) => "resources",
-            WaitReason::Reserved(_) => "reserved",
-            WaitReason::Unavailable => "unavailable",
-            WaitReason::Turn => "turn",
-        }
-    }
-
-    /// The allocations for whose end the request waits.
-    pub fn holders(&self) -> Vec<&Arc<Allocation>> {
-        match self {
-            WaitReason::Resources(all) => all.iter().flat_map(|busy| &busy.holders).collect(),
-            _ => Vec::new(),
-        }
-    }
-
     /// The reason as a sentence about the request. `now` is the Unix time.
     pub fn sentence(&self, now: Millis) -> String {
         let of = |request: &Request| request.owner.qualify(request.name());
@@ -149,22 +173,39 @@ impl WaitReason {
             WaitReason::Behind(head) => format!("waits behind {}, which requests the same", of(head)),
             WaitReason::Quota(excess) => excess.to_string(),
             WaitReason::Resources(all) => {
-                let shown = all.iter().take(HOLDERS_SHOWN).map(|busy| busy.describe(now));
+                let shown = all.iter().take(HOLDERS_SHOWN).map(|busy| busy.describe(now) + &busy.elsewhere());
                 let more = if all.len() > HOLDERS_SHOWN { "; and for more" } else { "" };
                 format!("waits for {}{more}", shown.format("; and for "))
             }
             WaitReason::Reserved(head) => format!("needs what is reserved for {}", of(head)),
-            WaitReason::Unavailable => {
-                "waits for a worker: those that could serve it are not ready, quarantined or removed".into()
+            WaitReason::Unavailable(Some(worker)) => format!("waits for {}", with_phase(worker)),
+            WaitReason::Unavailable(None) => {
+                "waits for a worker: the ports or GPUs that could serve it are quarantined or removed".into()
             }
             WaitReason::Turn => "fits, and is about to be granted".into(),
         }
     }
 }
 
+fn with_phase(worker: &Worker) -> String {
+    format!("worker {}, which is {}", worker.name, worker.phase.name())
+}
+
 impl Busy {
+    fn elsewhere(&self) -> String {
+        match &self.alternative {
+            None => String::new(),
+            Some(worker) if worker.phase == WorkerPhase::Ready => ", or for another worker".into(),
+            Some(worker) => format!(", or for {}", with_phase(worker)),
+        }
+    }
+
     fn describe(&self, now: Millis) -> String {
-        let kinds = [numbered("GPU", &self.gpus), numbered("port", &self.ports)];
+        let gpus = numbered("GPU", &self.gpus).map(|gpus| match self.missing_gpus {
+            some if some < self.gpus.len() => format!("any {some} of {gpus}"),
+            _ => gpus,
+        });
+        let kinds = [gpus, numbered("port", &self.ports)];
         let what = kinds.into_iter().flatten().reduce(|gpus, ports| format!("{gpus} and {ports}"));
         let what = format!("{} of {}", what.as_deref().unwrap_or("host memory"), self.worker);
         if self.holders.is_empty() {

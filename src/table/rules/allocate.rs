@@ -60,8 +60,11 @@ impl Change<'_> {
         let (owner, rank) = (self.state.owner_of(self.caller), Rank::new(terms, self.revision));
         let to = Grantee { owner, by: self.by(), rank, confirm_within };
         if let Some(claim) = adoption {
-            let allocations = vec![self.adopt(claim, &Grantee { rank: Rank::default(), ..to })?];
-            return Ok(Outcome::Allocated { allocations, repeated: false });
+            let rank = Rank { preemptible: terms.preemptible, ..Rank::default() };
+            let held = self.adopt(claim, &Grantee { rank, ..to })?;
+            // The instance already runs, so it displaces every reservation, even if it is preemptible.
+            self.displace(&held, Rank::default());
+            return Ok(Outcome::Allocated { allocations: vec![held], repeated: false });
         }
         self.check_uids(claims, known)?;
         self.check_allocation_room(claims.len())?;

@@ -255,7 +255,10 @@ impl Run {
         }
         for request in self.state.clone().requests() {
             let reason = self.state.wait_reason(request);
-            assert!(matches!(reason.kind(), "unavailable" | "behind"), "{reason:?}");
+            assert!(
+                matches!(reason, WaitReason::Unavailable(_) | WaitReason::Behind(_)),
+                "{reason:?}"
+            );
         }
     }
 }

@@ -122,6 +122,8 @@ enum Line {
     SetTeam(String, #[arg(key = "members")] String),
     /// Prints the waiting requests in their order, with the reasons as of two hours later.
     Queue,
+    /// Prints whether a claim for this many GPUs fits on each worker.
+    Explain(#[arg(key = "gpus")] u32),
     /// Replaces the table with the one that its snapshot contains.
     Restart,
     Confirm(String, #[arg(key = "token")] Option<u64>),
@@ -145,6 +147,8 @@ enum Line {
         port: Option<u16>,
         #[arg(key)]
         gpu: Option<u32>,
+        #[arg(key, optional)]
+        preemptible: bool,
     },
     /// With `force`, an operator releases the allocation for this reason. `may_run` and `now` are those of the API.
     Release {
@@ -311,6 +315,10 @@ impl goldenscript::Runner for Runner {
             }
             Line::SetTeam(team, members) => set_team(team, &Vec::from_iter(members.split(','))),
             Line::Queue => return Ok(describe_queue(state.clone())?),
+            Line::Explain(gpus) => {
+                let asked = claim("new", "any").select("", Policy::Binpack).gpus_alone(*gpus);
+                return Ok(format!("{:?}", explain(&mut state.clone(), &asked, None).workers));
+            }
             Line::Restart => {
                 self.table.state = rebuilt(state)?;
                 return Ok(String::new());
@@ -319,14 +327,15 @@ impl goldenscript::Runner for Runner {
             Line::Attach { name, token, version, lease } => {
                 attach(name, token_of(name, *token), *version, lease.map(LeaseId))
             }
-            Line::Adopt { name, worker, boot, port, gpu } => {
+            Line::Adopt { name, worker, boot, port, gpu, preemptible } => {
                 let whole = |index| GpuChoice::indexes([index], GpuShare::Exclusive);
                 let asked = port.iter().copied().fold(claim(name, worker), Ask::specific);
-                // The uid is older than every restore.
-                allocate_knowing(
-                    1,
-                    &[gpu.map(whole).into_iter().fold(asked, Ask::gpus).adopts(boot)],
-                )
+                let claims = [gpu.map(whole).into_iter().fold(asked, Ask::gpus).adopts(boot)];
+                match preemptible {
+                    true => submit(&claims, Terms { preemptible: true, ..Terms::default() }),
+                    // The uid is older than every restore.
+                    false => allocate_knowing(1, &claims),
+                }
             }
             Line::Release { name, force: reason, may_run, now } => match reason {
                 None if *may_run => release_may_run(name, token_of(name, None)),

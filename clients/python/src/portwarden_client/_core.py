@@ -349,7 +349,7 @@ class Core(Generic[E]):
         return await self._list(calls.QUEUE_LIST, filters, lambda page: page.requests)
 
     async def quotas(self) -> Listing[OwnerQuota]:
-        """Returns all owners that have a quota, members or allocations, in order of name."""
+        """Returns all owners with a quota, members, allocations or requests, in order of name."""
         return await self._list(calls.QUOTA_LIST, {}, lambda page: page.owners)
 
     async def default_quota(self) -> Quota:

@@ -318,7 +318,7 @@ class Quota:
 
 @dataclass(frozen=True)
 class OwnerQuota:
-    """The quota of an owner, and how much is in use. Preemptible allocations do not count."""
+    """The quota of an owner, and how much is in use. Preemptible allocations count separately."""
 
     owner: str = ""
     quota: Quota = field(default_factory=Quota)
@@ -328,6 +328,8 @@ class OwnerQuota:
     gpu_memory_bytes: int = 0
     ports: int = 0
     waiting: int = 0
+    preemptible_gpus: int = 0
+    preemptible_ports: int = 0
 
 
 @dataclass(frozen=True)
