@@ -12,7 +12,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use portwarden_identity::CertificateId;
 use portwarden_raft::ApplyObserver;
-use portwarden_table::{Applied, Certificates, Command, Event, Origin, State};
+use portwarden_table::{Applied, Certificates, Command, Event, MACHINES_LEVEL, Origin, State};
 
 use super::{CallError, Deadline, Node};
 
@@ -39,7 +39,9 @@ impl CertificateCache {
 
     /// Returns whether the leader has yet to record the certificates of the members.
     pub fn lacks_records(&self, state: &State) -> bool {
-        self.0.issues && state.feature_level >= 4 && !state.certificates().has_records()
+        self.0.issues
+            && state.feature_level >= MACHINES_LEVEL
+            && !state.certificates().has_records()
     }
 
     fn accepts(&self, certificate: &CertificateId) -> bool {

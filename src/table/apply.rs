@@ -8,6 +8,7 @@ use std::sync::Arc;
 use portwarden_planted::{self as planted, Bug};
 
 use super::command::{Command, Growth, Properties};
+use super::levels::WORK_LEVEL;
 use super::limits::{DISPATCH_WORK_PER_ENTRY_MAX, WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
 use super::name::Revision;
 use super::outcome::{Applied, Events};
@@ -63,7 +64,8 @@ impl EntryBudget {
         let revision = Revision(state.revision.0 + 1);
         let caller = origin.caller.as_deref();
         let Properties { under, target, growth, .. } = command.properties();
-        let is_over = growth == Growth::Grows && state.feature_level >= 4 && self.is_spent(origin);
+        let is_over =
+            growth == Growth::Grows && state.feature_level >= WORK_LEVEL && self.is_spent(origin);
         let events = Events::new();
         let mut change = Change { revision, at: origin.at, caller, state, events, work: 0 };
         let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));

@@ -15,14 +15,12 @@ use super::allocation::{
 use super::claim::{GpuChoice, GpuShare, Ports};
 use super::demand::Demand;
 use super::free::Free;
+use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, MACHINES_LEVEL, PLACEMENT_LEVEL};
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
 use super::queue::{Owner, check_queue};
-use super::state::{
-    FEATURE_LEVEL, FEATURE_LEVEL_MIN, Indexes, State, advertised_sites, namespace_key, scopes,
-    sites, uuids,
-};
+use super::state::{Indexes, State, advertised_sites, namespace_key, scopes, sites, uuids};
 use super::worker::{Worker, WorkerPhase};
 
 /// Checks all invariants. The error describes the first violation.
@@ -51,10 +49,10 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
         Some(sizing) => sizing.validate().map_err(|error| error.to_string())?,
         None => {}
     }
-    if !state.demand.is_valid() || level < 4 && state.demand != Demand::default() {
+    if !state.demand.is_valid() || level < PLACEMENT_LEVEL && state.demand != Demand::default() {
         return Err(format!("the demand for GPU models is invalid at feature level {level}"));
     }
-    if level < 4 && state.certificates.len() + state.operator_labels.len() > 0 {
+    if level < MACHINES_LEVEL && state.certificates.len() + state.operator_labels.len() > 0 {
         return Err(format!(
             "there are certificates or labels of operators at feature level {level}"
         ));

@@ -20,16 +20,12 @@ use super::demand::Demand;
 use super::fence::Fence;
 use super::free::{Entries, Free, Rank, Resource};
 use super::gpu_filter::GpuKind;
+use super::levels::FEATURE_LEVEL;
 use super::limits::TOMBSTONES_MAX;
 use super::name::{InstanceName, LabelKey, LabelValue, LeaseId, Revision, WorkerName};
 use super::queue::{Owner, Queue, Quotas, Usage};
 use super::sizing::Sizing;
 use super::worker::{Identity, RangeSpec, Specs, Worker, WorkerPhase, WorkerSpec};
-
-/// The highest feature level that this build supports, and the level of a new table.
-pub const FEATURE_LEVEL: u32 = 4;
-/// The lowest feature level that this build supports, which is that of the first release.
-pub const FEATURE_LEVEL_MIN: u32 = 2;
 
 /// The data that all replicas agree on, and the indexes derived from it.
 ///

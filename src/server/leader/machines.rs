@@ -16,8 +16,8 @@ use portwarden_identity::Principal;
 use portwarden_net::host_of;
 use portwarden_raft::{Member, NodeId};
 use portwarden_table::{
-    Actor, CertificateRecord, Certificates, Command, Outcome, RecordKey, Refusal, WorkerName,
-    WorkerPhase,
+    Actor, CertificateRecord, Certificates, Command, MACHINES_LEVEL, Outcome, RecordKey, Refusal,
+    WorkerName, WorkerPhase,
 };
 use tracing::{info, warn};
 
@@ -62,7 +62,7 @@ impl Node {
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         let state = self.read(deadline).await?;
-        let (needed, held) = (4, state.feature_level);
+        let (needed, held) = (MACHINES_LEVEL, state.feature_level);
         if held < needed {
             return Err(Refusal::NeedsFeatureLevel { needed, held }.into());
         }

@@ -4,6 +4,7 @@
 //! decide where a search ends, so they are a part of the feature level.
 
 use crate::gpu_filter::GpuFilter;
+use crate::levels::PLACEMENT_LEVEL;
 use crate::limits::PLACEMENT_STEPS_MAX;
 use crate::state::State;
 
@@ -40,7 +41,8 @@ pub(crate) struct Budget {
 impl Budget {
     /// Below feature level 4, only the limits of each claim apply.
     pub fn new(state: &State) -> Budget {
-        let limit = if state.feature_level >= 4 { PLACEMENT_STEPS_MAX } else { u64::MAX };
+        let limit =
+            if state.feature_level >= PLACEMENT_LEVEL { PLACEMENT_STEPS_MAX } else { u64::MAX };
         Budget { spent: 0, limit }
     }
 

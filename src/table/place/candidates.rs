@@ -22,6 +22,7 @@ use super::budget::{Budget, LOOKUP_STEPS, model_steps};
 use crate::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Policy};
 use crate::free::{Rank, Resource};
 use crate::gpu_filter::GpuKind;
+use crate::levels::PLACEMENT_LEVEL;
 use crate::limits::GPU_KINDS_MAX;
 use crate::name::WorkerName;
 use crate::selector::{Selector, Term};
@@ -67,7 +68,7 @@ pub(super) fn ordered<'a>(
 ) -> impl Iterator<Item = &'a WorkerName> + use<'a> {
     let any_kind = tier_of_any_kind(claim);
     let scopes = smallest_scopes(state, selector, &any_kind.resources[0]);
-    let request = claim.gpus.as_deref().filter(|_| state.feature_level >= 4);
+    let request = claim.gpus.as_deref().filter(|_| state.feature_level >= PLACEMENT_LEVEL);
     budget.spend(request.map_or(0, |request| kind_steps(state, request, scopes.len())));
     let policy = match order {
         Order::Policy => claim.placement.policy(),

@@ -10,6 +10,7 @@ use super::ports::ports_to_examine;
 use super::{candidates, fits, place};
 use crate::allocation::Allocation;
 use crate::claim::{Claim, GpuChoice, GpuRequest, Placement, Policy};
+use crate::levels::PLACEMENT_LEVEL;
 use crate::limits::{
     EXPLAINED_WORKERS_MAX, GPU_KINDS_MAX, PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX,
 };
@@ -143,7 +144,8 @@ impl Choice<'_> {
     }
 
     fn unsuitable(&self) -> Option<String> {
-        let kinds = self.worker.spec.gpu_kinds().filter(|_| self.state.feature_level >= 4);
+        let kinds =
+            self.worker.spec.gpu_kinds().filter(|_| self.state.feature_level >= PLACEMENT_LEVEL);
         let kinds = kinds.collect_vec();
         let accepted =
             gpus::accepted(self.worker, &kinds, self.request, &mut Budget::new(self.state));

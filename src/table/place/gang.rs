@@ -18,6 +18,7 @@ use super::ports::take_all_ports;
 use super::{Fit, Place, Search, candidates, check_memory, finish_grant, on_worker, place};
 use crate::claim::{Claim, GpuChoice, GpuShare, Placement, Policy, Ports};
 use crate::gpu_filter::GpuFilter;
+use crate::levels::PLACEMENT_LEVEL;
 use crate::name::WorkerName;
 use crate::refusal::Refusal;
 use crate::shortage::SearchLimit;
@@ -29,7 +30,7 @@ use crate::worker::Worker;
 /// A claim comes first if it names GPUs, ports or its worker. Then larger claims come before smaller ones.
 pub fn placement_order(state: &State, claims: &[Arc<Claim>]) -> SmallVec<[usize; 4]> {
     let mut order: SmallVec<_> = (0..claims.len()).collect();
-    if state.feature_level >= 4 {
+    if state.feature_level >= PLACEMENT_LEVEL {
         order.sort_by_key(|i: &usize| Reverse(constraints(&claims[*i])));
     }
     order
@@ -84,7 +85,11 @@ impl Plan {
             match place(plan.view_for(&claims[i], claims, state), &claims[i], budget) {
                 Ok(fit) => plan.fits.push((i, fit)),
                 Err(_) if placed > 0 && planted::is(Bug::GangInPart) => break,
-                Err(refusal) if placed == 0 || state.feature_level < 4 || is_uniform(claims) => {
+                Err(refusal)
+                    if placed == 0
+                        || state.feature_level < PLACEMENT_LEVEL
+                        || is_uniform(claims) =>
+                {
                     return Err(Box::new((i, refusal)));
                 }
                 Err(refusal) => {

@@ -23,6 +23,7 @@ use super::first_names;
 use crate::allocation::HeldGpu;
 use crate::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Policy};
 use crate::gpu_filter::GpuKind;
+use crate::levels::PLACEMENT_LEVEL;
 use crate::name::InstanceName;
 use crate::shortage::{Inventory, Lack};
 use crate::state::State;
@@ -65,7 +66,8 @@ pub(super) fn offer<'a>(
 ) -> Result<Option<Offer<'a>>, Lack> {
     let Some(request) = claim.gpus.as_deref() else { return Ok(None) };
     budget.spend(worker.gpus.len() as u64);
-    let kinds = worker.spec.gpu_kinds().filter(|_| state.feature_level >= 4).collect_vec();
+    let kinds =
+        worker.spec.gpu_kinds().filter(|_| state.feature_level >= PLACEMENT_LEVEL).collect_vec();
     let accepted = accepted(worker, &kinds, request, budget);
     let usable = match &request.which {
         GpuChoice::Indexes(shares) => with_indexes(worker, shares, &accepted)?,

@@ -9,6 +9,7 @@ use super::owner::{Owner, check_team};
 use super::quota::Quota;
 use super::request::{Rank, Request, Status};
 use crate::digest::shape;
+use crate::levels::QUEUE_LEVEL;
 use crate::limits::{LEASE_ALLOCATIONS_MAX, QUEUE_MAX, QUOTAS_MAX, TEAM_MEMBERS_MAX};
 use crate::rules::allocate::check_claims;
 use crate::state::State;
@@ -93,7 +94,7 @@ impl Queue {
 
 /// Checks the invariants of the queue and the quotas. The error describes the first violation.
 pub(crate) fn check_queue(state: &State) -> Result<(), String> {
-    if state.feature_level < 4 && state.queue_records().next().is_some() {
+    if state.feature_level < QUEUE_LEVEL && state.queue_records().next().is_some() {
         return Err(format!(
             "there is a queue or a quota at feature level {}",
             state.feature_level

@@ -21,15 +21,13 @@ use super::change::{Change, check_room};
 use crate::access::{AccessToken, TokenHash};
 use crate::allocation::{Allocation, Lease};
 use crate::claim::{Claim, Placement};
+use crate::levels::OWNERS_LEVEL;
 use crate::limits::ACCESS_TOKENS_MAX;
 use crate::name::{InstanceName, LeaseId, Millis, Uid, WorkerName};
 use crate::outcome::{Event, Outcome};
 use crate::queue::Request;
 use crate::refusal::Refusal;
 use crate::state::State;
-
-/// The feature level from which Unix users can change only what they own.
-pub const OWNERS_LEVEL: u32 = 4;
 
 /// The objects that a command changes, as far as the scope of its caller restricts them.
 #[derive(Debug, Clone, Copy)]

@@ -13,6 +13,7 @@ use portwarden_identity::Role;
 
 use super::change::{Change, check_room};
 use crate::address::is_plain;
+use crate::levels::MACHINES_LEVEL;
 use crate::limits::OPERATOR_LABELS_MAX;
 use crate::name::{LabelKey, WorkerName};
 use crate::refusal::Refusal;
@@ -21,7 +22,7 @@ use crate::worker::WorkerSpec;
 impl Change<'_> {
     /// The role of the caller. `None` if it is unknown, and below feature level 4.
     fn restricted_role(&self) -> Option<Role> {
-        self.caller.map(|caller| caller.role).filter(|_| self.state.feature_level >= 4)
+        self.caller.map(|caller| caller.role).filter(|_| self.state.feature_level >= MACHINES_LEVEL)
     }
 
     /// Checks the spec that an agent sends for its worker, and adds the labels of operators to it. The spec of any other

@@ -9,6 +9,7 @@ use crate::allocation::{
     Allocation, Cause, ChangeKind, HeldPort, LastChange, Liveness, Phase, ReleaseReason,
 };
 use crate::claim::{PortRequest, Ports};
+use crate::levels::ENDING_LEVEL;
 use crate::limits::{CONFLICTS_PER_ALLOCATION_MAX, CONFLICTS_PER_RANGE_DIVISOR, SWAPS_MAX};
 use crate::name::{InstanceName, Invalid, LeaseId, Port, Revision, Token};
 use crate::outcome::{Event, Outcome};
@@ -42,7 +43,7 @@ impl Change<'_> {
             self.check_lease(lease, 0)?;
         }
         if let Some(new) = liveness.filter(|new| Some(*new) != held.liveness.as_deref())
-            && self.state.feature_level >= 4
+            && self.state.feature_level >= ENDING_LEVEL
         {
             check_handle(&*self.worker(&held.worker)?, new)?;
         }

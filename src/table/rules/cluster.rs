@@ -2,11 +2,11 @@
 
 use super::change::Change;
 use crate::digest::Digest;
+use crate::levels::FEATURE_LEVEL;
 use crate::name::Revision;
 use crate::outcome::{Event, Outcome};
 use crate::refusal::Refusal;
 use crate::sizing::Sizing;
-use crate::state::FEATURE_LEVEL;
 
 /// A step in the comparison of the replicas' tables. `Take` comes first, and `Compare` later in the log.
 ///

@@ -52,8 +52,8 @@ use std::time::Duration;
 use portwarden_planted::{self as planted, Bug};
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
-    Actor, Allocation, Cause, ChangeKind, Command, Gpu, GpuShare, GpuSpec, HeldGpu, Identity,
-    InstanceName, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State,
+    Actor, Allocation, Cause, ChangeKind, Command, ENDING_LEVEL, Gpu, GpuShare, GpuSpec, HeldGpu,
+    Identity, InstanceName, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State,
     SuspectGpu, Token, Worker, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
@@ -292,7 +292,7 @@ fn end_evidence(
         }
         (false, true)
             if closed
-                && state.feature_level >= 4
+                && state.feature_level >= ENDING_LEVEL
                 && must_show_use(held)
                 && vacant().all(|vacant| vacant == Some(true)) =>
         {
