@@ -24,24 +24,21 @@ use portwarden_table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX, REASON_MAX_BY
 
 use super::host::gpus::{GpuSeen, Look};
 
+/// Maximum number of holders of one GPU whose memory a report lists. A node refuses more.
+const GPU_HOLDERS_MAX: usize = 64;
+
 /// Lists the GPUs of the record that respond, and those that cannot be used, for a report. A GPU whose state is
-/// unknown is in neither list. `is_holder(index, pid)` returns whether the process belongs to an allocation that
-/// holds the GPU.
-pub fn report(
+/// unknown is in neither list. `holder(index, pid)` returns the name of the allocation on the GPU to which the process
+/// belongs.
+pub fn report<'a>(
     record: &[v1::GpuSpec],
     look: &Look,
-    is_holder: impl Fn(u32, u32) -> bool,
+    holder: impl Fn(u32, u32) -> Option<&'a str>,
 ) -> (Vec<v1::GpuInUse>, Vec<v1::GpuFault>) {
     let (mut in_use, mut faults) = (Vec::new(), Vec::new());
     for v1::GpuSpec { index, uuid, .. } in record {
         if let Some(seen) = find(look, *index, uuid) {
-            let strangers = seen.processes.iter().filter(|(pid, _)| !is_holder(*index, **pid));
-            in_use.push(v1::GpuInUse {
-                index: *index,
-                processes: u32::try_from(seen.processes.len()).unwrap_or(u32::MAX),
-                used_bytes: seen.used_bytes,
-                pid: strangers.max_by_key(|(_, bytes)| **bytes).map_or(0, |(pid, _)| *pid),
-            });
+            in_use.push(gpu_in_use(*index, seen, |pid| holder(*index, pid)));
             if look.hidden.contains(&seen.uuid) {
                 let reason = "it is not in CUDA_VISIBLE_DEVICES of the agent".into();
                 faults.push(v1::GpuFault { index: *index, reason });
@@ -51,6 +48,34 @@ pub fn report(
         }
     }
     (in_use, faults)
+}
+
+fn gpu_in_use<'a>(
+    index: u32,
+    seen: &GpuSeen,
+    holder: impl Fn(u32) -> Option<&'a str>,
+) -> v1::GpuInUse {
+    let (mut holders, mut strangers) = (BTreeMap::<_, u64>::new(), Vec::new());
+    for (pid, bytes) in &seen.processes {
+        match holder(*pid) {
+            // The driver does not report the memory of this process.
+            Some(_) if *bytes == 0 => {}
+            Some(name) => *holders.entry(name).or_default() += bytes,
+            None => strangers.push((*bytes, *pid)),
+        }
+    }
+    let holders = holders.into_iter().take(GPU_HOLDERS_MAX).map(|(name, used_bytes)| {
+        v1::HolderUsage { name: name.into(), used_bytes, overused: false }
+    });
+    v1::GpuInUse {
+        index,
+        processes: u32::try_from(seen.processes.len()).unwrap_or(u32::MAX),
+        used_bytes: seen.used_bytes,
+        pid: strangers.into_iter().max().map_or(0, |(_, pid)| pid),
+        utilization_percent: seen.utilization_percent,
+        idle_ms: 0,
+        holders: holders.collect(),
+    }
 }
 
 /// A node refuses a report with a longer reason.
@@ -230,7 +255,7 @@ mod tests {
         assert_eq!(followed(&[], &[], &look, false), named(&[(1, "B")]));
         assert_eq!(followed(&two, &[], &look, false), named(&[(1, "B")]));
         assert_eq!(followed(&two, &[0], &look, false), None);
-        let (in_use, faults) = report(&record(&two), &look, |_, _| true);
+        let (in_use, faults) = report(&record(&two), &look, |_, _| None);
         assert_eq!((in_use.len(), Vec::from_iter(faults.iter().map(|f| f.index))), (2, vec![0]));
     }
 
@@ -247,16 +272,32 @@ mod tests {
     }
 
     #[test]
+    fn report_lists_a_limited_number_of_holders() {
+        let names: Vec<_> = (0..=GPU_HOLDERS_MAX).map(|number| number.to_string()).collect();
+        let processes = (0..).zip(&names).map(|(pid, _)| (pid, 1)).collect();
+        let seen = GpuSeen { processes, ..GpuSeen::default() };
+        let gpu = gpu_in_use(0, &seen, |pid| Some(names[pid as usize].as_str()));
+        assert_eq!(gpu.holders.len(), GPU_HOLDERS_MAX);
+    }
+
+    #[test]
     fn report_lists_usable_and_failed_gpus() {
         let mut look = look(&[(0, "B"), (1, "A")]);
-        look.gpus[0].processes = [(70, 5), (71, 9), (72, 7)].into();
+        look.gpus[0].processes = [(70, 5), (71, 9), (72, 7), (73, 2), (74, 0)].into();
         look.gpus[0].used_bytes = 21;
         let record = record(&[(0, "A"), (1, "B"), (2, ""), (3, "D")]);
-        let reported = |look: &Look| report(&record, look, |index, pid| (index, pid) == (1, 71));
-        let gpu =
-            |index, processes, used_bytes, pid| v1::GpuInUse { index, processes, used_bytes, pid };
+        let holder = |index, pid| match (index, pid) {
+            (1, 71 | 73) => Some("a"),
+            (1, 74) => Some("without-memory"),
+            _ => None,
+        };
+        let reported = |look: &Look| report(&record, look, holder);
+        let holders = vec![v1::HolderUsage { name: "a".into(), used_bytes: 11, overused: false }];
+        let idle = v1::GpuInUse::default();
+        let busy =
+            v1::GpuInUse { index: 1, processes: 5, used_bytes: 21, pid: 72, holders, ..idle };
         let (in_use, faults) = reported(&look);
-        assert_eq!(in_use, [gpu(0, 0, 0, 0), gpu(1, 3, 21, 72)]);
+        assert_eq!(in_use, [idle, busy]);
         let fault = |index, reason: &str| v1::GpuFault { index, reason: reason.into() };
         assert_eq!(faults, [fault(3, "the driver does not show it")]);
         look.failed.insert(2, "it is lost".into());

@@ -5,7 +5,7 @@
 //! 1. It registers the worker, or adopts the existing record of it ([`register`]).
 //! 2. It follows the worker's record and allocations through a watch ([`worker_view`]).
 //! 3. Once an interval it samples the host and reports the sample to the cluster ([`sample`]): ports in use, whether
-//!    the holders of allocations are alive, and the state of the GPUs. It also answers the leader's inquiries
+//!    the holders of allocations are alive, and the state and usage of the GPUs. It also answers the leader's inquiries
 //!    ([`findings`]).
 //!
 //! The agent makes no decisions. The leader collects the reports and decides which ports to free or to quarantine.
@@ -26,6 +26,7 @@ mod error;
 mod findings;
 mod gpu_record;
 pub mod host;
+mod idle;
 mod processes;
 mod ranges;
 mod register;
@@ -52,6 +53,7 @@ use self::drift::Differences;
 pub use self::error::AgentError;
 use self::host::gpus::Look;
 use self::host::{Host, Seen};
+use self::idle::IdlePeriods;
 pub use self::processes::{Process, Processes};
 pub use self::ranges::LocalPorts;
 pub use self::register::{WorkerOptions, check_owner};
@@ -88,6 +90,7 @@ pub struct Agent {
     sample_number: u64,
     differences: Differences,
     seen_open: SeenOpen,
+    idle_periods: IdlePeriods,
     /// The inquiries in the last response, for the next report.
     inquiries: Vec<v1::Inquiry>,
     range_warning: Option<String>,
@@ -129,6 +132,7 @@ impl Agent {
             sample_number: 0,
             differences: Differences::default(),
             seen_open: SeenOpen::default(),
+            idle_periods: IdlePeriods::default(),
             inquiries: Vec::new(),
             range_warning: None,
             report_failure: RepeatedWarning::default(),
@@ -314,7 +318,8 @@ impl Agent {
             number: self.sample_number,
             kernel: &kernel,
         };
-        let report = sample::report(&header, view, &plan, &seen, &mut self.seen_open);
+        let mut report = sample::report(&header, view, &plan, &seen, &mut self.seen_open);
+        self.idle_periods.count(&mut report.gpus, view, Instant::now());
         let report = sample::trimmed(v1::ReportRequest { findings, ..report });
         self.differences.log_changes(&report.drift);
         let timeout = REPORT_TIMEOUT_MAX.min(self.interval.max(Duration::from_secs(2)));

@@ -176,6 +176,7 @@ fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> bool {
 pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
     if report.encoded_len() > REPORT_MAX_BYTES {
         report.drift.clear();
+        report.gpus.iter_mut().for_each(|gpu| gpu.holders.clear());
         report.ports.iter_mut().for_each(|port| port.pid = 0);
     }
     while report.encoded_len() > REPORT_MAX_BYTES
@@ -192,13 +193,14 @@ pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
 fn gpus(view: &WorkerView, seen: &Seen) -> (Vec<v1::GpuInUse>, Vec<v1::GpuFault>) {
     let spec = view.worker.as_ref().and_then(|worker| worker.spec.as_ref());
     let (Some(spec), Some(look)) = (spec, &seen.gpus) else { return Default::default() };
-    let is_holder = |index, pid| {
-        let holders = view.allocations.values();
-        let holders = holders.filter(|a| a.gpus.iter().any(|gpu| gpu.index == index));
-        let mut handles = holders.filter_map(|a| a.liveness.as_ref()?.handle.as_ref());
-        handles.any(|handle| seen.processes.belongs(pid, handle))
+    let holder = |index, pid| {
+        let owns = |held: &&v1::Allocation| {
+            let handle = held.liveness.as_ref().and_then(|liveness| liveness.handle.as_ref());
+            handle.is_some_and(|handle| seen.processes.belongs(pid, handle))
+        };
+        view.holders_of(index).find(owns).map(|held| held.name.as_str())
     };
-    gpu_record::report(&spec.gpus, look, is_holder)
+    gpu_record::report(&spec.gpus, look, holder)
 }
 
 /// Lists the differences between the table and the host, for operators:

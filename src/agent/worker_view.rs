@@ -31,6 +31,13 @@ pub struct WorkerView {
     pub allocations: BTreeMap<String, v1::Allocation>,
 }
 
+impl WorkerView {
+    /// The allocations that hold a share of the GPU with this index.
+    pub fn holders_of(&self, index: u32) -> impl Iterator<Item = &v1::Allocation> {
+        self.allocations.values().filter(move |held| held.gpus.iter().any(|gpu| gpu.index == index))
+    }
+}
+
 /// Follows a worker forever. `shown` has the latest view, or `None` until the first listing.
 pub async fn follow(
     client: Client,

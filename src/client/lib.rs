@@ -711,6 +711,19 @@ impl Client {
         .await
     }
 
+    /// Returns the measured usage of the GPUs of all workers that match the request.
+    pub async fn worker_usage(
+        &self,
+        request: v1::ListUsageRequest,
+    ) -> Result<Listing<v1::WorkerUsage>, ClientError> {
+        self.all_pages(async |page_token| {
+            let request = v1::ListUsageRequest { page_token, ..request.clone() };
+            let page = self.call(methods::WORKER_LIST_USAGE, request).await?;
+            Ok((page.workers, page.next_page_token, page.revision))
+        })
+        .await
+    }
+
     /// Excludes free ports of a worker from new allocations. The cluster refuses ports that are
     /// held.
     pub async fn worker_quarantine(

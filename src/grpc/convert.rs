@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_proto::v1;
@@ -30,7 +31,7 @@ pub const REPORTED_PORTS_MAX: usize = 65_535;
 pub const REPORTED_HANDLES_MAX: usize = 16_384;
 /// Maximum number of differences between host and table in an agent's report.
 pub const REPORTED_DRIFT_MAX: usize = 1024;
-/// Maximum number of holders of a GPU in a response.
+/// Maximum number of holders of a GPU in a response, and in an agent's report.
 pub const HOLDERS_SHOWN_MAX: usize = 64;
 
 // Requests.
@@ -251,6 +252,10 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         check_text("reason", &fault.reason, limits::REASON_MAX_BYTES)?;
         Ok((fault.index, fault.reason.clone()))
     })?;
+    let gpus = parse_each("gpus", &request.gpus, |gpu| {
+        check_count("holders", gpu.holders.len(), HOLDERS_SHOWN_MAX)?;
+        Ok((gpu.index, gpu_in_use(gpu)?))
+    })?;
     let closed = parse_each("closed", &request.closed, |name| InstanceName::parse(name))?;
     Ok(Sample {
         worker: WorkerName::parse(&request.worker)?,
@@ -261,16 +266,26 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         in_use: in_use.into_iter().collect(),
         handles: handles.into_iter().collect(),
         closed: closed.into_iter().collect(),
-        gpus: request.gpus.iter().map(gpu_in_use).collect(),
+        gpus: gpus.into_iter().collect(),
         gpu_faults: gpu_faults.into_iter().collect(),
         gpus_pending: request.gpus_pending,
         drift: drift(&request.drift)?,
     })
 }
 
-fn gpu_in_use(gpu: &v1::GpuInUse) -> (u32, GpuUse) {
-    let v1::GpuInUse { index, processes, used_bytes, pid } = *gpu;
-    (index, GpuUse { processes, used_bytes, pid })
+fn gpu_in_use(gpu: &v1::GpuInUse) -> Result<GpuUse, Invalid> {
+    let holders = parse_each("holders", &gpu.holders, |holder| {
+        Ok((InstanceName::parse(&holder.name)?, holder.used_bytes))
+    })?;
+    Ok(GpuUse {
+        processes: gpu.processes,
+        used_bytes: gpu.used_bytes,
+        pid: gpu.pid,
+        // A wrong value from a driver is no reason to refuse the report, which would make the worker `LOST`.
+        utilization_percent: gpu.utilization_percent.filter(|percent| *percent <= 100),
+        idle_for: Duration::from_millis(gpu.idle_ms),
+        holders: holders.into_iter().collect(),
+    })
 }
 
 fn drift(list: &[v1::Drift]) -> Result<Drift, Invalid> {

@@ -60,6 +60,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod usage;
 mod watch;
 mod workers;
 

@@ -17,7 +17,9 @@ use super::api::{Api, Context};
 use super::method::{Failure, Handler, LargeRead, ReadMethod, WriteMethod};
 use super::revision::NEWEST_REVISION;
 use super::telemetry::span;
-use super::{allocator, batch, certificates, cluster, leases, queue, quotas, tokens, workers};
+use super::{
+    allocator, batch, certificates, cluster, leases, queue, quotas, tokens, usage, workers,
+};
 
 /// The services for clients. The peer protocol has its own listener.
 pub(super) const SERVICES: [&str; 6] = [
@@ -62,6 +64,7 @@ const HANDLERS: &[Handler] = &[
     Handler::of::<workers::Report>(),
     Handler::of::<ReadMethod<workers::Get>>(),
     Handler::of::<LargeRead<workers::List>>(),
+    Handler::of::<LargeRead<usage::List>>(),
     Handler::of::<cluster::Status>(),
     Handler::of::<cluster::ListMembers>(),
     Handler::of::<cluster::AddMember>(),

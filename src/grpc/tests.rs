@@ -903,7 +903,12 @@ fn report_limits_are_exact_and_errors_name_the_field() {
     let drifts: Grow = &|r, n| r.drift = vec![drift.clone(); n];
     let gpus: Grow = &|r, n| r.gpus = vec![v1::GpuInUse::default(); n];
     let findings: Grow = &|r, n| r.findings = vec![v1::Finding::default(); n];
+    let holders: Grow = &|r, n| {
+        let holders = vec![v1::HolderUsage { name: "a".into(), ..Default::default() }; n];
+        r.gpus = vec![v1::GpuInUse { holders, ..Default::default() }];
+    };
     for (field, limit, grow) in [
+        ("gpus[0].holders", convert::HOLDERS_SHOWN_MAX, holders),
         ("findings", crate::adoptions::FINDINGS_MAX, findings),
         ("ports", convert::REPORTED_PORTS_MAX, ports),
         ("handles", convert::REPORTED_HANDLES_MAX, handles),

@@ -127,6 +127,7 @@ methods! {
     WORKER_REMOVE: Idempotent, Normal, Operator, "Workers/Remove", RemoveRequest => RemoveResponse;
     WORKER_GET: Read, Normal, Reader, "Workers/Get", GetWorkerRequest => WorkerResponse;
     WORKER_LIST: Read, Normal, Reader, "Workers/List", ListWorkersRequest => ListWorkersResponse;
+    WORKER_LIST_USAGE: Read, Normal, Reader, "Workers/ListUsage", ListUsageRequest => ListUsageResponse;
     WORKER_QUARANTINE: Idempotent, Normal, Operator, "Workers/Quarantine",
         QuarantineRequest => WorkerResponse;
     WORKER_LIFT_QUARANTINE: Idempotent, Normal, Operator, "Workers/LiftQuarantine",

@@ -9,6 +9,7 @@
 //! | `kfd/kfd/topology/nodes/N/properties` | `unique_id`; `drm_render_minor`, here `M` | `amd/amdkfd/kfd_topology.c` |
 //! | `kfd/kfd/proc/PID/vram_ID` | bytes that a ROCm process uses on the GPU `ID` | `amd/amdkfd/kfd_process.c` |
 //! | `drm/renderDM/device/mem_info_vram_total`, `…_used` | memory in bytes | `amd/amdgpu/amdgpu_vram_mgr.c` |
+//! | `drm/renderDM/device/gpu_busy_percent` | the utilization, on most GPUs | `amd/pm/amdgpu_pm.c` |
 //! | `drm/renderDM/device/product_name` | the model, on some server GPUs | `amd/amdgpu/amdgpu_fru_eeprom.c` |
 //! | `drm/renderDM/device/current_compute_partition` | whether the GPU is partitioned | `amd/amdgpu/amdgpu_gfx.c` |
 //! | `drm/renderDM/device/config`, `device` | PCI configuration and device id | `Documentation/PCI/sysfs-pci.rst` |
@@ -114,6 +115,7 @@ fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
         Some(model) => model,
         None => format!("AMD GPU {}", text(&device.join("device"))?),
     };
+    let busy_percent = number(&device.join("gpu_busy_percent")).ok();
     Ok(GpuSeen {
         vendor: AMD,
         index,
@@ -121,6 +123,7 @@ fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
         model,
         memory_bytes,
         used_bytes,
+        utilization_percent: busy_percent.and_then(|percent| percent.try_into().ok()),
         processes: processes(sys, node.gpu_id)?,
         slice_of: None,
     })
@@ -227,6 +230,7 @@ mod tests {
         sysfs.add_gpu(2, 0);
         sysfs.add_gpu(1, 0xab);
         sysfs.write(&device(10, "product_name"), "AMD Instinct MI300X\n");
+        sysfs.write(&device(10, "gpu_busy_percent"), "85\n");
         sysfs.write("class/kfd/kfd/proc/77/vram_1010", "4096\n");
         sysfs.write("class/kfd/kfd/proc/77/vram_1001", "0\n");
         let look = sysfs.look().unwrap();
@@ -240,7 +244,8 @@ mod tests {
             ..GpuSeen::default()
         };
         let second = gpu(2, "GPU-feedbeefdeadbeef", "AMD Instinct MI300X");
-        let second = GpuSeen { processes: [(77, 4096)].into(), ..second };
+        let second =
+            GpuSeen { processes: [(77, 4096)].into(), utilization_percent: Some(85), ..second };
         assert_eq!(look.gpus, [gpu(0, "GPU-00000000000000ab", "AMD GPU 0x744c"), second]);
     }
 

@@ -93,6 +93,8 @@ pub struct GpuSeen {
     /// Usable memory; 0 where the GPU reports no size.
     pub memory_bytes: u64,
     pub used_bytes: u64,
+    /// `None` if the GPU does not report it, like a MIG slice.
+    pub utilization_percent: Option<u32>,
     /// Bytes that each process uses, by its id.
     pub processes: BTreeMap<u32, u64>,
     /// The GPU that a slice is a part of.
@@ -374,7 +376,9 @@ fn seen_one(device: &Device<'_>, index: u32) -> Result<GpuSeen, NvmlError> {
             UsedGpuMemory::Used(bytes) => bytes,
             UsedGpuMemory::Unavailable => 0,
         };
-        processes.entry(process.pid).and_modify(|sum| *sum += bytes).or_insert(bytes);
+        // A process that both computes and renders is in both lists, each time with all its memory.
+        let known: &mut u64 = processes.entry(process.pid).or_default();
+        *known = bytes.max(*known);
     }
     let (memory_bytes, used_bytes) = match device.memory_info() {
         // The driver keeps some of the memory for itself.
@@ -383,9 +387,17 @@ fn seen_one(device: &Device<'_>, index: u32) -> Result<GpuSeen, NvmlError> {
         Err(NvmlError::NotSupported) => (0, processes.values().sum()),
         Err(error) => return Err(error),
     };
-    let (uuid, model) = (device.uuid()?, device.name()?);
-    let vendor = NVIDIA;
-    Ok(GpuSeen { vendor, index, uuid, model, memory_bytes, used_bytes, processes, slice_of: None })
+    Ok(GpuSeen {
+        vendor: NVIDIA,
+        index,
+        uuid: device.uuid()?,
+        model: device.name()?,
+        memory_bytes,
+        used_bytes,
+        utilization_percent: device.utilization_rates().ok().map(|rates| rates.gpu),
+        processes,
+        slice_of: None,
+    })
 }
 
 /// The calls that query the GPUs of one driver, by the driver's index.
@@ -470,11 +482,12 @@ mod tests {
         let library = StandIn::without_driver();
         let driver = driver(&library);
         assert_eq!(driver.look(), Ok(None));
-        library.shows("gpu GPU-a 24576 1024 77 1000\n");
+        library.shows("gpu GPU-a 24576 1024 77 1000 85\n");
         let look = sample(&driver);
         let [gpu] = look.gpus.as_slice() else { panic!("{look:?}") };
         assert_eq!((gpu.memory_bytes >> 20, gpu.used_bytes >> 20), (24_576, 1_024));
         assert_eq!(gpu.processes, [(77, 1_000 << 20)].into());
+        assert_eq!(gpu.utilization_percent, Some(85));
         assert_eq!(Nvidia::new(Some("/nowhere/libnvidia-ml.so.1".into()), None).look(), Ok(None));
     }
 
@@ -513,6 +526,8 @@ mod tests {
         assert_eq!(uuids(&look), [(16, "MIG-1"), (17, "MIG-2"), (1, "GPU-b")]);
         let parents: Vec<_> = look.gpus.iter().map(|gpu| gpu.slice_of.as_deref()).collect();
         assert_eq!(parents, [Some("GPU-a"), Some("GPU-a"), None]);
+        let utilizations: Vec<_> = look.gpus.iter().map(|gpu| gpu.utilization_percent).collect();
+        assert_eq!(utilizations, [None, None, Some(0)]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ enum { LINES_MAX = 64, SLICES_MAX = 7 };
 struct line {
     char kind[16], uuid[80];
     unsigned long long memory, used, process_used;
-    unsigned pid;
+    unsigned pid, busy;
 };
 
 struct memory_v2 {
@@ -40,7 +40,8 @@ static int read_lines(struct line *lines) {
     while (count < LINES_MAX && fgets(text, sizeof text, file)) {
         struct line *l = &lines[count++];
         memset(l, 0, sizeof *l);
-        sscanf(text, "%15s %79s %llu %llu %u %llu", l->kind, l->uuid, &l->memory, &l->used, &l->pid, &l->process_used);
+        sscanf(text, "%15s %79s %llu %llu %u %llu %u", l->kind, l->uuid, &l->memory, &l->used, &l->pid, &l->process_used,
+               &l->busy);
     }
     fclose(file);
     return count;
@@ -134,6 +135,13 @@ int nvmlDeviceGetMemoryInfo_v2(void *device, struct memory_v2 *memory) {
     return OK;
 }
 
+int nvmlDeviceGetUtilizationRates(void *device, unsigned rates[2]) {
+    struct line line = {0};
+    int result = find(device, &line);
+    rates[0] = rates[1] = line.busy;
+    return is(&line, "slice") ? NOT_SUPPORTED : result;
+}
+
 int nvmlDeviceGetComputeRunningProcesses_v3(void *device, unsigned *count, struct process *processes) {
     struct line line = {0};
     int result = find(device, &line);
@@ -145,9 +153,9 @@ int nvmlDeviceGetComputeRunningProcesses_v3(void *device, unsigned *count, struc
     return OK;
 }
 
+/* The process also renders. */
 int nvmlDeviceGetGraphicsRunningProcesses_v3(void *device, unsigned *count, struct process *processes) {
-    *count = 0;
-    return OK;
+    return nvmlDeviceGetComputeRunningProcesses_v3(device, count, processes);
 }
 
 /* The bus of a GPU is its handle. That of a switch is 200. */

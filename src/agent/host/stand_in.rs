@@ -1,10 +1,10 @@
 //! A fake of NVIDIA's management library, for tests on machines without a GPU. It is a shared object that an agent
 //! loads like the real library. The GPUs are described in a file beside it, which a test can change at any time.
 //!
-//! The file has one line for each GPU. Sizes are in MiB, and a process with its memory use may follow:
+//! The file has one line for each GPU. Sizes are in MiB. A process with its memory and the utilization may follow:
 //!
 //! ```text
-//! gpu UUID MEMORY USED [PID USED]
+//! gpu UUID MEMORY USED [PID USED [PERCENT]]
 //! sizeless UUID 0 0 [PID USED]     reports no memory size
 //! mig UUID                         is divided into the slices that follow
 //! slice UUID MEMORY USED [PID USED]

@@ -13,6 +13,7 @@ mod evidence;
 pub(crate) mod samples;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 use std::time::Duration;
 

@@ -75,7 +75,7 @@ const FREE_SAMPLES: u32 = 3;
 const UNFIT_GPU_SAMPLES: u32 = 2;
 /// Memory that may be in use on a GPU without being allocated: once for each holder, and once more. A CUDA context
 /// takes a few hundred MiB, and so does a desktop.
-const GPU_OVERHEAD_BYTES: u64 = 1 << 30;
+pub(super) const GPU_OVERHEAD_BYTES: u64 = 1 << 30;
 /// Minimum time between two samples that count. A state must persist for a while to be proven, so faster samples
 /// are ignored.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -121,12 +121,17 @@ pub struct InUse {
 }
 
 /// The use of a GPU that has responded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct GpuUse {
     pub processes: u32,
     pub used_bytes: u64,
     /// A process on the GPU that belongs to no holder; 0 if none is known.
     pub pid: u32,
+    pub utilization_percent: Option<u32>,
+    /// For how long the utilization has been 0.
+    pub idle_for: Duration,
+    /// The bytes that the processes of each allocation use, as far as the agent can attribute them.
+    pub holders: BTreeMap<InstanceName, u64>,
 }
 
 /// The number of differences between the host and the table, by kind.
@@ -328,7 +333,7 @@ fn must_show_use(held: &Allocation) -> bool {
 }
 
 /// Returns why a GPU cannot be granted although it responds: much more memory is in use than is allocated.
-fn excess_memory(gpu: &Gpu, seen: &GpuUse) -> Option<String> {
+pub(super) fn excess_memory(gpu: &Gpu, seen: &GpuUse) -> Option<String> {
     let held = gpu.held_bytes();
     let holders = gpu.holders().count() as u64;
     let is_alone = gpu.holders().any(|(_, share)| share == GpuShare::Exclusive);

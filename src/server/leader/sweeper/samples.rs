@@ -10,6 +10,7 @@ use portwarden_runtime::guard;
 use portwarden_table::{Applied, Command, Event, InstanceName, Leader, Origin, Phase, WorkerName};
 
 use super::evidence::{Drift, SampleContext, WorkerHistory};
+use super::usage::Measurement;
 
 /// Maximum number of allocations with closed ports that the status names.
 const NAMED_MAX: usize = 8;
@@ -37,6 +38,7 @@ struct WorkerSamples {
     drift: Drift,
     /// Commands that follow from an earlier sample are being proposed. Until then no further ones are.
     proposing: bool,
+    measurement: Option<Arc<Measurement>>,
 }
 
 impl Sweeper {
@@ -100,8 +102,13 @@ impl Sweeps {
             *self = Sweeps { leader: context.under, ..Sweeps::default() };
         }
         let name = context.worker.name.clone();
-        let WorkerSamples { history, drift, proposing } = self.workers.entry(name).or_default();
+        let WorkerSamples { history, drift, proposing, measurement } =
+            self.workers.entry(name).or_default();
         let taken = history.take(context);
+        if taken.is_ok() {
+            let (revision, gpus) = (context.sample.revision, context.sample.gpus.clone());
+            *measurement = Some(Arc::new(Measurement { received: context.now, revision, gpus }));
+        }
         let (before, proposing) = (std::mem::replace(drift, context.sample.drift), *proposing);
         self.change_drift(before, context.sample.drift);
         self.closed.remove(&context.worker.name);
@@ -109,6 +116,10 @@ impl Sweeps {
             self.closed.insert(context.worker.name.clone(), bound_but_closed(context));
         }
         taken.map(|commands| if proposing { Vec::new() } else { commands })
+    }
+
+    pub(super) fn measurement(&self, worker: &WorkerName) -> Option<Arc<Measurement>> {
+        self.workers.get(worker)?.measurement.clone()
     }
 
     pub(super) fn change_drift(&mut self, before: Drift, after: Drift) {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use portwarden_proto::v1;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
     Allocation, Claim, GpuChoice, GpuRequest, GpuShare, GpuSpec, Handle, Labels, Leader, LeaseId,
@@ -10,8 +11,9 @@ use portwarden_table::{
     ReclaimReason, ReleaseReason, State, Token, Uid, WorkerSpec, apply,
 };
 
-use super::evidence::{COMMANDS_MAX, InUse};
+use super::evidence::{COMMANDS_MAX, GPU_OVERHEAD_BYTES, InUse};
 use super::samples::{Sweeper, Sweeps};
+use super::usage::IDLE_MARK_DELAY;
 use super::*;
 use crate::Lifecycle;
 
@@ -347,13 +349,13 @@ async fn released_gpu_without_a_handle_is_free_once_it_is_vacant() {
         let mut s = Scene::new();
         s.ok(make::allocate(&[make::claim("a", "w").gpus(GpuChoice::Count(1, share))]));
         s.ok(make::release_may_run("a", s.held("a").token));
-        s.sample.gpus.insert(0, in_use);
+        s.sample.gpus.insert(0, in_use.clone());
         s.report(700).await;
         (s.sample.gpus, s.sample.gpus_pending) = (BTreeMap::new(), true);
         s.report(10).await;
         assert!(s.is_held("a"), "a slow driver proves nothing");
         s.sample.gpus_pending = false;
-        s.sample.gpus = vacant.map(|seen| (0, seen)).into_iter().collect();
+        s.sample.gpus = vacant.clone().map(|seen| (0, seen)).into_iter().collect();
         s.report(2).await;
         assert!(s.is_held("a"), "{in_use:?}");
         s.report(1).await;
@@ -660,7 +662,7 @@ fn reason(s: &Scene) -> Option<&str> {
 #[tokio::test(start_paused = true)]
 async fn gpu_filled_by_foreign_process_is_quarantined() {
     let mut s = Scene::new();
-    let used = |gib: u64| GpuUse { processes: 1, used_bytes: gib << 30, pid: 77 };
+    let used = |gib: u64| GpuUse { used_bytes: gib << 30, pid: 77, ..gpu_use(1) };
     s.sample.gpus.insert(0, used(1));
     s.report(9).await;
     assert_eq!(reason(&s), None, "a desktop uses that much");
@@ -699,7 +701,7 @@ async fn failed_gpu_is_quarantined_until_it_responds() {
 async fn memory_overhead_of_holders_is_tolerated() {
     let mut s = Scene::new();
     s.grant("a", Vec::new(), Some(SHARED.into()));
-    s.sample.gpus.insert(0, GpuUse { processes: 1, used_bytes: 2 << 30, pid: 0 });
+    s.sample.gpus.insert(0, GpuUse { used_bytes: 2 << 30, ..gpu_use(1) });
     s.report(9).await;
     assert_eq!(reason(&s), None, "a CUDA context adds to the allocated memory");
 }
@@ -1003,4 +1005,80 @@ fn drift_is_summed_over_workers() {
     let sweeper = Sweeper(Arc::new(Mutex::new(sweeps)));
     let problems = sweeper.problems();
     assert!(problems[0].contains("3 managed ports") && problems.len() == 1, "{problems:?}");
+}
+
+fn usage_of(s: &Scene) -> v1::WorkerUsage {
+    let worker = s.state.worker(&s.sample.worker).unwrap();
+    let last = s.sweeps.measurement(&worker.name);
+    usage::of_worker(&s.state, worker, last.as_deref(), lifecycle().worker_lost_after)
+}
+
+#[tokio::test(start_paused = true)]
+async fn usage_is_unknown_without_a_recent_report() {
+    let is_unknown = |s: &Scene, why: &str| {
+        let usage = usage_of(s);
+        assert!(usage.unknown.contains(why), "{usage:?}");
+        assert_eq!((usage.age_ms, usage.gpus), (None, vec![]));
+    };
+    let mut s = Scene::new();
+    is_unknown(&s, "not received a report");
+    s.report(1).await;
+    is_unknown(&s, "cannot read the GPUs");
+    s.sample.gpus.insert(0, gpu_use(0));
+    s.report(1).await;
+    let lost_after = lifecycle().worker_lost_after;
+    tokio::time::advance(lost_after).await;
+    assert!(s.evaluate().is_err(), "a repeated sample does not count as a new one");
+    assert_eq!(usage_of(&s).age_ms, Some(millis(lost_after).0));
+    tokio::time::advance(Duration::from_millis(1)).await;
+    is_unknown(&s, "too old");
+    s.report(1).await;
+    let (name, by) = (s.sample.worker.clone(), Actor::Leader(LEADER));
+    s.ok(Command::SetWorkerPhase { name, phase: WorkerPhase::Lost, by });
+    is_unknown(&s, "stopped reporting");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_held_gpu_is_marked_as_idle() {
+    let idle = |idle_for| GpuUse { utilization_percent: Some(0), idle_for, ..gpu_use(1) };
+    let mut s = Scene::new();
+    s.sample.gpus.insert(0, idle(IDLE_MARK_DELAY));
+    s.report(1).await;
+    assert!(!usage_of(&s).gpus[0].idle, "it is free");
+    s.grant("a", Vec::new(), Some(SHARED.into()));
+    assert!(!usage_of(&s).gpus[0].idle, "the holder is newer than the sample");
+    for (seen, is_idle) in [
+        (idle(IDLE_MARK_DELAY - Duration::from_millis(1)), false),
+        (idle(IDLE_MARK_DELAY), true),
+        (GpuUse { utilization_percent: None, ..idle(IDLE_MARK_DELAY) }, false),
+    ] {
+        s.sample.gpus.insert(0, seen);
+        s.report(1).await;
+        assert_eq!(usage_of(&s).gpus[0].idle, is_idle, "{:?}", s.sample.gpus);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gpu_is_marked_if_it_or_a_holder_uses_more_than_was_granted() {
+    let mut s = Scene::new();
+    let held = s.grant("a", Vec::new(), Some(SHARED.into()));
+    let allowed = 10 + GPU_OVERHEAD_BYTES;
+    for (used_bytes, of_holder, marks) in [
+        (allowed + GPU_OVERHEAD_BYTES, allowed, (false, false)),
+        (allowed + 1, allowed + 1, (true, true)),
+        (allowed + GPU_OVERHEAD_BYTES + 1, allowed, (true, false)),
+    ] {
+        let holders = [(held.name().clone(), of_holder)].into();
+        s.sample.gpus.insert(0, GpuUse { used_bytes, holders, ..gpu_use(1) });
+        s.report(1).await;
+        let gpu = usage_of(&s).gpus.remove(0);
+        assert_eq!((gpu.overused, gpu.holders[0].overused), marks, "{gpu:?}");
+    }
+    s.ok(make::release("a", held.token));
+    let gpu = usage_of(&s).gpus.remove(0);
+    assert_eq!(
+        (gpu.overused, gpu.holders),
+        (false, vec![]),
+        "the sample is older than the release"
+    );
 }

@@ -1,0 +1,96 @@
+//! The measured usage of GPUs, for `Workers.ListUsage`.
+//!
+//! The leader keeps the GPUs of each worker's last sample in memory, and compares them with the table when a client
+//! reads them. The marks `idle` and `overused` are decided here, so that all clients show the same ones. They are for
+//! display only: no rule frees or stops an allocation because of them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use portwarden_proto::v1;
+use portwarden_table::{Gpu, GpuShare, InstanceName, Revision, State, Worker, WorkerPhase};
+use tokio::time::Instant;
+
+use super::evidence::{GPU_OVERHEAD_BYTES, GpuUse, excess_memory};
+use crate::Node;
+use crate::leader::timer_queue::millis;
+
+/// A held GPU is marked as idle after this time without work. It exceeds the time to download and load most models.
+pub(super) const IDLE_MARK_DELAY: Duration = Duration::from_secs(30 * 60);
+
+/// The GPUs of the last sample that counted.
+pub(super) struct Measurement {
+    pub received: Instant,
+    /// The revision of the sample.
+    pub revision: Revision,
+    pub gpus: BTreeMap<u32, GpuUse>,
+}
+
+impl Node {
+    /// Returns the usage of the GPUs of a worker in `state`. Only the leader has any.
+    pub fn usage(&self, state: &State, worker: &Worker) -> v1::WorkerUsage {
+        let last = self.inner.leader.sweeper.sweeps().measurement(&worker.name);
+        of_worker(state, worker, last.as_deref(), self.worker_lost_after())
+    }
+}
+
+pub(super) fn of_worker(
+    state: &State,
+    worker: &Worker,
+    last: Option<&Measurement>,
+    lost_after: Duration,
+) -> v1::WorkerUsage {
+    let usage = v1::WorkerUsage { worker: worker.name.to_string(), ..Default::default() };
+    let unknown = match last.map(|last| (last, last.received.elapsed())) {
+        _ if !worker.has_agent() => "the worker has no agent",
+        _ if worker.phase == WorkerPhase::Lost => "the agent has stopped reporting",
+        None => "the leader has not received a report yet",
+        Some((_, age)) if age > lost_after => "the last report is too old",
+        Some((last, _)) if last.gpus.is_empty() => "the agent cannot read the GPUs",
+        Some((last, age)) => {
+            let gpus = worker.gpus.iter().filter_map(|gpu| of_gpu(state, gpu, last));
+            let mut gpus: Vec<_> = gpus.collect();
+            gpus.sort_by_key(|gpu| gpu.index);
+            return v1::WorkerUsage { age_ms: Some(millis(age).0), gpus, ..usage };
+        }
+    };
+    v1::WorkerUsage { unknown: unknown.into(), ..usage }
+}
+
+/// Returns `None` if the sample has no data for the GPU.
+fn of_gpu(state: &State, gpu: &Gpu, last: &Measurement) -> Option<v1::GpuUsage> {
+    let seen = last.gpus.get(&gpu.index)?;
+    let measured = v1::GpuUsage {
+        index: gpu.index,
+        used_bytes: seen.used_bytes,
+        utilization_percent: seen.utilization_percent,
+        ..Default::default()
+    };
+    // After a grant or a release, the sample describes other holders than the table does.
+    let shares: BTreeMap<_, _> = gpu.holders().collect();
+    let is_new = |name: &InstanceName| {
+        state.allocation(name).is_none_or(|held| held.token.0 > last.revision.0)
+    };
+    let has_left = |name: &InstanceName| !shares.contains_key(name);
+    if shares.keys().copied().any(is_new) || seen.holders.keys().any(has_left) {
+        return Some(measured);
+    }
+    let holder = |(name, used): (&InstanceName, &u64)| v1::HolderUsage {
+        name: name.to_string(),
+        used_bytes: *used,
+        overused: match shares[name] {
+            GpuShare::MemoryBytes(granted) => *used > granted + GPU_OVERHEAD_BYTES,
+            GpuShare::Exclusive => false,
+        },
+    };
+    let holders: Vec<_> = seen.holders.iter().map(holder).collect();
+    let is_unused = !shares.is_empty() && seen.utilization_percent == Some(0);
+    let idle_for = if is_unused { seen.idle_for } else { Duration::ZERO };
+    Some(v1::GpuUsage {
+        idle_ms: millis(idle_for).0,
+        idle: idle_for >= IDLE_MARK_DELAY,
+        overused: excess_memory(gpu, seen).is_some() || holders.iter().any(|held| held.overused),
+        holders,
+        ..measured
+    })
+}
