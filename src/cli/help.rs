@@ -14,6 +14,9 @@ use std::fmt::Write as _;
 use clap::{Arg, Command};
 use itertools::Itertools as _;
 
+/// The number of commands that the root `-h` describes. The remaining lines of a screen name the others.
+const DESCRIBED: usize = 11;
+
 /// The top-level commands for one kind of user. clap cannot group subcommands.
 pub struct Group {
     title: &'static str,
@@ -59,18 +62,19 @@ fn set_pages(command: Command, short: String, long: String) -> Command {
     })
 }
 
-/// Returns `-h` and `--help` of the root command. `-h` describes the first group, and only names the other commands.
+/// Returns `-h` and `--help` of the root command. `-h` describes the first commands, and only names the others.
 fn root_pages(program: &Command, groups: &[Group]) -> (String, String) {
     let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
-    let list = |group: &Group, described: bool| {
+    let list = |group: &Group, described: usize| {
         let mut text = format!("{header}{}:{header:#}\n", group.title);
-        if !described {
-            let names = group.commands.iter().map(Command::get_name).join(", ");
-            return format!("{text}  {literal}{names}{literal:#}\n");
-        }
-        for command in &group.commands {
+        let (described, named) = group.commands.split_at(described.min(group.commands.len()));
+        for command in described {
             let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
             let _ = writeln!(text, "  {literal}{name:<16}{literal:#} {about}");
+        }
+        if !named.is_empty() {
+            let names = named.iter().map(Command::get_name).join(", ");
+            let _ = writeln!(text, "  {literal}{names}{literal:#}");
         }
         text
     };
@@ -79,10 +83,11 @@ fn root_pages(program: &Command, groups: &[Group]) -> (String, String) {
         let page = program.clone().help_template(template).mut_args(in_full);
         page.after_help(explanation(program)).render_help().ansi().to_string()
     };
-    let short = groups.iter().enumerate().map(|(i, group)| list(group, i == 0)).join("");
-    let long = groups.iter().map(|group| list(group, true)).join("\n");
+    let described = [DESCRIBED].into_iter().chain(std::iter::repeat(0));
+    let short = groups.iter().zip(described).map(|(group, count)| list(group, count)).join("");
+    let long = groups.iter().map(|group| list(group, usize::MAX)).join("\n");
     let more = "`portwarden --help` has all commands, the global options and the exit codes.";
-    let short = render(format!("{short}\n{more}"));
+    let short = render(format!("{short}{more}"));
     (short, render(format!("{long}\n{header}Global options:{header:#}\n{{options}}{{after-help}}")))
 }
 

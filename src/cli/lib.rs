@@ -46,6 +46,7 @@ mod error;
 mod explain;
 mod get;
 mod globals;
+mod gpus;
 mod help;
 mod join_token;
 mod lease;
@@ -65,6 +66,7 @@ mod recover;
 mod release;
 mod replica;
 mod report_conflict;
+mod resolve;
 mod run;
 pub mod serve;
 mod service;
@@ -137,6 +139,7 @@ fn groups() -> [Group; 4] {
     ]
 }
 
+// `-h` describes only the first ones, so the most important commands come first.
 #[derive(Debug, Subcommand)]
 pub enum Everyday {
     /// Start portwarden on this machine: a node and an agent
@@ -145,20 +148,24 @@ pub enum Everyday {
     Run(Box<run::Args>),
     /// Ask a program to end, and wait until it has
     Stop(stop::Args),
-    /// Allocate the ports and GPUs that a running process uses
-    Adopt(adopt::Args),
     /// List allocations
     List(list::Args),
+    /// Show who holds each GPU, and how much of it is used
+    Gpus(gpus::Args),
     /// List the requests that wait, and why
     Queue(queue::Args),
-    /// Show and limit what each user can hold
-    Quota(quota::Args),
-    /// Show one allocation
-    Get(get::Args),
+    /// Print the host and port of instances, or fill a template
+    Resolve(resolve::Args),
     /// Show the health of the cluster and its nodes
     Status(status::Args),
     /// Stop what `up` has started; programs keep running
     Down(down::Args),
+    /// Show one allocation
+    Get(get::Args),
+    /// Show and limit what each user can hold
+    Quota(quota::Args),
+    /// Allocate the ports and GPUs that a running process uses
+    Adopt(adopt::Args),
     /// Print the completion script of a shell
     Completion(completion::Args),
 }
@@ -292,6 +299,8 @@ async fn run(cli: Cli) -> ExitCode {
             Everyday::Stop(args) => stop::run(args, globals).await,
             Everyday::Adopt(args) => adopt::run(args, globals).await,
             Everyday::List(args) => list::run(args, globals).await,
+            Everyday::Gpus(args) => gpus::run(args, globals).await,
+            Everyday::Resolve(args) => resolve::run(args, globals).await,
             Everyday::Queue(args) => queue::run(args, globals).await,
             Everyday::Quota(args) => quota::run(args, globals).await,
             Everyday::Get(args) => get::run(args, globals).await,

@@ -64,11 +64,19 @@ pub fn print<T: Serialize>(
 pub fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(header.to_vec());
-    table.add_rows(rows);
+    table
+        .add_rows(rows.into_iter().map(|row| row.iter().map(|cell| printable(cell)).collect_vec()));
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
     table.lines().map(|line| line.trim_end().to_string()).join("\n")
+}
+
+/// Replaces control characters, and the characters that reorder the following text. So text from another user cannot
+/// change what else a terminal shows.
+pub fn printable(text: &str) -> String {
+    let reorders = |c| matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.replace(|c: char| c.is_control() || reorders(c), "\u{fffd}")
 }
 
 /// Defines the JSON of protobuf messages. `Name(m: Message) { fields }` defines a type that borrows a message. It
@@ -182,7 +190,7 @@ pub fn non_empty(text: &str) -> Option<&str> {
 }
 
 /// Returns the team or the caller that owns an allocation. It is empty for a caller without an identity.
-fn owner(a: &v1::Allocation) -> &str {
+pub fn owner(a: &v1::Allocation) -> &str {
     // Nodes of version 0.1.0 send no owner.
     if a.granted_by.is_empty() || a.owner.is_empty() { &a.granted_by } else { &a.owner }
 }

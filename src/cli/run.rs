@@ -153,6 +153,16 @@ pub struct Args {
     /// Ports on which the program must listen before the allocation is confirmed
     #[arg(long, value_enum, default_value_t = Listens::All, help_heading = "Startup")]
     listens: Listens,
+    /// Time between `portwarden stop` or a preemption and SIGTERM, in which load balancers can remove the instance (0s to
+    /// 24h)
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "0s",
+        value_parser = parse::wait,
+        help_heading = "Advanced"
+    )]
+    stop_delay: Duration,
     /// Time between SIGTERM and SIGKILL when `run` stops the program or its remaining processes (1s to 24h)
     #[arg(
         long,
@@ -249,6 +259,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             Listens::Any => Ready::Any,
             Listens::None => Ready::Started,
         },
+        stop_delay: args.stop_delay,
         stop_grace: args.stop_timeout,
         all_gpus_visible: args.all_gpus_visible,
     };

@@ -33,10 +33,11 @@ const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
   portwarden stop train-7 --reason 'driver update' --wait 5m
   portwarden stop --selector model=qwen --yes
 
-`portwarden run` sends SIGTERM to its program at once, and SIGKILL after its
---stop-timeout. Other holders receive the event `stopping`. The ports and GPUs
-stay allocated until the instance has ended. A job that is suspended with Ctrl-Z
-reacts only after `fg` or `bg`, and does not renew its lease.
+`portwarden run` sends SIGTERM to its program, at once or after --stop-delay,
+and SIGKILL after its --stop-timeout. Other holders receive the event
+`stopping`. The ports and GPUs stay allocated until the instance has ended. A
+job that is suspended with Ctrl-Z reacts only after `fg` or `bg`, and does not
+renew its lease.
 
 A request that still waits leaves the queue at once. Without a name, the command
 stops every allocation and request that matches the other flags. It shows them

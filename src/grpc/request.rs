@@ -47,6 +47,8 @@ pub(super) struct Services {
 enum Protocol {
     Grpc,
     Json,
+    /// The service discovery of Prometheus, which is another form of `Allocator.List`.
+    Targets,
 }
 
 impl Services {
@@ -58,7 +60,9 @@ impl Services {
         if json::is_grpc(&request) {
             return self.serve(Protocol::Grpc, request).await.unwrap_or_else(Status::into_http);
         }
-        let serve = |request| self.serve(Protocol::Json, request);
+        let is_targets = request.uri().path() == json::TARGETS_PATH;
+        let protocol = if is_targets { Protocol::Targets } else { Protocol::Json };
+        let serve = |request| self.serve(protocol, request);
         Box::pin(json::respond(&self.web, request, serve)).await
     }
 
@@ -96,6 +100,7 @@ impl Services {
         let request_id = headers.get("x-request-id").cloned();
         let call = Call { identity, address, request_id, arrived, deadline, large_response: None };
 
+        let path = if protocol == Protocol::Targets { methods::LIST.info.path } else { path };
         match services::handler(path) {
             Some(handler) => self.unary(protocol, handler, call, &budget, request).await,
             None => Box::pin(self.stream(protocol, &call, &budget, request)).await,
@@ -144,6 +149,10 @@ impl Services {
             Protocol::Json => {
                 let (body, serve) = (request.into_body(), |message| serve(message));
                 Box::pin(json::unary(&self.api, path, &call, body, serve)).await?
+            }
+            Protocol::Targets => {
+                let (uri, list) = (request.uri().clone(), |message| serve(message));
+                Box::pin(json::targets(&self.api, &call, &uri, list)).await?
             }
         };
 

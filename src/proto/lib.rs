@@ -4,6 +4,7 @@
 #![allow(missing_docs, clippy::all)]
 
 mod bytes_codec;
+mod discovery;
 mod identity;
 pub mod methods;
 mod queue;

@@ -13,7 +13,10 @@ mod stand_in;
 
 /// Starts a cluster, a worker `w`, and its agent, which reads the simulated GPUs once a second.
 fn cluster_with_gpus(library: &StandIn) -> (Cluster, Spawned) {
-    let cluster = Cluster::start(1);
+    with_agent(Cluster::start(1), library)
+}
+
+fn with_agent(cluster: Cluster, library: &StandIn) -> (Cluster, Spawned) {
     worker_here(&cluster, 4);
     let library = library.path();
     let library = library.to_str().expect("a path in UTF-8");
@@ -144,4 +147,38 @@ fn k8s_device_plugin_546() {
     let reasons = pair("explain", "stand-in").ok()["claims"][0]["gpu_reasons"].clone();
     assert_eq!(reasons[0], "GPUs 0, 2 are the best connected free set: 1 × NV12");
     assert_eq!(pair("allocate", "stand-in").ok()["gpus"][1]["uuid"], "GPU-c");
+}
+
+#[test]
+#[ignore = "slow"]
+fn usage_is_shown_for_each_holder_and_is_unknown_to_a_new_leader() {
+    let pid = std::process::id();
+    let library = StandIn::new("gpu GPU-a 24576 0\n");
+    let (mut cluster, mut agent) = with_agent(Cluster::start(3), &library);
+    wait_until(&cluster, &json!([[0, "GPU-a", false]]));
+    let cli = |cluster: &Cluster, line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>());
+    let held = cli(&cluster, "allocate a --worker w --gpus 1 --gpu-memory 2GiB -o json").ok();
+    cli(&cluster, &format!("confirm a --token {} --pid {pid}", held["token"])).ok();
+    cli(&cluster, "worker register x --address gpu2 --gpu memory=8GiB").ok();
+    library.shows(&format!("gpu GPU-a 24576 4000 {pid} 3500 85\n"));
+    let shown = |cluster: &Cluster| cli(cluster, "gpus --all -o json").ok()["gpus"].take();
+    let gpus = wait_for("the usage of the holder", || {
+        Some(shown(&cluster)).filter(|gpus| gpus[0]["holders"][0]["used_bytes"] == 3500_u64 << 20)
+    });
+    let measured = ["used_bytes", "utilization_percent", "overused"].map(|field| &gpus[0][field]);
+    assert_eq!(json!(measured), json!([4000_u64 << 20, 85, true]));
+    assert_eq!(gpus[1]["unknown"], "the worker has no agent");
+
+    agent.kill();
+    let leader = cluster.leader();
+    cluster.kill(leader);
+    // The new leader can still receive the last report, if it was in flight.
+    let gpu = wait_for("a leader without the usage", || {
+        let gpu = cli(&cluster, "gpus --worker w -o json").json()?["gpus"][0].take();
+        (gpu["used_bytes"] != 4000_u64 << 20).then_some(gpu)
+    });
+    assert_eq!(
+        json!([gpu["used_bytes"], gpu["idle"], gpu["granted_bytes"]]),
+        json!([null, null, 2_u64 << 30])
+    );
 }

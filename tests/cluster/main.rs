@@ -41,6 +41,7 @@ mod peer_attacks;
 mod power_loss;
 mod queue;
 mod refusals;
+mod resolve;
 mod run;
 mod sizing;
 mod space;

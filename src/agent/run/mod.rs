@@ -91,6 +91,8 @@ pub struct Job {
     /// How long the program may take until it listens.
     pub start_timeout: Duration,
     pub ready: Ready,
+    /// Time between a request to stop and SIGTERM, in which load balancers can remove the instance.
+    pub stop_delay: Duration,
     /// Time between SIGTERM and SIGKILL when `run` itself stops the program or its orphaned processes.
     pub stop_grace: Duration,
     /// Whether a program without an allocated GPU sees all GPUs of the host.

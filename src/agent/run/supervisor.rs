@@ -234,6 +234,18 @@ impl<'a> Supervisor<'a> {
                 Event::Suspended => self.suspend(child, hold).await?,
             }
         };
+        let is_asked = matches!(lost, StopReason::Requested(_) | StopReason::Preempted(_));
+        if is_asked && !self.job.stop_delay.is_zero() {
+            let delay = self.job.stop_delay;
+            info!(?delay, "the program was asked to stop; delaying SIGTERM");
+            tokio::select! {
+                event = self.next_event(child) => if let Event::Ended(code) = event {
+                    return Ok(code);
+                },
+                () = hold.wait_until_ending() => {}
+                () = sleep(delay) => {}
+            }
+        }
         Err(announce(lost))
     }
 

@@ -4,6 +4,7 @@
 //! completely. When a client connects again, it sends this id in the header `Last-Event-ID`, and gets all later
 //! revisions. If it has received a part of a revision, it gets that part again.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::ready;
 use std::mem::replace;
@@ -17,7 +18,7 @@ use futures::stream;
 use portwarden_proto::v1;
 use prost::Message as _;
 use prost::bytes::Bytes;
-use serde_json::{Map, json};
+use serde_json::json;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -62,16 +63,8 @@ pub async fn watch(
 
 /// Reads the request from the query and the header `Last-Event-ID`.
 fn read_request(parts: &http::request::Parts) -> Result<Bytes, Status> {
-    let mut fields = Map::new();
-    let query = parts.uri.query().unwrap_or_default();
-    for field in query.split('&').filter(|field| !field.is_empty()) {
-        let (name, value) = field.split_once('=').unwrap_or((field, ""));
-        let (Some(name), Some(value)) = (decode_text(name), decode_text(value)) else {
-            return Err(Status::invalid_argument(format!("cannot decode {field} in the query")));
-        };
-        fields.insert(name, value.into());
-    }
-    let message = messages::encode_fields(parts.uri.path(), fields.into())?;
+    let fields = query_fields(&parts.uri)?.into_iter().collect();
+    let message = messages::encode_fields(parts.uri.path(), fields)?;
     let Some(id) = parts.headers.get("last-event-id").filter(|id| !id.is_empty()) else {
         return Ok(message);
     };
@@ -82,6 +75,18 @@ fn read_request(parts: &http::request::Parts) -> Result<Bytes, Status> {
     let request = v1::WatchRequest::decode(message)
         .map_err(|error| Status::invalid_argument(format!("cannot decode the query: {error}")))?;
     Ok(v1::WatchRequest { from_revision: next, ..request }.encode_to_vec().into())
+}
+
+/// Decodes the query of a URI.
+pub(super) fn query_fields(uri: &http::Uri) -> Result<BTreeMap<String, String>, Status> {
+    let fields = uri.query().unwrap_or_default().split('&').filter(|field| !field.is_empty());
+    let decode = |field: &str| {
+        let (name, value) = field.split_once('=').unwrap_or((field, ""));
+        let decoded = decode_text(name).zip(decode_text(value));
+        decoded
+            .ok_or_else(|| Status::invalid_argument(format!("cannot decode {field} in the query")))
+    };
+    fields.map(decode).collect()
 }
 
 /// Decodes a name or a value in a query. `None`: an escape is invalid, or the text is not UTF-8.

@@ -6,7 +6,8 @@
 //! 1. [`browsers`] refuses requests that come from an unknown web page.
 //! 2. The request takes the path of a gRPC request, so it has the same identity, deadline, limits and metrics.
 //! 3. Instead of the gRPC codec, [`unary`] converts the messages. The descriptors of the API define their JSON
-//!    ([`messages`]), so a new method needs no code here. [`events`] converts the stream `Watch`.
+//!    ([`messages`]), so a new method needs no code here. [`events`] converts the stream `Watch`, and
+//!    [`mod@targets`] serves the service discovery of Prometheus.
 //! 4. [`error_response`] converts an error, which is a gRPC status until then.
 //!
 //! Unary methods have the form of the Connect protocol, <https://connectrpc.com/docs/protocol>. `docs/http.md`
@@ -16,6 +17,7 @@ mod browsers;
 mod error_response;
 mod events;
 mod messages;
+mod targets;
 #[cfg(test)]
 mod tests;
 
@@ -38,6 +40,7 @@ pub use self::error_response::error_json;
 pub(super) use self::events::watch;
 pub(super) use self::messages::request_type;
 use self::messages::{JSON, convert};
+pub(super) use self::targets::{TARGETS_PATH, targets};
 use super::api::Api;
 use super::bodies::RequestBody;
 use super::call::Call;
@@ -115,17 +118,17 @@ fn is_small(body: &Body) -> bool {
 /// Returns an error if there is no such method, or if the request does not have its form.
 fn refuse(request: &http::Request<Body>) -> Option<http::Response<Body>> {
     let path = request.uri().path();
-    let is_watch = path == methods::WATCH.info.path;
+    let is_get = [methods::WATCH.info.path, TARGETS_PATH].contains(&path);
     let is_unary = services::handler(path).is_some();
     let refused = |code, why: String| Some(error_response::with(code, &Status::unimplemented(why)));
-    if !is_watch && !is_unary {
+    if !is_get && !is_unary {
         let example = methods::GET.info.path;
         let why = format!(
             "there is no method {path} with JSON: send POST /package.Service/Method, such as {example}"
         );
         return refused(StatusCode::NOT_FOUND, why);
     }
-    let needed = if is_watch { "GET" } else { "POST" };
+    let needed = if is_get { "GET" } else { "POST" };
     if request.method().as_str() != needed {
         let why = format!("{path} needs the HTTP method {needed}");
         let mut response = refused(StatusCode::METHOD_NOT_ALLOWED, why)?;

@@ -5,14 +5,16 @@ use std::time::Duration;
 use portwarden_proto::{methods, v1};
 use portwarden_server::RETRY_AFTER;
 use portwarden_server::watch::WatchEnd;
+use portwarden_table::make;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::WebAccess;
 use super::events::last_complete;
+use super::{TARGETS_PATH, WebAccess};
 use crate::limits::{CALLS_IN_FLIGHT_MAX, REQUEST_MAX_BYTES};
+use crate::pagination::PAGE_SIZE_DEFAULT;
 use crate::services;
 use crate::testing::{TestNode, allocate};
 
@@ -318,4 +320,53 @@ async fn idle_http1_connection_is_closed() {
     let mut rest = Vec::new();
     let closed = timeout(Duration::from_secs(300), stream.read_to_end(&mut rest)).await;
     assert!(closed.is_ok(), "the connection is still open");
+}
+
+#[tokio::test]
+async fn prometheus_gets_the_discoverable_instances_of_all_pages() {
+    let (node, address) = node().await;
+    let ranges = json!([{"name": "s", "first": 1, "last": 9999}]);
+    let spec =
+        json!({"address": "gpu1", "ranges": ranges, "gpus": [{"index": 3, "memoryBytes": 9}]});
+    let register = json!({"name": "x", "spec": spec}).to_string();
+    assert_eq!(post(&address, methods::WORKER_REGISTER.info.path, &register).await.status, 200);
+    let claim = |name: String, more: Value| {
+        let mut claim = json!({"name": name, "uid": "u", "worker": "x", "bound": true});
+        claim["ports"] = json!([{"count": 1}]);
+        claim.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        claim
+    };
+    let llm = json!({"labels": {"k8s.io/app": "llm"}, "gpus": {"count": 1, "exclusive": true},
+        "ports": [{"specific": 9000}, {"name": "metrics", "specific": 9001}]});
+    let others = (0..PAGE_SIZE_DEFAULT).map(|number| claim(format!("b{number}"), json!({})));
+    let claims: Vec<_> = others.chain([claim("llm".into(), llm)]).collect();
+    for claims in claims.chunks(64) {
+        let request = json!({ "claims": claims }).to_string();
+        assert_eq!(post(&address, methods::ALLOCATE.info.path, &request).await.status, 200);
+    }
+    let get = async |query| request(&address, &format!("GET {TARGETS_PATH}?{query}"), "", "").await;
+    let all = get("").await;
+    assert!(all.headers.contains("content-type: application/json"), "{}", all.headers);
+    assert_eq!(all.body.as_array().unwrap().len(), claims.len(), "`a` is RESERVED");
+    let labels = json!({"instance": "llm", "owner": "@anonymous", "worker": "x", "gpus": "3",
+        "__meta_portwarden_program": "", "__meta_portwarden_label_k8s_io_app": "llm"});
+    for (query, target) in
+        [("port=metrics", "gpu1:9001"), ("selector=k8s.io/app%3Dllm", "gpu1:9000")]
+    {
+        assert_eq!(get(query).await.body, json!([{"targets": [target], "labels": labels}]));
+    }
+    let token = node.state().allocation(&make::instance("llm")).unwrap().token;
+    node.apply(make::stop("llm", token, "")).await;
+    assert_eq!(get("port=metrics").await.body, json!([]));
+    for invalid in ["selector=(", "port=a+b", "ports=metrics"] {
+        assert_eq!(get(invalid).await.status, 400, "{invalid}");
+    }
+}
+
+#[tokio::test]
+async fn prometheus_gets_an_error_and_no_empty_list_without_a_leader() {
+    let address = TestNode::without_leader().await.listen().await;
+    let start = format!("GET {TARGETS_PATH}");
+    let received = request(&address, &start, "Connect-Timeout-Ms: 100\r\n", "").await;
+    assert!(received.status >= 500, "{} {}", received.status, received.body);
 }

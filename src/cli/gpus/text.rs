@@ -1,0 +1,323 @@
+//! Formats the overview of `portwarden gpus`: compact for a terminal, and complete for a pipe.
+//!
+//! Models, programs, owners and reasons come from other users, so they pass [`printable`] before they get a color.
+
+use console::{Alignment, measure_text_width, pad_str, style, truncate_str};
+use itertools::Itertools as _;
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_proto::v1;
+
+use super::{Gpu, Holder, Overview};
+use crate::output::{self, age, none_as_dash, printable};
+use crate::queue;
+
+/// Maximum number of waiting requests on a terminal.
+const WAITING_SHOWN_MAX: usize = 10;
+const BAR_COLUMNS: u64 = 10;
+/// The width of the model on a terminal with 80 columns. A wider terminal shows more.
+const MODEL_COLUMNS: usize = 14;
+/// These words do not distinguish models, so a terminal omits them.
+const BRANDS: [&str; 5] = ["NVIDIA", "GeForce", "Tesla", "AMD", "Instinct"];
+const UNKNOWN: &str = "?";
+const NO_GPUS: &str = "no GPUs; `portwarden worker list` shows the workers";
+
+/// Formats one line for each GPU, without colors. `now_ms` is Unix time.
+pub(super) fn plain(overview: &Overview, now_ms: u64) -> String {
+    let header = [
+        "WORKER", "PHASE", "GPU", "MODEL", "USED", "GRANTED", "TOTAL", "UTIL", "MEASURED",
+        "HOLDERS", "NOTES",
+    ];
+    let rows = overview.gpus.iter().map(|gpu| {
+        let unknown = gpu.unknown.iter().map(|why| format!("usage unknown: {why}"));
+        vec![
+            gpu.worker.clone(),
+            gpu.worker_phase.into(),
+            gpu.index.to_string(),
+            none_as_dash(gpu.model.clone()),
+            gpu.used_bytes.map_or(UNKNOWN.into(), output::bytes),
+            output::bytes(gpu.granted_bytes),
+            output::bytes(gpu.memory_bytes),
+            utilization(gpu),
+            gpu.age_ms.map_or("-".into(), |ms| format!("{} ago", age(ms))),
+            none_as_dash(gpu.holders.iter().map(|holder| holder_text(holder, now_ms)).join("; ")),
+            none_as_dash(unknown.chain(marks(gpu)).join("; ")),
+        ]
+    });
+    let gpus = output::table(&header, rows);
+    match overview.waiting.as_slice() {
+        [] => gpus,
+        waiting => format!("{gpus}\n\n{}", queue::table(waiting)),
+    }
+}
+
+/// Formats the overview with bars and colors. No line is longer than `columns`.
+pub(super) fn for_terminal(overview: &Overview, now_ms: u64, columns: usize) -> String {
+    let mut lines = gpu_lines(&overview.gpus, now_ms, columns);
+    if !overview.waiting.is_empty() {
+        lines.push(String::new());
+        lines.extend(queue_lines(&overview.waiting, now_ms));
+    }
+    lines.iter().map(|line| truncate_str(line, columns, "…")).join("\n")
+}
+
+/// Returns the escape sequences and the text that replace the content of a terminal with this size. The first line has
+/// the time, so that a screen that is no longer updated does not look current.
+pub(super) fn frame(text: &str, (rows, columns): (usize, usize)) -> String {
+    let title = format!("{}  Ctrl-C quits", output::timestamp(wall_clock_ms()));
+    let mut lines = vec![style(title).dim().to_string()];
+    lines.extend(text.lines().map(String::from));
+    // The cursor needs the last row.
+    if lines.len() >= rows {
+        let hidden = lines.split_off(rows.saturating_sub(2)).len();
+        lines.push(format!("… and {hidden} more lines; --worker selects one worker"));
+    }
+    let lines = lines.iter().map(|line| format!("\x1b[2K{}\n", truncate_str(line, columns, "…")));
+    format!("\x1b[H{}\x1b[J", lines.collect::<String>())
+}
+
+fn gpu_lines(gpus: &[Gpu], now_ms: u64, columns: usize) -> Vec<String> {
+    if gpus.is_empty() {
+        return vec![NO_GPUS.into()];
+    }
+    let header = ["GPU", "MODEL", "MEMORY", "USED", "GRANTED", "UTIL"].map(String::from);
+    let model_columns = MODEL_COLUMNS + columns.saturating_sub(80) / 3;
+    let rows = gpus.iter().map(|gpu| cells(gpu, model_columns)).collect_vec();
+    let widths: [usize; 6] = std::array::from_fn(|at| {
+        rows.iter().chain([&header]).map(|row| measure_text_width(&row[at])).max().unwrap_or(0)
+    });
+    let padded = |row: &[String; 6]| -> String {
+        use Alignment::{Left, Right};
+        let cells = row.iter().zip(widths).zip([Right, Left, Left, Right, Right, Right]);
+        cells
+            .map(|((cell, width), side)| pad_str(cell, width, side, None).into_owned() + "  ")
+            .collect()
+    };
+    let mut lines = vec![style(padded(&header) + "HOLDERS").dim().to_string()];
+    for (at, (gpu, row)) in gpus.iter().zip(&rows).enumerate() {
+        if at == 0 || gpus[at - 1].worker != gpu.worker {
+            lines.push(heading(gpu));
+        }
+        lines.extend(with_remarks(padded(row), &remarks(gpu, now_ms), columns));
+    }
+    lines
+}
+
+/// Names the worker of a GPU, with the age of its usage.
+fn heading(gpu: &Gpu) -> String {
+    let phase = match gpu.worker_phase {
+        "READY" => String::new(),
+        phase => format!("{}, ", style(phase).red()),
+    };
+    let usage = match (gpu.age_ms, &gpu.unknown) {
+        (Some(ms), _) => style(format!("measured {} ago", age(ms))).dim(),
+        (None, why) => {
+            style(format!("usage unknown: {}", printable(why.as_deref().unwrap_or_default())))
+                .yellow()
+        }
+    };
+    format!("{}  {phase}{usage}", style(printable(&gpu.worker)).bold())
+}
+
+fn cells(gpu: &Gpu, model_columns: usize) -> [String; 6] {
+    let model = gpu.model.split(' ').skip_while(|word| BRANDS.contains(word)).join(" ");
+    let granted = match gpu.memory_bytes {
+        0 => "-".into(),
+        total => format!("{}/{}", gib(gpu.granted_bytes).trim_end_matches('G'), gib(total)),
+    };
+    [
+        gpu.index.to_string(),
+        truncate_str(&none_as_dash(printable(&model)), model_columns, "…").into_owned(),
+        bar(gpu),
+        gpu.used_bytes.map_or(UNKNOWN.into(), gib),
+        granted,
+        utilization(gpu),
+    ]
+}
+
+/// Draws the used memory, the rest of the granted memory, and the free memory.
+fn bar(gpu: &Gpu) -> String {
+    let Some(used) = gpu.used_bytes.filter(|_| gpu.memory_bytes > 0) else {
+        return style(UNKNOWN.repeat(BAR_COLUMNS as usize)).dim().to_string();
+    };
+    let cells = |bytes: u64| {
+        let total = gpu.memory_bytes;
+        ((bytes.min(total) * BAR_COLUMNS + total / 2) / total) as usize
+    };
+    let used = cells(used);
+    // Even the smallest grant is visible.
+    let granted = cells(gpu.granted_bytes).max(used).max(usize::from(gpu.granted_bytes > 0));
+    let filled = style("█".repeat(used));
+    format!(
+        "{}{}{}",
+        if gpu.overused == Some(true) { filled.red() } else { filled.green() },
+        style("▒".repeat(granted - used)).green(),
+        style("·".repeat(BAR_COLUMNS as usize - granted)).dim(),
+    )
+}
+
+/// The holders and the marks of a GPU, in their colors.
+fn remarks(gpu: &Gpu, now_ms: u64) -> Vec<String> {
+    let holders = gpu.holders.iter().map(|holder| printable(&holder_text(holder, now_ms)));
+    let marks = marks(gpu).into_iter().map(|mark| match gpu.idle {
+        Some(true) if mark.starts_with("idle") => style(mark).yellow().bold().to_string(),
+        _ => style(printable(&mark)).red().bold().to_string(),
+    });
+    holders.chain(marks).collect()
+}
+
+/// Appends the remarks to the cells of a GPU. If they do not fit, each further one gets a line, as far right as possible.
+fn with_remarks(cells: String, remarks: &[String], columns: usize) -> Vec<String> {
+    let line = format!("{cells}{}", remarks.join("; "));
+    let (Some((first, others)), true) =
+        (remarks.split_first(), measure_text_width(&line) > columns)
+    else {
+        return vec![line.trim_end().into()];
+    };
+    let below = others.iter().map(|remark| {
+        let room = columns.saturating_sub(measure_text_width(remark));
+        format!("{}{remark}", " ".repeat(room.min(measure_text_width(&cells)).max(5)))
+    });
+    [format!("{cells}{first}")].into_iter().chain(below).collect()
+}
+
+fn queue_lines(waiting: &[v1::WaitingRequest], now_ms: u64) -> Vec<String> {
+    let rows = waiting.iter().take(WAITING_SHOWN_MAX).map(|request| {
+        vec![
+            format!("{:>3}", request.position),
+            request.name().into(),
+            short_owner(&request.owner).into(),
+            request.gpus.to_string(),
+            age(now_ms.saturating_sub(request.queued_at_ms)),
+            request.reason.clone(),
+        ]
+    });
+    let table = output::table(&["  #", "WAITING", "OWNER", "GPUS", "FOR", "REASON"], rows);
+    let mut lines = table.lines().map(String::from).collect_vec();
+    lines[0] = style(&lines[0]).dim().to_string();
+    if let more @ 1.. = waiting.len().saturating_sub(WAITING_SHOWN_MAX) {
+        lines.push(format!("… and {more} more; `portwarden queue` shows all"));
+    }
+    lines
+}
+
+/// Describes a holder. The name is last, because a narrow terminal cuts the end off.
+fn holder_text(holder: &Holder, now_ms: u64) -> String {
+    let since = age(now_ms.saturating_sub(holder.granted_at_ms));
+    let owner = holder.owner.as_deref().map(short_owner);
+    let phase = Some(holder.phase).filter(|phase| *phase != "BOUND");
+    let parts = [owner, holder.program.as_deref(), Some(&since), phase];
+    format!("{} ({})", parts.into_iter().flatten().join(" "), holder.name)
+}
+
+fn short_owner(owner: &str) -> &str {
+    owner.strip_prefix("unix:").unwrap_or(owner)
+}
+
+fn marks(gpu: &Gpu) -> Vec<String> {
+    let mut marks = Vec::new();
+    for holder in gpu.holders.iter().filter(|holder| holder.overused == Some(true)) {
+        let (used, granted) = (gib(holder.used_bytes.unwrap_or(0)), gib(holder.granted_bytes));
+        marks.push(format!("overused: {} uses {used} of {granted}", holder.name));
+    }
+    if marks.is_empty() && gpu.overused == Some(true) {
+        marks.push("overused".into());
+    }
+    if gpu.idle == Some(true) {
+        marks.push(format!("idle for {}", age(gpu.idle_ms.unwrap_or(0))));
+    }
+    marks.extend(gpu.quarantined.iter().map(|reason| format!("quarantined: {reason}")));
+    marks
+}
+
+fn utilization(gpu: &Gpu) -> String {
+    gpu.utilization_percent.map_or(UNKNOWN.into(), |percent| format!("{percent}%"))
+}
+
+/// Formats bytes as GiB with at least two digits, such as `0.5G`, `8G` or `61G`.
+fn gib(bytes: u64) -> String {
+    let gib = bytes as f64 / f64::from(1 << 30);
+    format!("{}G", if gib < 10.0 { (gib * 10.0).round() / 10.0 } else { gib.round() })
+}
+
+#[cfg(test)]
+mod tests {
+    use console::strip_ansi_codes;
+    use serde_json::json;
+
+    use super::*;
+    use crate::gpus::join;
+
+    const GIB: u64 = 1 << 30;
+    const NOW_MS: u64 = 3 * 3_600_000;
+
+    /// Worker `gpu1` has an idle GPU, a shared one, and one without data. Worker `gpu2` is lost.
+    fn overview(program: &str) -> Overview {
+        let gpu = |index| json!({"index": index, "model": "NVIDIA A100", "memory_bytes": 80 * GIB});
+        let held = |name, worker, index, gib: u64| {
+            json!({"name": name, "worker": worker, "granted_by": "unix:alice", "program": program,
+                "phase": v1::Phase::Bound as i32, "gpus": [{"index": index, "memory_bytes": gib * GIB}]})
+        };
+        let listings = json!([
+            [
+                {"name": "gpu1", "phase": v1::WorkerPhase::Ready as i32, "spec": {"gpus": [gpu(0), gpu(1), gpu(2)]}},
+                {"name": "gpu2", "phase": v1::WorkerPhase::Lost as i32, "spec": {"gpus": [gpu(0)]}},
+            ],
+            [held("a", "gpu1", 0, 80), held("b", "gpu1", 1, 8), held("c", "gpu1", 1, 32), held("d", "gpu2", 0, 80)],
+            [
+                {"worker": "gpu1", "age_ms": 2000, "gpus": [
+                    {"index": 0, "used_bytes": 61 * GIB, "utilization_percent": 0, "idle": true, "idle_ms": 7_200_000},
+                    {"index": 1, "used_bytes": 24 * GIB, "utilization_percent": 97, "overused": true,
+                        "holders": [{"name": "b", "used_bytes": 12 * GIB, "overused": true}]},
+                ]},
+                {"worker": "gpu2", "unknown": "the agent has stopped reporting"},
+            ],
+        ]);
+        let (workers, allocations, usage): (Vec<_>, Vec<_>, Vec<_>) =
+            serde_json::from_value(listings).unwrap();
+        Overview { gpus: join(&workers, &allocations, &usage), waiting: Vec::new() }
+    }
+
+    #[test]
+    fn terminal_shows_bars_holders_marks_and_unknown_usage() {
+        let expected = "\
+GPU  MODEL  MEMORY      USED  GRANTED  UTIL  HOLDERS
+gpu1  measured 2s ago
+  0  A100   ████████▒▒   61G   80/80G    0%  alice vllm 3h (a); idle for 2h
+  1  A100   ███▒▒·····   24G   40/80G   97%  alice vllm 3h (b)
+                                             alice vllm 3h (c)
+                                             overused: b uses 12G of 8G
+  2  A100   ??????????     ?    0/80G     ?
+gpu2  LOST, usage unknown: the agent has stopped reporting
+  0  A100   ??????????     ?   80/80G     ?  alice vllm 3h (d)";
+        assert_eq!(strip_ansi_codes(&for_terminal(&overview("vllm"), NOW_MS, 80)), expected);
+    }
+
+    #[test]
+    fn unknown_usage_is_null_in_json() {
+        let gpus = serde_json::to_value(overview("vllm")).unwrap()["gpus"].take();
+        for field in ["used_bytes", "utilization_percent", "idle", "overused"] {
+            let known = gpus.as_array().unwrap().iter().map(|gpu| !gpu[field].is_null());
+            assert_eq!(known.collect_vec(), [true, true, false, false], "{field}");
+        }
+    }
+
+    #[test]
+    fn hostile_text_neither_controls_nor_overflows_the_terminal() {
+        let hostile = format!("\x07\x1b]0;x\u{9b}\r\n\u{202e}{}", "長".repeat(100));
+        let mut overview = overview(&hostile);
+        overview.gpus[0].model.clone_from(&hostile);
+        overview.gpus[1].quarantined = Some(hostile.clone());
+        let request =
+            v1::WaitingRequest { owner: hostile.clone(), reason: hostile, ..Default::default() };
+        overview.waiting = vec![request; WAITING_SHOWN_MAX + 1];
+        let terminal = for_terminal(&overview, NOW_MS, 80);
+        assert!(terminal.ends_with("… and 1 more; `portwarden queue` shows all"), "{terminal}");
+        assert!(terminal.lines().all(|line| measure_text_width(line) <= 80), "{terminal}");
+        for text in [&terminal, &plain(&overview, NOW_MS)] {
+            assert!(
+                !text.contains(['\x07', '\u{9b}', '\r', '\u{202e}']) && !text.contains("\x1b]")
+            );
+        }
+        assert_eq!(frame(&terminal, (10, 80)).matches('\n').count(), 9);
+    }
+}

@@ -1,0 +1,239 @@
+//! `portwarden resolve`: prints the endpoints of instances, or keeps a file with them current (`resolve/template.rs`).
+//!
+//! [`v1::Allocation::discoverable_port`] decides which instances are listed. The list changes only after a successful
+//! read from the cluster, so an outage never empties it.
+
+mod template;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError, Filter, Follow};
+use portwarden_proto::v1;
+use portwarden_table::{InstanceName, PortName};
+use serde::Serialize;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::template::Template;
+use super::error::CliError;
+use super::globals::Globals;
+use super::service::stop_signals;
+use super::{output, parse};
+
+/// Pause after a failed read.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A new address of a worker is no event of its allocations. So they are listed again after this time.
+const RELIST_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Debug, clap::Args)]
+#[command(
+    override_usage = "portwarden resolve [OPTIONS] <NAME|--selector <SELECTOR>> [-- <CMD>...]",
+    after_long_help = "Examples:
+  portwarden resolve --selector app=llm --port http
+  portwarden resolve web --wait --timeout 10m
+  portwarden resolve --selector app=llm --template llm.conf.j2 --to llm.conf \\
+    -- nginx -s reload
+
+The command prints HOST:PORT of each instance that is BOUND and was not asked
+to stop, in order of name.
+
+With --template, it follows the changes until SIGTERM or Ctrl-C. It renders the
+template, replaces the file atomically, and runs CMD: at the start, and whenever
+the text changes. It retries a CMD that fails or takes over 30 s. While the
+cluster is unreachable, the file stays as it is.
+
+The template has the syntax of Jinja. Its variable `instances` is the list that
+-o json prints:
+  {% for i in instances %}server {{ i.endpoint }};{% endfor %}
+
+Exit code 3: there is no such instance. Exit code 6: --timeout is over."
+)]
+pub struct Args {
+    /// Name of the instance
+    #[arg(
+        value_parser = parse::name::<InstanceName>,
+        required_unless_present = "selector",
+        conflicts_with = "selector"
+    )]
+    name: Option<String>,
+    /// All instances with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    #[arg(long, value_parser = parse::selector)]
+    selector: Option<String>,
+    /// Name of the port; instances without it are left out [default: the first port]
+    #[arg(long, value_name = "NAME", value_parser = parse::name::<PortName>)]
+    port: Option<String>,
+    /// Wait for the first instance; only --timeout limits the time
+    #[arg(long)]
+    wait: bool,
+    /// Render this template after each change
+    #[arg(long, value_name = "FILE", requires = "to")]
+    template: Option<PathBuf>,
+    /// File to replace with the result
+    #[arg(long, value_name = "FILE", requires = "template")]
+    to: Option<PathBuf>,
+    /// Command to run after the file was replaced
+    #[arg(last = true, value_name = "CMD", requires = "template")]
+    command: Vec<OsString>,
+}
+
+/// A discoverable instance, as `-o json` prints it and a template receives it.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+struct Instance {
+    name: String,
+    /// `address:port`.
+    endpoint: String,
+    address: String,
+    port: u32,
+    worker: String,
+    owner: String,
+    labels: BTreeMap<String, String>,
+    /// The indexes of its GPUs.
+    gpus: Vec<u32>,
+}
+
+/// The instances and the port that the flags select.
+struct Query {
+    name: Option<String>,
+    selector: String,
+    port: Option<String>,
+}
+
+impl Query {
+    fn follow(&self, client: &Client) -> Follow {
+        let (selector, name_prefix) =
+            (self.selector.clone(), self.name.clone().unwrap_or_default());
+        client.follow(Filter { selector, name_prefix, ..Filter::default() })
+    }
+
+    fn instances(&self, copy: &Follow) -> Vec<Instance> {
+        copy.allocations().values().filter_map(|held| self.instance(held)).collect()
+    }
+
+    fn instance(&self, held: &v1::Allocation) -> Option<Instance> {
+        let is_named = self.name.as_ref().is_none_or(|name| *name == held.name);
+        let port = held.discoverable_port(self.port.as_deref()).filter(|_| is_named)?;
+        Some(Instance {
+            name: held.name.clone(),
+            endpoint: held.endpoint(port),
+            address: held.address.clone(),
+            port: port.number,
+            worker: held.worker.clone(),
+            owner: held.owner.clone(),
+            labels: held.labels.clone(),
+            gpus: held.gpus.iter().map(|gpu| gpu.index).collect(),
+        })
+    }
+
+    /// Explains why the copy has no discoverable instance.
+    fn describe_absence(&self, copy: &Follow) -> String {
+        let port =
+            self.port.as_ref().map_or("a port".into(), |port| format!("a port named {port}"));
+        let Some(name) = &self.name else {
+            return format!("no BOUND instance with {port} matches {}", self.selector);
+        };
+        match copy.allocations().get(name) {
+            None => format!("there is no allocation {name}"),
+            Some(v1::Allocation { stop: Some(stop), .. }) => format!("{name} was {stop}"),
+            Some(held) if held.phase() == v1::Phase::Bound => format!("{name} lacks {port}"),
+            Some(held) => format!("{name} is {}, and not BOUND", held.phase().as_str_name()),
+        }
+    }
+}
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    let Args { name, selector, port, wait, template, to, command } = args;
+    let query = Query { name, selector: selector.unwrap_or_default(), port };
+    let template = template.zip(to).map(|(from, to)| Template::load(&from, to, command));
+    let template = template.transpose()?;
+    if template.is_none() && !wait {
+        return print(&look_up(&globals.client()?, &query).await?, &globals);
+    }
+    let client = globals.patient_client()?;
+    tokio::spawn(globals.clone().follow_config(client.clone()));
+    let (publisher, mut current) = watch::channel(None);
+    let consume = async {
+        let first = wait_for_first(&mut current, wait, globals.timeout.filter(|_| wait)).await?;
+        let Some(template) = template else { return print(&first, &globals) };
+        tokio::select! {
+            error = template.keep_current(current) => Err(error),
+            () = stop_signals(1)? => Ok(ExitCode::SUCCESS),
+        }
+    };
+    tokio::select! {
+        error = publish(&client, &query, &publisher) => Err(error.into()),
+        ended = consume => ended,
+    }
+}
+
+fn print(instances: &[Instance], globals: &Globals) -> anyhow::Result<ExitCode> {
+    let lines = || instances.iter().map(|instance| &instance.endpoint).join("\n");
+    output::print(globals.output, &instances, lines)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the current instances. It is an error if there is none.
+async fn look_up(client: &Client, query: &Query) -> Result<Vec<Instance>, CliError> {
+    let mut copy = query.follow(client);
+    copy.next().await?;
+    let found = Some(query.instances(&copy)).filter(|found| !found.is_empty());
+    let absent = || format!("{}; --wait waits for an instance", query.describe_absence(&copy));
+    found.ok_or_else(|| CliError::NotFound(absent()))
+}
+
+/// The current instances. `None` until the first successful listing.
+type Instances = Option<Vec<Instance>>;
+
+/// Waits for the first listing, or with `needs_instance` for the first one that is not empty.
+async fn wait_for_first(
+    current: &mut watch::Receiver<Instances>,
+    needs_instance: bool,
+    limit: Option<Duration>,
+) -> anyhow::Result<Vec<Instance>> {
+    let is_ready =
+        |found: &Instances| found.as_ref().is_some_and(|f| !(needs_instance && f.is_empty()));
+    let limit = limit.unwrap_or(Duration::MAX);
+    let found = timeout(limit, current.wait_for(is_ready)).await.map_err(|_| {
+        let limit = humantime::format_duration(limit);
+        CliError::TimedOut(format!("found no BOUND instance within --timeout {limit}"))
+    })?;
+    Ok(found?.clone().unwrap_or_default())
+}
+
+/// Publishes each change of the instances, and retries after errors. Returns only if the cluster refuses the first
+/// listing, which means that the flags or the credentials are wrong.
+async fn publish(client: &Client, query: &Query, to: &watch::Sender<Instances>) -> ClientError {
+    let (mut copy, mut listed_at) = (query.follow(client), Instant::now());
+    let mut is_failing = false;
+    loop {
+        if listed_at.elapsed() > RELIST_INTERVAL {
+            (copy, listed_at) = (query.follow(client), Instant::now());
+        }
+        match copy.next().await {
+            Ok(_) => {
+                if std::mem::take(&mut is_failing) {
+                    output::note("the cluster responds again");
+                }
+                let found = Some(query.instances(&copy));
+                if *to.borrow() != found {
+                    to.send_replace(found);
+                }
+            }
+            Err(error)
+                if to.borrow().is_none() && !matches!(error, ClientError::Unavailable { .. }) =>
+            {
+                return error;
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    output::note(&format!("cannot read the instances; retrying: {error}"));
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! `resolve --template`: keeps a file current, and runs a command after each change.
+//!
+//! Only one command runs at a time. Changes that arrive meanwhile become one update.
+
+use std::ffi::OsString;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use minijinja::syntax::SyntaxConfig;
+use minijinja::value::Serde;
+use minijinja::{AutoEscape, Environment, UndefinedBehavior, context};
+use portwarden_runtime::write_file;
+use tokio::process::Command;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::{Instance, Instances};
+use crate::error::usage;
+use crate::output;
+
+/// A command that takes longer is killed, because it delays all later changes.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause before a failed update is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Minimum pause between two updates, so that a hundred new instances do not cause a hundred reloads.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) struct Template {
+    environment: Environment<'static>,
+    /// The path of the template, which is its name in `environment` and in errors.
+    name: String,
+    to: PathBuf,
+    command: Vec<OsString>,
+}
+
+impl Template {
+    /// Reads a template, and checks its syntax.
+    pub fn load(from: &Path, to: PathBuf, command: Vec<OsString>) -> anyhow::Result<Template> {
+        let name = from.display().to_string();
+        let source = std::fs::read_to_string(from)
+            .map_err(|error| usage(format!("--template: cannot read {name}: {error}")))?;
+        let mut environment = Environment::new();
+        environment.set_syntax(SyntaxConfig::builder().keep_trailing_newline(true).build()?);
+        environment.set_auto_escape_callback(|_| AutoEscape::None);
+        // Otherwise a misspelled variable would look like an empty list.
+        environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
+        let added = environment.add_template_owned(name.clone(), source);
+        added.map_err(|error| usage(format!("--template: {error}")))?;
+        Ok(Template { environment, name, to, command })
+    }
+
+    /// Applies each change of the instances. Returns only if the file cannot be written the first time.
+    pub async fn keep_current(self, mut current: watch::Receiver<Instances>) -> anyhow::Error {
+        let (mut written, mut needs_command) = (None, false);
+        let mut reported = String::new();
+        loop {
+            let instances = current.borrow_and_update().clone().unwrap_or_default();
+            let mut result =
+                self.write(&instances, &mut written).map(|is_new| needs_command |= is_new);
+            match result {
+                Err(error) if written.is_none() => return error,
+                Ok(()) if needs_command => {
+                    result = self.run_command().await;
+                    needs_command = result.is_err();
+                    sleep(UPDATE_INTERVAL).await;
+                }
+                _ => {}
+            }
+            let failure = result.err().map_or(String::new(), |error| format!("{error:#}"));
+            if !failure.is_empty() && failure != reported {
+                output::note(&format!("{failure}; retrying"));
+            }
+            let pause = if failure.is_empty() { Duration::MAX } else { RETRY_DELAY };
+            reported = failure;
+            let _ = timeout(pause, current.changed()).await; // both outcomes lead to an update
+        }
+    }
+
+    fn render(&self, instances: &[Instance]) -> anyhow::Result<String> {
+        let template = self.environment.get_template(&self.name)?;
+        let text = template.render(context! { instances => Serde(instances) });
+        text.map_err(|error| usage(format!("--template: {error}")))
+    }
+
+    /// Replaces the file, unless `written` already has its new text. Returns true if it did.
+    fn write(&self, instances: &[Instance], written: &mut Option<String>) -> anyhow::Result<bool> {
+        let text = self.render(instances)?;
+        if written.as_ref() == Some(&text) {
+            return Ok(false);
+        }
+        let mode =
+            std::fs::metadata(&self.to).map_or(0o644, |old| old.permissions().mode() & 0o777);
+        let to = self.to.display();
+        write_file(&self.to, &text, mode, true).with_context(|| format!("cannot write {to}"))?;
+        output::note(&format!("wrote {to}; instances: {}", instances.len()));
+        *written = Some(text);
+        Ok(true)
+    }
+
+    async fn run_command(&self) -> anyhow::Result<()> {
+        let Some((program, arguments)) = self.command.split_first() else { return Ok(()) };
+        let mut command = Command::new(program);
+        command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+        let program = program.display();
+        let status = timeout(COMMAND_TIMEOUT, command.status()).await.ok().with_context(|| {
+            format!("{program} was killed after {} s", COMMAND_TIMEOUT.as_secs())
+        })?;
+        let status = status.with_context(|| format!("cannot start {program}"))?;
+        ensure!(status.success(), "{program} failed with {status}");
+        Ok(())
+    }
+}
