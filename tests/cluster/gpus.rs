@@ -1,12 +1,13 @@
 //! GPUs as the agent reports them. A replacement for NVIDIA's management library (`stand_in`) simulates the
 //! GPUs, so these tests need no GPU.
 
+use portwarden_proto::v1;
 use serde_json::{Value, json};
 
 use self::stand_in::StandIn;
 use crate::run::worker_here;
 use crate::spawned::Spawned;
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, connect_client, wait_for};
 
 #[path = "../../src/agent/host/stand_in.rs"]
 mod stand_in;
@@ -159,7 +160,8 @@ fn usage_is_shown_for_each_holder_and_is_unknown_to_a_new_leader() {
     let cli = |cluster: &Cluster, line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>());
     let held = cli(&cluster, "allocate a --worker w --gpus 1 --gpu-memory 2GiB -o json").ok();
     cli(&cluster, &format!("confirm a --token {} --pid {pid}", held["token"])).ok();
-    cli(&cluster, "worker register x --address gpu2 --gpu memory=8GiB").ok();
+    cli(&cluster, "worker register x --address gpu2 --gpu memory=8GiB --label zone=b").ok();
+    cli(&cluster, "worker register without-gpus --address cpu1 --range s=1-9").ok();
     library.shows(&format!("gpu GPU-a 24576 4000 {pid} 3500 85\n"));
     let shown = |cluster: &Cluster| cli(cluster, "gpus --all -o json").ok()["gpus"].take();
     let gpus = wait_for("the usage of the holder", || {
@@ -168,6 +170,14 @@ fn usage_is_shown_for_each_holder_and_is_unknown_to_a_new_leader() {
     let measured = ["used_bytes", "utilization_percent", "overused"].map(|field| &gpus[0][field]);
     assert_eq!(json!(measured), json!([4000_u64 << 20, 85, true]));
     assert_eq!(gpus[1]["unknown"], "the worker has no agent");
+
+    let (runtime, client) = connect_client(&cluster);
+    for (selector, expected) in [("", &["w", "x"][..]), ("zone=b", &["x"])] {
+        let request =
+            v1::ListUsageRequest { selector: selector.into(), page_size: 1, ..Default::default() };
+        let listed = runtime.block_on(client.worker_usage(request)).expect("all pages").items;
+        assert_eq!(Vec::from_iter(listed.iter().map(|usage| &usage.worker)), expected);
+    }
 
     agent.kill();
     let leader = cluster.leader();

@@ -16,6 +16,8 @@ const WAITING_SHOWN_MAX: usize = 10;
 const BAR_COLUMNS: u64 = 10;
 /// The width of the model on a terminal with 80 columns. A wider terminal shows more.
 const MODEL_COLUMNS: usize = 14;
+/// The least indentation of a line that continues a row.
+const INDENT_COLUMNS: usize = 5;
 /// These words do not distinguish models, so a terminal omits them.
 const BRANDS: [&str; 5] = ["NVIDIA", "GeForce", "Tesla", "AMD", "Instinct"];
 const UNKNOWN: &str = "?";
@@ -55,7 +57,7 @@ pub(super) fn for_terminal(overview: &Overview, now_ms: u64, columns: usize) -> 
     let mut lines = gpu_lines(&overview.gpus, now_ms, columns);
     if !overview.waiting.is_empty() {
         lines.push(String::new());
-        lines.extend(queue_lines(&overview.waiting, now_ms));
+        lines.extend(queue_lines(&overview.waiting, now_ms, columns));
     }
     lines.iter().map(|line| truncate_str(line, columns, "…")).join("\n")
 }
@@ -165,42 +167,46 @@ fn remarks(gpu: &Gpu, now_ms: u64) -> Vec<String> {
     holders.chain(marks).collect()
 }
 
-/// Appends the remarks to the cells of a GPU. If they do not fit, each further one gets a line, as far right as possible.
+/// Appends remarks to the cells of a row. If they do not fit, each one gets a line. The lines begin below the last column,
+/// or as much further left as the longest needs.
 fn with_remarks(cells: String, remarks: &[String], columns: usize) -> Vec<String> {
     let line = format!("{cells}{}", remarks.join("; "));
-    let (Some((first, others)), true) =
-        (remarks.split_first(), measure_text_width(&line) > columns)
-    else {
+    if measure_text_width(&line) <= columns {
         return vec![line.trim_end().into()];
-    };
-    let below = others.iter().map(|remark| {
-        let room = columns.saturating_sub(measure_text_width(remark));
-        format!("{}{remark}", " ".repeat(room.min(measure_text_width(&cells)).max(5)))
-    });
-    [format!("{cells}{first}")].into_iter().chain(below).collect()
+    }
+    let start = measure_text_width(&cells);
+    let fits = |first: &&String| start + measure_text_width(first) <= columns;
+    let (beside, below) = remarks.split_at(remarks.iter().take(1).filter(fits).count());
+    let longest = below.iter().map(|remark| measure_text_width(remark)).max().unwrap_or(0);
+    let indent = " ".repeat(columns.saturating_sub(longest).min(start).max(INDENT_COLUMNS));
+    let first = format!("{cells}{}", beside.concat()).trim_end().to_string();
+    [first].into_iter().chain(below.iter().map(|remark| format!("{indent}{remark}"))).collect()
 }
 
-fn queue_lines(waiting: &[v1::WaitingRequest], now_ms: u64) -> Vec<String> {
-    let rows = waiting.iter().take(WAITING_SHOWN_MAX).map(|request| {
+fn queue_lines(waiting: &[v1::WaitingRequest], now_ms: u64, columns: usize) -> Vec<String> {
+    let (shown, hidden) = waiting.split_at(waiting.len().min(WAITING_SHOWN_MAX));
+    let rows = shown.iter().map(|request| {
         vec![
             format!("{:>3}", request.position),
             request.name().into(),
             short_owner(&request.owner).into(),
             request.gpus.to_string(),
             age(now_ms.saturating_sub(request.queued_at_ms)),
-            request.reason.clone(),
         ]
     });
-    let table = output::table(&["  #", "WAITING", "OWNER", "GPUS", "FOR", "REASON"], rows);
-    let mut lines = table.lines().map(String::from).collect_vec();
-    lines[0] = style(&lines[0]).dim().to_string();
-    if let more @ 1.. = waiting.len().saturating_sub(WAITING_SHOWN_MAX) {
-        lines.push(format!("… and {more} more; `portwarden queue` shows all"));
+    let table = output::table(&["  #", "WAITING", "OWNER", "GPUS", "FOR"], rows);
+    let width = table.lines().map(measure_text_width).max().unwrap_or(0) + 2;
+    let mut rows = table.lines().map(|row| pad_str(row, width, Alignment::Left, None).into_owned());
+    let mut lines = vec![style(rows.next().unwrap_or_default() + "REASON").dim().to_string()];
+    for (row, request) in rows.zip(shown) {
+        lines.extend(with_remarks(row, &[printable(&request.reason)], columns));
+    }
+    if !hidden.is_empty() {
+        lines.push(format!("… and {} more; `portwarden queue` shows all", hidden.len()));
     }
     lines
 }
 
-/// Describes a holder. The name is last, because a narrow terminal cuts the end off.
 fn holder_text(holder: &Holder, now_ms: u64) -> String {
     let since = age(now_ms.saturating_sub(holder.granted_at_ms));
     let owner = holder.owner.as_deref().map(short_owner);
