@@ -21,7 +21,7 @@ use super::api::{Api, Context};
 use super::convert::FindSpec;
 use super::filter::Filter;
 use super::method::{Encoded, Failure, Freshness, Method, Read, Write, propose};
-use super::pagination::{PageToken, fill, page_size};
+use super::pagination::Paged;
 use super::{convert, errors, queue};
 
 /// Size limit for the workers in an explanation. The other parts of the response are far smaller
@@ -478,20 +478,18 @@ fn allocate_command(
 
 pub(super) struct List;
 
-pub(super) struct ListQuery {
-    filter: Filter,
+pub(super) struct ListFilter {
+    claims: Filter,
     phase: v1::Phase,
     port: Option<Port>,
     mine: bool,
-    size: usize,
-    token: Option<PageToken>,
 }
 
-impl ListQuery {
+impl ListFilter {
     /// Returns all matching allocations without pages, sorted by name.
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn all(&self, view: &State) -> Vec<v1::Allocation> {
-        let held = view.allocations_named(&self.filter.prefix, None);
+        let held = view.allocations_named(&self.claims.prefix, None);
         let wanted = held.filter(|held| self.matches(held));
         wanted.map(|held| convert::allocation(held, view)).collect()
     }
@@ -500,63 +498,53 @@ impl ListQuery {
         let phase_fits =
             self.phase == v1::Phase::Unspecified || self.phase == convert::phase(allocation.phase);
         let holds = |port: &Port| allocation.ports.iter().any(|held| held.number == port.get());
-        phase_fits && self.port.as_ref().is_none_or(holds) && self.filter.matches(allocation)
+        phase_fits && self.port.as_ref().is_none_or(holds) && self.claims.matches(allocation)
     }
 }
 
 impl Read for List {
     type Request = v1::ListRequest;
     type Response = v1::ListResponse;
-    type Query = ListQuery;
+    type Query = Paged<ListFilter>;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::LIST;
 
-    fn query(request: &v1::ListRequest) -> Result<(Freshness, ListQuery), Status> {
-        let query = ListQuery {
-            filter: Filter::parse(&request.worker, &request.selector, &request.name_prefix)?,
+    fn query(request: &v1::ListRequest) -> Result<(Freshness, Self::Query), Status> {
+        let filter = ListFilter {
+            claims: Filter::parse(&request.worker, &request.selector, &request.name_prefix)?,
             phase: convert::phase_filter(request.phase)?,
             port: match request.port {
                 0 => None,
                 port => Some(convert::port("port", port)?),
             },
             mine: request.mine,
-            size: page_size(request.page_size)?,
-            token: PageToken::parse(&request.page_token)?,
         };
+        let query = Paged::parse(filter, request.page_size, &request.page_token)?;
         Ok((Freshness::parse(request.read.as_ref())?, query))
-    }
-
-    fn resumes(query: &ListQuery) -> Option<&PageToken> {
-        query.token.as_ref()
     }
 
     fn answer(
         api: &Api,
         view: &State,
-        query: &ListQuery,
+        query: &Self::Query,
         context: &Context,
     ) -> Result<v1::ListResponse, Status> {
-        let after = query.token.as_ref().map(|token| token.position(InstanceName::parse));
-        let after = after.transpose()?;
+        let (filter, after) = (&query.filter, query.after(InstanceName::parse)?);
         let caller = context.caller.principal().map(|caller| &caller.name);
         let shown = |allocation: &table::Allocation| {
-            let owner_fits = !query.mine || allocation.granted_by.as_ref() == caller;
-            (owner_fits && query.matches(allocation)).then(|| context.shown(allocation, view))
+            let owner_fits = !filter.mine || allocation.granted_by.as_ref() == caller;
+            (owner_fits && filter.matches(allocation)).then(|| context.shown(allocation, view))
         };
-        let page = match &query.filter.worker {
+        let (allocations, next_page_token) = match &filter.claims.worker {
             Some(name) => {
                 let worker = view.worker(name);
                 let on = worker.into_iter().flat_map(|w| view.allocations_on(w, after.as_ref()));
-                fill(on.map(|a| (a.name().as_str(), shown(a))), query.size)
+                query.page(api, view, context, on.map(|a| (a.name(), shown(a))))
             }
             None => {
-                let named = view.allocations_named(&query.filter.prefix, after.as_ref());
-                fill(named.map(|a| (a.name().as_str(), shown(a))), query.size)
+                let named = view.allocations_named(&filter.claims.prefix, after.as_ref());
+                query.page(api, view, context, named.map(|a| (a.name(), shown(a))))
             }
         };
-        Ok(v1::ListResponse {
-            allocations: page.items,
-            next_page_token: api.next_page_token(view, query.token.as_ref(), page.after, context),
-            revision: view.revision.0,
-        })
+        Ok(v1::ListResponse { allocations, next_page_token, revision: view.revision.0 })
     }
 }

@@ -7,7 +7,7 @@ use tonic::Status;
 use super::api::{Api, Context};
 use super::convert::FindSpec;
 use super::method::{Encoded, Failure, Freshness, Method, Read, Write};
-use super::pagination::{PageToken, fill, page_size};
+use super::pagination::Paged;
 use super::{convert, errors};
 
 pub(super) struct Grant;
@@ -114,44 +114,27 @@ pub(super) fn get(view: &State, id: LeaseId) -> Result<v1::GetLeaseResponse, Sta
 
 pub(super) struct List;
 
-pub(super) struct ListQuery {
-    size: usize,
-    token: Option<PageToken>,
-}
-
 impl Read for List {
     type Request = v1::ListLeasesRequest;
     type Response = v1::ListLeasesResponse;
-    type Query = ListQuery;
+    type Query = Paged<()>;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::LEASE_LIST;
 
-    fn query(request: &v1::ListLeasesRequest) -> Result<(Freshness, ListQuery), Status> {
-        let (size, token) = (page_size(request.page_size)?, PageToken::parse(&request.page_token)?);
-        Ok((Freshness::parse(request.read.as_ref())?, ListQuery { size, token }))
-    }
-
-    fn resumes(query: &ListQuery) -> Option<&PageToken> {
-        query.token.as_ref()
+    fn query(request: &v1::ListLeasesRequest) -> Result<(Freshness, Self::Query), Status> {
+        let query = Paged::parse((), request.page_size, &request.page_token)?;
+        Ok((Freshness::parse(request.read.as_ref())?, query))
     }
 
     fn answer(
         api: &Api,
         view: &State,
-        query: &ListQuery,
+        query: &Self::Query,
         context: &Context,
     ) -> Result<v1::ListLeasesResponse, Status> {
-        let number = |token: &PageToken| token.position(|after| after.parse().map(LeaseId));
-        let after = query.token.as_ref().map(number).transpose()?;
-        let leases: Vec<_> = view.leases_after(after).take(query.size + 1).collect();
-        let named: Vec<_> = leases.iter().map(|lease| (lease.id.to_string(), lease)).collect();
-        let shown =
-            named.iter().map(|(id, lease)| (id.as_str(), Some(convert::lease_message(lease))));
-        let page = fill(shown, query.size);
-        Ok(v1::ListLeasesResponse {
-            leases: page.items,
-            next_page_token: api.next_page_token(view, query.token.as_ref(), page.after, context),
-            revision: view.revision.0,
-        })
+        let leases = view.leases_after(query.after(|id| id.parse().map(LeaseId))?);
+        let shown = leases.map(|lease| (lease.id, Some(convert::lease_message(lease))));
+        let (leases, next_page_token) = query.page(api, view, context, shown);
+        Ok(v1::ListLeasesResponse { leases, next_page_token, revision: view.revision.0 })
     }
 }
 

@@ -23,7 +23,7 @@ use super::api::{Api, Context};
 use super::convert::FindSpec;
 use super::errors;
 use super::large_responses::Turn;
-use super::pagination::PageToken;
+use super::pagination::Paged;
 use super::{decoded_size, json};
 
 /// A unary method. Implement [`Write`] or [`Read`] instead if one of them fits.
@@ -319,12 +319,6 @@ pub(super) trait Read: Send + Sync + 'static {
     /// Parses the request into its freshness and its query.
     fn query(request: &Self::Request) -> Result<(Freshness, Self::Query), Status>;
 
-    /// The page token, if the request continues a listing. Only methods with large responses are
-    /// listings.
-    fn resumes(_: &Self::Query) -> Option<&PageToken> {
-        None
-    }
-
     fn answer(
         api: &Api,
         view: &State,
@@ -360,10 +354,10 @@ impl<R: Read> Method for ReadMethod<R> {
     }
 }
 
-/// Adapts a [`Read`] with a large response to [`Method`].
+/// Adapts a listing to [`Method`]. Its pages are large responses.
 pub(super) struct LargeRead<R>(PhantomData<fn() -> R>);
 
-impl<R: Read> Method for LargeRead<R> {
+impl<F: Send + Sync + 'static, R: Read<Query = Paged<F>>> Method for LargeRead<R> {
     type Request = R::Request;
     type Response = R::Response;
     type Parsed = (Freshness, Arc<R::Query>);
@@ -384,7 +378,7 @@ impl<R: Read> Method for LargeRead<R> {
         (freshness, query): &Self::Parsed,
         context: &Context,
     ) -> Result<Encoded<R::Response>, Failure> {
-        let (view, turn) = match R::resumes(query) {
+        let (view, turn) = match &query.token {
             Some(token) => {
                 let turn =
                     api.inner.builders.turn(context.deadline).await.map_err(Failure::Call)?;

@@ -24,6 +24,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::api::{Api, Context};
 use super::errors;
 
 pub const PAGE_SIZE_DEFAULT: u32 = 1000;
@@ -119,6 +120,42 @@ impl Views {
     }
 }
 
+/// The query of a listing: its filter, and the page that it requests.
+pub(super) struct Paged<F> {
+    pub filter: F,
+    size: usize,
+    /// `None` for the first page.
+    pub token: Option<PageToken>,
+}
+
+impl<F> Paged<F> {
+    pub fn parse(filter: F, size: u32, token: &str) -> Result<Self, Status> {
+        Ok(Paged { filter, size: page_size(size)?, token: PageToken::parse(token)? })
+    }
+
+    /// Parses the name after which the page starts. `None` for the first page.
+    pub fn after<T, E>(
+        &self,
+        parse: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Result<Option<T>, Status> {
+        let Some(PageToken { after, .. }) = &self.token else { return Ok(None) };
+        let malformed = Invalid::new("page_token", after, "a token from the same kind of listing");
+        parse(after).map(Some).map_err(|_| errors::invalid(malformed))
+    }
+
+    /// Fills the page from `source`, as [`fill`] does. Returns its items and the token of the next page.
+    pub fn page<T: Message>(
+        &self,
+        api: &Api,
+        view: &State,
+        context: &Context,
+        source: impl Iterator<Item = (impl ToString, Option<T>)>,
+    ) -> (Vec<T>, String) {
+        let Page { items, after } = fill(source, self.size);
+        (items, api.next_page_token(view, self.token.as_ref(), after, context))
+    }
+}
+
 /// The position of the next page. Its text form is `revision.name`, which clients must treat as
 /// opaque.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -147,13 +184,6 @@ impl PageToken {
         Ok(Some(token))
     }
 
-    /// Parses the last examined name, after which the page starts.
-    pub fn position<T, E>(&self, parse: impl FnOnce(&str) -> Result<T, E>) -> Result<T, Status> {
-        let malformed =
-            || Invalid::new("page_token", &self.after, "a token from the same kind of listing");
-        parse(&self.after).map_err(|_| errors::invalid(malformed()))
-    }
-
     pub fn text(&self) -> String {
         format!("{}.{}", self.revision, self.after)
     }
@@ -179,8 +209,8 @@ pub struct Page<T> {
 }
 
 /// Fills one page from `source`. Each entry has a name, and an item if the filters match it.
-pub fn fill<'a, T: Message>(
-    source: impl Iterator<Item = (&'a str, Option<T>)>,
+pub fn fill<T: Message>(
+    source: impl Iterator<Item = (impl ToString, Option<T>)>,
     size: usize,
 ) -> Page<T> {
     let mut page = Page { items: Vec::new(), after: None };
@@ -188,7 +218,7 @@ pub fn fill<'a, T: Message>(
     let mut last = None;
     for (name, item) in source {
         if page.items.len() == size || bytes >= PAGE_SOFT_BYTES || scanned == SCAN_MAX {
-            page.after = last.map(str::to_string);
+            page.after = last.as_ref().map(ToString::to_string);
             return page;
         }
         scanned += 1;

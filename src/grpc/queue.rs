@@ -31,7 +31,7 @@ use super::convert::FindSpec;
 use super::errors;
 use super::filter::Filter;
 use super::method::{Encoded, Failure, Freshness, Method, Read, Write};
-use super::pagination::{PageToken, fill, page_size};
+use super::pagination::Paged;
 
 /// For a longer queue, `Await` can use an order that is up to [`ORDER_TTL`] old.
 const SHORT_QUEUE: usize = 1000;
@@ -243,50 +243,37 @@ impl Write for Cancel {
 
 pub(super) struct List;
 
-pub(super) struct ListQuery {
-    filter: Filter,
-    size: usize,
-    token: Option<PageToken>,
-}
-
-impl ListQuery {
+impl List {
     /// Returns all matching requests by position, without pages and reasons.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn all(&self, view: &State) -> Vec<v1::WaitingRequest> {
-        let wanted = (1..).zip(view.queue_order()).filter(|(_, request)| self.matches(request));
+    pub(super) fn all(filter: &Filter, view: &State) -> Vec<v1::WaitingRequest> {
+        let wanted = (1..).zip(view.queue_order()).filter(|(_, request)| matches(filter, request));
         wanted
             .map(|(position, request)| v1::WaitingRequest { position, ..message(&request) })
             .collect()
     }
+}
 
-    fn matches(&self, request: &Request) -> bool {
-        request.claims.iter().any(|claim| self.filter.matches_claim(claim))
-    }
+fn matches(filter: &Filter, request: &Request) -> bool {
+    request.claims.iter().any(|claim| filter.matches_claim(claim))
 }
 
 impl Read for List {
     type Request = v1::ListQueueRequest;
     type Response = v1::ListQueueResponse;
-    type Query = ListQuery;
+    type Query = Paged<Filter>;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::QUEUE_LIST;
 
-    fn query(request: &v1::ListQueueRequest) -> Result<(Freshness, ListQuery), Status> {
-        let query = ListQuery {
-            filter: Filter::parse(&request.worker, &request.selector, &request.name_prefix)?,
-            size: page_size(request.page_size)?,
-            token: PageToken::parse(&request.page_token)?,
-        };
+    fn query(request: &v1::ListQueueRequest) -> Result<(Freshness, Self::Query), Status> {
+        let filter = Filter::parse(&request.worker, &request.selector, &request.name_prefix)?;
+        let query = Paged::parse(filter, request.page_size, &request.page_token)?;
         Ok((Freshness::parse(request.read.as_ref())?, query))
-    }
-
-    fn resumes(query: &ListQuery) -> Option<&PageToken> {
-        query.token.as_ref()
     }
 
     fn answer(
         api: &Api,
         view: &State,
-        query: &ListQuery,
+        query: &Self::Query,
         context: &Context,
     ) -> Result<v1::ListQueueResponse, Status> {
         let order = api.queue_order(view, Duration::ZERO);
@@ -294,7 +281,7 @@ impl Read for List {
             let request = InstanceName::parse(name).ok().and_then(|name| view.request(&name));
             request.map(|request| order.position(request)).ok_or(())
         };
-        let skipped = query.token.as_ref().map_or(Ok(0), |token| token.position(position_of))?;
+        let skipped = query.after(position_of)?.unwrap_or(0);
         // Each reason can need a search. The page is complete in any case, but omits the reasons for which it has no time.
         let explain_until = Instant::now() + (context.deadline - Instant::now()) / 2;
         let mut copy = view.clone();
@@ -307,14 +294,10 @@ impl Read for List {
             shown
         };
         let requests = order.requests.iter().skip(skipped).map(|request| {
-            (request.name().as_str(), query.matches(request).then(|| shown(request)))
+            (request.name().as_str(), matches(&query.filter, request).then(|| shown(request)))
         });
-        let page = fill(requests, query.size);
-        Ok(v1::ListQueueResponse {
-            requests: page.items,
-            next_page_token: api.next_page_token(view, query.token.as_ref(), page.after, context),
-            revision: view.revision.0,
-        })
+        let (requests, next_page_token) = query.page(api, view, context, requests);
+        Ok(v1::ListQueueResponse { requests, next_page_token, revision: view.revision.0 })
     }
 }
 

@@ -12,7 +12,7 @@ use tonic::Status;
 use super::api::{Api, Context};
 use super::errors;
 use super::method::{Encoded, Failure, Freshness, Method, Read, propose};
-use super::pagination::{PageToken, fill, page_size};
+use super::pagination::Paged;
 
 /// Resolves the name of an owner. An empty name stands for the default quota.
 fn owner_or_default(view: &State, name: &str) -> Result<Option<Owner>, Invalid> {
@@ -98,38 +98,25 @@ impl Method for SetTeam {
 
 pub(super) struct List;
 
-pub(super) struct ListQuery {
-    owner: String,
-    size: usize,
-    token: Option<PageToken>,
-}
-
 impl Read for List {
     type Request = v1::ListQuotasRequest;
     type Response = v1::ListQuotasResponse;
-    type Query = ListQuery;
+    /// The filter is the name of an owner. It is empty for all owners.
+    type Query = Paged<String>;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::QUOTA_LIST;
 
-    fn query(request: &v1::ListQuotasRequest) -> Result<(Freshness, ListQuery), Status> {
-        let query = ListQuery {
-            owner: request.owner.clone(),
-            size: page_size(request.page_size)?,
-            token: PageToken::parse(&request.page_token)?,
-        };
+    fn query(request: &v1::ListQuotasRequest) -> Result<(Freshness, Self::Query), Status> {
+        let query = Paged::parse(request.owner.clone(), request.page_size, &request.page_token)?;
         Ok((Freshness::parse(request.read.as_ref())?, query))
-    }
-
-    fn resumes(query: &ListQuery) -> Option<&PageToken> {
-        query.token.as_ref()
     }
 
     fn answer(
         api: &Api,
         view: &State,
-        query: &ListQuery,
+        query: &Self::Query,
         context: &Context,
     ) -> Result<v1::ListQuotasResponse, Status> {
-        let only = owner_or_default(view, &query.owner).map_err(errors::invalid)?;
+        let only = owner_or_default(view, &query.filter).map_err(errors::invalid)?;
         let mut owners = BTreeMap::<&Owner, v1::OwnerQuota>::new();
         for owner in view.active_owners().chain(&only) {
             owners.entry(owner).or_default();
@@ -140,7 +127,7 @@ impl Read for List {
         for (member, team) in view.teams() {
             owners.entry(team).or_default().members.push(member.to_string());
         }
-        let after = query.token.as_ref().map(|token| token.position(Owner::parse)).transpose()?;
+        let after = query.after(Owner::parse)?;
         let is_wanted = |owner: &Owner| {
             only.as_ref().is_none_or(|only| only == owner) && after.as_ref() < Some(owner)
         };
@@ -158,11 +145,11 @@ impl Read for List {
             };
             (owner.as_str(), Some(row))
         });
-        let page = fill(shown, query.size);
+        let (owners, next_page_token) = query.page(api, view, context, shown);
         Ok(v1::ListQuotasResponse {
-            owners: page.items,
+            owners,
             default_quota: Some(message(&view.default_quota())),
-            next_page_token: api.next_page_token(view, query.token.as_ref(), page.after, context),
+            next_page_token,
             revision: view.revision.0,
         })
     }

@@ -156,7 +156,7 @@ impl Request {
                 allocator::get(view, &allocator::Get::query(r)?.1, &context).map(Response::Get)
             }
             Request::List(r) => {
-                let allocations = allocator::List::query(r)?.1.all(view);
+                let allocations = allocator::List::query(r)?.1.filter.all(view);
                 let (next_page_token, revision) = (String::new(), view.revision.0);
                 let response = v1::ListResponse { allocations, next_page_token, revision };
                 Ok(Response::List(response))
@@ -168,7 +168,7 @@ impl Request {
                 Ok(Response::Await(queue::explained_state_of(view, &claims, &context, order)))
             }
             Request::ListQueue(r) => {
-                let requests = queue::List::query(r)?.1.all(view);
+                let requests = queue::List::all(&queue::List::query(r)?.1.filter, view);
                 let (next_page_token, revision) = (String::new(), view.revision.0);
                 Ok(Response::ListQueue(v1::ListQueueResponse {
                     requests,

@@ -1,5 +1,7 @@
 //! The method `Workers.ListUsage`: the measured usage of GPUs, which only the leader has.
 
+use std::sync::Arc;
+
 use portwarden_proto::{methods, v1};
 use portwarden_table::{Selector, State, Worker, WorkerName};
 use tonic::Status;
@@ -7,63 +9,46 @@ use tonic::Status;
 use super::api::{Api, Context};
 use super::convert;
 use super::method::{Freshness, Read};
-use super::pagination::{PageToken, fill, page_size};
+use super::pagination::Paged;
 
 pub(super) struct List;
 
-pub(super) struct ListQuery {
+pub(super) struct ListFilter {
     worker: Option<WorkerName>,
     selector: Selector,
-    size: usize,
-    token: Option<PageToken>,
 }
 
 impl Read for List {
     type Request = v1::ListUsageRequest;
     type Response = v1::ListUsageResponse;
-    type Query = ListQuery;
+    type Query = Paged<ListFilter>;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::WORKER_LIST_USAGE;
 
-    fn query(request: &v1::ListUsageRequest) -> Result<(Freshness, ListQuery), Status> {
+    fn query(request: &v1::ListUsageRequest) -> Result<(Freshness, Self::Query), Status> {
         let worker = Some(&request.worker).filter(|name| !name.is_empty());
-        let query = ListQuery {
+        let filter = ListFilter {
             worker: worker.map(|name| convert::worker_name("worker", name)).transpose()?,
             selector: convert::selector(&request.selector)?,
-            size: page_size(request.page_size)?,
-            token: PageToken::parse(&request.page_token)?,
         };
-        Ok((Freshness::Linearizable, query))
-    }
-
-    fn resumes(query: &ListQuery) -> Option<&PageToken> {
-        query.token.as_ref()
+        Ok((Freshness::Linearizable, Paged::parse(filter, request.page_size, &request.page_token)?))
     }
 
     fn answer(
         api: &Api,
         view: &State,
-        query: &ListQuery,
+        query: &Self::Query,
         context: &Context,
     ) -> Result<v1::ListUsageResponse, Status> {
-        let after = query.token.as_ref().map(|token| token.position(WorkerName::parse));
-        let after = after.transpose()?;
+        let (filter, after) = (&query.filter, query.after(WorkerName::parse)?);
         let usage = |worker: &Worker| {
-            let is_shown = !worker.gpus.is_empty() && query.selector.matches(&worker.spec.labels);
+            let is_shown = !worker.gpus.is_empty() && filter.selector.matches(&worker.spec.labels);
             is_shown.then(|| api.inner.node.usage(view, worker))
         };
-        let page = match &query.worker {
-            Some(name) => {
-                fill(view.worker(name).into_iter().map(|w| (w.name.as_str(), usage(w))), query.size)
-            }
-            None => {
-                let workers = view.workers_after(after.as_ref());
-                fill(workers.map(|w| (w.name.as_str(), usage(w))), query.size)
-            }
+        let shown = |worker: &Arc<Worker>| (worker.name.clone(), usage(worker));
+        let (workers, next_page_token) = match &filter.worker {
+            Some(name) => query.page(api, view, context, view.worker(name).into_iter().map(shown)),
+            None => query.page(api, view, context, view.workers_after(after.as_ref()).map(shown)),
         };
-        Ok(v1::ListUsageResponse {
-            workers: page.items,
-            next_page_token: api.next_page_token(view, query.token.as_ref(), page.after, context),
-            revision: view.revision.0,
-        })
+        Ok(v1::ListUsageResponse { workers, next_page_token, revision: view.revision.0 })
     }
 }

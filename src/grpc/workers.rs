@@ -11,7 +11,7 @@ use tonic::Status;
 use super::api::{Api, Context};
 use super::convert::FindSpec;
 use super::method::{Encoded, Failure, Freshness, Method, Read, Write};
-use super::pagination::{PageToken, fill, page_size};
+use super::pagination::Paged;
 use super::{convert, errors};
 
 fn worker_answer(revision: u64, outcome: Outcome) -> Option<v1::WorkerResponse> {
@@ -205,48 +205,30 @@ pub(super) fn get(view: &State, name: &WorkerName) -> Result<v1::WorkerResponse,
 
 pub(super) struct List;
 
-pub(super) struct ListQuery {
-    selector: Selector,
-    size: usize,
-    token: Option<PageToken>,
-}
-
 impl Read for List {
     type Request = v1::ListWorkersRequest;
     type Response = v1::ListWorkersResponse;
-    type Query = ListQuery;
+    type Query = Paged<Selector>;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::WORKER_LIST;
 
-    fn query(request: &v1::ListWorkersRequest) -> Result<(Freshness, ListQuery), Status> {
-        let query = ListQuery {
-            selector: convert::selector(&request.selector)?,
-            size: page_size(request.page_size)?,
-            token: PageToken::parse(&request.page_token)?,
-        };
+    fn query(request: &v1::ListWorkersRequest) -> Result<(Freshness, Self::Query), Status> {
+        let selector = convert::selector(&request.selector)?;
+        let query = Paged::parse(selector, request.page_size, &request.page_token)?;
         Ok((Freshness::parse(request.read.as_ref())?, query))
-    }
-
-    fn resumes(query: &ListQuery) -> Option<&PageToken> {
-        query.token.as_ref()
     }
 
     fn answer(
         api: &Api,
         view: &State,
-        query: &ListQuery,
+        query: &Self::Query,
         context: &Context,
     ) -> Result<v1::ListWorkersResponse, Status> {
-        let after = query.token.as_ref().map(|token| token.position(WorkerName::parse));
-        let after = after.transpose()?;
+        let after = query.after(WorkerName::parse)?;
         let workers = view.workers_after(after.as_ref()).map(|worker| {
-            let shown = query.selector.matches(&worker.spec.labels);
+            let shown = query.filter.matches(&worker.spec.labels);
             (worker.name.as_str(), shown.then(|| convert::worker(worker)))
         });
-        let page = fill(workers, query.size);
-        Ok(v1::ListWorkersResponse {
-            workers: page.items,
-            next_page_token: api.next_page_token(view, query.token.as_ref(), page.after, context),
-            revision: view.revision.0,
-        })
+        let (workers, next_page_token) = query.page(api, view, context, workers);
+        Ok(v1::ListWorkersResponse { workers, next_page_token, revision: view.revision.0 })
     }
 }
