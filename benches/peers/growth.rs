@@ -664,7 +664,7 @@ async fn measure_table(ours: &Ours, from: (u32, u64), to: (u32, u64)) -> anyhow:
         let until = Instant::now() + MEASURED;
         while Instant::now() < until {
             let began = Instant::now();
-            let copied = leader.backup(|| Ok(std::io::sink()), |_| {}).await;
+            let copied = leader.backup(Default::default(), || Ok(std::io::sink()), |_| {}).await;
             let bytes = copied.map(|(_, copied)| copied.bytes);
             backups.push(bytes.map(|bytes| (bytes, began.elapsed().as_secs_f64())));
         }

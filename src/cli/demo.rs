@@ -305,7 +305,7 @@ fn report(
             });
             writeln!(text, "{object:#}")?;
         }
-        Format::Table | Format::Wide => {
+        Format::Table | Format::Wide | Format::Csv => {
             writeln!(
                 text,
                 "{} replicas of {MODEL}, {} schedulers, {NODES} nodes; the leader (node {}) was \

@@ -116,7 +116,7 @@ fn client_exit_code(error: &ClientError) -> u8 {
 pub fn report(error: &anyhow::Error, format: Format) -> ExitCode {
     let (code, text) = match format {
         Format::Json => (describe(error).0, format!("{}\n", to_json(error))),
-        Format::Table | Format::Wide => describe(error),
+        Format::Table | Format::Wide | Format::Csv => describe(error),
     };
     // If stderr is closed, the exit code still reports the failure.
     let _ = std::io::stderr().write_all(text.as_bytes());

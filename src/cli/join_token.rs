@@ -72,7 +72,7 @@ struct Create {
     #[arg(long, value_name = "WORKER", value_parser = parse::name::<WorkerName>)]
     take_over: Option<String>,
     /// Time until the token expires, such as 10m or 1d
-    #[arg(long, value_name = "DURATION", value_parser = parse::token_ttl, default_value = "1h")]
+    #[arg(long, value_name = "DURATION", value_parser = parse::long_duration, default_value = "1h")]
     ttl: Duration,
     /// Write the token to this new file, which only its owner can read, instead of stdout
     #[arg(long, value_name = "FILE")]

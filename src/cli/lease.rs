@@ -195,7 +195,7 @@ async fn keep_one(mut lease: Holding, once: bool, format: Format) -> anyhow::Res
             LeaseStatus::Held { .. } => {
                 let line = match format {
                     Format::Json => json!({ "id": id, "ttl_ms": ttl_ms }).to_string(),
-                    Format::Table | Format::Wide => {
+                    Format::Table | Format::Wide | Format::Csv => {
                         format!("lease {id} was renewed for {}", shown(ttl_ms))
                     }
                 };

@@ -48,6 +48,7 @@ mod get;
 mod globals;
 mod gpus;
 mod help;
+mod history;
 mod join_token;
 mod lease;
 mod lifecycle;
@@ -86,9 +87,10 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use self::error::report;
+use self::error::{report, usage};
 use self::globals::Globals;
 use self::help::Group;
+use self::output::Format;
 
 /// A replicated allocator of network ports and GPUs that never grants one twice
 #[derive(Debug, Parser)]
@@ -154,6 +156,8 @@ pub enum Everyday {
     Gpus(gpus::Args),
     /// List the requests that wait, and why
     Queue(queue::Args),
+    /// Show who held ports and GPUs in the past
+    History(history::Args),
     /// Print the host and port of instances, or fill a template
     Resolve(resolve::Args),
     /// Show the health of the cluster and its nodes
@@ -292,6 +296,12 @@ fn with_help(error: clap::Error, words: &[OsString]) -> clap::Error {
 async fn run(cli: Cli) -> ExitCode {
     let Cli { globals, command } = cli;
     let format = globals.output;
+    if format == Format::Csv && !matches!(command, Command::Everyday(Everyday::History(_))) {
+        return report(
+            &usage("--output: only `history` prints csv; use table, wide or json"),
+            format,
+        );
+    }
     let result = match command {
         Command::Everyday(command) => match command {
             Everyday::Up(args) => up::run(args, globals).await,
@@ -302,6 +312,7 @@ async fn run(cli: Cli) -> ExitCode {
             Everyday::Gpus(args) => gpus::run(args, globals).await,
             Everyday::Resolve(args) => resolve::run(args, globals).await,
             Everyday::Queue(args) => queue::run(args, globals).await,
+            Everyday::History(args) => history::run(args, globals).await,
             Everyday::Quota(args) => quota::run(args, globals).await,
             Everyday::Get(args) => get::run(args, globals).await,
             Everyday::Status(args) => status::run(args, globals).await,

@@ -24,6 +24,8 @@ pub enum Format {
     Json,
     /// The table with additional columns, if the command has any
     Wide,
+    /// Comma-separated values, only for `history`
+    Csv,
 }
 
 /// Writes to stdout. It is not an error if the reader has closed the pipe, as in `portwarden list | head`.
@@ -54,7 +56,7 @@ pub fn print<T: Serialize>(
 ) -> anyhow::Result<()> {
     let mut text = match format {
         Format::Json => serde_json::to_string_pretty(value)?,
-        Format::Table | Format::Wide => table(),
+        Format::Table | Format::Wide | Format::Csv => table(),
     };
     text.push('\n');
     emit(&text)
@@ -383,7 +385,7 @@ fn ports_text(ports: &[v1::Port]) -> String {
     spans.into_iter().map(text).join(",")
 }
 
-fn gpus_text(gpus: &[v1::Gpu]) -> String {
+pub fn gpus_text(gpus: &[v1::Gpu]) -> String {
     let text = |g: &v1::Gpu| match g.exclusive {
         true => format!("{}:exclusive", g.index),
         false => format!("{}:{}", g.index, bytes(g.memory_bytes)),

@@ -24,8 +24,8 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use super::error::CliError;
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
-const TOKEN_TTL_MIN: Duration = Duration::from_secs(1);
-const TOKEN_TTL_MAX: Duration = Duration::from_secs(36_500 * 24 * 3600);
+const LONG_DURATION_MIN: Duration = Duration::from_secs(1);
+const LONG_DURATION_MAX: Duration = Duration::from_secs(36_500 * 24 * 3600);
 
 fn limit(error: Invalid) -> String {
     format!("must be {}", error.limit)
@@ -57,10 +57,10 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     Millis::span("", ms).map(|_| duration).map_err(|_| wanted.into())
 }
 
-/// Parses the time until an access token expires, from 1 s to 100 years.
-pub fn token_ttl(text: &str) -> Result<Duration, String> {
+/// Parses a time from 1 s to 100 years, such as the time until an access token expires.
+pub fn long_duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).ok();
-    let duration = duration.filter(|ttl| (TOKEN_TTL_MIN..=TOKEN_TTL_MAX).contains(ttl));
+    let duration = duration.filter(|ttl| (LONG_DURATION_MIN..=LONG_DURATION_MAX).contains(ttl));
     duration.ok_or_else(|| "must be 1s to 36500d, such as 12h or 90d".into())
 }
 

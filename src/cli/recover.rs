@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::error::{CliError, usage};
 use super::globals::Globals;
-use super::snapshot::create_cluster;
+use super::snapshot::{Source, create_cluster};
 use super::{output, parse};
 
 /// Timeout of a connection to another member.
@@ -83,7 +83,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
          even if they were acknowledged",
         table.state.revision
     ));
-    create_cluster(&table.state, Some(&from), &data_dir, id, &initial_cluster, globals)
+    create_cluster(&table.state, Source::Survivor(&from), &data_dir, id, &initial_cluster, globals)
 }
 
 /// Reads the id of the survivor, and its state after all entries of its log. The last entries may not be committed.

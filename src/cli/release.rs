@@ -121,7 +121,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
 
 fn request(name: &str, authority: Authority, now: bool) -> v1::ReleaseRequest {
     let (name, authority) = (name.into(), Some(authority));
-    v1::ReleaseRequest { name, authority, closed: false, may_run: !now, now }
+    v1::ReleaseRequest { name, authority, closed: false, may_run: !now, now, exit_code: None }
 }
 
 /// The JSON of a release by selection: the names of the allocations, grouped by the result.

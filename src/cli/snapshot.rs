@@ -16,10 +16,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_client::{BackupError, BackupSummary};
+use portwarden_proto::v1;
 use portwarden_raft::{Backup, NodeId, RestoreError, restore};
+use portwarden_server::history::{recover_history, restore_history};
+use portwarden_storage::SnapshotFile;
 use portwarden_table::{Millis, State, Worker, WorkerPhase};
 use serde::Serialize;
 use tempfile::NamedTempFile;
@@ -46,11 +50,18 @@ enum Command {
     /// Save a backup of the running cluster to a file
     #[command(after_long_help = "Examples:
   portwarden snapshot save backup.snap
+  portwarden snapshot save backup.snap --history
 
 The backup contains every change that was acknowledged before the command
 started. Any node can serve it. The file appears under its name only after it is
 complete and checked.")]
-    Save(FileArg),
+    Save {
+        #[command(flatten)]
+        file: FileArg,
+        /// Include the history
+        #[arg(long)]
+        history: bool,
+    },
     /// Check a backup, and show a summary of its contents
     #[command(after_long_help = "Examples:
   portwarden snapshot inspect backup.snap
@@ -112,7 +123,7 @@ struct Restore {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     match args.command {
-        Command::Save(FileArg { file }) => save(&file, globals).await,
+        Command::Save { file: FileArg { file }, history } => save(&file, history, globals).await,
         Command::Inspect(FileArg { file }) => {
             let backup = read(&file)?;
             let summary = Summary::of(&backup);
@@ -126,7 +137,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
 /// Downloads a backup into a temporary file next to `file`, checks it, and renames it.
 ///
 /// If the connection breaks, the client starts again with another node and a new temporary file.
-async fn save(file: &Path, globals: Globals) -> anyhow::Result<ExitCode> {
+async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<ExitCode> {
     let dir = paths::parent(file);
     let cannot = |error: std::io::Error| usage(format!("{}: {error}", file.display()));
     if file.is_dir() {
@@ -140,7 +151,7 @@ async fn save(file: &Path, globals: Globals) -> anyhow::Result<ExitCode> {
     }
     let fresh = || NamedTempFile::new_in(dir).map(BufWriter::new);
     let progress = |copied: BackupSummary| bar.set_position(copied.bytes);
-    let saved = globals.client()?.backup(fresh, progress).await;
+    let saved = globals.client()?.backup(v1::SnapshotRequest { history }, fresh, progress).await;
     bar.finish_and_clear();
     let (out, _) = saved.map_err(|error| match error {
         BackupError::Client(error) => anyhow::Error::from(CliError::from(error)),
@@ -167,7 +178,14 @@ pub(super) fn read(file: &Path) -> anyhow::Result<Backup> {
 fn run_restore(args: Restore, globals: Globals) -> anyhow::Result<ExitCode> {
     let Restore { file, data_dir, id, initial_cluster } = args;
     let backup = read(&file)?;
-    create_cluster(&backup.state, None, &data_dir, id, &initial_cluster, globals)
+    create_cluster(
+        &backup.state,
+        Source::Backup(&backup.file),
+        &data_dir,
+        id,
+        &initial_cluster,
+        globals,
+    )
 }
 
 /// The JSON of `snapshot restore` and `recover`.
@@ -180,11 +198,31 @@ struct Created {
     allocations: u64,
 }
 
-/// Writes the data directory of the first node of a new cluster, which starts with the state `before`. `survivor` is the
-/// data directory from which the state comes, if there is one. Prints the commands for the next steps.
+/// The origin of the state of a new cluster.
+pub(super) enum Source<'a> {
+    Backup(&'a SnapshotFile),
+    /// The data directory of a surviving node.
+    Survivor(&'a Path),
+}
+
+impl Source<'_> {
+    /// Adds the history to a new data directory.
+    pub fn copy_history(&self, data_dir: &Path) -> anyhow::Result<()> {
+        let copied = match self {
+            Source::Backup(file) => restore_history(file, data_dir),
+            Source::Survivor(survivor) => recover_history(survivor, data_dir),
+        };
+        copied.with_context(|| {
+            format!("{} has the table, but not all of the history", data_dir.display())
+        })
+    }
+}
+
+/// Writes the data directory of the first node of a new cluster, which starts with the state `before`. Prints the commands
+/// for the next steps.
 pub(super) fn create_cluster(
     before: &State,
-    survivor: Option<&Path>,
+    source: Source<'_>,
     data_dir: &Path,
     id: NodeId,
     initial_cluster: &str,
@@ -203,10 +241,11 @@ pub(super) fn create_cluster(
         RestoreError::NotEmpty(_) => CliError::Precondition(error.to_string()).into(),
         error => anyhow::Error::from(error),
     })?;
-    let is_of_up = match survivor {
-        Some(survivor) => copy_settings(survivor, data_dir)?,
-        None => false,
+    let is_of_up = match source {
+        Source::Survivor(survivor) => copy_settings(survivor, data_dir)?,
+        Source::Backup(_) => false,
     };
+    source.copy_history(data_dir)?;
     let created = Created {
         cluster_id,
         data_dir: data_dir.to_path_buf(),
@@ -254,6 +293,7 @@ struct Summary {
     leases: u64,
     members: Vec<Member>,
     bytes: u64,
+    history_bytes: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -264,7 +304,7 @@ struct Member {
 
 impl Summary {
     fn of(backup: &Backup) -> Summary {
-        let Backup { head, state, length_bytes } = backup;
+        let (head, state) = (backup.file.head(), &backup.state);
         let unverified = |w: &&Arc<Worker>| w.phase == WorkerPhase::Unverified;
         Summary {
             cluster_id: backup.cluster_id().to_string(),
@@ -282,14 +322,15 @@ impl Summary {
                 .iter()
                 .map(|(id, member)| Member { id: *id, peer: member.peer.clone() })
                 .collect(),
-            bytes: *length_bytes,
+            bytes: backup.file.length_bytes(),
+            history_bytes: backup.file.history_bytes(),
         }
     }
 
     fn text(&self) -> String {
         let members: Vec<_> = self.members.iter().map(|m| format!("{}={}", m.id, m.peer)).collect();
         format!(
-            "cluster:      {}\nmembers:      {}\nrevision:     {}\nlog index:    {}\nworkers:      {}\nallocations:  {}\nleases:       {}\nformat:       {}, feature level {}\nsize:         {}\nchecksums and invariants hold",
+            "cluster:      {}\nmembers:      {}\nrevision:     {}\nlog index:    {}\nworkers:      {}\nallocations:  {}\nleases:       {}\nhistory:      {}\nformat:       {}, feature level {}\nsize:         {}\nchecksums and invariants hold",
             self.cluster_id,
             members.join(","),
             self.revision,
@@ -297,6 +338,7 @@ impl Summary {
             self.workers,
             self.allocations,
             self.leases,
+            if self.history_bytes > 0 { output::bytes(self.history_bytes) } else { "none".into() },
             self.format,
             self.feature_level,
             output::bytes(self.bytes),

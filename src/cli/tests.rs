@@ -55,6 +55,8 @@ fn global_flags_work_before_and_after_the_subcommand() {
 #[test]
 fn documented_command_lines_parse() {
     for line in [
+        "history --worker w --port 40052 --at 2020-01-01T03:00",
+        "history --gpu 2 --since 12h --until 1h --owner alice --sum program -o csv",
         "allocate a --worker w --ports 2",
         "allocate a --worker w --port 40001 --port http=40002 --contiguous 4 --range ray",
         "allocate a --ports 1 --bound --confirm-within 9s",

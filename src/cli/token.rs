@@ -92,7 +92,7 @@ struct Create {
     #[command(flatten)]
     scope: ScopeFlags,
     /// Time until the token expires, such as 12h or 90d [default: never]
-    #[arg(long, value_name = "DURATION", value_parser = parse::token_ttl)]
+    #[arg(long, value_name = "DURATION", value_parser = parse::long_duration)]
     ttl: Option<Duration>,
     /// Write the token to this new file, which only its owner can read, instead of stdout
     #[arg(long, value_name = "FILE")]

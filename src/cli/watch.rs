@@ -117,7 +117,7 @@ impl Event<'_> {
     fn line(&self, format: Format) -> anyhow::Result<String> {
         Ok(match format {
             Format::Json => serde_json::to_string(self)?,
-            Format::Table | Format::Wide => self.text(),
+            Format::Table | Format::Wide | Format::Csv => self.text(),
         })
     }
 

@@ -50,6 +50,7 @@ impl Client {
     /// The timeout of the client limits the time without progress, not the whole transfer.
     pub async fn backup<W: Write>(
         &self,
+        request: v1::SnapshotRequest,
         mut fresh: impl FnMut() -> io::Result<W>,
         mut progress: impl FnMut(BackupSummary),
     ) -> Result<(W, BackupSummary), BackupError> {
@@ -60,7 +61,6 @@ impl Client {
             let copied = async {
                 let deadline = Instant::now() + self.timeout;
                 rotation.find(Effect::Read, deadline).await.map_err(CopyError::Attempt)?;
-                let request = v1::SnapshotRequest {};
                 let opened = self.open(methods::SNAPSHOT, rotation.endpoint(), request);
                 let mut pieces = opened.await.map_err(CopyError::Attempt)?;
                 copy(self, &mut pieces, &mut out, &mut |copied| {

@@ -441,7 +441,7 @@ async fn backup_waits_for_the_requested_pause() {
     let retry_after = Duration::from_millis(600);
     proxy.failures.lock().unwrap().push_back(CallError::Overloaded { retry_after });
     let began = Instant::now();
-    client(&[&address]).backup(|| Ok(Vec::new()), |_| ()).await.unwrap();
+    client(&[&address]).backup(Default::default(), || Ok(Vec::new()), |_| ()).await.unwrap();
     assert!(began.elapsed() >= retry_after / 2, "{:?}", began.elapsed());
 }
 

@@ -179,12 +179,18 @@ impl Write for Release {
     fn command(request: &v1::ReleaseRequest) -> Result<Command, Status> {
         let authority = match &request.authority {
             Some(v1::release_request::Authority::Token(token)) => {
-                match (request.closed, request.may_run) {
-                    (false, false) => Authority::Holder(Token(*token)),
-                    (true, false) => Authority::HolderSawClosed(Token(*token)),
-                    (false, true) => Authority::HolderMayRun(Token(*token)),
-                    (true, true) => {
+                let token = Token(*token);
+                match (request.closed, request.exit_code, request.may_run) {
+                    (false, None, false) => Authority::Holder(token),
+                    (true, None, false) => Authority::HolderSawClosed(token),
+                    (closed, Some(code), false) => Authority::HolderSawExit { token, closed, code },
+                    (false, None, true) => Authority::HolderMayRun(token),
+                    (true, _, true) => {
                         let error = Invalid::new("closed", true, "false with may_run");
+                        return Err(errors::invalid(error));
+                    }
+                    (false, Some(code), true) => {
+                        let error = Invalid::new("exit_code", code, "absent with may_run");
                         return Err(errors::invalid(error));
                     }
                 }

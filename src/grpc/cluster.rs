@@ -9,7 +9,7 @@ use futures::stream::{self, BoxStream};
 use portwarden_proto::{methods, v1};
 use portwarden_server::leader::membership::{MemberChange, NotChanged};
 use portwarden_server::{Deadline, MemberReport, StatusReport};
-use portwarden_table::{Invalid, Millis, Sizing, WorkerName};
+use portwarden_table::{HISTORY_LEVEL, Invalid, Millis, Sizing, WorkerName};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::address::check_host_port;
@@ -287,8 +287,12 @@ type Chunks = BoxStream<'static, Result<v1::SnapshotChunk, tonic::Status>>;
 
 impl Api {
     /// Serves the stream `Snapshot`.
-    pub(super) async fn serve_backup(&self, call: &Call) -> Result<Chunks, tonic::Status> {
-        let start = self.start_backup(call.identity.clone(), call.deadline);
+    pub(super) async fn serve_backup(
+        &self,
+        call: &Call,
+        with_history: bool,
+    ) -> Result<Chunks, tonic::Status> {
+        let start = self.start_backup(call.identity.clone(), with_history, call.deadline);
         self.start_stream(methods::SNAPSHOT.info, call, start).await
     }
 
@@ -296,10 +300,15 @@ impl Api {
     pub(super) async fn start_backup(
         &self,
         identity: Identity,
+        with_history: bool,
         deadline: Deadline,
     ) -> Result<Chunks, tonic::Status> {
-        self.latest_revision(deadline).await?;
-        let (table, pieces) = self.inner.node.backup().map_err(errors::call)?;
+        let (node, revision) = (&self.inner.node, self.latest_revision(deadline).await?);
+        let history = (with_history && node.feature_level() >= HISTORY_LEVEL).then_some(revision);
+        if history.is_some() {
+            node.history().flush(revision, deadline).await.map_err(errors::call)?;
+        }
+        let (table, pieces) = node.backup(history).map_err(errors::call)?;
         let head = v1::SnapshotChunk {
             data: Vec::new(),
             revision: table.state.revision.0,

@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_proto::v1;
+use portwarden_server::history::stop_message;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
 use portwarden_table::{
     Allocation, Claim, Gpu, GpuChoice, GpuFilter, GpuLinks, GpuRequest, GpuShare, GpuSpec, Handle,
     HeldGpu, HeldPort, Identity, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease,
     LeaseId, Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports,
-    RangeName, RangeSpec, Revision, Selector, Source, Specs, State, Stop, StopCause, Token, Uid,
-    Worker, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
+    RangeName, RangeSpec, Revision, Selector, Source, Specs, State, Token, Uid, Worker, WorkerName,
+    WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
 };
 use tonic::Status;
 
@@ -206,7 +207,7 @@ fn parse_gpus(gpus: &v1::GpuRequest) -> Result<GpuRequest, Invalid> {
     Ok(GpuRequest { which, policy, filter })
 }
 
-fn parse_labels(labels: &BTreeMap<String, String>) -> Result<Labels, Invalid> {
+pub fn parse_labels(labels: &BTreeMap<String, String>) -> Result<Labels, Invalid> {
     let parsed = labels.iter().map(|(key, value)| {
         let key = LabelKey::parse(key).map_err(|e| with_field("labels", e))?;
         let value =
@@ -503,21 +504,10 @@ pub fn allocation(allocation: &Allocation, specs: &impl FindSpec) -> v1::Allocat
         changed_by: allocation.changed_by.as_deref().unwrap_or_default().into(),
         memory_bytes: allocation.claim.memory_bytes,
         program: allocation.claim.program.as_deref().unwrap_or_default().into(),
-        stop: allocation.stop.as_deref().map(stop),
+        stop: allocation.stop.as_deref().map(stop_message),
         owner: allocation.owner.as_str().into(),
         preemptible: allocation.preemptible.is_some(),
     }
-}
-
-fn stop(Stop { cause, reason, by, at }: &Stop) -> v1::Stop {
-    let cause = match cause {
-        StopCause::Preempted => v1::stop::Cause::Preempted,
-        StopCause::Requested => v1::stop::Cause::Requested,
-        StopCause::Released => v1::stop::Cause::Released,
-        StopCause::Forced => v1::stop::Cause::Forced,
-    };
-    let by = by.as_deref().unwrap_or_default().into();
-    v1::Stop { cause: cause.into(), reason: reason.clone(), by, at_ms: at.0 }
 }
 
 pub(super) fn liveness(liveness: &Liveness) -> v1::Liveness {

@@ -1,5 +1,5 @@
-//! The services for clients: `Allocator`, `Queue`, `Workers`, `Leases`, `Cluster` and `Tokens`. Clients call them with gRPC, or
-//! with JSON over HTTP ([`json`]).
+//! The services for clients: `Allocator`, `Queue`, `History`, `Workers`, `Leases`, `Cluster` and `Tokens`. Clients call them
+//! with gRPC, or with JSON over HTTP ([`json`]).
 //!
 //! A unary request passes these modules, from top to bottom.
 //!
@@ -39,6 +39,7 @@ mod decoded_size;
 mod dispatch;
 mod errors;
 mod filter;
+mod history;
 mod json;
 mod large_responses;
 mod leases;

@@ -188,8 +188,11 @@ impl Services {
             }
             path if path == methods::SNAPSHOT.info.path => {
                 let codec = ProstCodec::<v1::SnapshotChunk, v1::SnapshotRequest>::default();
-                let serve =
-                    service_fn(async |_| api.serve_backup(call).await.map(tonic::Response::new));
+                let serve = service_fn(async |request: tonic::Request<v1::SnapshotRequest>| {
+                    api.serve_backup(call, request.get_ref().history)
+                        .await
+                        .map(tonic::Response::new)
+                });
                 grpc(codec, RESPONSE_MAX_BYTES).server_streaming(serve, limited(request)).await
             }
             path if path.starts_with("/grpc.") => {

@@ -18,13 +18,14 @@ use super::method::{Failure, Handler, LargeRead, ReadMethod, WriteMethod};
 use super::revision::NEWEST_REVISION;
 use super::telemetry::span;
 use super::{
-    allocator, batch, certificates, cluster, leases, queue, quotas, tokens, usage, workers,
+    allocator, batch, certificates, cluster, history, leases, queue, quotas, tokens, usage, workers,
 };
 
 /// The services for clients. The peer protocol has its own listener.
-pub(super) const SERVICES: [&str; 6] = [
+pub(super) const SERVICES: [&str; 7] = [
     "portwarden.v1.Allocator",
     "portwarden.v1.Queue",
+    "portwarden.v1.History",
     "portwarden.v1.Workers",
     "portwarden.v1.Leases",
     "portwarden.v1.Cluster",
@@ -49,6 +50,8 @@ const HANDLERS: &[Handler] = &[
     Handler::of::<quotas::SetQuota>(),
     Handler::of::<quotas::SetTeam>(),
     Handler::of::<LargeRead<quotas::List>>(),
+    Handler::of::<history::List>(),
+    Handler::of::<history::Sum>(),
     Handler::of::<WriteMethod<leases::Grant>>(),
     Handler::of::<WriteMethod<leases::Revoke>>(),
     Handler::of::<leases::KeepAlive>(),

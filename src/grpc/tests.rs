@@ -398,7 +398,7 @@ async fn api() -> Api {
 }
 
 /// Calls a unary method like a client.
-async fn call<Req: Message, Res: Message + Default>(
+pub(super) async fn call<Req: Message, Res: Message + Default>(
     api: &Api,
     method: Method<Req, Res>,
     request: Req,
@@ -978,7 +978,7 @@ fn worker_response_size_is_limited() {
 async fn backup_ends_with_an_error_if_the_node_stops() {
     let api = api().await;
     let read = async || {
-        let chunks = api.start_backup(Identity::UNCHECKED, Instant::now() + TIMEOUT).await;
+        let chunks = api.start_backup(Identity::UNCHECKED, false, Instant::now() + TIMEOUT).await;
         chunks.unwrap().try_collect::<Vec<_>>().await
     };
     let whole = read().await.unwrap();

@@ -6,9 +6,10 @@ use prost::Message as _;
 use tonic_prost_build::FileDescriptorSet;
 
 const DIRECTORY: &str = "../../proto";
-const PROTOS: [&str; 8] = [
+const PROTOS: [&str; 9] = [
     "portwarden/v1/allocator.proto",
     "portwarden/v1/queue.proto",
+    "portwarden/v1/history.proto",
     "portwarden/v1/workers.proto",
     "portwarden/v1/leases.proto",
     "portwarden/v1/cluster.proto",

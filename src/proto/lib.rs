@@ -5,6 +5,7 @@
 
 mod bytes_codec;
 mod discovery;
+mod history;
 mod identity;
 pub mod methods;
 mod queue;

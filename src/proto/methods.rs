@@ -120,6 +120,9 @@ methods! {
     TEAM_SET: Idempotent, Normal, Operator, "Queue/SetTeam", SetTeamRequest => SetQuotaResponse;
     QUOTA_LIST: Read, Normal, Reader, "Queue/ListQuotas", ListQuotasRequest => ListQuotasResponse;
 
+    HISTORY_LIST: Read, Normal, Reader, "History/List", ListHistoryRequest => ListHistoryResponse;
+    HISTORY_SUM: Read, Normal, Reader, "History/Sum", SumHistoryRequest => SumHistoryResponse;
+
     WORKER_REGISTER: Idempotent, Normal, Agent, "Workers/Register", RegisterRequest => WorkerResponse;
     WORKER_UPDATE: Idempotent, Normal, Agent, "Workers/Update", UpdateRequest => WorkerResponse;
     WORKER_SET_PHASE: Idempotent, Normal, Operator, "Workers/SetPhase", SetPhaseRequest => WorkerResponse;

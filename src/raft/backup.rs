@@ -27,27 +27,29 @@ use super::convert;
 use super::state_machine::{ApplyObserver, StateMachine, Table};
 use super::types::{NodeId, SnapshotMeta};
 
-/// Writes a backup of the table to `out`, with the membership of its cluster.
-pub fn write_backup(table: &Table, out: &mut impl Write) -> io::Result<()> {
+/// Writes a backup of the table to `out`, with the membership of its cluster, and with these blocks of the history.
+pub fn write_backup(
+    table: &Table,
+    history: impl Iterator<Item = io::Result<Vec<u8>>>,
+    out: &mut impl Write,
+) -> io::Result<()> {
     let last_membership = table.membership.clone();
     let meta = SnapshotMeta { last_log_id: table.applied, last_membership };
-    storage::write_snapshot(out, &convert::head(&meta), &table.state)
+    storage::write_snapshot_with(out, &convert::head(&meta), &table.state, history)
 }
 
 /// The content of a backup. All checksums and invariants were checked.
 #[derive(Debug)]
 pub struct Backup {
-    pub head: SnapshotHead,
+    pub file: SnapshotFile,
     pub state: table::State,
-    pub length_bytes: u64,
 }
 
 impl Backup {
     pub fn read(path: &Path) -> Result<Backup, RestoreError> {
         let read = || {
             let file = SnapshotFile::read(path)?;
-            let (head, length_bytes) = (file.head().clone(), file.length_bytes());
-            Ok(Backup { head, state: file.load()?, length_bytes })
+            Ok(Backup { state: file.load()?, file })
         };
         read().map_err(|error| match error {
             StoreError::Damaged { path, what } => RestoreError::Unusable { path, what },
@@ -57,7 +59,7 @@ impl Backup {
 
     /// The id of the cluster from which the backup is. Empty if the file has no members.
     pub fn cluster_id(&self) -> &str {
-        self.head.membership.nodes.values().next().map_or("", |member| &member.cluster_id)
+        self.file.head().membership.nodes.values().next().map_or("", |member| &member.cluster_id)
     }
 }
 

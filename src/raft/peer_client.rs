@@ -111,7 +111,7 @@ const ABANDONED_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
     Raft,
-    /// Client calls that are forwarded to the leader, and requests to join the cluster.
+    /// Client calls that are forwarded to the leader, requests to join the cluster, and copies of the history.
     Calls,
     Probes,
 }
@@ -588,7 +588,31 @@ impl PeerNetwork {
     ) -> Result<proto::CertifyResponse, String> {
         request.header = Some(self.identities.header(to));
         let mut rpc = self.rpc(Lane::Calls, peer_addr)?;
-        match self.call_with_limit(timeout, async move { rpc.certify(request).await }).await {
+        self.call_member(to, peer_addr, timeout, async move { rpc.certify(request).await }).await
+    }
+
+    /// Requests a part of a member's history. This function fills in the header.
+    pub async fn history(
+        &self,
+        to: NodeId,
+        peer_addr: &str,
+        mut request: proto::HistoryRequest,
+        timeout: Duration,
+    ) -> Result<proto::HistoryResponse, String> {
+        request.header = Some(self.identities.header(to));
+        let mut rpc = self.rpc(Lane::Calls, peer_addr)?;
+        self.call_member(to, peer_addr, timeout, async move { rpc.history(request).await }).await
+    }
+
+    /// Like [`PeerNetwork::call_with_limit`], with a text for each failure.
+    async fn call_member<T: Send + 'static>(
+        &self,
+        to: NodeId,
+        peer_addr: &str,
+        timeout: Duration,
+        call: impl Future<Output = Result<Response<T>, Status>> + Send + 'static,
+    ) -> Result<T, String> {
+        match self.call_with_limit(timeout, call).await {
             Some(Ok(response)) => Ok(response),
             Some(Err(status)) => Err(self.note_error(to, peer_addr, &status)),
             None => Err(format!(

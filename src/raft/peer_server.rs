@@ -12,7 +12,7 @@
 //! | caller | can |
 //! |---|---|
 //! | a voter | call all methods, in its own name |
-//! | a learner | probe, forward reads, and in a cluster of `portwarden up` renew the certificates of its machine |
+//! | a learner | probe, forward reads, read the history, and in a cluster of `portwarden up` renew the certificates of its machine |
 //! | a node that is no member | join as a learner, unless its certificate is revoked, and send a probe without effect |
 
 use std::collections::{BTreeMap, HashMap};
@@ -123,6 +123,12 @@ pub trait PeerHooks: Send + Sync + 'static {
         certificate: &str,
         is_voter: bool,
     ) -> Result<proto::CertifyResponse, Status>;
+
+    /// Returns a part of this node's history.
+    async fn history(
+        &self,
+        request: proto::HistoryRequest,
+    ) -> Result<proto::HistoryResponse, Status>;
 }
 
 /// The gRPC service for the other members.
@@ -845,6 +851,16 @@ impl Peer for PeerService {
         let name = bound_certificate(&self.network, certificate, message.header.as_ref())?;
         let is_voter = self.network.identities.is_voter(sender(message.header.as_ref()));
         Ok(Response::new(self.hooks.certify(message, &name, is_voter).await?))
+    }
+
+    async fn history(
+        &self,
+        request: Request<proto::HistoryRequest>,
+    ) -> Reply<proto::HistoryResponse> {
+        let certificate = self.certificate_of(&request)?;
+        let message = request.into_inner();
+        admit_member(&self.network, certificate.as_ref(), message.header.as_ref()).await?;
+        Ok(Response::new(self.hooks.history(message).await?))
     }
 }
 

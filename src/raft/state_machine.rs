@@ -21,6 +21,7 @@ use std::io;
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use metrics::histogram;
 use openraft::entry::RaftPayload as _;
@@ -60,6 +61,11 @@ pub trait ApplyObserver: Send + Sync + 'static {
 
     /// A snapshot from the leader has replaced the whole table. The view shows it as `state`.
     fn installed(&self, _state: &table::State) {}
+
+    /// Runs outside of `apply`, before a snapshot is written. The snapshot waits for it.
+    fn before_snapshot(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 }
 
 /// The position of a command: the index of its log entry, and its number in that entry, from 0.
@@ -293,6 +299,7 @@ fn load(file: &SnapshotFile) -> Result<Table, StoreError> {
 pub struct SnapshotBuilder {
     table: BackgroundDrop<Arc<Table>>,
     snapshots: SnapshotStore,
+    observer: Arc<dyn ApplyObserver>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
@@ -303,6 +310,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             last_log_id: self.table.applied,
             last_membership: self.table.membership.clone(),
         };
+        self.observer.before_snapshot().await;
         let began = Instant::now();
         loop {
             let (head, state, snapshots) =
@@ -369,7 +377,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { table: self.view.table().into(), snapshots: self.snapshots.clone() }
+        let (snapshots, observer) = (self.snapshots.clone(), self.observer.clone());
+        SnapshotBuilder { table: self.view.table().into(), snapshots, observer }
     }
 
     async fn install_snapshot(

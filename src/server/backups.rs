@@ -70,20 +70,22 @@ impl Write for ChunkWriter {
 }
 
 impl Node {
-    /// Starts a backup of this node's current table. Fails if too many backups are being read.
-    pub fn backup(&self) -> Result<(Arc<Table>, Pieces), CallError> {
+    /// Starts a backup of this node's current table, and with `history` of its history up to that revision. Fails if
+    /// too many backups are being read.
+    pub fn backup(&self, history: Option<Revision>) -> Result<(Arc<Table>, Pieces), CallError> {
         let Ok(permit) = self.inner.readers.backups.clone().try_acquire_owned() else {
             return Err(CallError::Overloaded { retry_after: RETRY_AFTER });
         };
         let table = self.table();
-        let written = table.clone();
+        let (written, source) = (table.clone(), self.history().clone());
         let (out, pieces) = mpsc::channel(CHUNKS_AHEAD);
         let broken = out.clone();
         let writing = spawn_blocking(move || {
             let _permit = permit;
             fail_point!("backup-write");
             let mut writer = ChunkWriter { piece: Vec::new(), out };
-            raft::write_backup(&written, &mut writer).and_then(|()| writer.flush())
+            let batches = history.into_iter().flat_map(|last| source.batches(last));
+            raft::write_backup(&written, batches, &mut writer).and_then(|()| writer.flush())
         });
         // After an error, the reader must get it. A stream that just ended would look like a complete backup.
         tokio::spawn(async move {
@@ -107,7 +109,7 @@ fn write_one(dir: &Path, table: &Table, cluster: &str) -> io::Result<PathBuf> {
     let mut temp = tempfile::Builder::new().prefix(".part-").tempfile_in(dir)?;
     {
         let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, temp.as_file_mut());
-        raft::write_backup(table, &mut out)?;
+        raft::write_backup(table, std::iter::empty(), &mut out)?;
         out.flush()?;
     }
     temp.as_file().sync_all()?;

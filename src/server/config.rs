@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_history::Retention;
 use portwarden_raft::NodeId;
 use portwarden_table::Sizing;
 
@@ -113,6 +114,8 @@ pub struct Upkeep {
     /// The node is low on disk space if the file system of its data directory has fewer free bytes. 0 disables the
     /// check.
     pub low_space_bytes: u64,
+    /// The limits of the history. With 0 bytes, the node keeps none.
+    pub history: Retention,
 }
 
 impl Default for Upkeep {
@@ -121,6 +124,7 @@ impl Default for Upkeep {
             snapshot_every_bytes: 64 << 20,
             checkpoint_every: 10_000,
             low_space_bytes: 256 << 20,
+            history: Retention::default(),
         }
     }
 }

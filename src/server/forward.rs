@@ -248,6 +248,18 @@ impl PeerHooks for Hooks {
         let starting = || tonic::Status::unavailable("this node is starting");
         self.node().ok_or_else(starting)?.handle_certify(request, certificate, is_voter).await
     }
+
+    async fn history(
+        &self,
+        request: peer::HistoryRequest,
+    ) -> Result<peer::HistoryResponse, tonic::Status> {
+        let starting = || tonic::Status::unavailable("this node is starting");
+        self.node()
+            .ok_or_else(starting)?
+            .export_history(request)
+            .await
+            .map_err(tonic::Status::unavailable)
+    }
 }
 
 #[cfg(test)]

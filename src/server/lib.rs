@@ -32,6 +32,7 @@ mod departures;
 pub mod formation;
 mod forward;
 mod health;
+pub mod history;
 pub mod leader;
 mod moves;
 mod node;
@@ -48,6 +49,7 @@ mod ticks;
 mod wall_clock;
 pub mod watch;
 
+pub use portwarden_history::Retention;
 pub use portwarden_raft::NodeId;
 
 pub use self::authority::CertifyError;

@@ -30,6 +30,7 @@ use crate::departures::Departures;
 use crate::health::digests::ConsistencyCheck;
 use crate::health::disk_space::{self, Space};
 use crate::health::table_stats::{StatsCache, TableStats};
+use crate::history::History;
 use crate::leader::membership_view::MembershipView;
 use crate::leader::replacements::Replacements;
 use crate::leader::sweeper::samples::Sweeper;
@@ -82,6 +83,7 @@ pub(crate) struct Inner {
     pub readers: ReaderLimits,
     pub hub: watch::Hub,
     pub departures: Departures,
+    pub history: Arc<History>,
     pub leader: LeaderState,
     pub health: Health,
     pub recovery: Recovery,
@@ -526,6 +528,7 @@ impl Node {
         if let Err(e) = self.inner.raft.shutdown().await {
             warn!(error = %e, "Raft did not stop cleanly");
         }
+        self.inner.history.flush_all().await;
         self.inner.network.close();
         let _ = self.inner.peer_listener.stop.send(true);
         let server =

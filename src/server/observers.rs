@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use portwarden_raft::{ApplyObserver, CommandAt};
 use portwarden_table::{Applied, Checkpoint, Command, Event, Origin, State};
 
@@ -22,5 +23,13 @@ impl ApplyObserver for Observers {
 
     fn installed(&self, state: &State) {
         self.0.iter().for_each(|observer| observer.installed(state));
+    }
+
+    fn before_snapshot(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            for observer in &self.0 {
+                observer.before_snapshot().await;
+            }
+        })
     }
 }

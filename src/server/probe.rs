@@ -104,6 +104,8 @@ impl Node {
                 node: tls.id().fingerprint.to_vec().into(),
                 client: self.inner.client_fingerprint.map_or_else(Vec::new, Vec::from).into(),
             }),
+            copies_history: self.history().is_copying(),
+            history_error: self.history().error().unwrap_or_default(),
             voter_peer: String::new(),
             voter_peer_at: None,
             last_acknowledged: None,

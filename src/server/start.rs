@@ -31,6 +31,7 @@ use super::health::{
     consistency_check, digests, disk_check, disk_space, disk_stall, leader_failure, rollback_check,
     table_stats,
 };
+use super::history::{History, copy_missing};
 use super::leader::{dispatcher, membership, replacements, sizing, sweeper, timer_queue, timers};
 use super::node::{
     Health, Inner, LeaderState, Node, PeerListener, ReaderLimits, Recovery, STALE_READERS_MAX,
@@ -116,7 +117,11 @@ impl Node {
         let certificates =
             CertificateCache::new(config.machine.is_some() && credentials.has_certificates());
         let (departures, backlog) = (Departures::default(), Arc::<dispatcher::Backlog>::default());
-        let observers = observers::Observers(vec![
+        let history = Arc::new(History::new(&config));
+        if pristine {
+            history.discard();
+        }
+        let mut observers = observers::Observers(vec![
             Arc::new(applied.clone()),
             Arc::new(consistency.clone()),
             Arc::new(timers.clone()),
@@ -126,10 +131,16 @@ impl Node {
             backlog.clone(),
             Arc::new(hub.clone()),
         ]);
+        if history.is_enabled() {
+            observers.0.push(history.clone());
+        }
         let (machine, view) = StateMachine::open(snapshots.clone(), Arc::new(observers))?;
         // Watchers cannot resume before the snapshot: its changes are not known one by one.
         hub.installed(&view.table().state);
         certificates.installed(&view.table().state);
+        if history.is_enabled() {
+            history.installed(&view.table().state);
+        }
         let space = disk_space::Space::new(&config.data_dir, config.upkeep.low_space_bytes);
 
         let calls = Arc::new(OnceLock::new());
@@ -191,6 +202,7 @@ impl Node {
                 },
                 hub,
                 departures,
+                history: history.clone(),
                 leader: LeaderState {
                     timers,
                     sweeper,
@@ -238,6 +250,10 @@ impl Node {
         spawn_critical("the timers", timers::run(node.clone()));
         spawn_critical("the dispatcher of the queue", dispatcher::run(node.clone(), backlog));
         spawn_critical("compaction", compaction::run(node.clone(), log));
+        if history.is_enabled() {
+            spawn_critical("the writer of the history", history.write_pending(node.clone()));
+            spawn_critical("the copier of the history", copy_missing(node.clone()));
+        }
         if let Some(plan) = backup_plan {
             spawn_critical("the backups", backups::run(node.clone(), plan));
         }

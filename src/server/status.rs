@@ -250,7 +250,8 @@ fn is_spare(sizing: Option<Sizing>, is_voter: bool, member: &Member) -> bool {
 /// The response of each member, if there is one.
 type Answers<'a> = [(NodeId, &'a Member, Option<peer::ProbeResponse>)];
 
-/// Describes missing TLS, certificates that expire soon, an upgrade that is not complete, and clocks that differ.
+/// Describes missing TLS, certificates that expire soon, an upgrade that is not complete, clocks that differ, and
+/// histories that are incomplete.
 fn notes(has_tls: bool, answers: &Answers<'_>) -> Vec<String> {
     let now_ms = wall_clock().0;
     let expiring = answers.iter().filter_map(|(id, _, answer)| {
@@ -263,7 +264,24 @@ fn notes(has_tls: bool, answers: &Answers<'_>) -> Vec<String> {
     let versions = (versions.len() > 1)
         .then(|| format!("members run different versions: {}", versions.iter().join(", ")));
     let no_tls = (!has_tls).then(|| no_tls.into());
-    no_tls.into_iter().chain(expiring).chain(versions).chain(clock_note(answers)).collect()
+    let histories =
+        answers.iter().filter_map(|(id, _, answer)| history_note(*id, answer.as_ref()?));
+    no_tls
+        .into_iter()
+        .chain(expiring)
+        .chain(versions)
+        .chain(clock_note(answers))
+        .chain(histories)
+        .collect()
+}
+
+fn history_note(id: NodeId, state: &peer::ProbeResponse) -> Option<String> {
+    match state.history_error.as_str() {
+        "" => state
+            .copies_history
+            .then(|| format!("member {id} is still copying the history from the voters")),
+        error => Some(format!("member {id} cannot write its history: {error}")),
+    }
 }
 
 /// Describes the two members whose clocks differ most, if that is too much.

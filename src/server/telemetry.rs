@@ -52,6 +52,7 @@ pub fn describe() {
         ("portwarden_overdue_total", "Allocations that did not end in time after a stop or a loss"),
         ("portwarden_keepalives_total", "Lease keepalives, by result"),
         ("portwarden_reports_total", "Reports of agents, by result"),
+        ("portwarden_history_errors_total", "Failed attempts to open, read or write the history"),
         ("portwarden_backups_total", "Scheduled backups, by result"),
         ("portwarden_automatic_changes_total", "Automatic changes of the membership, by kind"),
         ("portwarden_watchers_cut_off_total", "Watchers cut off because they were too slow"),
@@ -131,6 +132,7 @@ pub fn describe() {
             "portwarden_voters_overdue",
             "Voters that are gone and that no spare can replace; only on the leader",
         ),
+        ("portwarden_history_bytes", "Size of the history at its last write"),
         ("portwarden_watchers", "Open watch streams"),
         ("portwarden_connections", "Open connections, by kind"),
         ("portwarden_table_used_ratio", "Share of the table's maximum size in use, by kind"),
@@ -194,6 +196,8 @@ pub fn describe() {
     counter!("portwarden_preemptions_total").absolute(0);
     counter!("portwarden_overdue_total").absolute(0);
     counter!("portwarden_watchers_cut_off_total").absolute(0);
+    counter!("portwarden_history_errors_total").absolute(0);
+    gauge!("portwarden_history_bytes").set(0.0);
     gauge!("portwarden_watchers").set(0.0);
     for kind in Kind::ALL {
         gauge!("portwarden_connections", "kind" => kind.name()).set(0.0);

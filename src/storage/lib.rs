@@ -69,6 +69,6 @@ pub use log::{Done, ENTRY_MAX_BYTES, LogStore};
 pub use proposal::{Proposal, ProposedMember};
 pub use record::LogRecord;
 pub use simulated_disk::SimulatedDisk;
-pub use snapshot::{Incoming, SnapshotFile, SnapshotStore, write_snapshot};
+pub use snapshot::{Incoming, SnapshotFile, SnapshotStore, write_snapshot, write_snapshot_with};
 pub use space::{Reserve, free_bytes};
 pub use sync::{FATAL_EXIT, exit_at_once, fatal, panic_text, set_exit_handler, sync_file_range};

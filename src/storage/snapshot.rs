@@ -4,6 +4,7 @@
 //! file    magic "PWSNAP", version u16, blocks
 //! block   kind u8, length u32, CRC-32 of kind and data, data          (numbers big-endian)
 //! kinds   1 head (SnapshotHead)   2 records of the table   3 end: number of blocks before it
+//!         4 records of the history, only in backups
 //! ```
 //!
 //! A snapshot is written to a temporary file, synced, renamed, and then the directory is synced. So a
@@ -37,6 +38,7 @@ const VERSION: u16 = 1;
 const HEAD: u8 = 1;
 const RECORDS: u8 = 2;
 const END: u8 = 3;
+const HISTORY: u8 = 4;
 /// Records are collected until a block has at least this size.
 const BLOCK_BYTES: usize = 64 << 10;
 /// Largest size of a block. The largest possible record has 17 MiB: a worker of which every port is
@@ -56,6 +58,7 @@ struct Inner {
     head: SnapshotHead,
     file: File,
     length_bytes: u64,
+    history_bytes: u64,
     path: PathBuf,
     /// Set for a received snapshot that is not installed yet. Dropping it deletes the file.
     temp: Mutex<Option<TempPath>>,
@@ -70,6 +73,24 @@ impl SnapshotFile {
 
     pub fn length_bytes(&self) -> u64 {
         self.0.length_bytes
+    }
+
+    /// The size of the history in a backup. It is 0 if the backup has none.
+    pub fn history_bytes(&self) -> u64 {
+        self.0.history_bytes
+    }
+
+    /// Calls `each` with each block of the history.
+    pub fn read_history(
+        &self,
+        mut each: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> Result<(), StoreError> {
+        self.blocks(|kind, data| match kind {
+            HISTORY => {
+                each(data).map_err(StoreError::io(&self.0.path, "cannot restore its history"))
+            }
+            _ => Ok(()),
+        })
     }
 
     /// The path of the file, for messages. A later snapshot may have replaced the file.
@@ -126,16 +147,26 @@ impl SnapshotFile {
     fn open(path: &Path, temp: Option<TempPath>) -> Result<SnapshotFile, StoreError> {
         let file = File::open(path).map_err(StoreError::io(path, "cannot be opened"))?;
         let length_bytes = file.metadata().map_err(StoreError::io(path, "cannot be read"))?.len();
-        let mut head = None;
+        let (mut head, mut history_bytes) = (None, 0);
         read_blocks(path, &file, |kind, data| {
-            if kind == HEAD {
-                head = Some(codec::decode_head(data).map_err(StoreError::codec(path))?);
+            match kind {
+                HEAD => head = Some(codec::decode_head(data).map_err(StoreError::codec(path))?),
+                HISTORY => history_bytes += data.len() as u64,
+                _ => {}
             }
             Ok(())
         })?;
         let head = head.ok_or_else(|| StoreError::damaged(path, "its head is missing"))?;
         let (path, temp, verified) = (path.to_path_buf(), Mutex::new(temp), Mutex::default());
-        Ok(SnapshotFile(Arc::new(Inner { head, file, length_bytes, path, temp, verified })))
+        Ok(SnapshotFile(Arc::new(Inner {
+            head,
+            file,
+            length_bytes,
+            history_bytes,
+            path,
+            temp,
+            verified,
+        })))
     }
 }
 
@@ -195,7 +226,7 @@ fn read_blocks(
         }
         match kind {
             HEAD if count == 0 => each(kind, &data)?,
-            RECORDS if count > 0 => each(kind, &data)?,
+            RECORDS | HISTORY if count > 0 => each(kind, &data)?,
             END if data == count.to_be_bytes() => break,
             _ => return fail(&format!("block {count} is out of place")),
         }
@@ -259,6 +290,16 @@ impl Write for EarlyWriteback<'_> {
 
 /// Writes a complete snapshot to `out`.
 pub fn write_snapshot(out: &mut impl Write, head: &SnapshotHead, state: &State) -> io::Result<()> {
+    write_snapshot_with(out, head, state, std::iter::empty())
+}
+
+/// Like [`write_snapshot`], with blocks of the history after the table.
+pub fn write_snapshot_with(
+    out: &mut impl Write,
+    head: &SnapshotHead,
+    state: &State,
+    history: impl Iterator<Item = io::Result<Vec<u8>>>,
+) -> io::Result<()> {
     out.write_all(MAGIC)?;
     out.write_all(&VERSION.to_be_bytes())?;
     write_block(out, HEAD, &codec::encode_head(head))?;
@@ -267,6 +308,10 @@ pub fn write_snapshot(out: &mut impl Write, head: &SnapshotHead, state: &State) 
         count += 1;
         write_block(out, RECORDS, block)
     })?;
+    for block in history {
+        count += 1;
+        write_block(out, HISTORY, &block?)?;
+    }
     write_block(out, END, &count.to_be_bytes())
 }
 

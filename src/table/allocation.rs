@@ -91,6 +91,21 @@ pub struct Allocation {
     pub preemptible: Option<Revision>,
     /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer count on its end.
     pub overdue: bool,
+    /// The time that the request spent in the queue, for the history.
+    pub waited: Millis,
+    /// The ports that were replaced after conflicts, oldest first, for the history. Empty below feature level 4.
+    pub replaced: Box<[Replacement]>,
+}
+
+/// The end of the time in which an allocation held a port, or a block of contiguous ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Replacement {
+    /// The index in [`Allocation::ports`] of the port, or of the first port of the block.
+    pub position: u16,
+    /// The port that was at this position.
+    pub number: u16,
+    /// The leader's wall clock at the replacement.
+    pub at: Millis,
 }
 
 impl Allocation {

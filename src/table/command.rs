@@ -468,9 +468,13 @@ impl Command {
                 let (claims, confirm_within) = (std::mem::take(claims), *confirm_within);
                 return Command::Allocate { claims, confirm_within, known: *known }.for_level(held);
             }
-            // Below level 4, every release frees the GPUs at once.
+            // Below level 4, every release frees the GPUs at once, and none has an exit code.
             Command::Release { authority, .. } => match authority {
                 Authority::HolderMayRun(token) => *authority = Authority::Holder(*token),
+                Authority::HolderSawExit { token, closed: true, .. } => {
+                    *authority = Authority::HolderSawClosed(*token);
+                }
+                Authority::HolderSawExit { token, .. } => *authority = Authority::Holder(*token),
                 Authority::OperatorSawEnded { reason } => {
                     *authority = Authority::Operator { reason: std::mem::take(reason) };
                 }

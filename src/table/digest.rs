@@ -15,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 use super::access::AccessToken;
 use super::allocation::{
     Allocation, ChangeKind, Handle, HeldGpu, HeldPort, LastChange, Lease, Liveness, ReleaseReason,
-    Stop, Tombstone,
+    Replacement, Stop, Tombstone,
 };
 use super::certificates::CertificateRecord;
 use super::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Placement, PortRequest, Ports};
@@ -364,6 +364,8 @@ impl Sink {
             owner,
             preemptible,
             overdue,
+            waited,
+            replaced,
         } = allocation;
         self.claim(claim);
         self.text(worker.as_str());
@@ -413,6 +415,12 @@ impl Sink {
             self.text(owner.as_str());
             self.optional(*preemptible, |sink, gang| sink.number(gang.0));
             self.number(u64::from(*overdue));
+            self.number(waited.0);
+            self.each(replaced.iter(), |sink, Replacement { position, number, at }| {
+                sink.number(u64::from(*position));
+                sink.number(u64::from(*number));
+                sink.number(at.0);
+            });
         }
     }
 

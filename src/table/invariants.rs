@@ -274,8 +274,14 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if has_team && !held.owner.is_team() {
         return fail("its owner is neither its caller nor a team");
     }
+    if held.replaced.len() > held.swaps as usize
+        || held.replaced.iter().any(|old| usize::from(old.position) >= held.ports.len())
+    {
+        return fail("its replaced ports do not match its ports and its number of swaps");
+    }
+    let has_past = held.waited.0 > 0 || !held.replaced.is_empty();
     let needs_level_4 =
-        held.stop.is_some() || held.preemptible.is_some() || held.overdue || has_team;
+        held.stop.is_some() || held.preemptible.is_some() || held.overdue || has_team || has_past;
     if held.claim.feature_level() > state.feature_level || needs_level_4 && state.feature_level < 4
     {
         return fail("it has a field of a higher feature level");

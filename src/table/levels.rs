@@ -9,6 +9,8 @@ pub const FEATURE_LEVEL_MIN: u32 = 2;
 
 /// An allocation ends only with evidence that its instance has ended (decision 22).
 pub const ENDING_LEVEL: u32 = 4;
+/// Allocations keep their replaced ports, and the nodes record the history (decision 27).
+pub const HISTORY_LEVEL: u32 = 4;
 /// The table records the certificates of machines, and restricts what their agents can register.
 pub const MACHINES_LEVEL: u32 = 4;
 /// Unix users can change only what they own.

@@ -346,6 +346,12 @@ pub fn release_closed(name: &str, token: Token) -> Command {
     Command::Release { name: instance(name), authority: Authority::HolderSawClosed(token) }
 }
 
+/// A release by a holder that has seen its instance exit, and its ports closed.
+pub fn release_exited(name: &str, token: Token, code: i32) -> Command {
+    let authority = Authority::HolderSawExit { token, closed: true, code };
+    Command::Release { name: instance(name), authority }
+}
+
 /// Releases an allocation as an operator.
 pub fn force(name: &str, reason: &str) -> Command {
     let authority = Authority::Operator { reason: reason.into() };

@@ -527,6 +527,7 @@ fn every_node_serves_health_and_reflection() {
                 "grpc.reflection.v1alpha.ServerReflection",
                 "portwarden.v1.Allocator",
                 "portwarden.v1.Cluster",
+                "portwarden.v1.History",
                 "portwarden.v1.Leases",
                 "portwarden.v1.Queue",
                 "portwarden.v1.Tokens",

@@ -20,6 +20,7 @@ mod exhaustion;
 mod field_failures;
 mod gpus;
 mod grpc;
+mod history;
 mod hostile;
 mod hostile_clients;
 mod identity;

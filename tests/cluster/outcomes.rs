@@ -315,7 +315,7 @@ fn failed_backup_ends_with_an_error() {
     block_on(async {
         let nodes = start().await;
         fail::cfg("backup-write", "panic").unwrap();
-        let (_, mut pieces) = nodes.servers[0].node.backup().unwrap();
+        let (_, mut pieces) = nodes.servers[0].node.backup(None).unwrap();
         let mut whole = None;
         while let Some(piece) = pieces.recv().await {
             whole = Some(piece.is_ok());
@@ -334,7 +334,7 @@ fn fifth_concurrent_backup_is_refused() {
         fail::cfg("backup-write", "pause").unwrap();
         let mut begun = Vec::new();
         let refused = loop {
-            match node.backup() {
+            match node.backup(None) {
                 Ok((_, pieces)) => begun.push(pieces),
                 Err(error) => break error,
             }
@@ -347,7 +347,7 @@ fn fifth_concurrent_backup_is_refused() {
                 piece.unwrap();
             }
         }
-        node.backup().unwrap();
+        node.backup(None).unwrap();
     });
 }
 

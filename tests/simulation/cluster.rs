@@ -17,7 +17,7 @@ use portwarden_client::Client;
 use portwarden_grpc::WebAccess;
 use portwarden_grpc::startup::Server;
 use portwarden_raft::{self as raft, Dial, NodeId};
-use portwarden_server::{ClusterStart, Lifecycle, Node, NodeConfig, Upkeep};
+use portwarden_server::{ClusterStart, Lifecycle, Node, NodeConfig, Retention, Upkeep};
 use portwarden_storage::{DataDir, SimulatedDisk};
 use portwarden_table::Sizing;
 use tokio::sync::Notify;
@@ -178,6 +178,8 @@ impl NodeSlot {
                 checkpoint_every: settings.checkpoint_every,
                 // The free space of the real disk would make the run unrepeatable.
                 low_space_bytes: 0,
+                // The history depends on that space too, and the simulated disk does not hold its file.
+                history: Retention { bytes: 0, ..Retention::default() },
                 ..Upkeep::default()
             },
             lifecycle: settings.lifecycle.clone(),

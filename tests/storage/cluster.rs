@@ -67,6 +67,10 @@ impl PeerHooks for Hooks {
         Err(Status::unimplemented("not used by these tests"))
     }
 
+    async fn history(&self, _: proto::HistoryRequest) -> Result<proto::HistoryResponse, Status> {
+        Err(Status::unimplemented("not used by these tests"))
+    }
+
     async fn certify(
         &self,
         _: proto::CertifyRequest,

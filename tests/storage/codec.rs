@@ -37,6 +37,7 @@ fn later_commands() -> Vec<(Command, &'static str)> {
         (Command::SetSizing { sizing, initial: false }, "450301fd0068e5cf8b010000011705000000"),
         (make::stop("a", Token(7), "r"), "450401fd0068e5cf8b0100000118016107017200"),
         (make::release_may_run("a", Token(7)), "450401fd0068e5cf8b01000001080161030700"),
+        (make::release_exited("a", Token(7), 3), "450401fd0068e5cf8b010000010801610507010600"),
         (make::force_now("a", "r"), "450401fd0068e5cf8b0100000108016104017200"),
         (
             register,
@@ -282,6 +283,28 @@ fn snapshot_keeps_the_queue_and_the_quotas() {
 
     let overdue = make::mark_overdue("victim", Token(5));
     portwarden_table::apply(&mut state, &make::ORIGIN, &overdue).0.outcome.unwrap();
+    assert_eq!(decode(&blocks(&state)), Ok(state));
+}
+
+#[test]
+fn snapshot_keeps_waiting_times_and_replaced_ports() {
+    let claim = |name| [make::claim(name, "w").count(1).gpus_alone(1)];
+    let commands = [
+        make::register("w", make::spec(&[("s", 1, 9)], &[16])),
+        make::grant_lease(10_000),
+        make::allocate(&claim("a")),
+        make::submit(&claim("b"), make::waiting(LeaseId(2))),
+        make::release("a", Token(3)),
+    ];
+    let mut state = samples::state_at_level(4, &commands);
+    let at = Millis(state.requests().next().unwrap().requested_at.0 + 500);
+    let later = portwarden_table::Origin { at, ..make::ORIGIN };
+    portwarden_table::settle(&mut state, &later);
+    let granted = state.allocation(&make::instance("b")).unwrap().clone();
+    let report = make::report("b", granted.token, 0, granted.ports[0].number);
+    portwarden_table::apply(&mut state, &later, &report).0.outcome.unwrap();
+    let held = state.allocation(&make::instance("b")).unwrap();
+    assert_eq!((held.waited, held.replaced.len()), (Millis(500), 1));
     assert_eq!(decode(&blocks(&state)), Ok(state));
 }
 

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ from portwarden_client import (
     Claim,
     Client,
     Gpus,
+    HistoryFilter,
     NoCapacity,
     OwnerQuota,
     PermissionDenied,
@@ -233,6 +235,22 @@ def test_quota_is_set_listed_and_removed(cluster: Cluster) -> None:
         pw.set_quota("@ml", Quota())
         pw.set_team("@ml", [])
         assert not pw.quotas()
+
+
+def test_history_has_records_and_sums(cluster: Cluster) -> None:
+    with Client(cluster.endpoints) as pw:
+        for code in [0, 3]:
+            allocation = pw.allocate(Claim("past", [Ports("http")], worker="gpu1"))
+            pw.release(allocation, exit_code=code)
+        past = HistoryFilter(name="past", since=datetime(2020, 1, 1))
+        found = pw.history(past)
+        assert [record.end and record.end.exit_code for record in found.items] == [3, 0]
+        assert found.items[0].ports[0].number == allocation.port()
+        assert (found.gaps, found.is_truncated) == ([], False)
+        assert pw.history(past, limit=1).is_truncated
+        assert not pw.history(HistoryFilter(until=datetime(2020, 1, 1), gpu=0)).items
+        [total] = pw.history_sums(past, by="worker").items
+        assert (total.group, total.allocations) == ("gpu1", 2)
 
 
 def test_running_process_is_adopted(cluster: Cluster) -> None:

@@ -116,6 +116,11 @@ impl Child {
         self.exit_status.is_some()
     }
 
+    /// The exit code of the program as a shell shows it, once the program has ended.
+    pub fn exit_code(&self) -> Option<u8> {
+        self.exit_status.map(exit_code)
+    }
+
     /// The status of a program that has died of a signal which the supervisor has not received, as after a crash or
     /// from the OOM killer. Like a shell, this omits SIGINT and SIGPIPE.
     pub fn unexpected_death(&self) -> Option<ExitStatus> {

@@ -268,8 +268,8 @@ impl Hold {
 
     /// Releases the allocation and its lease. The caller ensures that the program has ended. Returns the stop mark that
     /// the allocation had at its end.
-    pub async fn release(self) -> Option<StopReason> {
-        let last = release_with_lease(&self.client, &self.lease, &self.held).await?;
+    pub async fn release(self, exit_code: Option<u8>) -> Option<StopReason> {
+        let last = release_with_lease(&self.client, &self.lease, &self.held, exit_code).await?;
         stop_reason(&last, &last)
     }
 }
@@ -280,15 +280,25 @@ impl Hold {
 pub async fn release_allocation(
     client: &Client,
     held: &v1::Allocation,
+    exit_code: Option<u8>,
 ) -> Result<Option<v1::Allocation>, ClientError> {
     let probed = probe_ports(&port_numbers(held)).await;
     let closed = probed.is_ok_and(|probed| probed.in_use.is_none() && !probed.unknown);
-    let mut released = client.release_closed(&held.name, held.token, closed).await;
+    let release = |token| {
+        client.release_with(v1::ReleaseRequest {
+            name: held.name.clone(),
+            authority: Some(v1::release_request::Authority::Token(token)),
+            closed,
+            exit_code: exit_code.map(i32::from),
+            ..Default::default()
+        })
+    };
+    let mut released = release(held.token).await;
     if let Err(refused) = &released
         && refused.code() == Some(Code::FailedPrecondition)
         && let Ok(Some(found)) = find_again(client, held).await
     {
-        released = client.release_closed(&held.name, found.token, closed).await;
+        released = release(found.token).await;
     }
     released.map(|response| response.allocation)
 }
@@ -299,8 +309,9 @@ pub async fn release_with_lease(
     client: &Client,
     lease: &Holding,
     held: &v1::Allocation,
+    exit_code: Option<u8>,
 ) -> Option<v1::Allocation> {
-    let last = match release_allocation(client, held).await {
+    let last = match release_allocation(client, held, exit_code).await {
         Ok(last) => last,
         Err(error) => {
             warn!(
@@ -402,7 +413,7 @@ mod tests {
         let (_, client) = start_node_with_worker().await;
         let (keeper, lease, held) = allocate_on_lease(&client, Duration::from_secs(60)).await;
         let before = v1::Allocation { token: held.token + 1, ..held };
-        hold_with_keep(&client, keeper, lease, before).release().await;
+        hold_with_keep(&client, keeper, lease, before).release(None).await;
         let error = client.get("b", None).await.unwrap_err();
         assert_eq!(error.code(), Some(Code::NotFound), "{error}");
     }

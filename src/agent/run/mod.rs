@@ -239,7 +239,8 @@ async fn run_job(
         warn!("cannot end all processes of the program; its allocation is not released");
         return ended.map(Ended::Exited);
     }
-    let last_reason = release(hold, signals).await;
+    let exit_code = supervisor.exit_code;
+    let last_reason = release(hold, exit_code, signals).await;
     match (ended, last_reason) {
         // `portwarden stop` has replaced the mark of the preemption while the program was ending.
         (
@@ -256,8 +257,8 @@ async fn run_job(
 }
 
 /// Releases the allocation, unless a signal interrupts that. Returns the stop mark that it had at its end.
-async fn release(hold: Hold, signals: &mut Signals) -> Option<StopReason> {
-    let mut released = std::pin::pin!(hold.release());
+async fn release(hold: Hold, exit_code: Option<u8>, signals: &mut Signals) -> Option<StopReason> {
+    let mut released = std::pin::pin!(hold.release(exit_code));
     if let Ok(reason) = timeout(RELEASE_TIMEOUT_MIN, &mut released).await {
         return reason;
     }

@@ -130,7 +130,7 @@ async fn attempt(
     match has_agent {
         Ok(has_agent) => Ok(Reserved { lease, requested_at, held, has_agent }),
         Err(error) => {
-            hold::release_with_lease(client, &lease, &held).await;
+            hold::release_with_lease(client, &lease, &held, None).await;
             Err(error)
         }
     }
@@ -230,7 +230,7 @@ async fn take_over_name(
                     let claim = v1::ClaimId { name: name.clone(), uid: held.uid.clone() };
                     client.cancel(&[claim]).await.map(drop)
                 }
-                _ => hold::release_allocation(client, &held).await.map(drop),
+                _ => hold::release_allocation(client, &held, None).await.map(drop),
             };
             match released {
                 Ok(()) => {

@@ -45,6 +45,8 @@ pub struct Supervisor<'a> {
     restart_reason: Option<String>,
     /// Some processes of the program could not be ended. They may still use its ports.
     pub processes_left: bool,
+    /// The exit code of the last start of the program, also if `run` has stopped it.
+    pub exit_code: Option<u8>,
 }
 
 /// The result of one start of the program.
@@ -59,7 +61,15 @@ enum Outcome {
 impl<'a> Supervisor<'a> {
     pub fn new(host: Arc<dyn Host>, job: &'a Job, signals: &'a mut Signals) -> Self {
         let (replaced, restart_reason) = (Vec::new(), None);
-        Supervisor { host, job, signals, replaced, restart_reason, processes_left: false }
+        Supervisor {
+            host,
+            job,
+            signals,
+            replaced,
+            restart_reason,
+            processes_left: false,
+            exit_code: None,
+        }
     }
 
     /// Runs the program and returns its exit code. Afterwards none of its processes is left, or `processes_left` is
@@ -111,6 +121,7 @@ impl<'a> Supervisor<'a> {
             warn!("the program was killed: {status}");
         }
         self.end_all(&mut child, hold, was_ready).await;
+        self.exit_code = child.process().exit_code();
         if self.processes_left {
             // They have another user, as below `sudo`, or wait for a device. They keep the allocation after `run`.
             let oldest = child.process().oldest_process();

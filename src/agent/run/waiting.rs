@@ -77,7 +77,7 @@ impl Pending {
         };
         let held = first(waiter.granted_before(deadline, show).await?);
         if has_waited && !wait_until_renewed(lease, keeper).await {
-            hold::release_allocation(client, &held).await?;
+            hold::release_allocation(client, &held, None).await?;
             return Err(RunError::PlaceLost);
         }
         Ok((held, waiter.not_granted_at()))

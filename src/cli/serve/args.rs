@@ -116,6 +116,12 @@ pub struct Args {
     /// node reserves a quarter of it in a file; 0 disables both [default: 256MiB]
     #[arg(long, env = "PORTWARDEN_LOW_SPACE", value_name = "SIZE", help_heading = "Storage")]
     pub(super) low_space: Option<String>,
+    /// Delete records of the history after this time [default: 90d]
+    #[arg(long, env = "PORTWARDEN_HISTORY_AGE", value_name = "DURATION", help_heading = "Storage")]
+    pub(super) history_age: Option<String>,
+    /// Delete the oldest records of the history above this size; 0 disables the history [default: 1GiB]
+    #[arg(long, env = "PORTWARDEN_HISTORY_SIZE", value_name = "SIZE", help_heading = "Storage")]
+    pub(super) history_size: Option<String>,
     /// Reclaim an allocation that is not confirmed within this time, unless its claim sets another
     /// [default: 10m]
     #[arg(

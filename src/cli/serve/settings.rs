@@ -10,7 +10,9 @@ use portwarden_client::read_token;
 use portwarden_grpc::WebAccess;
 use portwarden_net::tls::{NodeTls, TlsFiles};
 use portwarden_server::formation::Seeds;
-use portwarden_server::{BackupPlan, ClusterStart, Lifecycle, NodeConfig, NodeId, Upkeep};
+use portwarden_server::{
+    BackupPlan, ClusterStart, Lifecycle, NodeConfig, NodeId, Retention, Upkeep,
+};
 use portwarden_storage::DataDir;
 use portwarden_table::{Millis, Sizing};
 use sha2::{Digest as _, Sha256};
@@ -113,11 +115,7 @@ impl Args {
             }
             None => clients.to_string(),
         };
-        let upkeep = check_upkeep(
-            self.snapshot_every_bytes.as_deref(),
-            self.checkpoint_every,
-            self.low_space.as_deref(),
-        )?;
+        let upkeep = check_upkeep(&self)?;
         let lifecycle = self.check_lifecycle()?;
         let web = self.check_web_access()?;
         let bootstrap_token = self.check_bootstrap_token()?;
@@ -365,28 +363,35 @@ fn check_own(
     Ok(own.clone())
 }
 
-fn check_upkeep(
-    snapshot_every_bytes: Option<&str>,
-    checkpoint_every: Option<u64>,
-    low_space: Option<&str>,
-) -> anyhow::Result<Upkeep> {
+fn check_upkeep(args: &Args) -> anyhow::Result<Upkeep> {
     let size = |flag: &str, text: Option<&str>, default| match text.map(parse::size) {
         None => Ok(default),
         Some(Ok(bytes)) => Ok(bytes),
         Some(Err(why)) => Err(usage(format!("{flag}: {:?} {why}", text.unwrap_or_default()))),
     };
     let default = Upkeep::default();
-    let snapshot_every_bytes =
-        size("--snapshot-every-bytes", snapshot_every_bytes, default.snapshot_every_bytes)?;
+    let snapshot_every_bytes = size(
+        "--snapshot-every-bytes",
+        args.snapshot_every_bytes.as_deref(),
+        default.snapshot_every_bytes,
+    )?;
     if snapshot_every_bytes < SNAPSHOT_EVERY_BYTES_MIN {
         return Err(usage(format!(
             "--snapshot-every-bytes: {snapshot_every_bytes} must be {SNAPSHOT_EVERY_BYTES_MIN} or more"
         )));
     }
+    let age_ms = match &args.history_age {
+        None => default.history.age_ms,
+        Some(text) => parse::long_duration(text)
+            .map(parse::ms)
+            .map_err(|why| usage(format!("--history-age: {text:?} {why}")))?,
+    };
+    let bytes = size("--history-size", args.history_size.as_deref(), default.history.bytes)?;
     Ok(Upkeep {
         snapshot_every_bytes,
-        checkpoint_every: checkpoint_every.unwrap_or(default.checkpoint_every),
-        low_space_bytes: size("--low-space", low_space, default.low_space_bytes)?,
+        history: Retention { age_ms, bytes },
+        checkpoint_every: args.checkpoint_every.unwrap_or(default.checkpoint_every),
+        low_space_bytes: size("--low-space", args.low_space.as_deref(), default.low_space_bytes)?,
     })
 }
 
@@ -625,13 +630,20 @@ mod tests {
             a.snapshot_every_bytes = Some("2MiB".into());
             a.checkpoint_every = Some(0);
             a.low_space = Some("8MiB".into());
+            (a.history_age, a.history_size) = (Some("1m".into()), Some("0".into()));
         });
         let node = settings.expect("accepted").node;
-        let upkeep =
-            Upkeep { snapshot_every_bytes: 2 << 20, checkpoint_every: 0, low_space_bytes: 8 << 20 };
+        let history = Retention { age_ms: 60_000, bytes: 0 };
+        let upkeep = Upkeep {
+            snapshot_every_bytes: 2 << 20,
+            checkpoint_every: 0,
+            low_space_bytes: 8 << 20,
+            history,
+        };
         assert_eq!((node.snapshot_every, node.upkeep), (50, upkeep));
         for (why, says) in [
             (error(|a| a.snapshot_every_bytes = Some("1".into())), "--snapshot-every-bytes: 1"),
+            (error(|a| a.history_age = Some("0s".into())), "--history-age: \"0s\" must be 1s to"),
             (error(|a| a.low_space = Some("much".into())), "--low-space: \"much\" must be bytes"),
         ] {
             assert!(why.contains(says), "{why}");

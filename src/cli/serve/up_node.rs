@@ -55,6 +55,8 @@ impl UpNode<'_> {
             ca: Some(tls.ca),
             cert: Some(tls.cert),
             key: Some(tls.key),
+            history_age: std::env::var("PORTWARDEN_HISTORY_AGE").ok(),
+            history_size: std::env::var("PORTWARDEN_HISTORY_SIZE").ok(),
             ..Args::default()
         };
         let settings = args.check()?;

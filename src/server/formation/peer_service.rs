@@ -111,4 +111,8 @@ impl Peer for WaitingNode {
     async fn certify(&self, _: Request<peer::CertifyRequest>) -> Reply<peer::CertifyResponse> {
         self.refuse()
     }
+
+    async fn history(&self, _: Request<peer::HistoryRequest>) -> Reply<peer::HistoryResponse> {
+        self.refuse()
+    }
 }

@@ -19,7 +19,7 @@ pub enum MemberChange {
     Add { id: NodeId, peer: String, client: String, incarnation: String, certificate: String },
     /// Makes a learner a voter.
     Promote { id: NodeId },
-    /// Removes a member. With `force`, even if the remaining voters have no live majority.
+    /// Removes a member. With `force`, even if the remaining voters have no live majority, or lack its history.
     Remove { id: NodeId, force: bool },
     /// Transfers the leadership to this member.
     Transfer { id: NodeId },
@@ -76,6 +76,10 @@ pub enum NotChanged {
         "without member {id}, {live} of {voters} voters would be live, which is no majority: restart or replace the others first, or pass --force, after which the cluster accepts no writes until a majority is back"
     )]
     NoQuorum { id: NodeId, live: usize, voters: usize },
+    #[error(
+        "the other voters are still copying the history, which only member {0} has in full: try again when `portwarden status` no longer notes that, or pass --force to lose the rest"
+    )]
+    HistoryNotCopied(NodeId),
     #[error("member {0} is a learner, and cannot lead: promote it first")]
     Learner(NodeId),
     #[error("member {0} cannot lead: it does not respond; check `portwarden status`")]

@@ -235,6 +235,7 @@ impl Node {
         }
         if is_voter && !force {
             self.keeps_majority(id, &left, deadline).await?;
+            self.keeps_history(id, &left, deadline).await?;
         }
         if id == self.id() {
             // This leader cannot remove itself. It transfers the leadership, and the client retries at the next leader.
@@ -412,6 +413,30 @@ impl Node {
             true => Ok(()),
             false => Err(NotChanged::NoQuorum { id: without, live, voters: left.len() }),
         }
+    }
+
+    /// Waits while only the voter that leaves has finished copying the history.
+    async fn keeps_history(
+        &self,
+        without: NodeId,
+        left: &BTreeSet<NodeId>,
+        deadline: Deadline,
+    ) -> Result<(), NotChanged> {
+        while without == self.id() || self.history().is_copying() {
+            let others = self.probe_others(PROBE_TIMEOUT).await.into_iter();
+            let states = others.chain([(self.id(), Some(self.own_state()))]);
+            let complete = states
+                .filter(|(_, state)| state.as_ref().is_some_and(|state| !state.copies_history));
+            let complete: BTreeSet<_> = complete.map(|(id, _)| id).collect();
+            if !complete.contains(&without) || !complete.is_disjoint(left) {
+                break;
+            }
+            if Instant::now() + CHECK_INTERVAL + PROBE_TIMEOUT + RESPONSE_MARGIN >= deadline {
+                return Err(NotChanged::HistoryNotCopied(without));
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Makes one change, provided that the membership is still the one in `membership_view`. A voter that another member

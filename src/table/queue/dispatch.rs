@@ -9,7 +9,7 @@ use super::agenda::Visit;
 use super::request::{Departure, Request, Status};
 use super::search::Search;
 use crate::limits::DISPATCH_WORK_MAX;
-use crate::name::WorkerName;
+use crate::name::{Millis, WorkerName};
 use crate::outcome::{Event, Outcome};
 use crate::place::{Budget, Place};
 use crate::rules::allocate::Grantee;
@@ -91,6 +91,7 @@ impl Change<'_> {
             by: head.requested_by.clone(),
             rank: head.rank(),
             confirm_within: head.confirm_within,
+            waited: Millis(self.at.0.saturating_sub(head.requested_at.0)),
         };
         self.grant_places(&head.claims, places, &grantee);
     }

@@ -26,6 +26,8 @@ pub(crate) struct Grantee {
     pub rank: Rank,
     /// The time to confirm, for claims that do not set their own.
     pub confirm_within: Millis,
+    /// The time that the request has spent in the queue.
+    pub waited: Millis,
 }
 
 /// The resources that the claims of a request get.
@@ -58,7 +60,7 @@ impl Change<'_> {
             return Ok(Outcome::Waiting(request));
         }
         let (owner, rank) = (self.state.owner_of(self.caller), Rank::new(terms, self.revision));
-        let to = Grantee { owner, by: self.by(), rank, confirm_within };
+        let to = Grantee { owner, by: self.by(), rank, confirm_within, waited: Millis(0) };
         if let Some(claim) = adoption {
             let rank = Rank { preemptible: terms.preemptible, ..Rank::default() };
             let held = self.adopt(claim, &Grantee { rank, ..to })?;
@@ -261,6 +263,8 @@ impl Change<'_> {
             owner: to.owner.clone(),
             preemptible: to.rank.preemptible.then_some(self.revision),
             overdue: false,
+            waited: to.waited,
+            replaced: Box::default(),
         });
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));

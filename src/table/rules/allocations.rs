@@ -7,9 +7,10 @@ use super::change::Change;
 use super::release::check_not_released;
 use crate::allocation::{
     Allocation, Cause, ChangeKind, HeldPort, LastChange, Liveness, Phase, ReleaseReason,
+    Replacement,
 };
 use crate::claim::{PortRequest, Ports};
-use crate::levels::ENDING_LEVEL;
+use crate::levels::{ENDING_LEVEL, HISTORY_LEVEL};
 use crate::limits::{CONFLICTS_PER_ALLOCATION_MAX, CONFLICTS_PER_RANGE_DIVISOR, SWAPS_MAX};
 use crate::name::{InstanceName, Invalid, LeaseId, Port, Revision, Token};
 use crate::outcome::{Event, Outcome};
@@ -139,6 +140,7 @@ impl Change<'_> {
         self.state.put_worker(worker);
         let outcome = match moved {
             Ok(ports) => Outcome::Swapped(self.put_changed_allocation(Allocation {
+                replaced: self.replacements(&held, &ports),
                 ports: ports.into(),
                 phase: Phase::Reserved,
                 confirmed: false,
@@ -158,6 +160,15 @@ impl Change<'_> {
         };
         self.events.push(Event::Worker(self.worker(&held.worker)?));
         Ok(outcome)
+    }
+
+    /// Returns the replacements of an allocation, including the one that gives it these ports.
+    fn replacements(&self, held: &Allocation, ports: &[HeldPort]) -> Box<[Replacement]> {
+        let moved = (0..).zip(&held.ports).zip(ports).find(|((_, old), new)| old != new);
+        let latest = moved
+            .filter(|_| self.state.feature_level >= HISTORY_LEVEL)
+            .map(|((position, old), _)| Replacement { position, number: old.number, at: self.at });
+        held.replaced.iter().copied().chain(latest).collect()
     }
 }
 

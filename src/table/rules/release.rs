@@ -33,6 +33,8 @@ pub enum Authority {
     HolderMayRun(Token),
     /// An operator overrides the holder, and reports that the instance has ended.
     OperatorSawEnded { reason: String },
+    /// Like `HolderSawClosed` if `closed`, and else like `Holder`. The exit code of the instance is for the history.
+    HolderSawExit { token: Token, closed: bool, code: i32 },
 }
 
 impl Authority {
@@ -44,8 +46,18 @@ impl Authority {
     pub(crate) fn feature_level(&self) -> u32 {
         match self {
             Authority::Holder(_) | Authority::Operator { .. } | Authority::HolderSawClosed(_) => 2,
-            Authority::HolderMayRun(_) | Authority::OperatorSawEnded { .. } => 4,
+            Authority::HolderMayRun(_)
+            | Authority::OperatorSawEnded { .. }
+            | Authority::HolderSawExit { .. } => 4,
         }
+    }
+
+    /// Whether the holder has checked that the ports are closed.
+    pub(crate) fn saw_closed(&self) -> bool {
+        matches!(
+            self,
+            Authority::HolderSawClosed(_) | Authority::HolderSawExit { closed: true, .. }
+        )
     }
 }
 
@@ -120,6 +132,7 @@ impl Change<'_> {
         let why = match authority {
             Authority::Holder(token)
             | Authority::HolderSawClosed(token)
+            | Authority::HolderSawExit { token, .. }
             | Authority::HolderMayRun(token) => {
                 let token = if planted::is(Bug::ReleaseIgnoresToken) { &held.token } else { token };
                 check_token(&held, *token)?;
@@ -135,7 +148,7 @@ impl Change<'_> {
                 (StopCause::Forced, reason.as_str())
             }
             _ => {
-                self.free(&held, why, matches!(authority, Authority::HolderSawClosed(_)));
+                self.free(&held, why, authority.saw_closed());
                 return Ok(Outcome::Released(Some(held)));
             }
         };

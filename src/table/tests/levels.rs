@@ -54,3 +54,10 @@ fn program_of_a_claim_is_dropped_below_level_4() {
     assert_eq!(named.clone().for_level(3), allocate(&[plain]));
     assert_eq!(named.clone().for_level(4), named);
 }
+
+#[test]
+fn exit_code_is_dropped_below_level_4() {
+    let exited = release_exited("a", Token(7), 1);
+    assert_eq!(exited.clone().for_level(3), release_closed("a", Token(7)));
+    assert_eq!(exited.clone().for_level(4), exited);
+}

@@ -211,11 +211,13 @@ impl Model {
                     self.owned(name, token.0)?;
                     self.release_running(name, StopCause::Released, "released")
                 }
-                Authority::Holder(token) => {
+                Authority::Holder(token)
+                | Authority::HolderSawExit { token, closed: false, .. } => {
                     self.owned(name, token.0)?;
                     self.drop(name, "released", "released true")
                 }
-                Authority::HolderSawClosed(token) => {
+                Authority::HolderSawClosed(token)
+                | Authority::HolderSawExit { token, closed: true, .. } => {
                     let held = self.owned(name, token.0)?.clone();
                     let short = self.drop(name, "released", "released true");
                     let now = self.revision;

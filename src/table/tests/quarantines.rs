@@ -209,6 +209,8 @@ fn port_that_its_holder_has_seen_closed_is_free_at_once() {
     let mut t = Table::with_agent(40000);
     let a = t.grant(claim("a", "w").count(1));
     t.ok(release_closed("a", a.token));
+    let exited = t.grant(claim("exited", "w").count(1));
+    t.ok(release_exited("exited", exited.token, 1));
     t.grant(claim("b", "w").count(1));
 }
 

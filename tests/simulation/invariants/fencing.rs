@@ -3,10 +3,11 @@
 use portwarden_table::{Authority, Command, Event};
 
 pub fn check(command: &Command, events: &[Event]) -> Result<(), String> {
-    use Authority::{Holder, HolderMayRun, HolderSawClosed};
+    use Authority::{Holder, HolderMayRun, HolderSawClosed, HolderSawExit};
     let Command::Release {
         name,
-        authority: Holder(token) | HolderSawClosed(token) | HolderMayRun(token),
+        authority:
+            Holder(token) | HolderSawClosed(token) | HolderMayRun(token) | HolderSawExit { token, .. },
     } = command
     else {
         return Ok(());

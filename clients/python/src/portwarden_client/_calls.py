@@ -26,6 +26,9 @@ from ._transport import Broken, NotSent, Transport, Work
 from .types import (
     Allocation,
     Explanation,
+    HistoryGap,
+    HistoryRecord,
+    HistorySum,
     LeaseInfo,
     OwnerQuota,
     Quota,
@@ -129,6 +132,14 @@ class QueueResponse:
 
 
 @dataclass(frozen=True)
+class HistoryResponse:
+    records: list[HistoryRecord] = field(default_factory=list)
+    sums: list[HistorySum] = field(default_factory=list)
+    gaps: list[HistoryGap] = field(default_factory=list)
+    next_page_token: str = ""
+
+
+@dataclass(frozen=True)
 class Member:
     endpoint: str = ""
 
@@ -159,6 +170,8 @@ QUEUE_LIST = Method("Queue/List", Effect.READ, QueueResponse)
 QUOTA_SET = Method("Queue/SetQuota", Effect.REPEATABLE, QueueResponse)
 TEAM_SET = Method("Queue/SetTeam", Effect.REPEATABLE, QueueResponse)
 QUOTA_LIST = Method("Queue/ListQuotas", Effect.READ, QueueResponse)
+HISTORY_LIST = Method("History/List", Effect.READ, HistoryResponse)
+HISTORY_SUM = Method("History/Sum", Effect.READ, HistoryResponse)
 MEMBERS = Method("Cluster/ListMembers", Effect.READ, MembersResponse)
 
 

@@ -129,6 +129,8 @@ class Client:
     default_quota = blocking(Core.default_quota)
     set_quota = blocking(Core.set_quota)
     set_team = blocking(Core.set_team)
+    history = blocking(Core.history)
+    history_sums = blocking(Core.history_sums)
     close = blocking(Core.aclose)
 
     def watch(

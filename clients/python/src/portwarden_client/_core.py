@@ -30,6 +30,10 @@ from .types import (
     Allocation,
     Claim,
     Explanation,
+    History,
+    HistoryFilter,
+    HistoryRecord,
+    HistorySum,
     Listing,
     OwnerQuota,
     Quota,
@@ -263,13 +267,18 @@ class Core(Generic[E]):
                 return found
         raise failure
 
-    async def release(self, allocation: Allocation, *, closed: bool = False) -> bool:
+    async def release(
+        self, allocation: Allocation, *, closed: bool = False, exit_code: int | None = None
+    ) -> bool:
         """Ends an allocation after its instance has ended. Returns false if it did not exist.
 
         On a worker with an agent, the ports can be granted again after the agent has seen them
-        closed. `closed`: you have checked that by binding them.
+        closed. `closed`: you have checked that by binding them. `exit_code` is for the history.
         """
         request = {"name": allocation.name, "token": str(allocation.token), "closed": closed}
+        # Nodes of version 0.1.0 refuse this field.
+        if exit_code is not None:
+            request["exitCode"] = exit_code
         response = await self._caller.call(calls.RELEASE, request)
         self._revision = max(self._revision, response.revision)
         return response.released
@@ -367,6 +376,43 @@ class Core(Generic[E]):
     async def set_team(self, team: str, members: Sequence[str]) -> None:
         """Replaces the members of a team such as `@ml`, which share its quota and its turns."""
         await self._caller.call(calls.TEAM_SET, {"team": team, "members": list(members)})
+
+    async def history(self, where: HistoryFilter, limit: int = 100_000) -> History[HistoryRecord]:
+        """Returns the allocations that existed during a period.
+
+        Those that still exist come first, by name. The others follow, the latest end first.
+        """
+        found: History[HistoryRecord] = History()
+        request: dict[str, Any] = {"filter": where._message()}
+        while await self._history_page(calls.HISTORY_LIST, request, found, lambda p: p.records):
+            if len(found.items) > limit:
+                break
+        return History(found.items[:limit], found.gaps, len(found.items) > limit)
+
+    async def history_sums(self, where: HistoryFilter, by: str = "owner") -> History[HistorySum]:
+        """Returns the use during a period by each `owner`, `worker` or `program`, by name."""
+        found: History[HistorySum] = History()
+        request: dict[str, Any] = {"filter": where._message(), "by": by.upper()}
+        while await self._history_page(calls.HISTORY_SUM, request, found, lambda p: p.sums):
+            pass
+        totals: dict[str, HistorySum] = {}
+        for part in found.items:
+            totals[part.group] = part._plus(totals.get(part.group, HistorySum()))
+        return History([totals[group] for group in sorted(totals)], found.gaps)
+
+    async def _history_page(
+        self,
+        method: Method[calls.HistoryResponse],
+        request: dict[str, Any],
+        found: History[T],
+        items: Callable[[calls.HistoryResponse], list[T]],
+    ) -> bool:
+        """Adds a page to `found`, and advances the request. Returns false after the last page."""
+        page = await self._caller.call(method, request)
+        found.items += items(page)
+        found.gaps += [gap for gap in page.gaps if gap not in found.gaps]
+        request["pageToken"] = page.next_page_token
+        return bool(page.next_page_token)
 
     async def _list(
         self, method: Method[R], filters: dict[str, str], items: Callable[[R], list[T]]

@@ -8,7 +8,8 @@ import re
 import typing
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
-from typing import Any, Optional, TypeVar
+from datetime import datetime
+from typing import Any, Generic, Optional, TypeVar
 
 from ._liveness import liveness
 
@@ -467,6 +468,121 @@ class Explanation:
     allocations: list[Allocation] = field(default_factory=list)
     claims: list[ClaimExplanation] = field(default_factory=list)
     revision: int = 0
+
+
+@dataclass(frozen=True)
+class PortPeriod:
+    """The time during which an allocation held `count` ports from `number` on."""
+
+    name: str = ""
+    range: str = ""
+    number: int = 0
+    count: int = 0
+    from_ms: int = 0
+    until_ms: int = 0
+    """0: the allocation still holds the ports."""
+
+
+@dataclass(frozen=True)
+class HistoryEnd:
+    """How an allocation ended."""
+
+    at_ms: int = 0
+    revision: int = 0
+    cause: str = ""
+    """`released`, `forced`, or why the cluster reclaimed it, such as `gone`."""
+    reason: str = ""
+    by: str = ""
+    exit_code: Optional[int] = None
+
+
+@dataclass(frozen=True)
+class HistoryRecord:
+    """The life of one allocation. `history.proto` describes each field."""
+
+    name: str = ""
+    uid: str = ""
+    token: int = 0
+    owner: str = ""
+    granted_by: str = ""
+    program: str = ""
+    labels: dict[str, str] = field(default_factory=dict)
+    worker: str = ""
+    gpus: list[Gpu] = field(default_factory=list)
+    ports: list[PortPeriod] = field(default_factory=list)
+    requested_at_ms: int = 0
+    granted_at_ms: int = 0
+    end: Optional[HistoryEnd] = None
+    """None: the allocation still exists."""
+    stop: Optional[Stop] = None
+
+
+@dataclass(frozen=True)
+class HistorySum:
+    """The use by one owner, worker or program during a period."""
+
+    group: str = ""
+    allocations: int = 0
+    gpu_ms: int = 0
+    """The time for which GPUs were held, multiplied by their number."""
+    grants: int = 0
+    wait_ms: int = 0
+    """The total time in the queue of the `grants`."""
+    longest_wait_ms: int = 0
+
+    def _plus(self, other: HistorySum) -> HistorySum:
+        return HistorySum(
+            self.group,
+            self.allocations + other.allocations,
+            self.gpu_ms + other.gpu_ms,
+            self.grants + other.grants,
+            self.wait_ms + other.wait_ms,
+            max(self.longest_wait_ms, other.longest_wait_ms),
+        )
+
+
+@dataclass(frozen=True)
+class HistoryGap:
+    """The history lacks the allocations that ended in this time. 0 is an open end."""
+
+    from_ms: int = 0
+    until_ms: int = 0
+    cause: str = "MISSING"
+    """`MISSING`, or `EXPIRED` because of the limits of the history."""
+
+
+@dataclass(frozen=True)
+class HistoryFilter:
+    """Selects allocations of the history. All fields that are set must match."""
+
+    since: datetime | None = None
+    """The allocation existed at some moment from `since` to `until`. None is an open end."""
+    until: datetime | None = None
+    worker: str = ""
+    port: int = 0
+    gpu: int | None = None
+    """The index of a GPU."""
+    name: str = ""
+    owner: str = ""
+    selector: str = ""
+
+    def _message(self) -> dict[str, Any]:
+        message = dict(vars(self))
+        for end in ["since", "until"]:
+            time = message.pop(end)
+            message[f"{end}Ms"] = str(round(time.timestamp() * 1000) if time else 0)
+        return {key: value for key, value in message.items() if value is not None}
+
+
+@dataclass
+class History(Generic[T]):
+    """The result of a query of the history."""
+
+    items: list[T] = field(default_factory=list)
+    gaps: list[HistoryGap] = field(default_factory=list)
+    """If there is a gap, an allocation that is not in `items` may still have existed."""
+    is_truncated: bool = False
+    """More records match than the limit of the query."""
 
 
 class Listing(list[T]):

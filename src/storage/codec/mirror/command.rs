@@ -369,9 +369,14 @@ pub enum Authority<'a> {
     Holder(u64),
     Operator(&'a str),
     HolderSawClosed(u64),
-    /// This variant and the next are written from feature level 4 on.
+    /// This variant and the later ones are written from feature level 4 on.
     HolderMayRun(u64),
     OperatorSawEnded(&'a str),
+    HolderSawExit {
+        token: u64,
+        closed: bool,
+        code: i32,
+    },
 }
 
 impl<'a> From<&'a table::Command> for Command<'a> {
@@ -420,6 +425,9 @@ impl<'a> From<&'a table::Command> for Command<'a> {
                     table::Authority::HolderMayRun(token) => Authority::HolderMayRun(token.0),
                     table::Authority::OperatorSawEnded { reason } => {
                         Authority::OperatorSawEnded(reason)
+                    }
+                    &table::Authority::HolderSawExit { token, closed, code } => {
+                        Authority::HolderSawExit { token: token.0, closed, code }
                     }
                 },
             },
@@ -580,6 +588,9 @@ impl Command<'_> {
                     }
                     Authority::HolderSawClosed(token) => {
                         table::Authority::HolderSawClosed(Token(token))
+                    }
+                    Authority::HolderSawExit { token, closed, code } => {
+                        table::Authority::HolderSawExit { token: Token(token), closed, code }
                     }
                 },
             },

@@ -280,6 +280,9 @@ pub struct Allocation<'a> {
     team: Since<4, Option<&'a str>>,
     preemptible: Since<4, Option<u64>>,
     overdue: Since<4, bool>,
+    waited: Since<4, u64>,
+    /// The position, the old port number and the time of each replacement.
+    replaced: Since<4, Vec<(u16, u16, u64)>>,
 }
 
 #[derive(Debug, PartialEq, Encode, BorrowDecode)]
@@ -608,6 +611,8 @@ impl<'a> From<&'a table::Allocation> for Allocation<'a> {
             ),
             preemptible: Since(held.preemptible.map(|gang| gang.0)),
             overdue: Since(held.overdue),
+            waited: Since(held.waited.0),
+            replaced: Since(held.replaced.iter().map(|r| (r.position, r.number, r.at.0)).collect()),
         }
     }
 }
@@ -655,6 +660,17 @@ impl Allocation<'_> {
                 .map_or(Ok(table::Owner::of(self.granted_by)), table::Owner::parse)?,
             preemptible: self.preemptible.0.map(Revision),
             overdue: self.overdue.0,
+            waited: Millis(self.waited.0),
+            replaced: self
+                .replaced
+                .0
+                .into_iter()
+                .map(|(position, number, at)| table::Replacement {
+                    position,
+                    number,
+                    at: Millis(at),
+                })
+                .collect(),
             claim: Arc::new(claim),
         })?;
         Ok(name)

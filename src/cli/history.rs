@@ -1,0 +1,363 @@
+//! `portwarden history`: shows who held ports and GPUs in the past, as records or as sums.
+
+use std::num::NonZero;
+use std::process::ExitCode;
+
+use clap::ValueEnum;
+use itertools::Itertools as _;
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, civil};
+use portwarden_agent::host::wall_clock_ms;
+use portwarden_proto::v1;
+use portwarden_proto::v1::sum_history_request::Group;
+use portwarden_table::{InstanceName, WorkerName};
+use serde::Serialize;
+
+use super::error::usage;
+use super::globals::Globals;
+use super::output::{self, Format, json_objects, non_empty, none_as_dash};
+use super::parse;
+
+const DEFAULT_PERIOD_MS: u64 = 24 * 3600 * 1000;
+const HOUR_MS: f64 = 3_600_000.0;
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  portwarden history --worker gpu1 --port 40052 --at '2025-12-24 03:00'
+  portwarden history --gpu 2 --since 12h
+  portwarden history --name train-7 --since 90d -o wide
+  portwarden history --since 30d --sum owner -o csv
+
+A time is an age such as 12h or 30d, a local time such as 2025-12-24 or
+'2025-12-24 03:00', or a time with an offset such as 2025-12-24T02:00:00Z.
+
+A note on stderr names each gap of the history that affects the result. Exit
+code 1: nothing was found, but that proves nothing because of such a gap.")]
+pub struct Args {
+    /// Only allocations that existed during this second
+    #[arg(long, value_name = "TIME", value_parser = past_time, conflicts_with_all = ["since", "until"])]
+    at: Option<u64>,
+    /// Start of the period [default: 24h before its end]
+    #[arg(long, value_name = "TIME", value_parser = past_time)]
+    since: Option<u64>,
+    /// End of the period [default: now]
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    until: Option<u64>,
+    /// Only allocations on this worker
+    #[arg(long, value_parser = parse::name::<WorkerName>)]
+    worker: Option<String>,
+    /// Only allocations that held this port
+    #[arg(long, value_parser = parse::port)]
+    port: Option<u32>,
+    /// Only allocations that held this GPU
+    #[arg(long, value_name = "INDEX")]
+    gpu: Option<u8>,
+    /// Only allocations with this name
+    #[arg(long, value_parser = parse::name::<InstanceName>)]
+    name: Option<String>,
+    /// Only allocations of this user, token or @team
+    #[arg(long)]
+    owner: Option<String>,
+    /// Only allocations with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    #[arg(long, value_parser = parse::selector)]
+    selector: Option<String>,
+    /// Show GPU hours and waiting times; one row for each owner, worker or program
+    #[arg(long, value_enum, value_name = "BY", hide_possible_values = true)]
+    sum: Option<By>,
+    /// Show at most this many allocations
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "100000",
+        conflicts_with = "sum",
+        help_heading = "Advanced"
+    )]
+    limit: NonZero<usize>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum By {
+    Owner,
+    Worker,
+    Program,
+}
+
+json_objects! {
+    Record(r: v1::HistoryRecord) {
+        name, uid, owner, worker,
+        program: non_empty(&r.program),
+        labels,
+        ports: r.ports.iter().map(PortPeriod).collect_vec(),
+        gpus: r.gpus.iter().map(output::Gpu).collect_vec(),
+        token, requested_at_ms, granted_at_ms,
+        granted_by: non_empty(&r.granted_by),
+        end: r.end.as_ref().map(End),
+        stop: r.stop.as_ref().map(output::Stop),
+    }
+
+    PortPeriod(p: v1::PortPeriod) {
+        name: non_empty(&p.name), range, number, count, from_ms, until_ms: NonZero::new(p.until_ms),
+    }
+
+    End(e: v1::HistoryEnd) { at_ms, revision, cause, reason: non_empty(&e.reason), by: non_empty(&e.by), exit_code }
+}
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    // The table shows whole seconds, so a time that is copied from it must find its row.
+    let until_ms = args.at.or(args.until).map(|ms| ms - ms % 1000 + 999);
+    let default_ms =
+        until_ms.unwrap_or(u64::MAX).min(wall_clock_ms()).saturating_sub(DEFAULT_PERIOD_MS);
+    let since_ms = args.at.map(|ms| ms - ms % 1000).or(args.since).unwrap_or(default_ms);
+    let period = match until_ms {
+        Some(until_ms) if until_ms < since_ms => {
+            return Err(usage("--until: must not be before --since"));
+        }
+        Some(at_ms) if args.at.is_some() => format!("at {}", local(at_ms)),
+        Some(until_ms) => format!("from {} to {}", local(since_ms), local(until_ms)),
+        None => format!("since {}", local(since_ms)),
+    };
+    let filter = v1::HistoryFilter {
+        since_ms,
+        until_ms: until_ms.unwrap_or(0),
+        worker: args.worker.unwrap_or_default(),
+        port: args.port.unwrap_or_default(),
+        gpu: args.gpu.map(u32::from),
+        name: args.name.unwrap_or_default(),
+        owner: args.owner.unwrap_or_default(),
+        selector: args.selector.unwrap_or_default(),
+        with_gpus: false,
+    };
+    let (client, format) = (globals.client()?, globals.output);
+    let (is_empty, gaps) = match args.sum {
+        Some(by) => {
+            let (group, title) = match by {
+                By::Owner => (Group::Owner, "OWNER"),
+                By::Worker => (Group::Worker, "WORKER"),
+                By::Program => (Group::Program, "PROGRAM"),
+            };
+            let found = client.history_sums(filter, group).await?;
+            print_sums(format, title, &found.items)?;
+            (found.items.is_empty(), found.gaps)
+        }
+        None => {
+            let found = client.history(filter, args.limit.get()).await?;
+            print_records(format, &found.items)?;
+            if found.is_truncated {
+                output::note(&format!("more than {} allocations match; see --limit", args.limit));
+            }
+            (found.items.is_empty(), found.gaps)
+        }
+    };
+    let gaps = gaps.iter().map(gap_text).join("; ");
+    match (is_empty, gaps.is_empty()) {
+        (true, false) => {
+            anyhow::bail!("it is unknown whether an allocation matched {period}: {gaps}")
+        }
+        (false, false) => output::note(&format!("the result may be incomplete: {gaps}")),
+        (true, true) => output::note(&format!("no allocation matched {period}")),
+        (false, true) => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn gap_text(gap: &v1::HistoryGap) -> String {
+    let when = match (gap.from_ms, gap.until_ms) {
+        (0, 0) => "at any time".into(),
+        (0, until_ms) => format!("before {}", local(until_ms)),
+        (from_ms, 0) => format!("after {}", local(from_ms)),
+        (from_ms, until_ms) => format!("between {} and {}", local(from_ms), local(until_ms)),
+    };
+    match gap.cause() {
+        v1::history_gap::Cause::Expired => {
+            format!("the records of allocations that ended {when} have expired")
+        }
+        v1::history_gap::Cause::Missing => {
+            format!("the history lacks the allocations that ended {when}")
+        }
+    }
+}
+
+/// Prints JSON, or else the rows as a table or as CSV.
+fn print(
+    format: Format,
+    json: &impl Serialize,
+    header: &[&str],
+    rows: impl Iterator<Item = Vec<String>>,
+) -> anyhow::Result<()> {
+    output::print(format, json, || match format {
+        Format::Csv => {
+            let header =
+                header.iter().map(|title| title.to_lowercase().replace(' ', "_")).collect();
+            [header]
+                .into_iter()
+                .chain(rows)
+                .map(|row| row.iter().map(|cell| csv_cell(cell)).join(","))
+                .join("\n")
+        }
+        _ => output::table(header, rows.map(|row| row.into_iter().map(none_as_dash).collect())),
+    })
+}
+
+/// Quotes a cell as in RFC 4180. A spreadsheet would run a cell that begins with `=` or `+`, so it gets an apostrophe. So
+/// does one that begins with `@` or `-`, unless it is a plain name or number.
+fn csv_cell(text: &str) -> String {
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "@-._:/".contains(c));
+    let escape = if text.starts_with(['=', '+', '@', '-']) && !is_plain { "'" } else { "" };
+    match text.contains([',', '"', '\n', '\r']) {
+        true => format!("\"{escape}{}\"", text.replace('"', "\"\"")),
+        false => format!("{escape}{text}"),
+    }
+}
+
+fn print_records(format: Format, records: &[v1::HistoryRecord]) -> anyhow::Result<()> {
+    let header = [
+        "NAME",
+        "OWNER",
+        "PROGRAM",
+        "WORKER",
+        "PORTS",
+        "GPUS",
+        "GRANTED",
+        "ENDED",
+        "OUTCOME",
+        "REQUESTED",
+        "EXIT CODE",
+        "UID",
+        "LABELS",
+    ];
+    let columns = if format == Format::Table { 9 } else { header.len() };
+    let time = if format == Format::Csv { output::timestamp } else { local };
+    let rows = records.iter().map(|r| {
+        let end = r.end.as_ref();
+        let mut row = vec![
+            r.name.clone(),
+            r.owner.clone(),
+            r.program.clone(),
+            r.worker.clone(),
+            ports_text(r, time),
+            output::gpus_text(&r.gpus),
+            time(r.granted_at_ms),
+            end.map(|end| time(end.at_ms)).unwrap_or_default(),
+            outcome(r),
+            time(r.requested_at_ms),
+            end.and_then(|end| end.exit_code).map(|code| code.to_string()).unwrap_or_default(),
+            r.uid.clone(),
+            r.labels.iter().map(|(key, value)| format!("{key}={value}")).join(","),
+        ];
+        row.truncate(columns);
+        row
+    });
+    print(format, &records.iter().map(Record).collect_vec(), &header[..columns], rows)
+}
+
+/// Formats ports as `http=40001 (until TIME),http=40002,40010-40013`.
+fn ports_text(record: &v1::HistoryRecord, time: fn(u64) -> String) -> String {
+    let end_ms = record.end.as_ref().map_or(0, |end| end.at_ms);
+    let text = |p: &v1::PortPeriod| {
+        let name = non_empty(&p.name).map(|name| format!("{name}="));
+        let last = (p.count > 1).then(|| format!("-{}", p.numbers().end - 1));
+        let replaced = (p.until_ms != end_ms).then(|| format!(" (until {})", time(p.until_ms)));
+        [name, Some(p.number.to_string()), last, replaced].into_iter().flatten().join("")
+    };
+    record.ports.iter().map(text).join(",")
+}
+
+/// Describes why and by whom an allocation ended, as in `asked to stop by alice; exit code 143`.
+fn outcome(record: &v1::HistoryRecord) -> String {
+    let end = record.end.as_ref().map_or("still held".into(), |end| {
+        let what = match (end.cause.as_str(), end.exit_code) {
+            (_, Some(code)) => return format!("exit code {code}"),
+            ("released", _) => "released",
+            ("forced", _) => "forced out",
+            _ => "reclaimed",
+        };
+        let by = non_empty(&end.by).map(|by| format!(" by {by}"));
+        let reason = non_empty(&end.reason).map(|reason| format!(": {reason}"));
+        format!("{what}{}{}", by.unwrap_or_default(), reason.unwrap_or_default())
+    });
+    record.stop.iter().map(v1::Stop::to_string).chain([end]).dedup().join("; ")
+}
+
+fn print_sums(format: Format, title: &str, sums: &[v1::HistorySum]) -> anyhow::Result<()> {
+    let is_csv = format == Format::Csv;
+    let waits = if is_csv {
+        ["MEAN WAIT SECONDS", "LONGEST WAIT SECONDS"]
+    } else {
+        ["MEAN WAIT", "LONGEST WAIT"]
+    };
+    let wait = |ms: u64| if is_csv { (ms / 1000).to_string() } else { output::age(ms) };
+    let rows = sums.iter().map(|sum| {
+        vec![
+            sum.group.clone(),
+            sum.allocations.to_string(),
+            format!("{:.2}", sum.gpu_ms as f64 / HOUR_MS),
+            sum.wait_ms.checked_div(sum.grants).map(wait).unwrap_or_default(),
+            if sum.grants > 0 { wait(sum.longest_wait_ms) } else { String::new() },
+        ]
+    });
+    print(format, &sums, &[title, "ALLOCATIONS", "GPU HOURS", waits[0], waits[1]], rows)
+}
+
+/// Formats Unix time in milliseconds in the time zone of this machine.
+fn local(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    time.unwrap_or(Timestamp::MAX)
+        .to_zoned_datetime(TimeZone::system())
+        .strftime("%Y-%m-%d %H:%M:%S")
+        .to_string()
+}
+
+fn time(text: &str) -> Result<u64, String> {
+    parse_time(text, wall_clock_ms(), TimeZone::system())
+        .ok_or_else(|| "must be an age such as 12h, or a time such as '2025-12-24 03:00'".into())
+}
+
+fn past_time(text: &str) -> Result<u64, String> {
+    let (ms, now_ms) = (time(text)?, wall_clock_ms());
+    if ms <= now_ms {
+        Ok(ms)
+    } else {
+        Err(format!("must not be in the future; it is now {}", local(now_ms)))
+    }
+}
+
+/// Parses an age, a time with an offset, or a time in this zone. Returns Unix time in milliseconds.
+fn parse_time(text: &str, now_ms: u64, zone: TimeZone) -> Option<u64> {
+    if let Ok(age) = humantime::parse_duration(text) {
+        return Some(now_ms.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)));
+    }
+    let in_zone = || zone.to_timestamp(text.parse::<civil::DateTime>().ok()?).ok();
+    u64::try_from(text.parse::<Timestamp>().ok().or_else(in_zone)?.as_millisecond()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_ages_local_times_or_have_an_offset() {
+        let parse = |text| parse_time(text, 50_000_000, TimeZone::fixed(jiff::tz::offset(1)));
+        assert_eq!(parse("12h"), Some(6_800_000));
+        assert_eq!(parse("30d"), Some(0));
+        assert_eq!(parse("1970-01-02"), Some(23 * 3_600_000));
+        assert_eq!(parse("1970-01-01 03:00"), Some(2 * 3_600_000));
+        assert_eq!(parse("1970-01-01T03:00:00Z"), Some(3 * 3_600_000));
+        assert_eq!(parse("1970-01-01T03:00:00.5+02:00"), Some(3_600_500));
+        for invalid in ["", "12", "03:00", "1969-01-01", "2025-02-30", "yesterday"] {
+            assert_eq!(parse(invalid), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn csv_cells_are_quoted_and_are_no_formulas() {
+        for (text, cell) in [
+            ("@vision", "@vision"),
+            ("-9", "-9"),
+            ("a=1,b=\"2\"", "\"a=1,b=\"\"2\"\"\""),
+            ("=cmd|x", "'=cmd|x"),
+            ("@SUM(A1,A2)", "\"'@SUM(A1,A2)\""),
+        ] {
+            assert_eq!(csv_cell(text), cell);
+        }
+    }
+}

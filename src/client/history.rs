@@ -1,0 +1,78 @@
+//! Queries of the history.
+
+use std::collections::BTreeMap;
+
+use portwarden_proto::{methods, v1};
+
+use super::{Client, ClientError};
+
+/// Maximum number of records that the client requests in one page.
+const PAGE_SIZE: usize = 1000;
+
+/// The result of a query of the history.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct History<T> {
+    pub items: Vec<T>,
+    /// The gaps that affect the period. If there are any, an allocation that is not in the result may still have existed.
+    pub gaps: Vec<v1::HistoryGap>,
+    /// More records match than the limit of the query.
+    pub is_truncated: bool,
+}
+
+impl<T> History<T> {
+    fn add_gaps(&mut self, gaps: Vec<v1::HistoryGap>) {
+        for gap in gaps {
+            if !self.gaps.contains(&gap) {
+                self.gaps.push(gap);
+            }
+        }
+    }
+}
+
+impl Client {
+    /// Returns at most `limit` allocations that existed during a period: first those that still exist, by name, and then
+    /// the others, from the latest end to the earliest.
+    pub async fn history(
+        &self,
+        filter: v1::HistoryFilter,
+        limit: usize,
+    ) -> Result<History<v1::HistoryRecord>, ClientError> {
+        let mut request = v1::ListHistoryRequest { filter: Some(filter), ..Default::default() };
+        let mut found = History::default();
+        loop {
+            // One record more shows whether the result is truncated.
+            request.page_size = (limit - found.items.len()).saturating_add(1).min(PAGE_SIZE) as u32;
+            let page = self.call(methods::HISTORY_LIST, request.clone()).await?;
+            found.items.extend(page.records);
+            found.add_gaps(page.gaps);
+            found.is_truncated = found.items.len() > limit;
+            found.items.truncate(limit);
+            if found.is_truncated || page.next_page_token.is_empty() {
+                return Ok(found);
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+
+    /// Returns the use during a period by each owner, worker or program, in order of name.
+    pub async fn history_sums(
+        &self,
+        filter: v1::HistoryFilter,
+        by: v1::sum_history_request::Group,
+    ) -> Result<History<v1::HistorySum>, ClientError> {
+        let mut request =
+            v1::SumHistoryRequest { filter: Some(filter), by: by.into(), ..Default::default() };
+        let (mut found, mut sums) = (History::default(), BTreeMap::<_, v1::HistorySum>::new());
+        loop {
+            let page = self.call(methods::HISTORY_SUM, request.clone()).await?;
+            for sum in page.sums {
+                sums.entry(sum.group.clone()).and_modify(|total| total.add(&sum)).or_insert(sum);
+            }
+            found.add_gaps(page.gaps);
+            if page.next_page_token.is_empty() {
+                return Ok(History { items: sums.into_values().collect(), ..found });
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Copies missing revisions between the stores of the nodes.
+//!
+//! A node copies only from voters, because learners are not trusted. It repeats its request with a backoff for as long
+//! as it lacks revisions: a voter may be unreachable, or may get them later.
+
+use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use portwarden_proto::peer;
+use portwarden_raft::NodeId;
+use portwarden_runtime::blocking;
+use tokio::time::sleep;
+use tracing::{debug, info};
+
+use super::History;
+use super::record::{batch_of, parse_batch};
+use crate::Node;
+
+const COPY_TIMEOUT: Duration = Duration::from_secs(20);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
+const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Fills the gaps of this node's store until the node stops.
+pub(crate) async fn copy_missing(node: Node) {
+    let history = node.history();
+    let mut losses = history.losses.subscribe();
+    let copy = async {
+        let mut delay = FIRST_RETRY_DELAY;
+        loop {
+            let count = *losses.borrow_and_update();
+            let round = node.copy_round().await;
+            match &round {
+                Ok(_) => history.repaired.store(count, Ordering::Relaxed),
+                Err(why) => debug!(why, "cannot copy all of the history yet"),
+            }
+            delay = tokio::select! {
+                _ = losses.changed() => FIRST_RETRY_DELAY,
+                () = sleep(delay), if round != Ok(true) => LONGEST_RETRY_DELAY.min(delay * 2),
+            };
+        }
+    };
+    tokio::select! {
+        () = copy => {}
+        () = node.inner.network.closed() => {}
+    }
+}
+
+impl Node {
+    /// Asks each voter for all missing revisions. Returns whether the store is complete. Fails if it is not, and a voter
+    /// that has not responded may have more.
+    async fn copy_round(&self) -> Result<bool, String> {
+        if !self.history().is_recording() {
+            return Ok(true);
+        }
+        let last = self.history().flush_all().await.ok_or("the writer is busy")?;
+        let missing =
+            || self.on_history(move |history| history.read(|reader| Ok(reader.missing(last.0))));
+        let applied = self.inner.view.with_table(|table| table.membership.clone());
+        let is_source =
+            |id: NodeId| id != self.id() && applied.voter_ids().any(|voter| voter == id);
+        let mut result = Ok(false);
+        for (id, member) in applied.nodes().filter(|(id, _)| is_source(**id)) {
+            for revisions in missing().await? {
+                if let Err(why) = self.copy_from(*id, &member.peer, revisions).await {
+                    result = Err(why);
+                    break;
+                }
+            }
+        }
+        if missing().await?.is_empty() { Ok(true) } else { result }
+    }
+
+    /// Copies all that one member has of a range of revisions.
+    async fn copy_from(
+        &self,
+        member: NodeId,
+        address: &str,
+        revisions: RangeInclusive<u64>,
+    ) -> Result<(), String> {
+        let (mut first, last) = revisions.clone().into_inner();
+        while first <= last {
+            let request = peer::HistoryRequest { header: None, first, last };
+            let response =
+                self.inner.network.history(member, address, request, COPY_TIMEOUT).await?;
+            let Some(batch) = response.batch else { break };
+            if batch.first < first || batch.last > last {
+                return Err(format!(
+                    "member {member} has sent other revisions than {first} to {last}"
+                ));
+            }
+            first = batch.last + 1;
+            self.on_history(move |history| {
+                let (span, records) = parse_batch(batch).map_err(|error| error.to_string())?;
+                history.check_space()?;
+                history.write(span, &records)
+            })
+            .await?;
+        }
+        if first > *revisions.start() {
+            info!(
+                member,
+                from = revisions.start(),
+                to = first - 1,
+                "copied revisions of the history"
+            );
+        }
+        Ok(())
+    }
+
+    /// Handles the request of another member.
+    pub(crate) async fn export_history(
+        &self,
+        request: peer::HistoryRequest,
+    ) -> Result<peer::HistoryResponse, String> {
+        self.history().flush_all().await;
+        let batch =
+            self.on_history(move |history| history.export(request.first..=request.last)).await?;
+        Ok(peer::HistoryResponse { batch })
+    }
+
+    /// Runs `work` on a thread that may block.
+    async fn on_history<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&History) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        let history = self.history().clone();
+        blocking(move || work(&history)).await.map_err(|error| error.to_string())?
+    }
+}
+
+impl History {
+    /// Returns the first part of a range of revisions that this node has. Blocks on the disk.
+    pub(super) fn export(
+        &self,
+        revisions: RangeInclusive<u64>,
+    ) -> Result<Option<peer::HistoryBatch>, String> {
+        match self.is_enabled() {
+            true => Ok(self.read(|reader| reader.export(revisions))?.map(batch_of)),
+            false => Ok(None),
+        }
+    }
+}

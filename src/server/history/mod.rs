@@ -1,0 +1,209 @@
+//! The history: a record of each allocation that has ended (decision 27).
+//!
+//! 1. `apply` puts each ended allocation into a bounded queue ([`pending`]).
+//! 2. A task writes the queue to the [`Store`], after at most a second ([`writer`]).
+//! 3. Another task copies the revisions that the store lacks from the voters ([`copier`]). This one rule repairs a new
+//!    node, an installed snapshot, an overflow of the queue and a damaged file.
+//!
+//! An error of the store never stops the node. The store is closed, and the writer opens and verifies it again.
+//!
+//! Recording begins at [`HISTORY_LEVEL`](portwarden_table::HISTORY_LEVEL). Below it, the table lacks the replaced ports.
+
+mod backup;
+mod copier;
+mod pending;
+mod record;
+mod writer;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use metrics::counter;
+use portwarden_history::{Error, Reader, Retention, Store};
+use portwarden_raft::ApplyObserver;
+use portwarden_runtime::guard;
+use portwarden_storage::panic_text;
+use portwarden_table::{Applied, Command, Event, Origin, Revision, State};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout_at};
+use tracing::error;
+
+pub use self::backup::{recover_history, restore_history};
+pub(crate) use self::copier::copy_missing;
+use self::pending::Pending;
+pub use self::record::{decode_record, owner_tag, record_of, stop_message};
+use crate::{CallError, Deadline, Node, NodeConfig};
+
+/// The name of the store in the data directory.
+const FILE: &str = "history.redb";
+/// The writer starts at once when the queue has this many records.
+const WRITE_BATCH_RECORDS: usize = 8192;
+/// How long a snapshot or a stopping node waits for the writer.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The history of one node.
+pub struct History {
+    path: PathBuf,
+    retention: Retention,
+    low_space_bytes: u64,
+    pending: Mutex<Pending>,
+    /// `None` while the store is closed.
+    store: Mutex<Option<Arc<Store>>>,
+    /// Why the last write has failed, or why the store was closed.
+    error: Mutex<Option<String>>,
+    /// Wakes the writer, which then waits for more changes.
+    changed: Notify,
+    /// Ends that wait.
+    urgent: Notify,
+    /// The last revision that the writer has written or failed to write.
+    attempted: watch::Sender<Option<u64>>,
+    /// Counts the events after which the store may lack revisions.
+    losses: watch::Sender<u64>,
+    /// The value of `losses` before the last round of the copier in which all voters responded.
+    repaired: AtomicU64,
+}
+
+impl History {
+    pub(crate) fn new(config: &NodeConfig) -> History {
+        History {
+            path: config.data_dir.join(FILE),
+            retention: config.upkeep.history,
+            low_space_bytes: config.upkeep.low_space_bytes,
+            pending: Mutex::default(),
+            store: Mutex::default(),
+            error: Mutex::default(),
+            changed: Notify::new(),
+            urgent: Notify::new(),
+            attempted: watch::Sender::new(None),
+            losses: watch::Sender::new(1),
+            repaired: AtomicU64::new(0),
+        }
+    }
+
+    /// Deletes the file, if there is one. In an empty data directory, it would have the revisions of another cluster.
+    pub(crate) fn discard(&self) {
+        let _ = std::fs::remove_file(&self.path);
+    }
+
+    /// A node whose limit is 0 bytes keeps no history.
+    pub fn is_enabled(&self) -> bool {
+        self.retention.bytes > 0
+    }
+
+    fn is_recording(&self) -> bool {
+        guard(&self.pending).is_recording
+    }
+
+    /// Whether the voters may have records that this node lacks.
+    pub(crate) fn is_copying(&self) -> bool {
+        self.is_recording() && self.repaired.load(Ordering::Relaxed) < *self.losses.borrow()
+    }
+
+    pub(crate) fn error(&self) -> Option<String> {
+        guard(&self.error).clone()
+    }
+
+    /// Waits until the store has the records up to an applied revision, or until their write has failed. Readers then
+    /// see a gap.
+    pub async fn flush(&self, revision: Revision, deadline: Deadline) -> Result<(), CallError> {
+        let is_done = |attempted: &Option<u64>| *attempted >= Some(revision.0);
+        let mut attempted = self.attempted.subscribe();
+        if !self.is_enabled() || is_done(&attempted.borrow()) {
+            return Ok(());
+        }
+        self.changed.notify_one();
+        self.urgent.notify_one();
+        match timeout_at(deadline, attempted.wait_for(is_done)).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(CallError::NotReady(
+                "this node is still verifying or writing its history".into(),
+            )),
+        }
+    }
+
+    /// Like [`History::flush`], for all applied revisions and for at most [`FLUSH_TIMEOUT`]. Returns the last revision,
+    /// unless the node does not record or the time has passed.
+    pub(crate) async fn flush_all(&self) -> Option<Revision> {
+        let last = guard(&self.pending).last_recorded()?;
+        self.flush(last, Instant::now() + FLUSH_TIMEOUT).await.ok().map(|()| last)
+    }
+
+    /// Reads the store. Blocks on the disk.
+    pub fn read<T>(&self, read: impl FnOnce(&Reader) -> Result<T, Error>) -> Result<T, String> {
+        self.with_store(|store| read(&store.read()?))
+    }
+
+    /// Uses the store, and closes it after an error or a panic.
+    fn with_store<T>(&self, work: impl FnOnce(&Store) -> Result<T, Error>) -> Result<T, String> {
+        let store = guard(&self.store).clone();
+        let store =
+            store.ok_or_else(|| self.error().unwrap_or("the history is not open".into()))?;
+        let why = match catch_unwind(AssertUnwindSafe(|| work(&store))) {
+            Ok(Ok(result)) => return Ok(result),
+            Ok(Err(error)) => error.to_string(),
+            Err(panic) => panic_text(&*panic).to_string(),
+        };
+        let why = self.fail(&why);
+        guard(&self.store).take();
+        self.changed.notify_one();
+        Err(why)
+    }
+
+    /// Records an error, and returns its full text. A repeated error is logged once.
+    fn fail(&self, why: &str) -> String {
+        let why = format!("{}: {why}", self.path.display());
+        counter!("portwarden_history_errors_total").increment(1);
+        if guard(&self.error).replace(why.clone()).as_ref() != Some(&why) {
+            error!(why, "cannot use the history");
+        }
+        why
+    }
+
+    fn note_loss(&self) {
+        self.losses.send_modify(|count| *count += 1);
+    }
+}
+
+impl Node {
+    pub fn history(&self) -> &Arc<History> {
+        &self.inner.history
+    }
+}
+
+impl ApplyObserver for History {
+    fn applied(&self, origin: &Origin, command: &Command, applied: &Applied, events: &[Event]) {
+        if events.is_empty() {
+            return;
+        }
+        let mut pending = guard(&self.pending);
+        if !pending.push(origin, command, applied.revision, events) {
+            self.note_loss();
+        }
+        if pending.len() >= WRITE_BATCH_RECORDS {
+            self.changed.notify_one();
+            self.urgent.notify_one();
+        }
+    }
+
+    fn published(&self, state: &State) {
+        guard(&self.pending).set_level(state.feature_level);
+        self.changed.notify_one();
+    }
+
+    fn installed(&self, state: &State) {
+        guard(&self.pending).skip_to(state.revision);
+        self.published(state);
+        self.note_loss();
+    }
+
+    /// A restart applies only the entries after the snapshot, so earlier records must be on the disk.
+    fn before_snapshot(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            self.flush_all().await;
+        })
+    }
+}

@@ -1,0 +1,172 @@
+//! The queue between `apply` and the writer. It always has all ended allocations of one range of revisions.
+//!
+//! An overflow drops the oldest revisions. After a restart, the store usually has those already.
+
+use std::collections::VecDeque;
+use std::mem;
+
+use portwarden_history::Span;
+use portwarden_table::{Authority, Command, Event, HISTORY_LEVEL, Origin, Revision};
+
+use super::record::Ended;
+
+/// Maximum memory of the allocations in the queue.
+const PENDING_MAX_BYTES: usize = 64 << 20;
+/// An estimate of the memory for the parts of an ended allocation that have a fixed size.
+const ENDED_BYTES: usize = 640;
+
+pub(super) struct Pending {
+    /// Whether the cluster has reached [`HISTORY_LEVEL`].
+    pub is_recording: bool,
+    /// `last` is the last applied revision. The span is empty if `first` is higher.
+    span: Span,
+    ended: VecDeque<Ended>,
+    bytes: usize,
+}
+
+impl Default for Pending {
+    fn default() -> Self {
+        let span = Span { first: 1, last: 0, from_ms: 0, until_ms: 0 };
+        Pending { is_recording: false, span, ended: VecDeque::new(), bytes: 0 }
+    }
+}
+
+fn weight(ended: &Ended) -> usize {
+    ENDED_BYTES + ended.allocation.data_bytes()
+}
+
+impl Pending {
+    pub fn len(&self) -> usize {
+        self.ended.len()
+    }
+
+    pub fn last_recorded(&self) -> Option<Revision> {
+        self.is_recording.then_some(Revision(self.span.last))
+    }
+
+    /// Adds the next revision. Returns false if the queue has dropped older ones.
+    pub fn push(
+        &mut self,
+        origin: &Origin,
+        command: &Command,
+        revision: Revision,
+        events: &[Event],
+    ) -> bool {
+        if !self.is_recording && matches!(events, [Event::FeatureLevel(HISTORY_LEVEL..)]) {
+            self.skip_to(Revision(self.span.last));
+        }
+        let at = origin.at;
+        if self.span.first > self.span.last {
+            self.span.from_ms = at.0;
+        }
+        (self.span.last, self.span.until_ms) = (revision.0, at.0);
+        for event in events {
+            let Event::Released { allocation, why } = event else { continue };
+            let exit_code = match command {
+                Command::Release { authority: Authority::HolderSawExit { code, .. }, .. } => {
+                    Some(*code)
+                }
+                _ => None,
+            };
+            let by = origin.caller.as_ref().map(|caller| caller.name.clone());
+            let ended = Ended {
+                allocation: allocation.clone(),
+                why: why.clone(),
+                revision,
+                at,
+                by,
+                exit_code,
+            };
+            self.bytes += weight(&ended);
+            self.ended.push_back(ended);
+        }
+        let fits = self.bytes <= PENDING_MAX_BYTES;
+        while let Some(oldest) = self.ended.front()
+            && (self.bytes > PENDING_MAX_BYTES || oldest.revision.0 < self.span.first)
+        {
+            (self.span.first, self.span.from_ms) = (oldest.revision.0 + 1, oldest.at.0);
+            self.bytes -= weight(oldest);
+            self.ended.pop_front();
+        }
+        fits
+    }
+
+    /// Sets the feature level after the last revision.
+    pub fn set_level(&mut self, level: u32) {
+        self.is_recording = level >= HISTORY_LEVEL;
+        if !self.is_recording {
+            self.skip_to(Revision(self.span.last));
+        }
+    }
+
+    /// Empties the queue, which then continues after this revision.
+    pub fn skip_to(&mut self, revision: Revision) {
+        (self.span.first, self.span.last) = (revision.0 + 1, revision.0);
+        (self.ended, self.bytes) = (VecDeque::new(), 0);
+    }
+
+    /// Removes and returns everything. `None`: there is no new revision.
+    pub fn take(&mut self) -> Option<(Span, VecDeque<Ended>)> {
+        let taken = (self.span, mem::take(&mut self.ended));
+        self.skip_to(Revision(self.span.last));
+        (taken.0.first <= taken.0.last).then_some(taken)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use portwarden_table::make::{self, Ask as _};
+    use portwarden_table::{Millis, ReleaseReason, State, apply};
+
+    use super::*;
+
+    fn released() -> Event {
+        let mut state = State::default();
+        apply(
+            &mut state,
+            &make::ORIGIN,
+            &make::register("w", make::spec(&[("service", 40_000, 40_009)], &[])),
+        );
+        let allocate = Command::allocate([make::claim("a", "w").count(1)], Millis(1000));
+        let outcome = apply(&mut state, &make::ORIGIN, &allocate).0.outcome.unwrap();
+        Event::Released {
+            allocation: outcome.allocations()[0].clone(),
+            why: ReleaseReason::ByHolder,
+        }
+    }
+
+    /// Revision `r` is at time `r`.
+    fn push(pending: &mut Pending, revision: u64, events: &[Event]) -> bool {
+        let origin = Origin { at: Millis(revision), ..Origin::default() };
+        pending.push(&origin, &Command::Dispatch, Revision(revision), events)
+    }
+
+    #[test]
+    fn overflow_drops_whole_revisions_oldest_first() {
+        let (mut pending, event) = (Pending::default(), released());
+        assert!(push(&mut pending, 1, &[event.clone(), event.clone()]));
+        let room = PENDING_MAX_BYTES / weight(&pending.ended[0]) - 2;
+        assert!(push(&mut pending, 2, &vec![event.clone(); room]));
+        assert!(!push(&mut pending, 3, &[event]));
+        let (span, ended) = pending.take().unwrap();
+        assert_eq!(
+            (span, ended.len()),
+            (Span { first: 2, last: 3, from_ms: 1, until_ms: 3 }, room + 1)
+        );
+        assert!(pending.take().is_none());
+    }
+
+    #[test]
+    fn recording_begins_with_the_revision_that_raises_the_level() {
+        let mut pending = Pending::default();
+        push(&mut pending, 1, &[released()]);
+        pending.set_level(HISTORY_LEVEL - 1);
+        assert_eq!((pending.last_recorded(), pending.len()), (None, 0));
+        push(&mut pending, 2, &[released()]);
+        push(&mut pending, 3, &[Event::FeatureLevel(HISTORY_LEVEL)]);
+        push(&mut pending, 4, &[released()]);
+        pending.set_level(HISTORY_LEVEL);
+        let (span, ended) = pending.take().unwrap();
+        assert_eq!((span, ended.len()), (Span { first: 3, last: 4, from_ms: 3, until_ms: 4 }, 1));
+    }
+}

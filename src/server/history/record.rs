@@ -1,0 +1,199 @@
+//! Converts allocations into records of the API, and those into the records of the store.
+
+use std::io;
+use std::sync::Arc;
+
+use portwarden_history::{Export, Record, Span, Tag, Term};
+use portwarden_proto::{peer, v1};
+use portwarden_table::{Allocation, Millis, Ports, ReleaseReason, Revision, Stop, StopCause};
+use prost::Message as _;
+
+/// An allocation, and how it ended.
+pub(super) struct Ended {
+    pub allocation: Arc<Allocation>,
+    pub why: ReleaseReason,
+    pub revision: Revision,
+    pub at: Millis,
+    pub by: Option<Arc<str>>,
+    pub exit_code: Option<i32>,
+}
+
+impl Ended {
+    pub fn into_stored(self) -> Record {
+        let (cause, reason) = match self.why {
+            ReleaseReason::ByHolder => ("released", String::new()),
+            ReleaseReason::Forced { reason } => ("forced", reason),
+            ReleaseReason::Reclaimed { cause, reason } => (cause.name(), reason),
+        };
+        let end = v1::HistoryEnd {
+            at_ms: self.at.0,
+            revision: self.revision.0,
+            cause: cause.into(),
+            reason,
+            by: self.by.as_deref().unwrap_or_default().into(),
+            exit_code: self.exit_code,
+        };
+        let record = record_of(&self.allocation, Some(end));
+        stored(&record, record.encode_to_vec())
+    }
+}
+
+/// Returns the record of an allocation. Without `end`, it still exists.
+pub fn record_of(held: &Allocation, end: Option<v1::HistoryEnd>) -> v1::HistoryRecord {
+    let claim = &held.claim;
+    let gpus = held.gpus.iter().map(|gpu| v1::Gpu {
+        index: gpu.index,
+        uuid: gpu.uuid.clone(),
+        memory_bytes: gpu.memory_bytes,
+        exclusive: gpu.exclusive,
+        vendor: String::new(),
+    });
+    let labels =
+        claim.labels.iter().map(|(key, value)| (key.as_str().into(), value.as_str().into()));
+    v1::HistoryRecord {
+        name: claim.name.as_str().into(),
+        uid: claim.uid.as_str().into(),
+        token: held.token.0,
+        owner: held.owner.as_str().into(),
+        granted_by: held.granted_by.as_deref().unwrap_or_default().into(),
+        program: claim.program.as_deref().unwrap_or_default().into(),
+        labels: labels.collect(),
+        worker: held.worker.as_str().into(),
+        gpus: gpus.collect(),
+        ports: port_periods(held, end.as_ref().map_or(0, |end| end.at_ms)),
+        requested_at_ms: held.granted_at.0.saturating_sub(held.waited.0),
+        granted_at_ms: held.granted_at.0,
+        end,
+        stop: held.stop.as_deref().map(stop_message),
+    }
+}
+
+/// Lists each port or block of an allocation, after those that it has replaced.
+fn port_periods(held: &Allocation, end_ms: u64) -> Vec<v1::PortPeriod> {
+    let mut periods = Vec::new();
+    let mut position = 0;
+    while let Some(port) = held.ports.get(position) {
+        let count = match held.claim.ports[usize::from(port.request)].ports {
+            Ports::Count(_) => 1,
+            block => block.count(),
+        };
+        let replaced = held.replaced.iter().filter(|old| usize::from(old.position) == position);
+        let mut from_ms = held.granted_at.0;
+        for (number, until_ms) in
+            replaced.map(|old| (old.number, old.at.0)).chain([(port.number, end_ms)])
+        {
+            let name = held.port_name(port).map_or("", |name| name.as_str()).into();
+            let (range, number) = (port.range.as_str().into(), number.into());
+            periods.push(v1::PortPeriod { name, range, number, count, from_ms, until_ms });
+            from_ms = until_ms;
+        }
+        position += count as usize;
+    }
+    periods
+}
+
+pub fn stop_message(Stop { cause, reason, by, at }: &Stop) -> v1::Stop {
+    let cause = match cause {
+        StopCause::Preempted => v1::stop::Cause::Preempted,
+        StopCause::Requested => v1::stop::Cause::Requested,
+        StopCause::Released => v1::stop::Cause::Released,
+        StopCause::Forced => v1::stop::Cause::Forced,
+    };
+    let by = by.as_deref().unwrap_or_default().into();
+    v1::Stop { cause: cause.into(), reason: reason.clone(), by, at_ms: at.0 }
+}
+
+/// A Unix user has the same tag as a token of that name, so one query finds both.
+pub fn owner_tag(owner: &str) -> Tag {
+    Tag::of(owner.trim_start_matches("unix:"))
+}
+
+fn stored(record: &v1::HistoryRecord, data: Vec<u8>) -> Record {
+    let ports = record.ports.iter().flat_map(v1::PortPeriod::numbers).map(Term::port);
+    let gpus = record.gpus.iter().map(|gpu| Term::gpu(gpu.index));
+    let (revision, ended_ms) = record.end.as_ref().map_or((0, 0), |end| (end.revision, end.at_ms));
+    Record {
+        revision,
+        granted_ms: record.granted_at_ms,
+        ended_ms,
+        worker: Tag::of(&record.worker),
+        owner: owner_tag(&record.owner),
+        terms: [Term::name(&record.name)].into_iter().chain(ports).chain(gpus).collect(),
+        data,
+    }
+}
+
+pub fn decode_record(data: &[u8]) -> io::Result<v1::HistoryRecord> {
+    Ok(v1::HistoryRecord::decode(data)?)
+}
+
+/// Builds the message for a part of the store.
+pub(super) fn batch_of((span, records): Export) -> peer::HistoryBatch {
+    let Span { first, last, from_ms, until_ms } = span;
+    let records = records.into_iter().map(Into::into).collect();
+    peer::HistoryBatch { first, last, from_ms, until_ms, records }
+}
+
+/// Checks a batch from a peer or a backup, and prepares it for the store.
+pub(super) fn parse_batch(batch: peer::HistoryBatch) -> io::Result<(Span, Vec<Record>)> {
+    let peer::HistoryBatch { first, last, from_ms, until_ms, records } = batch;
+    let records = records.into_iter().map(|data| Ok(stored(&decode_record(&data)?, data.into())));
+    let records = records.collect::<io::Result<Vec<_>>>()?;
+    let revisions = records.iter().map(|record| record.revision);
+    if ![1, first].into_iter().chain(revisions).chain([last, u64::MAX - 1]).is_sorted() {
+        let why = format!("the records of revisions {first} to {last} are out of order");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+    Ok((Span { first, last, from_ms, until_ms }, records))
+}
+
+#[cfg(test)]
+mod tests {
+    use portwarden_table::make::{self, Ask as _};
+    use portwarden_table::{Origin, State, Token, apply};
+
+    use super::*;
+
+    #[test]
+    fn replaced_ports_and_blocks_have_their_own_periods() {
+        let mut state = State::default();
+        let commands = [
+            make::register("w", make::spec(&[("service", 10, 99)], &[])),
+            make::allocate(&[make::claim("a", "w").count(2).contiguous(3)]),
+            make::report("a", Token(2), 0, 11),
+            make::report("a", Token(2), 0, 15),
+            make::report("a", Token(2), 0, 13),
+        ];
+        for (at, command) in (0..).zip(&commands) {
+            let origin = Origin { at: Millis(at), ..make::ORIGIN };
+            apply(&mut state, &origin, command).0.outcome.unwrap();
+        }
+        let periods = port_periods(state.allocation(&make::instance("a")).unwrap(), 9);
+        let periods: Vec<_> =
+            periods.iter().map(|p| (p.numbers(), p.from_ms, p.until_ms)).collect();
+        let expected = [
+            (13..14, 1, 4),
+            (18..19, 4, 9),
+            (14..15, 1, 9),
+            (10..13, 1, 2),
+            (15..18, 2, 3),
+            (19..22, 3, 9),
+        ];
+        assert_eq!(periods, expected);
+    }
+
+    #[test]
+    fn batch_needs_its_records_in_order_and_within_its_revisions() {
+        let is_valid = |first, last, revisions: &[u64]| {
+            let record = |&revision: &u64| {
+                let end = Some(v1::HistoryEnd { revision, ..Default::default() });
+                v1::HistoryRecord { end, ..Default::default() }.encode_to_vec()
+            };
+            let span = Span { first, last, from_ms: 0, until_ms: 0 };
+            parse_batch(batch_of((span, revisions.iter().map(record).collect()))).is_ok()
+        };
+        assert!(is_valid(2, 4, &[2, 2, 4]) && is_valid(1, 1, &[]));
+        assert!(!is_valid(2, 4, &[1]) && !is_valid(2, 4, &[5]) && !is_valid(2, 4, &[3, 2]));
+        assert!(!is_valid(0, 1, &[]) && !is_valid(2, 1, &[]) && !is_valid(1, u64::MAX, &[]));
+    }
+}

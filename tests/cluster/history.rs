@@ -1,0 +1,216 @@
+//! The history with real processes: restarts, new nodes, damage, backups and gaps.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::backup::restored;
+use crate::spawned::free_ports;
+use crate::support::{CliOutput, Cluster, port, wait_for};
+
+/// With these, a new node gets a snapshot, and a restart does not apply the whole log again.
+const SHORT_LOG: [&str; 2] = ["--snapshot-every", "10"];
+
+fn cli(cluster: &Cluster, line: &str) -> CliOutput {
+    cluster.cli(&line.split(' ').chain(["--timeout", "60s"]).collect::<Vec<_>>())
+}
+
+/// Asks one node for its history.
+fn history_at(cluster: &Cluster, at: usize, flags: &str) -> CliOutput {
+    let line = format!("history -o json --only-endpoints --timeout 60s {flags}");
+    cluster.cli_at(&cluster.nodes[at].client(), &line.split_whitespace().collect::<Vec<_>>())
+}
+
+/// Returns the records of one node, unless it reports a gap.
+fn complete_history(cluster: &Cluster, at: usize) -> Option<Value> {
+    let ran = history_at(cluster, at, "");
+    (ran.code() == 0 && ran.stderr().is_empty()).then(|| ran.ok())
+}
+
+fn names(records: &Value) -> Vec<&str> {
+    records.as_array().unwrap().iter().map(|record| record["name"].as_str().unwrap()).collect()
+}
+
+fn allocate_and_release(cluster: &Cluster, name: &str) {
+    let held = cli(cluster, &format!("allocate {name} --worker w --ports 1 -o json")).ok();
+    cli(cluster, &format!("release {name} --token {}", held["token"])).ok();
+}
+
+/// Ends allocations until every started node has deleted the log entries of the first one.
+fn outlast_the_log(cluster: &Cluster) {
+    let started = || (0..cluster.nodes.len()).filter(|at| cluster.nodes[*at].is_started());
+    let mut count = 0;
+    wait_for("a purge of the log", || {
+        count += 1;
+        allocate_and_release(cluster, &format!("job-{count}"));
+        started()
+            .all(|at| cluster.metric(at, "portwarden_log_purged_index") > Some(8.0))
+            .then_some(())
+    });
+}
+
+#[test]
+fn history_shows_ports_and_ends() {
+    let cluster = Cluster::start(1);
+    let first = free_ports(4);
+    let range = format!("service={first}-{}", first + 3);
+    cli(
+        &cluster,
+        &format!("worker register w --address 127.0.0.1 --range {range} --gpu memory=8GiB"),
+    )
+    .ok();
+    let run = ["run", "job", "--worker", "w", "--gpus", "1", "--", "sh", "-c", "exit 7"];
+    assert_eq!(cluster.cli(&run).code(), 7);
+    let held = cli(&cluster, "allocate web --worker w --ports 1 --label app=web -o json").ok();
+    let (token, old) = (&held["token"], port(&held));
+    cli(&cluster, &format!("report-conflict web --token {token} --port {old}")).ok();
+
+    let records = cli(&cluster, "history -o json").ok();
+    assert_eq!(names(&records), ["web", "job"]);
+    let (web, job) = (&records[0], &records[1]);
+    assert_eq!((&job["end"]["exit_code"], &job["program"]), (&7.into(), &"sh".into()));
+    assert_eq!((&web["end"], &web["ports"][0]["number"]), (&Value::Null, &old.into()));
+    assert_eq!(web["ports"][0]["until_ms"], web["ports"][1]["from_ms"]);
+
+    cli(&cluster, "release web --force --reason stuck").ok();
+    let by_port = format!("--worker w --port {old}");
+    for (flags, name) in
+        [(&*by_port, "web"), ("--selector app", "web"), ("--gpu 0", "job"), ("--name job", "job")]
+    {
+        assert_eq!(names(&history_at(&cluster, 0, flags).ok()), [name], "{flags}");
+    }
+    let table = cli(&cluster, "history").stdout();
+    assert!(table.contains("forced out: stuck") && table.contains("exit code 7"), "{table}");
+    let sums = cli(&cluster, "history --sum worker -o csv").stdout();
+    assert!(
+        sums.starts_with("worker,allocations,gpu_hours,") && sums.contains("\nw,2,0.0"),
+        "{sums}"
+    );
+    let nobody = history_at(&cluster, 0, "--at 2020-01-01");
+    assert!(names(&nobody.ok()).is_empty() && nobody.stderr().contains("no allocation matched"));
+    cli(&cluster, "list -o csv").refused(2, "only `history` prints csv");
+}
+
+/// A single node has no other source than its own store and its log.
+#[test]
+#[ignore = "slow"]
+fn history_survives_a_crash_and_reports_its_loss() {
+    let mut cluster = Cluster::start_with(1, &SHORT_LOG);
+    cluster.worker("w", 40_063);
+    outlast_the_log(&cluster);
+    let before = complete_history(&cluster, 0).unwrap();
+    // The node has usually not written this record yet.
+    allocate_and_release(&cluster, "last");
+    cluster.kill(0);
+    cluster.spawn(0);
+    let after = complete_history(&cluster, 0).unwrap();
+    assert_eq!(after[0]["name"], "last");
+    assert_eq!(after.as_array().unwrap()[1..], before.as_array().unwrap()[..]);
+
+    cluster.kill(0);
+    fs::write(cluster.data_dir(0).join("history.redb"), [7; 5000]).unwrap();
+    cluster.spawn(0);
+    allocate_and_release(&cluster, "new");
+    history_at(&cluster, 0, "--name job-1")
+        .refused(1, "it is unknown whether an allocation matched");
+    let partial = history_at(&cluster, 0, "");
+    assert_eq!(partial.ok()[0]["name"], "new");
+    assert!(
+        partial.stderr().contains("lacks the allocations that ended before"),
+        "{}",
+        partial.stderr()
+    );
+    assert!(cluster.data_dir(0).join("history.damaged").exists());
+}
+
+/// Each new node gets a snapshot, so it must copy the history from a node that is removed right afterwards.
+#[test]
+#[ignore = "slow"]
+fn history_survives_the_replacement_of_every_node() {
+    let mut cluster = Cluster::start_with(1, &SHORT_LOG);
+    cluster.worker("w", 40_063);
+    outlast_the_log(&cluster);
+    for id in 2..=3 {
+        allocate_and_release(&cluster, &format!("before-{id}"));
+        let old = cluster.nodes.len() - 1;
+        let expected = complete_history(&cluster, old).unwrap();
+        let new = cluster.add_joining(id);
+        cluster.nodes[new].entry = ["--join".into(), cluster.nodes[old].peer()];
+        cluster.spawn(new);
+        for change in [format!("promote {id}"), format!("remove {}", id - 1)] {
+            wait_for(&change, || {
+                (cli(&cluster, &format!("member {change}")).code() == 0).then_some(())
+            });
+        }
+        cluster.kill(old);
+        assert_eq!(complete_history(&cluster, new), Some(expected));
+        assert!(cluster.log(new).contains("copied revisions of the history"));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn node_copies_what_it_has_missed_and_the_last_copy_is_not_removed() {
+    let mut cluster = Cluster::start_with(2, &SHORT_LOG);
+    cluster.worker("w", 40_063);
+    outlast_the_log(&cluster);
+    let expected = complete_history(&cluster, 0).unwrap();
+    // Node 2 cannot open its store, and still votes.
+    let file = cluster.data_dir(1).join("history.redb");
+    cluster.kill(1);
+    fs::remove_file(&file).unwrap();
+    fs::create_dir(&file).unwrap();
+    cluster.spawn(1);
+    wait_for("a note in the status", || {
+        cli(&cluster, "status").stdout().contains("member 2 cannot write its history").then_some(())
+    });
+    wait_for("the refusal", || {
+        let ran = cluster.cli(&["member", "remove", "1", "--timeout", "2s"]);
+        assert_ne!(ran.code(), 0);
+        ran.stderr().contains("still copying the history").then_some(())
+    });
+    cluster.kill(1);
+    fs::remove_dir(&file).unwrap();
+    cluster.spawn(1);
+    assert_eq!(wait_for("a complete history", || complete_history(&cluster, 1)), expected);
+}
+
+#[test]
+#[ignore = "slow"]
+fn backup_can_have_the_history() {
+    let cluster = Cluster::start(1);
+    cluster.worker("w", 40_063);
+    allocate_and_release(&cluster, "old");
+    let file = cluster.dir().join("saved.snap");
+    let save = |flags: &str| {
+        cli(&cluster, &format!("snapshot save {} -o json{flags}", file.display())).ok()
+    };
+    assert_eq!(save("")["history_bytes"], 0);
+    assert_ne!(save(" --history")["history_bytes"], 0);
+    allocate_and_release(&cluster, "lost");
+
+    let new = restored(&cluster, &file, 2);
+    cli(&new, "worker verify w").ok();
+    allocate_and_release(&new, "new");
+    // The second node has started empty.
+    let found = wait_for("the records of the backup", || {
+        Some(history_at(&new, 1, "")).filter(|ran| ran.stdout().contains("\"old\""))
+    });
+    assert_eq!(names(&found.ok()), ["new", "old"]);
+    assert!(
+        found.stderr().contains("lacks the allocations that ended between"),
+        "{}",
+        found.stderr()
+    );
+    history_at(&new, 1, "--name lost").refused(1, "it is unknown");
+}
+
+#[test]
+fn limits_of_the_history_cause_gaps() {
+    for (size, gap) in [("1", "have expired"), ("0", "ended at any time")] {
+        let cluster = Cluster::start_with(1, &["--history-size", size]);
+        cluster.worker("w", 40_063);
+        allocate_and_release(&cluster, "a");
+        history_at(&cluster, 0, "").refused(1, gap);
+    }
+}
