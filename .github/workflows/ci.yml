@@ -20,7 +20,7 @@ jobs:
         steps:
           - format dependencies lints client docs
           - tests
-          - python demo benchmarks
+          - python console demo benchmarks
           - planted
           - upgrade
           - packages

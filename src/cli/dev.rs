@@ -2,13 +2,23 @@
 //!
 //! The nodes use fixed ports from 7601 on and keep their data, so that the next start continues with the same state.
 
+mod fleet;
+mod sample;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use portwarden_client::{Client, Options};
+use portwarden_grpc::startup::Server;
+use portwarden_server::Lifecycle;
+
+use self::sample::Sample;
 use super::embedded::{self, NodePorts};
 use super::globals::Globals;
 use super::logging::{LogFormat, log_to_stderr};
 use super::serve::until_stopped;
+use super::service::stop_signals;
+use super::ui::Console;
 use super::{output, paths};
 
 const CLIENT_PORT: u16 = 7601;
@@ -21,15 +31,21 @@ Examples:
   # Three nodes at 127.0.0.1:7601 to 7603, data kept in ./portwarden-dev
   portwarden dev
 
+  # See the web console with an invented fleet
+  portwarden dev --sample
+
   # Use another directory; the next start with it continues with the same data
   portwarden dev --data-dir /tmp/try")]
 pub struct Args {
     /// Number of nodes: 1, 3 or 5
     #[arg(long, default_value = "3", value_parser = ["1", "3", "5"])]
     nodes: String,
-    /// Directory for the data of the nodes
-    #[arg(long, value_name = "DIR", default_value = "portwarden-dev")]
-    data_dir: PathBuf,
+    /// Directory for the data of the nodes [default: portwarden-dev, and a temporary one with --sample]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Fill the cluster with a busy, invented fleet, and serve the web console
+    #[arg(long)]
+    sample: bool,
 }
 
 pub async fn run(args: Args, _: Globals) -> anyhow::Result<ExitCode> {
@@ -42,7 +58,11 @@ pub async fn run(args: Args, _: Globals) -> anyhow::Result<ExitCode> {
             http: Some(HTTP_PORT + n),
         })
         .collect();
-    let servers = embedded::start(&args.data_dir, &ports).await?;
+    let temporary = args.sample.then(tempfile::tempdir).transpose()?;
+    let default_dir = temporary.as_ref().map_or("portwarden-dev".into(), |dir| dir.path().into());
+    let data_dir = args.data_dir.unwrap_or(default_dir);
+    let lifecycle = if args.sample { sample::prepare() } else { Lifecycle::default() };
+    let servers = embedded::start_with(&data_dir, &ports, &lifecycle).await?;
     let entered = servers.iter().map(|s| s.enter_cluster());
     futures::future::try_join_all(entered).await?;
     let leader = embedded::leader(&servers).await?;
@@ -52,6 +72,13 @@ pub async fn run(args: Args, _: Globals) -> anyhow::Result<ExitCode> {
         }
         false => "",
     };
+    if args.sample {
+        tokio::select! {
+            played = play_sample(&servers, ignore_config) => played?,
+            () = stop_signals(1)? => {}
+        }
+        return until_stopped(servers, None).await;
+    }
     let text = format!(
         "{nodes} nodes are running, and node {leader} is the leader
 clients connect to 127.0.0.1:{first} to {last}; the data is in {dir}
@@ -69,9 +96,34 @@ Ctrl-C stops the cluster and keeps its data.\n",
         leader = servers[leader].node.id(),
         first = CLIENT_PORT,
         last = CLIENT_PORT + nodes - 1,
-        dir = args.data_dir.display(),
+        dir = data_dir.display(),
         http = HTTP_PORT,
     );
     output::emit(&text)?;
     until_stopped(servers, None).await
+}
+
+/// Plays the sample and serves its console, until one of them fails.
+async fn play_sample(servers: &[Server], ignore_config: &str) -> anyhow::Result<()> {
+    let endpoints = servers.iter().map(|server| server.endpoint().to_string()).collect();
+    let client = Client::connect(endpoints, Options::default())?;
+    output::note("inventing a fleet and its last 24 hours");
+    let sample = Sample::create(servers, client.clone()).await?;
+    let console = Console::bind(client, None).await?;
+    output::emit(&format!(
+        "Open the console in a browser:
+  {}
+
+Or try, in another terminal:{ignore_config}
+  portwarden gpus --all
+  portwarden queue
+  portwarden history --since 24h --sum owner
+
+Ctrl-C stops the cluster.\n",
+        console.link
+    ))?;
+    tokio::select! {
+        served = console.serve() => Ok(served?),
+        () = sample.play() => Ok(()),
+    }
 }

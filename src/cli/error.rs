@@ -157,6 +157,11 @@ pub(super) fn describe(error: &anyhow::Error) -> (u8, String) {
 /// Returns an error as JSON: `{"code", "message", "details"}`. If the outcome is unknown, `repeat_with` in the metadata
 /// of the `ErrorInfo` has the flags with which the command can be retried safely.
 pub(super) fn to_json(error: &anyhow::Error) -> Value {
+    error_json(&to_status(error))
+}
+
+/// Returns an error as the status that a node would send.
+pub(super) fn to_status(error: &anyhow::Error) -> Status {
     let (call, repeat) = match error.downcast_ref::<CliError>() {
         Some(CliError::Call { error, repeat }) => (Some(error), repeat.as_ref()),
         _ => (error.downcast_ref::<ClientError>(), None),
@@ -167,7 +172,7 @@ pub(super) fn to_json(error: &anyhow::Error) -> Value {
         let details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::from_iter(metadata));
         Status::with_error_details(code, format!("{error:#}"), details)
     };
-    let status = match call {
+    match call {
         Some(ClientError::Refused(refused)) => refused.status.clone(),
         Some(ClientError::OutcomeUnknown { .. }) => {
             with_reason(Code::Unknown, Reason::OutcomeUnknown)
@@ -187,8 +192,7 @@ pub(super) fn to_json(error: &anyhow::Error) -> Value {
             };
             Status::new(code, format!("{error:#}"))
         }
-    };
-    error_json(&status)
+    }
 }
 
 fn describe_call(error: &ClientError, repeat: Option<&str>) -> String {

@@ -77,6 +77,7 @@ mod stop;
 #[cfg(test)]
 mod tests;
 mod token;
+mod ui;
 mod up;
 mod watch;
 mod worker;
@@ -162,6 +163,8 @@ pub enum Everyday {
     Resolve(resolve::Args),
     /// Show the health of the cluster and its nodes
     Status(status::Args),
+    /// Serve the web console, and print its link
+    Ui(ui::Args),
     /// Stop what `up` has started; programs keep running
     Down(down::Args),
     /// Show one allocation
@@ -316,6 +319,7 @@ async fn run(cli: Cli) -> ExitCode {
             Everyday::Quota(args) => quota::run(args, globals).await,
             Everyday::Get(args) => get::run(args, globals).await,
             Everyday::Status(args) => status::run(args, globals).await,
+            Everyday::Ui(args) => ui::run(args, globals).await,
             Everyday::Down(args) => down::run(args, globals).await,
             Everyday::Completion(args) => completion::run(args, Cli::command()),
         },

@@ -122,6 +122,8 @@ fn documented_command_lines_parse() {
         "worker remove w",
         "member list",
         "status --check",
+        "ui --port 0",
+        "dev --sample --nodes 1",
         "certs init --dir c --days 36500 --force",
         "certs node n1 10.0.0.1 ::1 node_1.example.com. --dir c",
         "certs client gpu1 --role agent",

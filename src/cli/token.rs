@@ -217,7 +217,7 @@ async fn bootstrap(args: Bootstrap, globals: Globals) -> anyhow::Result<()> {
 
 /// The secret text of a token that is being created.
 pub(super) struct Secret {
-    text: String,
+    pub text: String,
     /// The file for the text, and a temporary file that has the text already.
     file: Option<(PathBuf, NamedTempFile)>,
 }

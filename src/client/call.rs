@@ -72,6 +72,12 @@ impl Client {
         })
     }
 
+    /// Calls a unary method with an encoded request, and returns the encoded response. It is for
+    /// proxies. The effect of `method` must be that of this request, because it decides about retries.
+    pub async fn relay(&self, method: MethodInfo, request: Bytes) -> Result<Bytes, ClientError> {
+        self.call_encoded(method, request, None).await
+    }
+
     /// Makes all attempts of a call. The messages are encoded, so that the compiler generates this
     /// function only once for all methods.
     async fn call_encoded(

@@ -42,7 +42,8 @@ fn sizing(Sizing { voters, replace_after }: Sizing) -> v1::Sizing {
     v1::Sizing { voters, replace_after_ms: replace_after.0 }
 }
 
-fn status_response(report: StatusReport) -> v1::StatusResponse {
+fn status_response(report: StatusReport, context: &Context) -> v1::StatusResponse {
+    let caller = context.caller.principal();
     v1::StatusResponse {
         cluster_id: report.cluster_id,
         leader: report.leader.unwrap_or(0),
@@ -58,6 +59,8 @@ fn status_response(report: StatusReport) -> v1::StatusResponse {
         feature_level: report.feature_level,
         sizing: report.sizing.map(sizing),
         version: env!("CARGO_PKG_VERSION").to_string(),
+        caller: caller.map(|caller| caller.name.to_string()).unwrap_or_default(),
+        caller_role: caller.map(|caller| caller.role.name().into()).unwrap_or_default(),
     }
 }
 
@@ -83,7 +86,7 @@ impl Method for Status {
         (): &(),
         context: &Context,
     ) -> Result<Encoded<v1::StatusResponse>, Failure> {
-        Ok(Encoded::new(&status_response(api.inner.node.status(context.deadline).await)))
+        Ok(Encoded::new(&status_response(api.inner.node.status(context.deadline).await, context)))
     }
 }
 

@@ -67,5 +67,5 @@ mod workers;
 
 pub use address::check_host_port;
 pub use convert::worker_spec;
-pub use json::{WebAccess, error_json};
+pub use json::{WebAccess, decode_response, encode_request, error_json, error_response};
 pub use limits::REQUEST_MAX_BYTES;

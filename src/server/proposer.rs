@@ -41,7 +41,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::outcome::{CallError, RETRY_AFTER, write_error};
-use super::wall_clock::wall_clock;
+use super::wall_clock::entry_time;
 
 /// Maximum number of commands that wait in each lane.
 const LANE_COMMANDS_MAX: usize = 8192;
@@ -528,7 +528,7 @@ impl Entry {
         fail_point!("propose");
         // Simulates a crash of this task: no caller gets a result.
         fail_point!("propose-before-append", |_| ());
-        let result = raft.client_write(Batch::with_callers(wall_clock(), commands, callers)).await;
+        let result = raft.client_write(Batch::with_callers(entry_time(), commands, callers)).await;
         fail_point!("propose-after-append", |_| ());
         metrics::histogram!("portwarden_proposal_seconds").record(started.elapsed().as_secs_f64());
         match result {

@@ -36,7 +36,7 @@ class Cluster:
         self.ca = directory / "certs/ca.crt"
         self.token_file = directory / "token"
 
-        self._client_flags = [f"--endpoints={','.join(self.endpoints)}"]
+        self.client_flags = [f"--endpoints={','.join(self.endpoints)}"]
         self._serve_flags = {id: list(serve_flags) for id in self.hosts}
         self._nodes: dict[int, subprocess.Popen[bytes]] = {}
 
@@ -49,7 +49,7 @@ class Cluster:
 
         create("init")
         self.token_file.write_text("pwt_" + "0123456789" * 4)
-        self._client_flags += [f"--ca={self.ca}", f"--token-file={self.token_file}"]
+        self.client_flags += [f"--ca={self.ca}", f"--token-file={self.token_file}"]
         for id, host in self.hosts.items():
             create("node", f"node{id}", host)
             self._serve_flags[id] += [
@@ -78,12 +78,12 @@ class Cluster:
 
     def run(self, *command: str) -> Any:
         """Runs a subcommand, and returns its JSON output."""
-        arguments = [BINARY, "--output=json", *self._client_flags, *command]
+        arguments = [BINARY, "--output=json", *self.client_flags, *command]
         return json.loads(subprocess.run(arguments, check=True, stdout=subprocess.PIPE).stdout)
 
     def start_agent(self, *flags: str) -> subprocess.Popen[bytes]:
         """Starts an agent, which the caller must stop."""
-        return self._spawn("agent", *self._client_flags, "agent", *flags)
+        return self._spawn("agent", *self.client_flags, "agent", *flags)
 
     def wait_until_healthy(self) -> None:
         deadline = time.monotonic() + READY_TIMEOUT

@@ -16,7 +16,7 @@ use super::messages::{self, JSON};
 use crate::telemetry::code_name;
 
 /// Converts a status into a response.
-pub(super) fn of(status: &Status) -> Response<Body> {
+pub fn of(status: &Status) -> Response<Body> {
     with(http_status(status.code()), status)
 }
 

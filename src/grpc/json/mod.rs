@@ -36,10 +36,11 @@ use tonic::codegen::http::header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE};
 use tonic::codegen::http::{self, HeaderMap, HeaderValue, Method, StatusCode, Version};
 
 pub use self::browsers::WebAccess;
-pub use self::error_response::error_json;
+pub use self::error_response::{error_json, of as error_response};
 pub(super) use self::events::watch;
 pub(super) use self::messages::request_type;
 use self::messages::{JSON, convert};
+pub use self::messages::{decode_response, encode_request};
 pub(super) use self::targets::{TARGETS_PATH, targets};
 use super::api::Api;
 use super::bodies::RequestBody;

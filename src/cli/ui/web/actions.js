@@ -1,0 +1,149 @@
+// The changes that the console can make. Each one needs a confirmation in a dialog.
+//
+// A button appears only if the caller seems to have the right for it. The cluster makes the real decision.
+
+import { call } from "./api.js";
+import { h, patch } from "./dom.js";
+import { ownerName } from "./owners.js";
+import { status } from "./poll.js";
+import { notice, sentence } from "./widgets.js";
+
+const DONE_SHOWN_MS = 6000;
+
+const dialog = Object.assign(document.createElement("dialog"), { id: "confirmation" });
+const report = Object.assign(document.createElement("div"), { id: "report", role: "status" });
+dialog.setAttribute("aria-labelledby", "question");
+document.body.append(dialog, report);
+
+let reportTimer;
+
+/** A cluster without TLS has no roles. */
+function isOperator() {
+  const { value } = status();
+  return value !== undefined && [undefined, "operator", "admin"].includes(value.callerRole);
+}
+
+/** A request does not show who in a team has made it. */
+function mayStopRequest({ owner }) {
+  const { caller, callerRole = "reader" } = status().value ?? {};
+  const mayBeOwn = !caller?.startsWith("unix:") || owner === caller || owner.startsWith("@");
+  return isOperator() || (callerRole !== "reader" && mayBeOwn);
+}
+
+function button(action) {
+  const { verb, object } = action;
+  return h(
+    "button",
+    { key: verb, type: "button", "aria-label": `${verb} ${object}`, onclick: () => ask(action) },
+    verb,
+  );
+}
+
+function ask({ verb, object, effect, done, method, request, hasReason }) {
+  const show = ({ isBusy, error }) => {
+    const buttons = h(
+      "div.buttons",
+      h("button", { type: "button", autofocus: !hasReason, disabled: isBusy, onclick: () => dialog.close() }, "Cancel"),
+      h("button.primary", { disabled: isBusy }, verb),
+    );
+    const form = h(
+      "form",
+      { onsubmit: submit },
+      h("h2", { id: "question" }, `${verb} ${object}?`),
+      h("p", sentence(effect)),
+      hasReason && h("label", h("span", "Reason (optional)"), h("input", { name: "reason", autocomplete: "off" })),
+      h("div", { role: "alert" }, error && notice("bad", sentence(error))),
+      buttons,
+    );
+    // Escape and the Back button close the dialog, but must not hide the result of a request in flight.
+    dialog.oncancel = (event) => isBusy && event.preventDefault();
+    window.onhashchange = () => isBusy || dialog.close();
+    patch(dialog, [form]);
+  };
+  const submit = async (event) => {
+    event.preventDefault();
+    show({ isBusy: true });
+    try {
+      await call(method, { ...request, reason: event.target.elements.reason?.value });
+    } catch ({ code, message }) {
+      // Without a response of the gateway, the request may still have arrived.
+      return show({ error: typeof code === "string" ? message : `outcome unknown: ${message}` });
+    }
+    dialog.close();
+    patch(report, [h("p", done)]);
+    clearTimeout(reportTimer);
+    reportTimer = setTimeout(() => patch(report, []), DONE_SHOWN_MS);
+  };
+  patch(dialog, []);
+  show({});
+  dialog.showModal();
+}
+
+/** The cluster sends the token of an allocation only to callers that can change it. */
+export function stopButton({ name, token, owner, worker, stop }) {
+  return (
+    token &&
+    !stop &&
+    button({
+      verb: "Stop",
+      object: name,
+      effect: `This asks the program of ${ownerName(owner)} on ${worker} to end. \`portwarden run\` sends it SIGTERM, and later SIGKILL. It keeps its ports and GPUs until it has ended.`,
+      done: `${name} was asked to stop.`,
+      method: "Allocator/Stop",
+      request: { name, token },
+      hasReason: true,
+    })
+  );
+}
+
+export function dequeueButton(request) {
+  const { name, ticket, owner } = request;
+  return (
+    mayStopRequest(request) &&
+    button({
+      verb: "Stop",
+      object: name,
+      effect: `This takes the request of ${ownerName(owner)} out of the queue. It loses its place.`,
+      done: `${name} has left the queue.`,
+      method: "Allocator/Stop",
+      request: { name, token: ticket },
+    })
+  );
+}
+
+const PHASE_CHANGES = [
+  ["READY", "Uncordon", "The worker gets new allocations again."],
+  ["CORDONED", "Cordon", "The worker gets no new allocations. The existing ones continue."],
+  ["DRAINING", "Drain", "The worker gets no new allocations, and is marked to become empty. This stops no program."],
+];
+
+/** A lost or unverified worker changes the phase to which it returns. */
+export function phaseButtons({ name, phase, phaseBefore = phase }) {
+  const changes = PHASE_CHANGES.filter(([next]) => isOperator() && next !== phaseBefore);
+  return changes.map(([next, verb, effect]) =>
+    button({
+      verb,
+      object: name,
+      effect,
+      done: `${name} is set to ${next.toLowerCase()}.`,
+      method: "Workers/SetPhase",
+      request: { name, phase: next },
+    }),
+  );
+}
+
+/** `target` has the field `ports` or `gpus` of the request, and `what` describes it. */
+export function liftButton(worker, what, target) {
+  return (
+    isOperator() &&
+    button({
+      verb: "Lift",
+      object: `the quarantine of ${what} on ${worker}`,
+      effect:
+        "The cluster can then grant it again. Remove the cause first: if an agent still finds it, the quarantine returns.",
+      done: `The quarantine of ${what} on ${worker} is lifted.`,
+      method: "Workers/LiftQuarantine",
+      request: { worker, ...target },
+    })
+  );
+}

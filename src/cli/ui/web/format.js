@@ -1,0 +1,59 @@
+// Numbers, sizes and times as text.
+
+export const MINUTE_MS = 60_000;
+export const HOUR_MS = 60 * MINUTE_MS;
+export const DAY_MS = 24 * HOUR_MS;
+
+const NUMBER = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
+const CLOCK = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
+const DAY = { month: "short", day: "numeric" };
+const formatter = (options) => new Intl.DateTimeFormat("en", options).format;
+
+/** These functions take a Unix time in milliseconds, and use the time zone of the browser. */
+export const clock = formatter(CLOCK);
+export const day = formatter(DAY);
+export const time = formatter({ ...DAY, ...CLOCK });
+export const exactTime = formatter({ ...DAY, ...CLOCK, second: "2-digit" });
+
+/** Compares names with numbers in them, so that gpu2 is before gpu10. */
+export const compare = new Intl.Collator("en", { numeric: true }).compare;
+export const byName = (a, b) => compare(a.name, b.name);
+
+export const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
+export const number = (value) => NUMBER.format(value < 10 ? value : Math.round(value));
+export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
+export const gib = (bytes) => number(bytes / 2 ** 30);
+export const percent = (part, whole) => `${whole > 0 ? Math.min((100 * part) / whole, 100).toFixed(4) : 0}%`;
+
+/** Rounds down to the largest unit: "45 s", "3 h". */
+export function duration(ms) {
+  if (ms < MINUTE_MS) return `${Math.max(Math.floor(ms / 1000), 0)} s`;
+  if (ms < 2 * HOUR_MS) return `${Math.floor(ms / MINUTE_MS)} min`;
+  return ms < 2 * DAY_MS ? `${Math.floor(ms / HOUR_MS)} h` : `${Math.floor(ms / DAY_MS)} d`;
+}
+
+export const age = (sinceMs) => duration(Date.now() - sinceMs);
+
+/** Joins consecutive numbers: "0–3, 6". */
+export function spans(numbers) {
+  const runs = [];
+  for (const value of numbers.toSorted((a, b) => a - b)) {
+    if (runs.at(-1)?.last >= value - 1) runs.at(-1).last = value;
+    else runs.push({ first: value, last: value });
+  }
+  return runs.map(({ first, last }) => (first === last ? first : `${first}–${last}`)).join(", ");
+}
+
+/** Returns the numbers of the ports of an allocation or a record. */
+export function portNumbers({ ports }) {
+  return ports.flatMap(({ number, count = 1 }) => Array.from({ length: count }, (_, at) => number + at));
+}
+
+/** Returns true if each word of `query` is part of one of the texts, in any case. */
+export function hasWords(query, texts) {
+  const all = texts.join("\n").toLowerCase();
+  return query
+    .toLowerCase()
+    .split(/\s+/)
+    .every((word) => all.includes(word));
+}

@@ -1,0 +1,133 @@
+// The state of each GPU, and the two ways to draw it: a row with bars, and a square on the map.
+
+import { h } from "./dom.js";
+import { age, byName, duration, gib, percent, spans, sum } from "./format.js";
+import { ownerName, ownerStyle } from "./owners.js";
+import { href } from "./route.js";
+
+/**
+ * Joins the GPUs of a worker with their holders and their usage. `usage` is absent where it is unknown.
+ *
+ * The `state` is "quarantined", "held", "free", or "unavailable" if the worker accepts no allocations.
+ */
+export function gpusOf(worker, allocations, workerUsage) {
+  const shares = allocations.flatMap((allocation) => allocation.gpus.map((share) => ({ ...share, allocation })));
+  const holdersOf = Map.groupBy(
+    shares.sort((a, b) => byName(a.allocation, b.allocation)),
+    ({ index }) => index,
+  );
+  return worker.gpus.map((gpu) => {
+    const usage = worker.phase === "LOST" ? undefined : workerUsage?.gpus.find(({ index }) => index === gpu.index);
+    const holders = (holdersOf.get(gpu.index) ?? []).map(({ allocation, memoryBytes, exclusive }) => ({
+      allocation,
+      grantedBytes: memoryBytes,
+      fraction: exclusive ? 1 : memoryBytes / gpu.grantableBytes,
+      usedBytes: usage?.holders.find(({ name }) => name === allocation.name)?.usedBytes,
+    }));
+    const vacant = worker.phase === "READY" ? "free" : "unavailable";
+    const state = gpu.quarantine ? "quarantined" : holders.length > 0 ? "held" : vacant;
+    return { ...gpu, holders, usage, state, grantedBytes: sum(holders, (holder) => holder.grantedBytes) };
+  });
+}
+
+/** Returns the groups of GPU indexes that NVLink connects, directly or through other GPUs. */
+export function linkGroups({ links }) {
+  const groupOf = new Map();
+  for (const { a, b } of links) {
+    const joined = new Set([a, b].flatMap((index) => [...(groupOf.get(index) ?? [index])]));
+    joined.forEach((index) => groupOf.set(index, joined));
+  }
+  return [...new Set(groupOf.values())];
+}
+
+/** Summarizes the models: "8 × H100 80GB". */
+export function models({ gpus }) {
+  return [...Map.groupBy(gpus, ({ model }) => model)].map(([model, all]) => `${all.length} × ${model}`).join(", ");
+}
+
+/** Shows one row for each GPU. The grants of owners other than `owner` are faded, unless it is empty. */
+export function gpuRows(worker, gpus, owner) {
+  if (gpus.length === 0) return;
+  const groups = linkGroups(worker);
+  const head = h("div.gpu.head", h("span", "GPU"), h("span"), h("span", "used / granted"), h("span", "busy"));
+  const row = (gpu) =>
+    h(
+      "div.gpu",
+      { key: gpu.index },
+      index(
+        gpu,
+        groups.find((group) => group.has(gpu.index)),
+      ),
+      h("div.bars", grantBar(gpu, owner), usageBar(gpu)),
+      memory(gpu),
+      activity(gpu),
+    );
+  return h("div.gpus", head, gpus.map(row));
+}
+
+/** A bracket joins the indexes of neighbours in a group. */
+function index({ index }, group) {
+  if (!group) return h("span.index", index);
+  const ends = `${group.has(index - 1) ? "" : "first"} ${group.has(index + 1) ? "" : "last"}`;
+  return h("span.index.linked", { class: ends, title: `NVLink connects GPUs ${spans([...group])}` }, index);
+}
+
+function grantBar({ state, holders, quarantine }, owner) {
+  const grant = ({ allocation, fraction, grantedBytes, usedBytes }) => {
+    const { name, program = "unknown program", grantedAtMs } = allocation;
+    const used = usedBytes === undefined ? "usage unknown" : `${gib(usedBytes)} GiB used`;
+    return h(
+      "a.grant.owned",
+      {
+        key: name,
+        class: owner && owner !== allocation.owner && "faded",
+        href: href("allocation", { name }),
+        title: `${name} of ${ownerName(allocation.owner)}: ${program} for ${age(grantedAtMs)}, ${gib(grantedBytes)} GiB granted, ${used}`,
+        style: { ...ownerStyle(allocation.owner), width: percent(fraction, 1) },
+      },
+      h("b", name),
+      " ",
+      ownerName(allocation.owner),
+    );
+  };
+  const text = state === "quarantined" ? `quarantined: ${quarantine.reason ?? "no reason"}` : state;
+  return h(
+    "div.grants",
+    { class: state },
+    holders.length > 0 ? holders.map(grant) : h("span.vacant", { title: text }, text),
+  );
+}
+
+/** Memory that no known holder uses is grey. */
+function usageBar({ usage, holders, memoryBytes, grantableBytes }) {
+  if (!usage) return h("div.used.unknown");
+  const width = (bytes) => percent(bytes, Math.max(memoryBytes, grantableBytes));
+  const known = holders.filter(({ usedBytes }) => usedBytes > 0);
+  const rest = Math.max(usage.usedBytes - sum(known, ({ usedBytes }) => usedBytes), 0);
+  const part = ({ allocation, usedBytes }) =>
+    h("i.owned", { style: { ...ownerStyle(allocation.owner), width: width(usedBytes) } });
+  return h("div.used", known.map(part), h("i", { style: { width: width(rest) } }));
+}
+
+function memory({ usage, holders, grantedBytes }) {
+  const used = usage ? gib(usage.usedBytes) : "?";
+  const text = holders.length > 0 ? `${used} / ${gib(grantedBytes)} GiB` : used === "0" ? "–" : `${used} / 0 GiB`;
+  return usage?.overused
+    ? h("span.flag.bad", { title: "Uses more memory than was granted" }, `▲ ${text}`)
+    : h("span", text);
+}
+
+function activity({ usage, state, holders, quarantine }) {
+  if (state === "quarantined" && holders.length > 0)
+    return h("span.flag.bad", { title: quarantine.reason }, "quarantined");
+  if (usage?.idle) return h("span.flag.warning", { title: "Held, but not used" }, `idle ${duration(usage.idleMs)}`);
+  return h("span", usage?.utilizationPercent === undefined ? "?" : `${usage.utilizationPercent} %`);
+}
+
+/** Shows a GPU as a square in the colour of `owner` if it is a holder, and else of its first holder. */
+export function gpuSquare({ state, holders, usage }, owner) {
+  if (state !== "held") return h("i", { class: state });
+  const own = holders.find(({ allocation }) => allocation.owner === owner);
+  const classes = `owned ${usage?.idle ? "idle" : ""} ${owner && !own ? "faded" : ""}`;
+  return h("i", { class: classes, style: ownerStyle((own ?? holders[0]).allocation.owner) });
+}

@@ -1,0 +1,109 @@
+// A copy of the workers and allocations, which a watch keeps current.
+//
+// The gateway moves the watch to another node if one fails. After any error that reaches the page, the copy is listed
+// again. It stays on the screen meanwhile, and `connection` marks it as outdated.
+
+import { call, itemsOf, listPages, watch } from "./api.js";
+import { toAllocation, toWorker } from "./messages.js";
+import { hueOf } from "./owners.js";
+
+const RETRY_DELAY_MS = 1000;
+/** A node sends a progress message at least every 5 s while it reaches the leader. */
+const STALE_TIMEOUT_MS = 8000;
+const REREAD_INTERVAL_MS = 250;
+
+export const live = {
+  /** Workers and allocations by name. */
+  workers: new Map(),
+  allocations: new Map(),
+  /** The time at which the copy was last known to be current. 0: there is no copy yet. */
+  currentAtMs: 0,
+  /** The last failure, until the copy is current again. */
+  error: undefined,
+};
+
+/** The names of workers whose closing ports may have changed. A release has no event for its worker. */
+const outdated = new Set();
+
+let startedAtMs = 0;
+
+/** Returns "Live" if the copy is current, "Connecting" shortly after the start of `follow`, and else "Offline". */
+export function connection() {
+  const isRecent = (ms) => !live.error && Date.now() - ms <= STALE_TIMEOUT_MS;
+  if (isRecent(live.currentAtMs)) return "Live";
+  return isRecent(startedAtMs) ? "Connecting" : "Offline";
+}
+
+/** Returns the allocations of each worker, by its name. */
+export const allocationsByWorker = () => Map.groupBy(live.allocations.values(), ({ worker }) => worker);
+
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+/** Maintains the copy until `stopped`, and calls `onChange` after each change. */
+export async function follow(stopped, onChange) {
+  startedAtMs = Date.now();
+  rereadWorkers(stopped);
+  while (!stopped.aborted) {
+    try {
+      await listAndWatch(stopped, onChange);
+    } catch (error) {
+      if (stopped.aborted) return;
+      live.error = error;
+      onChange();
+    }
+    await sleep(RETRY_DELAY_MS);
+  }
+}
+
+async function listAndWatch(stopped, onChange) {
+  const [workers, allocations] = await Promise.all([listPages("Workers/List"), listPages("Allocator/List")]);
+  stopped.throwIfAborted();
+  const [workersAt, allocationsAt] = [workers, allocations].map(([page]) => Number(page.revision ?? 0));
+  live.workers = new Map();
+  itemsOf(workers, "workers").forEach((worker) => storeWorker(worker, workersAt));
+  live.allocations = new Map(itemsOf(allocations, "allocations").map((json) => [json.name, toAllocation(json)]));
+  // In this order, the owners have the same colours in every tab.
+  [...new Set([...live.allocations.values()].map(({ owner }) => owner))].sort().forEach(hueOf);
+  const setCurrent = () => {
+    Object.assign(live, { currentAtMs: Date.now(), error: undefined });
+    onChange();
+  };
+  setCurrent();
+  for await (const { events = [] } of watch(Math.min(workersAt, allocationsAt) + 1, stopped)) {
+    for (const { type, revision, worker, allocation } of events) {
+      if (worker && Number(revision) > workersAt) applyToWorker(type, worker, Number(revision));
+      if (allocation) applyToAllocation(type, allocation, Number(revision) > allocationsAt);
+    }
+    setCurrent();
+  }
+}
+
+function applyToWorker(type, worker, revision) {
+  if (type === "worker_removed") live.workers.delete(worker.name);
+  else storeWorker(worker, revision);
+}
+
+function applyToAllocation(type, allocation, isNew) {
+  const hasEnded = type === "released" || type === "reclaimed";
+  if (hasEnded && live.workers.get(allocation.worker)?.hasAgent) outdated.add(allocation.worker);
+  if (!isNew) return;
+  if (hasEnded) live.allocations.delete(allocation.name);
+  else live.allocations.set(allocation.name, toAllocation(allocation));
+}
+
+/** Stores a worker as it was at a revision, unless the copy has a newer state of it. */
+function storeWorker(json, revision) {
+  if (revision < live.workers.get(json.name)?.revision) return;
+  live.workers.set(json.name, { ...toWorker(json), revision });
+}
+
+/** Reads one outdated worker at a time, so that a busy cluster gets few additional requests. */
+async function rereadWorkers(stopped) {
+  while (!stopped.aborted) {
+    await sleep(REREAD_INTERVAL_MS);
+    const [name] = outdated;
+    if (!outdated.delete(name) || !live.workers.has(name)) continue;
+    const response = await call("Workers/Get", { name }).catch(() => void outdated.add(name));
+    if (response && live.workers.has(name)) storeWorker(response.worker, Number(response.revision));
+  }
+}

@@ -1,0 +1,68 @@
+// Converts the JSON of the API for the pages. That JSON omits empty fields, and has 64-bit numbers as strings.
+//
+// Times and sizes become numbers here. Tokens and tickets stay strings, because they are only sent back.
+
+/** Returns a copy of a message in which these fields are numbers. */
+export function withNumbers(message, ...fields) {
+  return { ...message, ...Object.fromEntries(fields.map((field) => [field, Number(message[field] ?? 0)])) };
+}
+
+const each = (messages, ...fields) => (messages ?? []).map((message) => withNumbers(message, ...fields));
+const labels = (map) =>
+  Object.entries(map ?? {})
+    .map(([key, value]) => `${key}=${value}`)
+    .sort();
+
+export function toAllocation(json) {
+  return {
+    ...withNumbers(json, "grantedAtMs", "changedAtMs", "memoryBytes"),
+    owner: json.owner ?? "",
+    ports: json.ports ?? [],
+    gpus: each(json.gpus, "index", "memoryBytes"),
+    labels: labels(json.labels),
+    stop: json.stop && withNumbers(json.stop, "atMs"),
+  };
+}
+
+/** The holders in a `Worker` are left out, because no event updates them. The pages take them from the allocations. */
+export function toWorker({ name, phase, phaseBefore, spec, gpus, ranges }) {
+  const uses = each(gpus, "index", "memoryBytes");
+  return {
+    name,
+    phase,
+    phaseBefore,
+    address: spec.address,
+    hasAgent: Boolean(spec.identity),
+    labels: labels(spec.labels),
+    reserved: spec.reserved ?? [],
+    links: each(spec.gpuLinks, "a", "b").filter(({ link }) => link.startsWith("NV")),
+    gpus: each(spec.gpus, "index", "memoryBytes").map((gpu, at) => ({
+      ...gpu,
+      model: gpu.model ?? "GPU",
+      grantableBytes: uses[at].memoryBytes,
+      quarantine: uses[at].quarantine,
+    })),
+    ranges: each(ranges, "quarantinedCount", "closingCount", "reserved").map((range) => ({
+      quarantined: [],
+      closing: [],
+      ...range,
+    })),
+  };
+}
+
+export function toUsage(json) {
+  const gpus = each(json.gpus, "index", "usedBytes", "idleMs");
+  return { ...json, gpus: gpus.map((gpu) => ({ ...gpu, holders: each(gpu.holders, "usedBytes") })) };
+}
+
+export function toRequest(json) {
+  return { ...withNumbers(json, "position", "priority", "queuedAtMs", "gpus", "ports"), name: json.names[0] };
+}
+
+export function toRecord(json) {
+  return {
+    ...withNumbers(toAllocation(json), "requestedAtMs"),
+    ports: each(json.ports, "count", "fromMs", "untilMs"),
+    end: json.end && withNumbers(json.end, "atMs"),
+  };
+}

@@ -1,0 +1,167 @@
+// One allocation, while it waits, while it exists, and after its end.
+
+import { dequeueButton, stopButton } from "../actions.js";
+import { h } from "../dom.js";
+import { age, DAY_MS, duration, exactTime, gib, portNumbers, spans } from "../format.js";
+import { gpuRows, gpusOf } from "../gpus.js";
+import { allocationsByWorker, live } from "../live.js";
+import { ownerLabel, ownerName } from "../owners.js";
+import { queue, records, usage } from "../poll.js";
+import { href } from "../route.js";
+import { demand, ending } from "../tables.js";
+import {
+  allocationBadge,
+  badge,
+  empty,
+  facts,
+  gapNotice,
+  heading,
+  labelLinks,
+  loaded,
+  notice,
+  section,
+  workerLink,
+} from "../widgets.js";
+import { phaseNote } from "./fleet.js";
+
+const ADDRESSES_MAX = 16;
+/** Without a time in the link, the page shows the last allocation with this name in this period. */
+const RECENT_MS = 7 * DAY_MS;
+
+/** Links from the history have a `uid` and the time `at` of the grant. Other links mean the newest holder of the name. */
+export function allocationPage({ name = "", uid, at }) {
+  if (!name) return [heading("Allocation"), empty("The link has no name")];
+  const isMeant = (found) => found && (!uid || found.uid === uid);
+  const held = live.allocations.get(name);
+  const historyAt = (untilMs) => records({ name, untilMs, spanMs: 0 });
+  if (isMeant(held))
+    return current(
+      held,
+      historyAt(held.grantedAtMs).value?.records.find((of) => of.uid === held.uid),
+    );
+  const request = !uid && queue().value?.find(({ names }) => names.includes(name));
+  if (request) return waiting(name, request);
+  const answer = Number(at) ? historyAt(Number(at)) : records({ name, spanMs: RECENT_MS });
+  const record = answer.value?.records.find((of) => isMeant(of) && of.end);
+  if (record)
+    return [
+      title(name, badge("ENDED")),
+      h("div.columns", section("Life", life(record, record)), section("Details", details(record))),
+    ];
+  const none = empty("No allocation has this name now", "The history has no recent record of it either.");
+  return [title(name), loaded(answer, (value) => [gapNotice(value), none])];
+}
+
+function title(name, state, action) {
+  const history = h("a.button", { href: href("history", { name, span: "30d" }) }, "History");
+  return heading(name, state, h("div.buttons", history, action));
+}
+
+function waiting(name, request) {
+  const { owner, position, priority, preemptible, names, queuedAtMs, reason = "unknown" } = request;
+  return [
+    title(name, badge("WAITING"), dequeueButton(request)),
+    notice("", h("strong", `Number ${position} in the queue: `), reason),
+    section(
+      "Details",
+      facts({
+        Owner: ownerLabel(owner),
+        Requested: `${exactTime(queuedAtMs)}, ${age(queuedAtMs)} ago`,
+        Needs: demand(request),
+        Gang: names.length > 1 && names.join(", "),
+        Priority: `${priority}${preemptible ? ", preemptible" : ""}`,
+      }),
+    ),
+  ];
+}
+
+function current(held, record) {
+  const worker = live.workers.get(held.worker);
+  const gpus = worker
+    ? gpusOf(worker, allocationsByWorker().get(held.worker), usage(held.worker).get(held.worker))
+    : [];
+  const own = gpus.filter(({ holders }) => holders.some(({ allocation }) => allocation === held));
+  return [
+    title(held.name, allocationBadge(held), stopButton(held)),
+    worker &&
+      phaseNote(worker) &&
+      notice(
+        "bad",
+        "The worker ",
+        workerLink(held.worker),
+        ` is ${worker.phase.toLowerCase()}, so the state of this program is unknown.`,
+      ),
+    h(
+      "div.columns",
+      h(
+        "div",
+        held.ports.length > 0 && section("Addresses", addresses(held)),
+        own.length > 0 && section("GPUs", gpuRows(worker, own, held.owner)),
+        section("Life", life(held, record)),
+      ),
+      section("Details", details(held)),
+    ),
+  ];
+}
+
+/** The cluster does not record the protocol of a port. The link assumes HTTP, which also keeps other schemes out. */
+function addresses({ address, ports }) {
+  const host = address.includes(":") && !address.startsWith("[") ? `[${address}]` : address;
+  const item = ({ name, number }) =>
+    h(
+      "li",
+      h("a", { href: `http://${host}:${number}/`, target: "_blank", rel: "noreferrer" }, `${host}:${number}`),
+      name && h("small", name),
+    );
+  const rest = ports.length - ADDRESSES_MAX;
+  return h("ul.addresses", ports.slice(0, ADDRESSES_MAX).map(item), rest > 0 && h("li", `and ${rest} more`));
+}
+
+function details(of) {
+  const { process, cgroup, container } = of.liveness ?? {};
+  return facts({
+    Owner: ownerLabel(of.owner),
+    Program: of.program,
+    Worker: workerLink(of.worker),
+    GPUs: spans(of.gpus.map(({ index }) => index)),
+    Ports: spans(portNumbers(of)),
+    "Host memory": of.memoryBytes > 0 && `${gib(of.memoryBytes)} GiB`,
+    Preemptible: of.preemptible && "yes",
+    Labels: labelLinks(of.labels),
+    Process: process && String(process.pid),
+    Cgroup: cgroup,
+    Container: container,
+    Lease: of.lease,
+    Uid: h("code", of.uid),
+  });
+}
+
+const PHASE_STEPS = {
+  RESERVED: "The program is starting, and has not been confirmed yet",
+  BOUND: "Confirmed as running",
+  LINGERING: "Lingers until there is proof that the program has ended",
+};
+
+/** Lists the steps of an allocation. Only its `record` has the request and the replaced ports, and it can be absent. */
+function life({ grantedAtMs, grantedBy, worker, phase, reason, stop }, record) {
+  const by = (caller) => (caller ? ` by ${ownerName(caller)}` : "");
+  const waitMs = record && grantedAtMs - record.requestedAtMs;
+  const replaced = record?.ports.filter(({ untilMs }) => untilMs > 0 && untilMs !== record.end?.atMs) ?? [];
+  const steps = [
+    [record?.requestedAtMs, `Requested${by(grantedBy)}`],
+    [grantedAtMs, `Granted on ${worker}`, waitMs > 0 && `after ${duration(waitMs)} in the queue`],
+    ...replaced.map((port) => [
+      port.untilMs,
+      `Port ${spans(portNumbers({ ports: [port] }))} was replaced`,
+      "another program used it",
+    ]),
+    stop && [stop.atMs, stop.cause === "PREEMPTED" ? "Preempted" : `Asked to stop${by(stop.by)}`, stop.reason],
+    record?.end && [record.end.atMs, `Ended: ${ending(record.end)}`, record.end.reason],
+  ];
+  const step = (when, what, detail) => h("li", h("small", when), h("div", what, detail && h("small", detail)));
+  return h(
+    "ol.life",
+    steps.filter(Boolean).map(([atMs, ...rest]) => step(atMs ? exactTime(atMs) : "time unknown", ...rest)),
+    phase && step("now", PHASE_STEPS[phase] ?? phase, reason ?? `held for ${age(grantedAtMs)}`),
+  );
+}

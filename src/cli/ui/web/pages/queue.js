@@ -1,0 +1,58 @@
+// The waiting requests with their reasons, and the quotas with their use.
+
+import { h } from "../dom.js";
+import { compare, count, gib, number } from "../format.js";
+import { ownerLabel, ownerName } from "../owners.js";
+import { queue, quotas } from "../poll.js";
+import { requestsTable } from "../tables.js";
+import { choiceFilter, empty, filters, heading, loaded, meter, section, table } from "../widgets.js";
+
+export function queuePage({ owner = "" }) {
+  const [requests, limits] = [queue(), quotas()];
+  const isShown = (of) => !owner || of.owner === owner;
+  const owners = (limits.value?.owners ?? []).map((of) => of.owner).sort(compare);
+  const showRequests = (all) =>
+    all.some(isShown)
+      ? requestsTable(all.filter(isShown))
+      : empty("No request waits", "If the ports or GPUs are busy, `portwarden run` waits here for its turn.");
+  const showQuotas = ({ owners, defaults }) =>
+    owners.some(isShown)
+      ? quotasTable(owners.filter(isShown), defaults)
+      : empty(
+          "No owner has a quota or an allocation",
+          "`portwarden quota set alice --gpus 4` limits what a user can hold.",
+        );
+  return [
+    heading(
+      "Queue",
+      requests.value && h("p", count(requests.value.length, "waiting request")),
+      filters(choiceFilter("Owner", "owner", [["", "Everybody"], ...owners.map((name) => [name, ownerName(name)])])),
+    ),
+    section("Waiting requests", loaded(requests, showRequests)),
+    section(
+      "Quotas",
+      loaded(limits, showQuotas),
+      h("p.more", "A shared GPU counts as one. Preemptible allocations do not count."),
+    ),
+  ];
+}
+
+function quotasTable(owners, defaults) {
+  const limitOf = ({ quota }, field) => quota?.[field] ?? defaults[field];
+  const use =
+    (field, format, limitField = field) =>
+    (of) => {
+      const limit = limitOf(of, limitField);
+      if (limit === undefined) return format(of[field]);
+      const [used, max] = [of[field], Number(limit)];
+      return h("span.quota", `${format(used)} of ${format(max)}`, meter(used, max, used >= max && "warning"));
+    };
+  return table(owners, ({ owner }) => owner, {
+    Owner: ({ owner, members }) => [ownerLabel(owner), members && h("small", ` ${members.map(ownerName).join(", ")}`)],
+    GPUs: use("gpus", number),
+    "GPU memory": use("gpuMemoryBytes", (bytes) => `${gib(bytes)} GiB`),
+    Ports: use("ports", number),
+    Waiting: use("waiting", number, "maxWaiting"),
+    "Highest priority": (of) => limitOf(of, "maxPriority") ?? "any",
+  });
+}

@@ -1,0 +1,25 @@
+// The page and its filters are in the fragment of the URL, as in `#/fleet?owner=unix:alice`. So every view has a link.
+
+/** Returns the name of the current page, and its parameters. */
+export function currentRoute() {
+  const [, page, query] = location.hash.match(/^#?\/?([^?]*)\??(.*)/);
+  return { page: page || "fleet", params: Object.fromEntries(new URLSearchParams(query)) };
+}
+
+/** Returns the link to a page. Empty parameters are left out. */
+export function href(page, params = {}) {
+  const query = new URLSearchParams(Object.entries(params).filter(([, value]) => (value ?? "") !== ""));
+  return `#/${page}${query.size ? `?${query}` : ""}`;
+}
+
+/** Returns the link to the current page, with some parameters changed. */
+export function hrefWith(changes) {
+  const { page, params } = currentRoute();
+  return href(page, { ...params, ...changes });
+}
+
+/** Goes to a link without a new entry in the browser's history, as for each letter of a search. */
+export function replaceRoute(link) {
+  history.replaceState(null, "", link);
+  dispatchEvent(new HashChangeEvent("hashchange"));
+}

@@ -1,0 +1,69 @@
+// The tables of allocations, waiting requests and records of the history.
+
+import { dequeueButton } from "./actions.js";
+import { h } from "./dom.js";
+import { age, byName, count, duration, portNumbers, spans, time } from "./format.js";
+import { ownerLabel, ownerName } from "./owners.js";
+import { allocationBadge, allocationLink, badge, recordHref, table, workerLink } from "./widgets.js";
+
+const PLACE = {
+  Owner: ({ owner }) => ownerLabel(owner),
+  Worker: ({ worker }) => workerLink(worker),
+  GPUs: ({ gpus }) => spans(gpus.map(({ index }) => index)) || "–",
+  Ports: (holder) => spans(portNumbers(holder)) || "–",
+};
+
+export function allocationsTable(allocations) {
+  return table(allocations.toSorted(byName), ({ name }) => name, {
+    Name: allocationLink,
+    Phase: allocationBadge,
+    ...PLACE,
+    Program: ({ program = "–" }) => program,
+    Age: ({ grantedAtMs }) => age(grantedAtMs),
+  });
+}
+
+export function demand({ names, gpus, ports }) {
+  const parts = [gpus > 0 && count(gpus, "GPU"), ports > 0 && count(ports, "port")].filter(Boolean);
+  return parts.join(", ") + (names.length > 1 ? ` for ${names.length} instances` : "");
+}
+
+export function requestsTable(requests) {
+  return table(requests, ({ ticket }) => ticket, {
+    Place: ({ position }) => position,
+    Name: allocationLink,
+    Owner: PLACE.Owner,
+    Needs: demand,
+    Priority: ({ priority, preemptible }) => [priority, preemptible && [" ", badge("preemptible")]],
+    Waiting: ({ queuedAtMs }) => age(queuedAtMs),
+    Reason: ({ reason = "unknown" }) => reason,
+    Action: requests.some(dequeueButton) && dequeueButton,
+  });
+}
+
+/** The causes of `HistoryEnd` that are not clear by their name. */
+const CAUSES = {
+  forced: "released by force",
+  conflict: "reclaimed after a port conflict",
+  unconfirmed: "reclaimed without a confirmation",
+  lease_ended: "its lease ended",
+  gone: "its program was gone",
+  namespace_ended: "its network namespace ended",
+};
+
+/** Describes how an allocation has ended: "released by alice, exit code 1". */
+export function ending({ cause, by, exitCode }) {
+  const how = Object.hasOwn(CAUSES, cause) ? CAUSES[cause] : cause;
+  return `${how}${by ? ` by ${ownerName(by)}` : ""}${exitCode === undefined ? "" : `, exit code ${exitCode}`}`;
+}
+
+export function recordsTable(records) {
+  const newestFirst = records.toSorted((a, b) => b.grantedAtMs - a.grantedAtMs);
+  return table(newestFirst, ({ name, uid, grantedAtMs }) => `${name} ${uid} ${grantedAtMs}`, {
+    Name: (record) => h("a", { href: recordHref(record) }, record.name),
+    ...PLACE,
+    Granted: ({ grantedAtMs }) => time(grantedAtMs),
+    Held: ({ grantedAtMs, end }) => (end ? duration(end.atMs - grantedAtMs) : age(grantedAtMs)),
+    End: ({ end }) => (end ? h("span", { class: end.exitCode && "flag bad" }, ending(end)) : "still held"),
+  });
+}

@@ -1,0 +1,73 @@
+// Draws periods of the history as bars on a common time axis.
+
+import { h } from "./dom.js";
+import { clock, day, DAY_MS, duration, HOUR_MS, MINUTE_MS, percent, time } from "./format.js";
+import { ownerName, ownerStyle } from "./owners.js";
+import { recordHref, workerLink } from "./widgets.js";
+
+const TICKS_MAX = 8;
+const TICK_STEPS_MS = [10 * MINUTE_MS, HOUR_MS, 3 * HOUR_MS, DAY_MS, 5 * DAY_MS, 15 * DAY_MS];
+/** Bars that overlap get lanes of their own, up to this number. */
+const LANES_MAX = 8;
+/** A bar that is shorter than this part of the period has no room for its name. */
+const NAMED_FRACTION = 0.04;
+
+/**
+ * Shows `workers`, which are `{ name, rows: [{ title, bars: [{ record, fromMs, untilMs }] }] }`.
+ *
+ * The time before `period.unknownUntilMs` is hatched, because an empty row does not mean "nobody" there. The bars are
+ * hidden from the keyboard and from screen readers, for which the page has the same records in a table.
+ */
+export function timeline(workers, period) {
+  const { sinceMs, untilMs, unknownUntilMs = sinceMs } = period;
+  const width = (ms) => percent(ms, untilMs - sinceMs);
+  const bar = ({ record, fromMs, untilMs: endMs }) => {
+    const [from, until] = [Math.max(fromMs, sinceMs), Math.min(endMs ?? untilMs, untilMs)];
+    const end = endMs ? `for ${duration(endMs - fromMs)}` : "on";
+    return h(
+      "a.bar.owned",
+      {
+        href: recordHref(record),
+        tabindex: -1,
+        title: `${record.name} of ${ownerName(record.owner)}, from ${time(fromMs)} ${end}`,
+        style: { ...ownerStyle(record.owner), left: width(from - sinceMs), width: width(until - from) },
+      },
+      until - from > NAMED_FRACTION * (untilMs - sinceMs) && record.name,
+    );
+  };
+  const row = ({ title, bars }) =>
+    h(
+      "div.row",
+      h("span", title),
+      h(
+        "div.track",
+        { "aria-hidden": "true" },
+        lanes(bars).map((lane) => h("div.lane", lane.map(bar))),
+      ),
+    );
+  const tick = (ms) => h("span", { style: { left: width(ms - sinceMs) } }, clock(ms) === "00:00" ? day(ms) : clock(ms));
+  return h(
+    "div.timeline",
+    { style: { "--unknown": width(unknownUntilMs - sinceMs) } },
+    h("div.row", h("span"), h("div.axis", { "aria-hidden": "true" }, ticks(period).map(tick))),
+    workers.map(({ name, rows }) => h("div.group", { key: name }, h("h3", workerLink(name)), rows.map(row))),
+  );
+}
+
+function lanes(bars) {
+  const lanes = [[]];
+  for (const bar of bars.toSorted((a, b) => a.fromMs - b.fromMs)) {
+    const lane = lanes.find((lane) => lane.length === 0 || lane.at(-1).untilMs <= bar.fromMs);
+    if (lane || lanes.length === LANES_MAX) (lane ?? lanes.at(-1)).push(bar);
+    else lanes.push([bar]);
+  }
+  return lanes;
+}
+
+/** Returns round times of the browser's time zone. */
+function ticks({ sinceMs, untilMs }) {
+  const stepMs = TICK_STEPS_MS.find((ms) => (untilMs - sinceMs) / ms <= TICKS_MAX) ?? TICK_STEPS_MS.at(-1);
+  const offsetMs = new Date(untilMs).getTimezoneOffset() * MINUTE_MS;
+  const firstMs = Math.ceil((sinceMs - offsetMs) / stepMs) * stepMs + offsetMs;
+  return Array.from({ length: TICKS_MAX }, (_, at) => firstMs + at * stepMs).filter((ms) => ms < untilMs);
+}

@@ -1,0 +1,127 @@
+// Small parts that several pages use.
+
+import { h } from "./dom.js";
+import { number, percent, time } from "./format.js";
+import { currentRoute, href, hrefWith, replaceRoute } from "./route.js";
+
+/** A list shows this number of items at first, and as many more after each click. */
+const ITEMS_SHOWN = 100;
+
+const TONES = {
+  good: ["READY", "BOUND", "leader"],
+  warning: ["CORDONED", "DRAINING", "UNVERIFIED", "LINGERING", "STOPPING", "candidate"],
+  bad: ["LOST", "unreachable"],
+};
+
+/** Shows a phase, or the state of a member. */
+export function badge(state) {
+  const tone = Object.keys(TONES).find((tone) => TONES[tone].includes(state));
+  return h("span.badge", { class: tone }, state.toLowerCase());
+}
+
+export const allocationBadge = ({ phase, stop }) => badge(stop && phase !== "LINGERING" ? "STOPPING" : phase);
+export const workerLink = (name) => h("a", { href: href("worker", { name }) }, name);
+export const allocationLink = ({ name }) => h("a", { href: href("allocation", { name }) }, name);
+/** A name can have several records, which differ in their uid. The time makes the query cheap. */
+export const recordHref = ({ name, uid, grantedAtMs }) => href("allocation", { name, uid, at: grantedAtMs });
+export const labelLinks = (labels) => labels.map((q) => h("a.label", { href: href("search", { q }) }, q));
+
+/** Shows a message of the cluster. Its parts in backticks are commands. */
+export const sentence = (text) => text.split("`").map((part, at) => (at % 2 ? h("code", part) : part));
+
+export const heading = (title, ...rest) => h("div.heading", h("h1", { tabindex: -1 }, title), rest);
+export const section = (title, ...content) => h("section.panel", { key: title }, h("h2", title), content);
+export const notice = (tone, ...content) => h("p.notice", { class: tone }, content);
+export const empty = (title, hint = "") => h("div.empty", h("strong", title), h("p", sentence(hint)));
+export const meter = (part, whole, tone) =>
+  h("span.meter", { class: tone }, h("i", { style: { width: percent(part, whole) } }));
+
+export function tile(title, value, detail, link) {
+  return h(link ? "a.tile" : "div.tile", { href: link }, h("span", title), h("strong", value), h("small", detail));
+}
+
+/** Shows pairs of a name and a value, without those whose value is empty. */
+export function facts(pairs) {
+  const known = Object.entries(pairs).filter(([, value]) => value && value.length !== 0);
+  return h(
+    "dl.facts",
+    known.map(([name, value]) => [h("dt", name), h("dd", value)]),
+  );
+}
+
+/** Shows the value of a poll with `show`, or why there is none. */
+export function loaded({ value, error }, show) {
+  if (error) return notice("bad", "Unknown: ", sentence(error.message));
+  return value ? show(value) : h("p.loading", "Loading…");
+}
+
+/** Warns that an answer of the history may lack records. */
+export function gapNotice({ gapUntilMs, isCut }) {
+  const gap =
+    gapUntilMs !== undefined &&
+    `The history has a gap: allocations that ended before ${time(gapUntilMs)} may be missing. `;
+  const cut = isCut && "The period has too many records, so the oldest are missing. Choose a shorter one, or a filter.";
+  return (gap || cut) && notice("warning", gap, cut);
+}
+
+/** Shows the first items with `show`, and a link to more. */
+export function limited(items, show, step = ITEMS_SHOWN) {
+  const more = Number(currentRoute().params.more) || 0;
+  const shown = step * (more + 1);
+  const link = h("a", { href: hrefWith({ more: more + 1 }) }, "Show more");
+  return [
+    show(items.slice(0, shown)),
+    items.length > shown && h("p.more", `${number(shown)} of ${number(items.length)} · `, link),
+  ];
+}
+
+/** Shows items as rows. `columns` maps each title to a function that returns the cell of an item. */
+export function table(items, keyOf, columns) {
+  const shown = Object.entries(columns).filter(([, cell]) => cell);
+  const row = (item) =>
+    h(
+      "tr",
+      { key: keyOf(item) },
+      shown.map(([title, cell]) => h("td", { "data-title": title }, h("div", cell(item)))),
+    );
+  const head = h(
+    "thead",
+    h(
+      "tr",
+      shown.map(([title]) => h("th", { scope: "col" }, title)),
+    ),
+  );
+  return limited(items, (first) => h("table", head, h("tbody", first.map(row))));
+}
+
+/** Shows the controls for the parameters of a page, and a link that resets them. */
+export function filters(...controls) {
+  const { page, params } = currentRoute();
+  return h("div.filters", controls, Object.keys(params).length > 0 && h("a", { href: href(page) }, "Reset"));
+}
+
+/** Returns the properties of a control that shows and changes one parameter of the URL. */
+function bound(name, event) {
+  const change = ({ target }) => replaceRoute(hrefWith({ [name]: target.value, more: "" }));
+  return { name, value: currentRoute().params[name] ?? "", [event]: change };
+}
+
+/** With `event` "onchange", the parameter changes only when the input is complete. */
+export function textFilter(title, name, props = {}, event = "oninput") {
+  return h("label", h("span", title), h("input", { autocomplete: "off", ...props, ...bound(name, event) }));
+}
+
+/** `options` has pairs of a value and its text. The value "" is the default. */
+export function choiceFilter(title, name, options) {
+  const props = bound(name, "onchange");
+  const all = new Map([...options].concat(new Map(options).has(props.value) ? [] : [[props.value, props.value]]));
+  return h(
+    "label",
+    h("span", title),
+    h(
+      "select",
+      props,
+      [...all].map(([value, text]) => h("option", { key: `=${value}`, value }, text)),
+    ),
+  );
+}

@@ -1,0 +1,152 @@
+"""Uses the console with three nodes that have TLS: changes, actions, hostile text and failures."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from nodes import Cluster
+from playwright.sync_api import Page, expect
+
+HOSTILE = "<img src=x onerror=alert(1)></div><script>alert(1)</script>"
+
+
+def visit(page: Page, link: str, route: str) -> None:
+    if page.url == "about:blank":
+        page.goto(link)
+        expect(page.get_by_text("Live", exact=True)).to_be_visible()
+    page.goto(f"{link.partition('#')[0]}#/{route}")
+
+
+def register(cluster: Cluster, name: str, model: str = "A100") -> None:
+    flags = [f"--address={name}.example", "--range=service=40000-40063"]
+    cluster.run("worker", "register", name, *flags, *[f"--gpu=memory=40GiB,model={model}"] * 2)
+
+
+def allocate(cluster: Cluster, name: str, worker: str, *flags: str) -> None:
+    cluster.run("allocate", name, f"--worker={worker}", "--bound", *flags)
+
+
+def confirm(page: Page, verb: str, what: str) -> None:
+    page.get_by_role("button", name=f"{verb} {what}").click()
+    page.get_by_role("dialog").get_by_role("button", name=verb).click()
+    expect(page.get_by_role("dialog")).to_be_hidden()
+
+
+def test_keyboard_finds_a_port_and_its_earlier_holder(
+    page: Page, link: str, cluster: Cluster
+) -> None:
+    register(cluster, "search")
+    allocate(cluster, "first", "search", "--port=40052")
+    cluster.run("release", "first", "--force", "--reason=moved")
+    visit(page, link, "fleet")
+    allocate(cluster, "second", "search", "--port=http=40052", "--gpus=1")
+    expect(page.get_by_role("link", name="second")).to_be_visible()
+
+    page.keyboard.type("/40052")
+    expect(page.get_by_role("row").filter(has_text="first")).to_contain_text("released by force")
+    assert page.url.endswith("#/search?q=40052")
+    page.get_by_role("link", name="second").press("Enter")
+    expect(page.get_by_role("heading", name="second")).to_be_focused()
+    address = page.get_by_role("link", name="search.example:40052")
+    expect(address).to_have_attribute("href", "http://search.example:40052/")
+
+    cluster.run("release", "second", "--force", "--reason=no longer needed")
+    expect(page.get_by_text("no longer needed")).to_be_visible()
+    expect(address).to_be_hidden()
+
+
+def test_actions_need_a_confirmation(page: Page, link: str, cluster: Cluster) -> None:
+    register(cluster, "actions")
+    allocate(cluster, "job", "actions", "--ports=1")
+    cluster.run("worker", "quarantine", "actions", "--gpu=0", "--reason=too hot")
+    cluster.run("worker", "quarantine", "actions", "--port=40009", "--reason=stray")
+    visit(page, link, "allocation?name=job")
+    page.get_by_role("button", name="Stop job").click()
+    page.keyboard.press("Escape")
+    page.get_by_role("button", name="Stop job").click()
+    page.get_by_label("Reason").fill("driver update")
+    assert not cluster.run("get", "job").get("stop")
+    page.keyboard.press("Enter")
+    expect(page.get_by_text("stopping", exact=True)).to_be_visible()
+    assert cluster.run("get", "job")["stop"]["reason"] == "driver update"
+
+    visit(page, link, "worker?name=actions")
+    for verb, phase in [("Cordon", "CORDONED"), ("Drain", "DRAINING"), ("Uncordon", "READY")]:
+        confirm(page, verb, "actions")
+        assert cluster.run("worker", "get", "actions")["phase"] == phase
+        expect(page.get_by_text(phase.lower(), exact=True)).to_be_visible()
+    confirm(page, "Lift", "the quarantine of GPU 0")
+    confirm(page, "Lift", "the quarantine of port 40009")
+    expect(page.get_by_role("heading", name="Quarantines")).to_be_hidden()
+    allocate(cluster, "lifted", "actions", "--gpu=0", "--port=40009")
+
+
+def test_reader_gets_no_actions(page: Page, cluster: Cluster, serve: Callable[..., str]) -> None:
+    register(cluster, "roles")
+    allocate(cluster, "foreign", "roles", "--ports=1")
+    token = cluster.directory / "reader.token"
+    cluster.run("token", "create", "visitor", "--role=reader", f"--file={token}")
+    flags = [flag for flag in cluster.client_flags if not flag.startswith("--token-file")]
+    link = serve("ui", "--port=0", *flags, f"--token-file={token}")
+    for route, text in [
+        ("worker?name=roles", "roles.example"),
+        ("allocation?name=foreign", "Life"),
+    ]:
+        visit(page, link, route)
+        expect(page.get_by_text("visitor (reader)")).to_be_visible()
+        expect(page.get_by_text(text, exact=True)).to_be_visible()
+        assert page.get_by_role("button").count() == 0
+
+    cluster.run("token", "revoke", "visitor")
+    expect(page.get_by_role("alert")).to_contain_text("was revoked")
+
+
+def test_hostile_text_stays_text(page: Page, link: str, cluster: Cluster) -> None:
+    register(cluster, "hostile", model=HOSTILE)
+    allocate(cluster, "victim", "hostile", "--gpu=1")
+    cluster.run("stop", "victim", "--wait=0s", f"--reason={HOSTILE}")
+    cluster.run("worker", "quarantine", "hostile", "--gpu=0", f"--reason={HOSTILE}")
+    for route in [
+        "fleet",
+        "worker?name=hostile",
+        "allocation?name=victim",
+        "search?q=hostile",
+        "cluster",
+        f"search?q={HOSTILE}",
+        f"worker?name={HOSTILE}",
+    ]:
+        visit(page, link, "queue")
+        expect(page.get_by_role("heading", name="Queue")).to_be_visible()
+        visit(page, link, route)
+        expect(page.locator("main")).to_contain_text(HOSTILE)
+        assert page.locator("main img, main script").count() == 0
+    # The policy would also stop a mistake in the pages.
+    with pytest.raises(Exception, match="TrustedHTML"):
+        page.evaluate("text => { document.body.innerHTML = text }", HOSTILE)
+
+
+def test_console_follows_a_new_leader_and_shows_a_lost_cluster(
+    page: Page, link: str, cluster: Cluster
+) -> None:
+    register(cluster, "failover")
+    # The console uses its first endpoint, so it loses the leader and its own node together.
+    cluster.run("member", "transfer-leader", "1")
+    visit(page, link, "worker?name=failover")
+    cluster.kill(1)
+    allocate(cluster, "after-the-kill", "failover", "--ports=1", "--timeout=90s")
+    expect(page.get_by_role("link", name="after-the-kill")).to_be_visible()
+    visit(page, link, "cluster")
+    problem = page.get_by_role("listitem").filter(has_text="is unreachable")
+    expect(problem.filter(has_text="member 1")).to_contain_text("Start the node")
+
+    cluster.kill(2)
+    expect(page.get_by_role("alert")).to_contain_text("No connection to the cluster")
+    expect(page.get_by_text("Offline", exact=True)).to_be_visible()
+
+    cluster.start(1)
+    cluster.start(2)
+    allocate(cluster, "after-the-outage", "failover", "--ports=1", "--timeout=90s")
+    visit(page, link, "worker?name=failover")
+    expect(page.get_by_role("link", name="after-the-outage")).to_be_visible()
+    expect(page.get_by_text("Live", exact=True)).to_be_visible()

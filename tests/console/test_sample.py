@@ -1,0 +1,79 @@
+"""Opens every page with the fleet of `dev --sample`, which needs the ports 7601, 7701 and 7801."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+import pytest
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Page, expect
+
+# Each route has a text that appears once its data is there.
+PAGES = {
+    "fleet": r"idle \d+ h",
+    "fleet?view=map": "held and idle",
+    "worker?name=gpu3": "fallen off the bus",
+    "search?q=40052": "quarantined: in use by process",
+    "allocation?name=llama-70b-1": "Requested by erin",
+    "queue": "2 of 2",
+    "history?worker=gpu4": "GPU hours",
+    "cluster": "Check the machine, and start its agent",
+}
+
+
+@pytest.fixture(scope="module")
+def link(serve: Callable[..., str]) -> str:
+    return serve("dev", "--sample", "--nodes=1")
+
+
+def check_accessibility(page: Page) -> None:
+    # The console does not redraw a hidden page, so it cannot change during the check.
+    page.evaluate("Object.defineProperty(document, 'hidden', { value: true, configurable: true })")
+    results = Axe().run(page)
+    page.evaluate("delete document.hidden")
+    assert results.violations_count == 0, f"{page.url}: {results.generate_report()}"
+
+
+@pytest.mark.parametrize(("colors", "width"), [("light", 1440), ("dark", 360)])
+def test_every_page_is_accessible_and_fits(page: Page, link: str, colors: str, width: int) -> None:
+    page.emulate_media(color_scheme=colors)
+    page.set_viewport_size({"width": width, "height": 900})
+    page.goto(link)
+    for route, text in PAGES.items():
+        page.goto(f"{link.partition('#')[0]}#/{route}")
+        expect(page.locator("main")).to_contain_text(re.compile(text))
+        check_accessibility(page)
+        assert page.evaluate("document.documentElement.scrollWidth") <= width, route
+    page.goto(f"{link.partition('#')[0]}#/worker?name=web1")
+    page.get_by_role("button", name="Drain web1").click()
+    check_accessibility(page)
+
+
+def test_lost_worker_does_not_look_idle(page: Page, link: str) -> None:
+    page.goto(link)
+    card = page.get_by_role("article").filter(has_text="gpu5")
+    expect(card).to_contain_text("Programs may still run")
+    expect(card).to_contain_text("? / 40 GiB")
+    expect(card.get_by_text("unavailable")).to_have_count(2)
+    assert "%" not in card.inner_text()
+
+
+def test_filters_are_in_the_url(page: Page, link: str) -> None:
+    page.goto(link)
+    page.get_by_label("Owner").select_option("dave")
+    page.get_by_label("Show").select_option("With idle GPUs")
+    page.reload()
+    expect(page.get_by_role("article").get_by_role("heading")).to_have_text(["gpu4"])
+    expect(page.get_by_label("Owner")).to_have_value("unix:dave")
+
+
+def test_waiting_request_has_a_reason_and_can_be_stopped(page: Page, link: str) -> None:
+    page.goto(link)
+    page.get_by_role("link", name="Queue", exact=True).click()
+    request = page.get_by_role("row").filter(has_text="diffusion-")
+    expect(request).to_contain_text("quota")
+    name = request.get_by_role("link").inner_text()
+    request.get_by_role("button").click()
+    page.get_by_role("dialog").get_by_role("button", name="Stop").click()
+    expect(page.get_by_role("link", name=name, exact=True)).to_be_hidden()
