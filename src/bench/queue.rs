@@ -14,12 +14,15 @@ use portwarden_bench::load::{self, Caller, Done};
 use portwarden_client::batch::Command;
 use portwarden_client::{Client, Options, v1};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 
 const CALLERS: usize = 64;
 const CONNECTIONS: usize = 4;
 const GPUS_PER_WORKER: usize = 4;
 /// The time to live of the leases, and the time to confirm a job. It outlasts the measurement.
 const TTL: Duration = Duration::from_secs(3600);
+/// Maximum wait for the leader to grant the jobs that fit.
+const DISPATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Submits a job, and then ends its oldest one. So the number of its jobs stays the same.
 struct Jobs {
@@ -126,12 +129,21 @@ impl Bench {
         Ok(())
     }
 
-    /// Fails unless this many jobs run and wait.
+    /// Waits until this many jobs run and wait. A grant can follow in a later log entry than the release that allows it.
     async fn expect(&self, running: usize, waiting: usize) -> anyhow::Result<()> {
-        let owner = self.clients[0].quotas("").await?.1.pop().unwrap_or_default();
-        let (found, expected) = ((owner.gpus, owner.waiting), (running as u64, waiting as u64));
-        ensure!(found == expected, "{found:?} jobs run and wait; {expected:?} expected");
-        Ok(())
+        let (expected, began) = ((running as u64, waiting as u64), Instant::now());
+        loop {
+            let owner = self.clients[0].quotas("").await?.1.pop().unwrap_or_default();
+            let found = (owner.gpus, owner.waiting);
+            if found == expected {
+                return Ok(());
+            }
+            ensure!(
+                began.elapsed() < DISPATCH_TIMEOUT,
+                "{found:?} jobs run and wait; {expected:?} expected"
+            );
+            sleep(Duration::from_millis(100)).await;
+        }
     }
 
     /// Measures the allocations and releases of ports per second. The names of the allocations begin with `prefix`.
@@ -147,7 +159,7 @@ impl Bench {
 
     async fn rate(&self, callers: Vec<impl Caller>) -> anyhow::Result<f64> {
         let callers = callers.into_iter().map(|caller| Box::new(caller) as _).collect();
-        let over = async { tokio::time::sleep(self.duration).await };
+        let over = async { sleep(self.duration).await };
         let report = load::drive("queue", callers, self.duration / 5, over).await?;
         ensure!(report.errors == 0, "a call has failed: {:?}", report.example_error);
         Ok(report.operations_per_second)
