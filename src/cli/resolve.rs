@@ -34,13 +34,14 @@ const RELIST_INTERVAL: Duration = Duration::from_secs(60);
 #[command(
     override_usage = "portwarden resolve [OPTIONS] <NAME|--selector <SELECTOR>> [-- <CMD>...]",
     after_long_help = "Examples:
-  portwarden resolve --selector app=llm --port http
+  portwarden resolve --selector app=llm --owner unix:alice --port http
   portwarden resolve web --wait --timeout 10m
   portwarden resolve --selector app=llm --template llm.conf.j2 --to llm.conf \\
     -- nginx -s reload
 
 The command prints HOST:PORT of each instance that is BOUND and was not asked
-to stop, in order of name.
+to stop, in order of name. Every user can take any free name and set any label,
+so use --owner on a shared cluster.
 
 With --template, it follows the changes until SIGTERM or Ctrl-C. It renders the
 template, replaces the file atomically, and runs CMD: at the start, and whenever
@@ -64,6 +65,9 @@ pub struct Args {
     /// All instances with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
+    /// Only instances of this owner, exactly as `list` shows it: unix:alice, @ml, or the name of a token
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    owner: Option<String>,
     /// Name of the port; instances without it are left out [default: the first port]
     #[arg(long, value_name = "NAME", value_parser = parse::name::<PortName>)]
     port: Option<String>,
@@ -73,7 +77,7 @@ pub struct Args {
     /// Render this template after each change
     #[arg(long, value_name = "FILE", requires = "to")]
     template: Option<PathBuf>,
-    /// File to replace with the result
+    /// Regular file to replace with the result
     #[arg(long, value_name = "FILE", requires = "template")]
     to: Option<PathBuf>,
     /// Command to run after the file was replaced
@@ -100,6 +104,7 @@ struct Instance {
 struct Query {
     name: Option<String>,
     selector: String,
+    owner: Option<String>,
     port: Option<String>,
 }
 
@@ -114,9 +119,14 @@ impl Query {
         copy.allocations().values().filter_map(|held| self.instance(held)).collect()
     }
 
+    fn accepts_owner(&self, held: &v1::Allocation) -> bool {
+        self.owner.as_ref().is_none_or(|owner| *owner == held.owner)
+    }
+
     fn instance(&self, held: &v1::Allocation) -> Option<Instance> {
         let is_named = self.name.as_ref().is_none_or(|name| *name == held.name);
-        let port = held.discoverable_port(self.port.as_deref()).filter(|_| is_named)?;
+        let port = held.discoverable_port(self.port.as_deref());
+        let port = port.filter(|_| is_named && self.accepts_owner(held))?;
         Some(Instance {
             name: held.name.clone(),
             endpoint: held.endpoint(port),
@@ -134,10 +144,12 @@ impl Query {
         let port =
             self.port.as_ref().map_or("a port".into(), |port| format!("a port named {port}"));
         let Some(name) = &self.name else {
-            return format!("no BOUND instance with {port} matches {}", self.selector);
+            let of = self.owner.as_ref().map_or(String::new(), |owner| format!(" of {owner}"));
+            return format!("no BOUND instance{of} with {port} matches {}", self.selector);
         };
         match copy.allocations().get(name) {
             None => format!("there is no allocation {name}"),
+            Some(held) if !self.accepts_owner(held) => format!("{name} belongs to {}", held.owner),
             Some(v1::Allocation { stop: Some(stop), .. }) => format!("{name} was {stop}"),
             Some(held) if held.phase() == v1::Phase::Bound => format!("{name} lacks {port}"),
             Some(held) => format!("{name} is {}, and not BOUND", held.phase().as_str_name()),
@@ -146,8 +158,8 @@ impl Query {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
-    let Args { name, selector, port, wait, template, to, command } = args;
-    let query = Query { name, selector: selector.unwrap_or_default(), port };
+    let Args { name, selector, owner, port, wait, template, to, command } = args;
+    let query = Query { name, selector: selector.unwrap_or_default(), owner, port };
     let template = template.zip(to).map(|(from, to)| Template::load(&from, to, command));
     let template = template.transpose()?;
     if template.is_none() && !wait {

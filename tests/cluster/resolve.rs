@@ -37,6 +37,9 @@ fn only_discoverable_instances_are_printed() {
     let both = format!("gpu1:{}\ngpu1:{}\n", own + 1, other + 1);
     assert_eq!(resolve("--selector app=llm --port admin").stdout(), both);
     assert_eq!(resolve("ab -o json").ok()[0]["port"], other);
+    assert_eq!(resolve("--selector app=llm --port admin --owner @anonymous").stdout(), both);
+    resolve("--selector app=llm --owner unix:bob").refused(3, "no BOUND instance of unix:bob");
+    resolve("a --owner unix:bob").refused(3, "a belongs to @anonymous");
     resolve("a --port grpc").refused(3, "a lacks a port named grpc");
     resolve("--selector app=web").refused(3, "matches app=web");
     cluster.cli(&words("stop a --wait 0s")).ok();

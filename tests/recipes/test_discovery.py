@@ -27,10 +27,12 @@ import pytest
 from nodes import BINARY
 
 PAGE = Path(__file__).parents[2] / "docs/discovery.md"
+# `.ci/run` unpacks the servers here, if they are not installed.
+UNPACKED = Path(__file__).parents[2] / "target/servers"
 REPLICA = Path(__file__).with_name("replica.py")
 TIMEOUT = 60
 CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
-ISOLATE = """
+ISOLATE = f"""
 mount --make-rprivate /
 ip link set lo up
 mount -t tmpfs -o mode=755 none /run
@@ -39,11 +41,13 @@ for dir in /etc /var; do
     mount -t overlay -o lowerdir=$dir,upperdir=/run/upper$dir,workdir=/run/work$dir none $dir
 done
 for dir in /etc/portwarden /var/lib/portwarden /var/lib/prometheus /etc/nginx/conf.d \
-    /etc/nginx/sites-enabled; do
+    /etc/nginx/sites-enabled /etc/nginx/modules-enabled; do
     mkdir -p $dir
     mount -t tmpfs -o mode=755 none $dir
 done
-chown prometheus /var/lib/prometheus
+[ ! -d "{UNPACKED}" ] || cp -r "{UNPACKED}/etc" "{UNPACKED}/var" /
+id prometheus || useradd --system --user-group prometheus
+chown -R prometheus /var/lib/prometheus
 """
 
 pytestmark = pytest.mark.skipif(
@@ -53,9 +57,9 @@ pytestmark = pytest.mark.skipif(
 
 
 def blocks(title: str) -> list[str]:
-    """Returns the code blocks of a section."""
+    """Returns the code blocks of a section, with root in the place of alice."""
     section = PAGE.read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
-    return re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    return re.findall(r"```\w+\n(.*?)```", section.replace("alice", "root"), re.DOTALL)
 
 
 TEMPLATE, RESOLVE, RUN = blocks("nginx")
@@ -183,13 +187,17 @@ def test_prometheus_scrapes_the_replicas(tmp_path: Path) -> None:
         machine.start_replica("llm-0")
         machine.start_replica("llm-1")
         machine.start("portwarden run other --port http=any -- vllm {port}")
+        machine.run(
+            "setpriv --reuid nobody portwarden allocate impostor --worker gpu1"
+            " --label app=llm --port http=any --bound"
+        )
         machine.run(CREDENTIALS)
         Path("/etc/prometheus/prometheus.yml").write_text("global: {scrape_interval: 1s}\n" + JOB)
         machine.start("setpriv --reuid prometheus --regid prometheus --clear-groups prometheus")
         wait_for(lambda: scraped() == [labels("llm-0"), labels("llm-1")], "both are scraped")
         wait_for(lambda: len(api("query?query=requests_total")["result"]) == 2, "their metrics")
         machine.run("portwarden stop llm-0 --wait 0s")
-        wait_for(lambda: len(api("targets")["activeTargets"]) == 1, "llm-0 is no target")
+        wait_for(lambda: len(api("targets")["activeTargets"]) == 1, "only llm-1 is a target")
         with pytest.raises(subprocess.CalledProcessError) as refused:
             machine.run(
                 "curl -fs --noproxy '*' --cacert /etc/prometheus/portwarden-ca.crt"

@@ -248,7 +248,7 @@ impl<'a> Supervisor<'a> {
         let is_asked = matches!(lost, StopReason::Requested(_) | StopReason::Preempted(_));
         if is_asked && !self.job.stop_delay.is_zero() {
             let delay = self.job.stop_delay;
-            info!(?delay, "the program was asked to stop; delaying SIGTERM");
+            warn!(?delay, "{lost}; delaying SIGTERM");
             tokio::select! {
                 event = self.next_event(child) => if let Event::Ended(code) = event {
                     return Ok(code);

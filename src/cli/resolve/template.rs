@@ -3,7 +3,9 @@
 //! Only one command runs at a time. Changes that arrive meanwhile become one update.
 
 use std::ffi::OsString;
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs::{self, Metadata, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,7 +14,6 @@ use anyhow::{Context as _, ensure};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::Serde;
 use minijinja::{AutoEscape, Environment, UndefinedBehavior, context};
-use portwarden_runtime::write_file;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -40,7 +41,7 @@ impl Template {
     /// Reads a template, and checks its syntax.
     pub fn load(from: &Path, to: PathBuf, command: Vec<OsString>) -> anyhow::Result<Template> {
         let name = from.display().to_string();
-        let source = std::fs::read_to_string(from)
+        let source = fs::read_to_string(from)
             .map_err(|error| usage(format!("--template: cannot read {name}: {error}")))?;
         let mut environment = Environment::new();
         environment.set_syntax(SyntaxConfig::builder().keep_trailing_newline(true).build()?);
@@ -91,10 +92,8 @@ impl Template {
         if written.as_ref() == Some(&text) {
             return Ok(false);
         }
-        let mode =
-            std::fs::metadata(&self.to).map_or(0o644, |old| old.permissions().mode() & 0o777);
         let to = self.to.display();
-        write_file(&self.to, &text, mode, true).with_context(|| format!("cannot write {to}"))?;
+        replace(&self.to, &text).with_context(|| format!("cannot write {to}"))?;
         output::note(&format!("wrote {to}; instances: {}", instances.len()));
         *written = Some(text);
         Ok(true)
@@ -111,5 +110,53 @@ impl Template {
         let status = status.with_context(|| format!("cannot start {program}"))?;
         ensure!(status.success(), "{program} failed with {status}");
         Ok(())
+    }
+}
+
+/// Replaces a file atomically. It keeps its mode and, if this process may set them, its owner and group. Otherwise the
+/// program that reads it could lose access.
+fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
+    let old = fs::symlink_metadata(file).ok();
+    // The rename would replace the link or the device itself, such as /dev/stdout.
+    ensure!(
+        old.as_ref().is_none_or(Metadata::is_file),
+        "--to must be a regular file, and not a symbolic link, device or directory"
+    );
+    let mode = Permissions::from_mode(old.as_ref().map_or(0o644, |old| old.mode() & 0o777));
+    let dir = file.parent().unwrap_or(Path::new(""));
+    let mut new = tempfile::Builder::new().permissions(mode.clone()).tempfile_in(dir)?;
+    if let Some(old) = old {
+        let _ = fchown(&new, None, Some(old.gid()));
+        let _ = fchown(&new, Some(old.uid()), None);
+        new.as_file().set_permissions(mode)?; // the umask has removed bits
+    }
+    new.write_all(text.as_bytes())?;
+    new.as_file().sync_all()?;
+    new.persist(file)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{chown, symlink};
+
+    use super::*;
+
+    #[test]
+    fn file_keeps_its_mode_and_owner_and_a_link_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, link) = (dir.path().join("file"), dir.path().join("link"));
+        replace(&file, "first").unwrap();
+        fs::set_permissions(&file, Permissions::from_mode(0o662)).unwrap();
+        let _ = chown(&file, Some(1), Some(2)); // only root can
+        let access = || fs::metadata(&file).map(|it| (it.mode(), it.uid(), it.gid())).unwrap();
+        let before = access();
+        replace(&file, "second").unwrap();
+        assert_eq!(access(), before);
+
+        symlink(&file, &link).unwrap();
+        assert!(replace(&link, "third").is_err());
+        assert!(link.is_symlink());
+        assert_eq!(fs::read_to_string(&file).unwrap(), "second");
     }
 }
