@@ -225,12 +225,14 @@ fn cluster_is_recovered_from_one_surviving_node() {
         let name = format!("i{i}");
         cluster.cli(&["allocate", &name, "--worker", "w", "--ports", "1", "--bound"]).ok();
     }
+    cluster.cli(&["release", "i0", "--force"]).ok();
     let before = cluster.list();
     let survivor = (cluster.leader() + 1) % 3;
     // Waits until the survivor has all acknowledged changes.
     let own = cluster.nodes[survivor].client();
     let revision = cluster.cli(&["status", "-o", "json"]).ok()["revision"].to_string();
     cluster.cli_at(&own, &["list", "--stale", "--min-revision", &revision]).ok();
+    cluster.cli_at(&own, &["history", "--only-endpoints", "--timeout", "60s"]).ok();
     let mut new = Cluster::prepare(1);
     let (from, dir) = (text(&cluster.data_dir(survivor)), text(&new.data_dir(0)));
     let list = new.initial_cluster();
@@ -246,6 +248,8 @@ fn cluster_is_recovered_from_one_surviving_node() {
     new.spawn(0);
     new.leader();
     same_holdings(&new.list(), &before);
+    let ended = new.cli(&["history", "--name", "i0", "-o", "json", "--timeout", "60s"]).ok();
+    assert_eq!(ended[0]["end"]["cause"], "forced");
     new.cli(&["allocate", "x", "--worker", "w", "--ports", "1"]).refused(4, "UNVERIFIED");
     // The data directory of the survivor did not change.
     cluster.cli(&args).refused(4, "is not empty");

@@ -164,6 +164,9 @@ fn node_copies_what_it_has_missed_and_the_last_copy_is_not_removed() {
     wait_for("a note in the status", || {
         cli(&cluster, "status").stdout().contains("member 2 cannot write its history").then_some(())
     });
+    wait_for("node 1 to lead", || {
+        (cli(&cluster, "member transfer-leader 1").code() == 0).then_some(())
+    });
     wait_for("the refusal", || {
         let ran = cluster.cli(&["member", "remove", "1", "--timeout", "2s"]);
         assert_ne!(ran.code(), 0);

@@ -58,6 +58,7 @@ fn status_shows_how_to_raise_the_feature_level() {
     cluster.worker("w", 40_063);
     cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1"]).ok();
     cluster.cli(&["member", "size", "--voters", "3"]).refused(4, "needs feature level 3");
+    cluster.cli(&["history"]).refused(4, "needs feature level 4");
 
     let args: Vec<_> = command.split(' ').skip(1).collect();
     cluster.cli(&args).ok();
@@ -73,4 +74,11 @@ fn status_shows_how_to_raise_the_feature_level() {
     let level = cluster.cli(&["status", "-o", "json"]).ok()["feature_level"].clone();
     assert_eq!(level, FEATURE_LEVEL, "the level must survive a restart");
     assert_eq!(cluster.list().len(), 1);
+    let history = cluster.cli(&["history", "-o", "json", "--timeout", "60s"]);
+    assert_eq!(history.ok()[0]["name"], "a");
+    assert!(
+        history.stderr().contains("lacks the allocations that ended before"),
+        "{}",
+        history.stderr()
+    );
 }

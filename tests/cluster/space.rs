@@ -217,3 +217,23 @@ fn full_disks_refuse_allocations_but_not_releases() {
     assert_eq!(names, ["a", "after"]);
     assert_eq!(held[0]["phase"], "BOUND");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn history_leaves_the_rest_of_the_disk_to_the_log() {
+    let mut cluster = Cluster::prepare(1);
+    cluster.add_flag("--low-space", LOW);
+    let disk = Disk::mount(&cluster.data_dir(0), "128m");
+    cluster.spawn(0);
+    cluster.leader();
+    cluster.worker("w", 40_063);
+    disk.fill(40 << 20);
+    allocate(&cluster, "a").ok();
+    cluster.cli(&["release", "a", "--force"]).ok();
+    let history = || cluster.cli(&["history", "-o", "json", "--timeout", "60s"]);
+    history().refused(1, "it is unknown");
+    assert!(cluster.cli(&["status"]).stdout().contains("the disk has less than 64 MiB free"));
+    disk.free_space();
+    wait_for("the record", || history().stdout().contains("forced").then_some(()));
+    cluster.kill_all();
+}

@@ -425,10 +425,13 @@ impl Node {
         while without == self.id() || self.history().is_copying() {
             let others = self.probe_others(PROBE_TIMEOUT).await.into_iter();
             let states = others.chain([(self.id(), Some(self.own_state()))]);
-            let complete = states
-                .filter(|(_, state)| state.as_ref().is_some_and(|state| !state.copies_history));
-            let complete: BTreeSet<_> = complete.map(|(id, _)| id).collect();
-            if !complete.contains(&without) || !complete.is_disjoint(left) {
+            let copies: BTreeMap<_, _> =
+                states.filter_map(|(id, state)| Some((id, state?.copies_history))).collect();
+            // A member that is too busy for the probe may still have the history.
+            let is_source = copies
+                .get(&without)
+                .map_or_else(|| self.membership_view().is_live(without), |copies| !copies);
+            if !is_source || left.iter().any(|id| copies.get(id) == Some(&false)) {
                 break;
             }
             if Instant::now() + CHECK_INTERVAL + PROBE_TIMEOUT + RESPONSE_MARGIN >= deadline {
