@@ -40,7 +40,7 @@ impl Client {
         let mut request = v1::ListHistoryRequest { filter: Some(filter), ..Default::default() };
         let mut found = History::default();
         loop {
-            // One record more shows whether the result is truncated.
+            // An extra record shows whether the result is truncated.
             request.page_size = (limit - found.items.len()).saturating_add(1).min(PAGE_SIZE) as u32;
             let page = self.call(methods::HISTORY_LIST, request.clone()).await?;
             found.items.extend(page.records);

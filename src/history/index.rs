@@ -62,7 +62,7 @@ impl Tag {
     }
 }
 
-/// One term of one record. The fields are little-endian:
+/// A term of a record. The fields are little-endian:
 ///
 /// ```text
 /// term u32, worker u16, owner u16, Unix time of the grant in seconds u32, position u32, revision u64

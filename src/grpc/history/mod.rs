@@ -2,8 +2,8 @@
 //!
 //! A listing shows the allocations as of the revision of its first page, in two parts:
 //!
-//! 1. Those that existed at this revision, by name. They are in the table, or in the store if they have ended since.
-//! 2. Those that had ended by then, from the store.
+//! 1. The allocations that existed at this revision, by name. They are in the table, or in the store if they have ended.
+//! 2. The allocations that had ended by then, from the store.
 //!
 //! So the node keeps nothing between two pages, and any node can serve the next one.
 

@@ -114,7 +114,7 @@ async fn listing_shows_each_allocation_once_while_they_end() {
         release(&node, name).await;
     }
     let mut page = list(&node, "").await.unwrap();
-    // One has been listed, one has not, and one is newer than the listing.
+    // The first page has `a` but not `d`, and `f` is newer than the listing.
     node.apply(allocate("f")).await;
     node.apply(allocate("g")).await;
     for name in ["a", "d", "f"] {
