@@ -28,7 +28,7 @@ pub use redb::Error;
 use redb::{Database, ReadableTable, TableDefinition};
 
 pub use self::index::{Tag, Term};
-pub use self::read::{Export, Gap, Query, Reader};
+pub use self::read::{EXPORT_TERMS_MAX, Export, Gap, Query, Reader};
 
 /// The revision at which an allocation ended, and its position among those of that revision.
 pub type Key = (u64, u32);

@@ -5,7 +5,7 @@ use std::ops::{Range, RangeInclusive};
 
 use redb::{ReadOnlyTable, ReadableDatabase as _, ReadableTable as _};
 
-use super::index::{OPEN, Posting};
+use super::index::{OPEN, POSTING_BYTES, Posting};
 use super::{
     Error, INDEX, Key, RECORDS, SEGMENTS, Segment, Segments, Span, Store, Tag, Term, load_segments,
     missing,
@@ -16,6 +16,8 @@ pub(super) const SCAN_SEGMENTS_MAX: usize = 2048;
 /// Maximum size of a segment that can be exported. Only a command that ends tens of thousands of allocations creates a
 /// larger one.
 pub(super) const EXPORT_MAX_BYTES: u64 = 20 << 20;
+/// Maximum number of terms in the records of one export. Each counts towards the size of its segment.
+pub const EXPORT_TERMS_MAX: usize = EXPORT_MAX_BYTES as usize / POSTING_BYTES;
 
 /// Selects records. All conditions must hold.
 #[derive(Debug, Clone)]

@@ -107,6 +107,16 @@ fn writes_fill_gaps_in_any_order_and_are_idempotent() {
 }
 
 #[test]
+fn copy_of_a_clipped_span_does_not_shorten_the_gap_before_it() {
+    let ((_dir, source), (_other_dir, copy)) = (open(), open());
+    write(&source, 1..=20, Retention { bytes: 1, ..KEEP_ALL });
+    write(&source, 1..=30, KEEP_ALL);
+    let (span, _) = source.read().unwrap().export(1..=30).unwrap().unwrap();
+    copy.write(span, &[], KEEP_ALL, 0).unwrap();
+    assert_eq!(gaps(&copy, 30), [(0, Some(20_000), false)]);
+}
+
+#[test]
 fn export_skips_gaps_and_oversized_segments() {
     let (_dir, store) = open();
     write(&store, 5..=8, KEEP_ALL);

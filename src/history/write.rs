@@ -19,8 +19,7 @@ impl Store {
     /// Adds all records of a span, in ascending order of revision, and enforces the limits. Returns the size of the
     /// history once the change is durable.
     ///
-    /// Ages count up to `now_ms` or the latest time in the store, whichever is earlier. So one wrong clock deletes
-    /// nothing.
+    /// Ages count up to `now_ms` or the latest time in the store, whichever is earlier.
     pub fn write(
         &self,
         span: Span,
@@ -105,7 +104,9 @@ impl Writer<'_> {
             }
             self.seal(open, &[])?;
         }
-        Ok(Segment::empty(Span { until_ms: span.from_ms, ..span }))
+        // A part of a span has the start time of the whole. A gap before the segment would then end too early.
+        let from_ms = before.map_or(0, |before| before.span.until_ms).max(span.from_ms);
+        Ok(Segment::empty(Span { from_ms, until_ms: span.from_ms, ..span }))
     }
 
     /// Moves the postings of a segment, followed by `newest`, to the buckets of their terms.

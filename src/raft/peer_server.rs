@@ -23,9 +23,11 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use fail::fail_point;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use http_body_util::BodyExt as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError,
@@ -76,6 +78,8 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 const FIRST_MESSAGES_MAX: usize = 8;
 /// Maximum number of concurrent calls with the same certificate, if it belongs to no member.
 const CALLS_OF_STRANGERS_MAX: usize = 64;
+/// Maximum number of parts of the history that one caller has requested and not yet received.
+const HISTORY_EXPORTS_MAX: usize = 2;
 
 /// Holds this node's Raft once it runs. Clones share it.
 #[derive(Clone, Default)]
@@ -151,6 +155,7 @@ pub struct PeerRoutes {
     members: PeerNetwork,
     /// For the calls with a certificate that belongs to no member.
     strangers: CallerLimit,
+    history_exports: CallerLimit,
 }
 
 /// Creates the service for the peer listener.
@@ -170,6 +175,7 @@ pub fn peer_service(
         others: server.max_decoding_message_size(CALL_MAX_BYTES),
         members,
         strangers: CallerLimit::new(CALLS_OF_STRANGERS_MAX),
+        history_exports: CallerLimit::new(HISTORY_EXPORTS_MAX),
     }
 }
 
@@ -192,6 +198,13 @@ impl Service<http::Request<Body>> for PeerRoutes {
         }
         let caller = request.extensions().get::<ConnectInfo>().map(|info| &info.caller);
         let name = caller.and_then(Caller::principal).map(|caller| caller.name.clone());
+        if request.uri().path().ends_with("/History") {
+            let (mut server, limit) = (self.others.clone(), self.history_exports.clone());
+            return Box::pin(async move {
+                let permit = limit.acquire(name).await;
+                Ok(server.call(request).await?.map(|body| hold_until_sent(body, permit)))
+            });
+        }
         let is_stranger = |name: &Arc<str>| !self.members.identities.is_certificate_of_member(name);
         let Some(name) = name.filter(is_stranger) else { return self.others.call(request) };
         let (mut server, limit) = (self.others.clone(), self.strangers.clone());
@@ -200,6 +213,23 @@ impl Service<http::Request<Body>> for PeerRoutes {
             server.call(request).await
         })
     }
+}
+
+/// Keeps a permit until the data of a response is freed. The connection buffers that data until the caller reads it.
+fn hold_until_sent(body: Body, permit: Option<OwnedSemaphorePermit>) -> Body {
+    struct Held {
+        data: Bytes,
+        _permit: Arc<Option<OwnedSemaphorePermit>>,
+    }
+    impl AsRef<[u8]> for Held {
+        fn as_ref(&self) -> &[u8] {
+            &self.data
+        }
+    }
+    let permit = Arc::new(permit);
+    Body::new(body.map_frame(move |frame| {
+        frame.map_data(|data| Bytes::from_owner(Held { data, _permit: permit.clone() }))
+    }))
 }
 
 /// Limits what the callers with the same certificate can do at the same time.

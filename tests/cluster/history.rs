@@ -39,12 +39,17 @@ fn allocate_and_release(cluster: &Cluster, name: &str) {
 /// Ends allocations until every started node has deleted the log entries of the first one.
 fn outlast_the_log(cluster: &Cluster) {
     let started = || (0..cluster.nodes.len()).filter(|at| cluster.nodes[*at].is_started());
-    let mut count = 0;
+    allocate_and_release(cluster, "job-1");
+    let first = wait_for("the index of the release", || {
+        let indexes = started().map(|at| cluster.metric(at, "portwarden_log_last_index"));
+        indexes.collect::<Option<Vec<_>>>()?.into_iter().reduce(f64::max)
+    });
+    let mut count = 1;
     wait_for("a purge of the log", || {
         count += 1;
         allocate_and_release(cluster, &format!("job-{count}"));
         started()
-            .all(|at| cluster.metric(at, "portwarden_log_purged_index") > Some(8.0))
+            .all(|at| cluster.metric(at, "portwarden_log_purged_index") > Some(first))
             .then_some(())
     });
 }
@@ -99,6 +104,10 @@ fn history_survives_a_crash_and_reports_its_loss() {
     cluster.worker("w", 40_063);
     outlast_the_log(&cluster);
     let before = complete_history(&cluster, 0).unwrap();
+    // A snapshot waits only briefly for a slow writer, so none may include the next record.
+    cluster.kill(0);
+    cluster.flags.clear();
+    cluster.spawn(0);
     // The node has usually not written this record yet.
     allocate_and_release(&cluster, "last");
     cluster.kill(0);
@@ -144,7 +153,9 @@ fn history_survives_the_replacement_of_every_node() {
         }
         cluster.kill(old);
         assert_eq!(complete_history(&cluster, new), Some(expected));
-        assert!(cluster.log(new).contains("copied revisions of the history"));
+        wait_for("the log line of the copy", || {
+            cluster.log(new).contains("copied revisions of the history").then_some(())
+        });
     }
 }
 
@@ -154,7 +165,15 @@ fn node_copies_what_it_has_missed_and_the_last_copy_is_not_removed() {
     let mut cluster = Cluster::start_with(2, &SHORT_LOG);
     cluster.worker("w", 40_063);
     outlast_the_log(&cluster);
-    let expected = complete_history(&cluster, 0).unwrap();
+    let expected = wait_for("a complete history", || complete_history(&cluster, 0));
+    let refuses_removal = |cluster: &Cluster, why: &str| {
+        wait_for(why, || {
+            let ran = cli(cluster, "member remove 1");
+            assert_ne!(ran.code(), 0);
+            let stderr = ran.stderr();
+            (stderr.contains("the leader has not copied") && stderr.contains(why)).then_some(())
+        });
+    };
     // Node 2 cannot open its store, and still votes.
     let file = cluster.data_dir(1).join("history.redb");
     cluster.kill(1);
@@ -164,16 +183,14 @@ fn node_copies_what_it_has_missed_and_the_last_copy_is_not_removed() {
     wait_for("a note in the status", || {
         cli(&cluster, "status").stdout().contains("member 2 cannot write its history").then_some(())
     });
-    wait_for("node 1 to lead", || {
-        (cli(&cluster, "member transfer-leader 1").code() == 0).then_some(())
-    });
-    wait_for("the refusal", || {
-        let ran = cluster.cli(&["member", "remove", "1", "--timeout", "2s"]);
-        assert_ne!(ran.code(), 0);
-        ran.stderr().contains("still copying the history").then_some(())
-    });
+    refuses_removal(&cluster, "history.redb");
     cluster.kill(1);
     fs::remove_dir(&file).unwrap();
+    cluster.node_flags.insert(1, vec!["--history-size".into(), "0".into()]);
+    cluster.spawn(1);
+    refuses_removal(&cluster, "member 2 runs with --history-size 0");
+    cluster.kill(1);
+    cluster.node_flags.clear();
     cluster.spawn(1);
     assert_eq!(wait_for("a complete history", || complete_history(&cluster, 1)), expected);
 }
@@ -196,16 +213,18 @@ fn backup_can_have_the_history() {
     cli(&new, "worker verify w").ok();
     allocate_and_release(&new, "new");
     // The second node has started empty.
-    let found = wait_for("the records of the backup", || {
-        Some(history_at(&new, 1, "")).filter(|ran| ran.stdout().contains("\"old\""))
+    let found = wait_for("the records of the backup and of the new cluster", || {
+        let ran = history_at(&new, 1, "");
+        (ran.code() == 0 && names(&ran.ok()) == ["new", "old"]).then_some(ran)
     });
-    assert_eq!(names(&found.ok()), ["new", "old"]);
     assert!(
         found.stderr().contains("lacks the allocations that ended between"),
         "{}",
         found.stderr()
     );
     history_at(&new, 1, "--name lost").refused(1, "it is unknown");
+    // The gap is permanent, and no reason to keep a voter.
+    wait_for("the removal", || (cli(&new, "member remove 1").code() == 0).then_some(()));
 }
 
 #[test]

@@ -10,6 +10,7 @@ use std::time::Duration;
 use portwarden_proto::peer;
 use portwarden_raft::NodeId;
 use portwarden_runtime::blocking;
+use portwarden_table::Revision;
 use tokio::time::sleep;
 use tracing::{debug, info};
 
@@ -32,7 +33,11 @@ pub(crate) async fn copy_missing(node: Node) {
             let round = node.copy_round().await;
             match &round {
                 Ok(_) => history.repaired.store(count, Ordering::Relaxed),
-                Err(why) => debug!(why, "cannot copy all of the history yet"),
+                Err(why) => {
+                    debug!(why, "cannot copy the history yet");
+                    // While the store is unusable, each change of the table can be a loss.
+                    sleep(FIRST_RETRY_DELAY).await;
+                }
             }
             delay = tokio::select! {
                 _ = losses.changed() => FIRST_RETRY_DELAY,
@@ -47,32 +52,51 @@ pub(crate) async fn copy_missing(node: Node) {
 }
 
 impl Node {
-    /// Asks each voter for all missing revisions. Returns whether the store is complete. Fails if it is not, and a voter
-    /// that has not responded may have more.
+    /// Asks each voter for all missing revisions. Returns whether the store is complete. Fails if it cannot be written.
     async fn copy_round(&self) -> Result<bool, String> {
         if !self.history().is_recording() {
             return Ok(true);
         }
         let last = self.history().flush_all().await.ok_or("the writer is busy")?;
-        let missing =
-            || self.on_history(move |history| history.read(|reader| Ok(reader.missing(last.0))));
+        let mut missing = self.missing_history(last).await?;
         let applied = self.inner.view.with_table(|table| table.membership.clone());
         let is_source =
             |id: NodeId| id != self.id() && applied.voter_ids().any(|voter| voter == id);
-        let mut result = Ok(false);
         for (id, member) in applied.nodes().filter(|(id, _)| is_source(**id)) {
-            for revisions in missing().await? {
-                if let Err(why) = self.copy_from(*id, &member.peer, revisions).await {
-                    result = Err(why);
-                    break;
-                }
+            if missing.is_empty() {
+                break;
             }
+            self.on_history(History::check_space).await?;
+            if let Err(why) = self.copy_history_from(*id, &member.peer, missing).await {
+                debug!(member = *id, why, "cannot copy the history of a voter");
+            }
+            missing = self.missing_history(last).await?;
         }
-        if missing().await?.is_empty() { Ok(true) } else { result }
+        Ok(missing.is_empty())
     }
 
-    /// Copies all that one member has of a range of revisions.
-    async fn copy_from(
+    /// Returns the revisions up to `last` that the store lacks.
+    pub(crate) async fn missing_history(
+        &self,
+        last: Revision,
+    ) -> Result<Vec<RangeInclusive<u64>>, String> {
+        self.on_history(move |history| history.read(|reader| Ok(reader.missing(last.0)))).await
+    }
+
+    /// Copies all that one member has of these revisions.
+    pub(crate) async fn copy_history_from(
+        &self,
+        member: NodeId,
+        address: &str,
+        missing: Vec<RangeInclusive<u64>>,
+    ) -> Result<(), String> {
+        for revisions in missing {
+            self.copy_range(member, address, revisions).await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_range(
         &self,
         member: NodeId,
         address: &str,
@@ -84,6 +108,9 @@ impl Node {
             let response =
                 self.inner.network.history(member, address, request, COPY_TIMEOUT).await?;
             let Some(batch) = response.batch else { break };
+            if !self.history().is_enabled() {
+                return Err(format!("member {} runs with --history-size 0", self.id()));
+            }
             if batch.first < first || batch.last > last {
                 return Err(format!(
                     "member {member} has sent other revisions than {first} to {last}"

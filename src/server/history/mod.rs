@@ -27,7 +27,7 @@ use portwarden_history::{Error, Reader, Retention, Store};
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
 use portwarden_storage::panic_text;
-use portwarden_table::{Applied, Command, Event, Origin, Revision, State};
+use portwarden_table::{Applied, Command, Event, Millis, Origin, Revision, State};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tracing::error;
@@ -36,7 +36,7 @@ pub use self::backup::{recover_history, restore_history};
 pub(crate) use self::copier::copy_missing;
 use self::pending::Pending;
 pub use self::record::{decode_record, owner_tag, record_of, stop_message};
-use crate::{CallError, Deadline, Node, NodeConfig};
+use crate::{CallError, Deadline, Node, NodeConfig, wall_clock};
 
 /// The name of the store in the data directory.
 const FILE: &str = "history.redb";
@@ -50,6 +50,8 @@ pub struct History {
     path: PathBuf,
     retention: Retention,
     low_space_bytes: u64,
+    /// The start of the node, by the wall clock and by the monotonic clock.
+    started: (Millis, Instant),
     pending: Mutex<Pending>,
     /// `None` while the store is closed.
     store: Mutex<Option<Arc<Store>>>,
@@ -63,7 +65,7 @@ pub struct History {
     attempted: watch::Sender<Option<u64>>,
     /// Counts the events after which the store may lack revisions.
     losses: watch::Sender<u64>,
-    /// The value of `losses` before the last round of the copier in which all voters responded.
+    /// The value of `losses` before the last round in which the copier has asked all voters.
     repaired: AtomicU64,
 }
 
@@ -73,6 +75,7 @@ impl History {
             path: config.data_dir.join(FILE),
             retention: config.upkeep.history,
             low_space_bytes: config.upkeep.low_space_bytes,
+            started: (wall_clock(), Instant::now()),
             pending: Mutex::default(),
             store: Mutex::default(),
             error: Mutex::default(),
@@ -98,7 +101,7 @@ impl History {
         guard(&self.pending).is_recording
     }
 
-    /// Whether the voters may have records that this node lacks.
+    /// Whether the copier has yet to ask the voters for the revisions of the last loss.
     pub(crate) fn is_copying(&self) -> bool {
         self.is_recording() && self.repaired.load(Ordering::Relaxed) < *self.losses.borrow()
     }

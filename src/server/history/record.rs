@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use portwarden_history::{Export, Record, Span, Tag, Term};
+use portwarden_history::{EXPORT_TERMS_MAX, Export, Record, Span, Tag, Term};
 use portwarden_proto::{peer, v1};
 use portwarden_table::{Allocation, Millis, Ports, ReleaseReason, Revision, Stop, StopCause};
 use prost::Message as _;
@@ -137,12 +137,24 @@ pub(super) fn batch_of((span, records): Export) -> peer::HistoryBatch {
 /// Checks a batch from a peer or a backup, and prepares it for the store.
 pub(super) fn parse_batch(batch: peer::HistoryBatch) -> io::Result<(Span, Vec<Record>)> {
     let peer::HistoryBatch { first, last, from_ms, until_ms, records } = batch;
-    let records = records.into_iter().map(|data| Ok(stored(&decode_record(&data)?, data.into())));
+    let invalid = |problem: &str| {
+        let why = format!("the records of revisions {first} to {last} {problem}");
+        io::Error::new(io::ErrorKind::InvalidData, why)
+    };
+    let mut ports = 0;
+    let records = records.into_iter().map(|data| {
+        let record = decode_record(&data)?;
+        // A block of ports takes a few bytes here, and one posting for each port in the store.
+        ports += record.ports.iter().map(|period| period.numbers().len()).sum::<usize>();
+        if ports > EXPORT_TERMS_MAX {
+            return Err(invalid(&format!("have more than {EXPORT_TERMS_MAX} ports")));
+        }
+        Ok(stored(&record, data.into()))
+    });
     let records = records.collect::<io::Result<Vec<_>>>()?;
     let revisions = records.iter().map(|record| record.revision);
     if ![1, first].into_iter().chain(revisions).chain([last, u64::MAX - 1]).is_sorted() {
-        let why = format!("the records of revisions {first} to {last} are out of order");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        return Err(invalid("are out of order"));
     }
     Ok((Span { first, last, from_ms, until_ms }, records))
 }
@@ -180,6 +192,19 @@ mod tests {
             (19..22, 3, 9),
         ];
         assert_eq!(periods, expected);
+    }
+
+    #[test]
+    fn batch_has_a_limited_number_of_ports() {
+        let record = v1::HistoryRecord {
+            end: Some(v1::HistoryEnd { revision: 1, ..Default::default() }),
+            ports: vec![v1::PortPeriod { count: 1 << 16, ..Default::default() }],
+            ..Default::default()
+        };
+        let span = Span { first: 1, last: 1, from_ms: 0, until_ms: 0 };
+        let parse = |count| parse_batch(batch_of((span, vec![record.encode_to_vec(); count])));
+        let fitting = EXPORT_TERMS_MAX >> 16;
+        assert!(parse(fitting).is_ok() && parse(fitting + 1).is_err());
     }
 
     #[test]

@@ -92,8 +92,10 @@ impl History {
     }
 
     pub(super) fn write(&self, span: Span, records: &[Record]) -> Result<(), String> {
-        let bytes =
-            self.with_store(|store| store.write(span, records, self.retention, wall_clock().0))?;
+        // A forward step of the wall clock must not expire records.
+        let (started_at, started) = self.started;
+        let now_ms = wall_clock().0.min(started_at.0 + started.elapsed().as_millis() as u64);
+        let bytes = self.with_store(|store| store.write(span, records, self.retention, now_ms))?;
         gauge!("portwarden_history_bytes").set(bytes as f64);
         Ok(())
     }

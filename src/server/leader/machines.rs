@@ -45,6 +45,9 @@ impl Node {
         caller: Caller<'_>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
+        if !force {
+            self.keep_history_of(id, deadline).await?;
+        }
         self.change_members(MemberChange::Remove { id, force }, deadline).await?;
         let certificates = self.certificates();
         let Some(record) = certificates.find(RecordKey::Member(id)).next() else { return Ok(()) };
@@ -84,6 +87,11 @@ impl Node {
             Some(_) if !force => self.drain(name, caller, deadline).await?,
             _ => {}
         }
+        if !force {
+            for id in members.keys() {
+                self.keep_history_of(*id, deadline).await?;
+            }
+        }
         for name in names {
             self.revoke_certificates(name, caller, deadline).await?;
         }
@@ -109,7 +117,7 @@ impl Node {
     }
 
     /// Revokes the certificates with this name, after the removal of the members that have them. Returns false if the
-    /// cluster already refused them.
+    /// cluster already refused them. A revocation is urgent, so it does not copy the history of these members.
     pub async fn revoke_certificates(
         &self,
         name: Arc<str>,

@@ -77,9 +77,9 @@ pub enum NotChanged {
     )]
     NoQuorum { id: NodeId, live: usize, voters: usize },
     #[error(
-        "the other voters are still copying the history, which only member {0} has in full: try again when `portwarden status` no longer notes that, or pass --force to lose the rest"
+        "member {id} may have records of the history that the leader has not copied ({why}): try again, transfer the leadership to a voter that has the history, or pass --force to lose them"
     )]
-    HistoryNotCopied(NodeId),
+    HistoryNotCopied { id: NodeId, why: String },
     #[error("member {0} is a learner, and cannot lead: promote it first")]
     Learner(NodeId),
     #[error("member {0} cannot lead: it does not respond; check `portwarden status`")]

@@ -26,7 +26,7 @@ use openraft::{ChangeMembers, ServerState};
 use portwarden_identity::CertificateId;
 use portwarden_proto::peer;
 use portwarden_raft::{Member, NodeId};
-use portwarden_table::{Command, Invalid, Millis, Refusal, Sizing};
+use portwarden_table::{Command, HISTORY_LEVEL, Invalid, Millis, Refusal, Sizing};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 use tracing::{info, warn};
@@ -50,6 +50,8 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CONCURRENT_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a promotion waits for a pending member to join.
 const PENDING_JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a removal waits for an unreachable voter that may have the last copy of some records of the history.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that is kept free before the caller's deadline, so that an error with details still arrives.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(300);
 /// Timeout of an automatic membership change.
@@ -235,7 +237,6 @@ impl Node {
         }
         if is_voter && !force {
             self.keeps_majority(id, &left, deadline).await?;
-            self.keeps_history(id, &left, deadline).await?;
         }
         if id == self.id() {
             // This leader cannot remove itself. It transfers the leadership, and the client retries at the next leader.
@@ -415,31 +416,43 @@ impl Node {
         }
     }
 
-    /// Waits while only the voter that leaves has finished copying the history.
-    async fn keeps_history(
+    /// Copies the records that this leader lacks from a voter that an operator removes, unless the voter is unreachable.
+    ///
+    /// A leader never removes itself, so this keeps one copy of each record in the cluster.
+    pub(super) async fn keep_history_of(
         &self,
-        without: NodeId,
-        left: &BTreeSet<NodeId>,
+        id: NodeId,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        while without == self.id() || self.history().is_copying() {
-            let others = self.probe_others(PROBE_TIMEOUT).await.into_iter();
-            let states = others.chain([(self.id(), Some(self.own_state()))]);
-            let copies: BTreeMap<_, _> =
-                states.filter_map(|(id, state)| Some((id, state?.copies_history))).collect();
-            // A member that is too busy for the probe may still have the history.
-            let is_source = copies
-                .get(&without)
-                .map_or_else(|| self.membership_view().is_live(without), |copies| !copies);
-            if !is_source || left.iter().any(|id| copies.get(id) == Some(&false)) {
-                break;
-            }
-            if Instant::now() + CHECK_INTERVAL + PROBE_TIMEOUT + RESPONSE_MARGIN >= deadline {
-                return Err(NotChanged::HistoryNotCopied(without));
-            }
-            sleep(CHECK_INTERVAL).await;
+        let state = self.read(deadline).await?;
+        let membership_view = self.membership_view();
+        let is_other_voter = id != self.id() && membership_view.voters().contains(&id);
+        if !is_other_voter || state.feature_level < HISTORY_LEVEL {
+            return Ok(());
         }
-        Ok(())
+        let member = membership_view.member(id)?;
+        self.history().flush(state.revision, deadline).await?;
+        // A leader without a usable store lacks everything.
+        let missing = self.missing_history(state.revision).await;
+        let missing = missing.unwrap_or_else(|_| vec![1..=state.revision.0]);
+        if missing.is_empty() || self.stays_unreachable(id, deadline).await {
+            return Ok(());
+        }
+        let copy = self.copy_history_from(id, &member.peer, missing);
+        let copied = timeout_at(deadline - RESPONSE_MARGIN, copy).await;
+        let copied = copied.unwrap_or_else(|_| Err("the copy is still in progress".into()));
+        copied.map_err(|why| NotChanged::HistoryNotCopied { id, why })
+    }
+
+    /// Returns whether a member does not respond for [`SILENCE_TIMEOUT`], or for half of the remaining time.
+    async fn stays_unreachable(&self, id: NodeId, deadline: Deadline) -> bool {
+        let responds = async {
+            while !self.answers(id).await {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        let limit = SILENCE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        timeout(limit, responds).await.is_err() && !self.membership_view().is_live(id)
     }
 
     /// Makes one change, provided that the membership is still the one in `membership_view`. A voter that another member
