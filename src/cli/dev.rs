@@ -40,11 +40,11 @@ pub struct Args {
     /// Number of nodes: 1, 3 or 5
     #[arg(long, default_value = "3", value_parser = ["1", "3", "5"])]
     nodes: String,
-    /// Directory for the data of the nodes [default: portwarden-dev, and a temporary one with --sample]
+    /// Directory for the data of the nodes [default: portwarden-dev]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Fill the cluster with a busy, invented fleet, and serve the web console
-    #[arg(long)]
+    /// Fill a temporary cluster with a busy, invented fleet, and serve the web console
+    #[arg(long, conflicts_with = "data_dir")]
     sample: bool,
 }
 

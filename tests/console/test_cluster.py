@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from subprocess import CalledProcessError
 
 import pytest
 from nodes import Cluster
@@ -131,7 +133,13 @@ def test_console_follows_a_new_leader_and_shows_a_lost_cluster(
 ) -> None:
     register(cluster, "failover")
     # The console uses its first endpoint, so it loses the leader and its own node together.
-    cluster.run("member", "transfer-leader", "1")
+    for _ in range(10):
+        # If the transfer takes too long, an election follows, which another node can win.
+        with suppress(CalledProcessError):
+            cluster.run("member", "transfer-leader", "1")
+            break
+    else:
+        pytest.fail("node 1 does not become the leader")
     visit(page, link, "worker?name=failover")
     cluster.kill(1)
     allocate(cluster, "after-the-kill", "failover", "--ports=1", "--timeout=90s")

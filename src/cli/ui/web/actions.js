@@ -97,12 +97,12 @@ export function stopButton({ name, token, owner, worker, stop }) {
 }
 
 export function dequeueButton(request) {
-  const { name, ticket, owner } = request;
+  const { name, names, ticket, owner } = request;
   return (
     mayStopRequest(request) &&
     button({
       verb: "Stop",
-      object: name,
+      object: names.join(", "),
       effect: `This takes the request of ${ownerName(owner)} out of the queue. It loses its place.`,
       done: `${name} has left the queue.`,
       method: "Allocator/Stop",

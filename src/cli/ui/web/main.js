@@ -16,7 +16,7 @@ import { historyPage } from "./pages/history.js";
 import { queuePage } from "./pages/queue.js";
 import { searchPage } from "./pages/search.js";
 import { workerPage } from "./pages/worker.js";
-import { forgetPolls, status, withPolls } from "./poll.js";
+import { forgetPolls, isStatusLate, status, withPolls } from "./poll.js";
 import { currentRoute, href, replaceRoute } from "./route.js";
 import { empty, heading, notice, sentence } from "./widgets.js";
 
@@ -107,7 +107,8 @@ function view(route) {
       ` The data is from ${exactTime(live.currentAtMs)}. Retrying: `,
       sentence(reason),
     );
-  const isStale = connection() !== "Live" && route.page !== "cluster";
+  // The status is also available from a node without a quorum.
+  const isStale = route.page === "cluster" ? isStatusLate() : connection() !== "Live";
   const page = h("div.page", { key: `${route.page} ${route.params.name}`, class: isStale && "stale" }, content(route));
   return [header(route), h("main", h("div.alert", { role: "alert" }, warning), page)];
 }

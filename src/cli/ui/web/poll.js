@@ -7,6 +7,7 @@ import { call, itemsOf, listPages } from "./api.js";
 import { toRecord, toRequest, toUsage, withNumbers } from "./messages.js";
 
 const INTERVAL_MS = 2000;
+const LATE_MS = 6000;
 const HISTORY_INTERVAL_MS = 10_000;
 /** The pause after a load is at least this many times its duration, so a large cluster gets fewer requests. */
 const PAUSE_FACTOR = 4;
@@ -34,7 +35,7 @@ function poll(key, load, intervalMs = INTERVAL_MS) {
   entries.set(key, Object.assign(entry, { isUsed: true }));
   const startMs = Date.now();
   if (startMs >= entry.dueAtMs) {
-    entry.dueAtMs = Infinity;
+    Object.assign(entry, { dueAtMs: Infinity, startMs });
     const finish = (result) => {
       const pauseMs = Math.min(PAUSE_FACTOR * (Date.now() - startMs), PAUSE_MAX_MS);
       entry.result = result;
@@ -51,6 +52,12 @@ function poll(key, load, intervalMs = INTERVAL_MS) {
 
 export const status = () =>
   poll("status", async () => ({ members: [], problems: [], notes: [], ...(await call("Cluster/Status")) }));
+
+/** Whether the current request for the status takes so long that the last result is outdated. */
+export function isStatusLate() {
+  const entry = entries.get("status");
+  return entry?.dueAtMs === Infinity && Date.now() - entry.startMs > LATE_MS;
+}
 
 /** Returns the usage by the name of the worker. It is empty while the usage is unknown. */
 export function usage(worker = "") {

@@ -39,7 +39,8 @@ export function allocationPage({ name = "", uid, at }) {
       held,
       historyAt(held.grantedAtMs).value?.records.find((of) => of.uid === held.uid),
     );
-  const request = !uid && queue().value?.find(({ names }) => names.includes(name));
+  if (!uid && !queue().value) return [title(name), loaded(queue())];
+  const request = !uid && queue().value.find(({ names }) => names.includes(name));
   if (request) return waiting(name, request);
   const answer = Number(at) ? historyAt(Number(at)) : records({ name, spanMs: RECENT_MS });
   const record = answer.value?.records.find((of) => isMeant(of) && of.end);
@@ -107,12 +108,10 @@ function current(held, record) {
 /** The cluster does not record the protocol of a port. The link assumes HTTP, which also keeps other schemes out. */
 function addresses({ address, ports }) {
   const host = address.includes(":") && !address.startsWith("[") ? `[${address}]` : address;
-  const item = ({ name, number }) =>
-    h(
-      "li",
-      h("a", { href: `http://${host}:${number}/`, target: "_blank", rel: "noreferrer" }, `${host}:${number}`),
-      name && h("small", name),
-    );
+  // An address such as `gpu1@example.com/?` would lead elsewhere than it seems to.
+  const isPlain = /^([\w.-]+|\[[\da-f:.]+\])$/i.test(host);
+  const link = (to) => (isPlain ? h("a", { href: `http://${to}/`, target: "_blank", rel: "noreferrer" }, to) : to);
+  const item = ({ name, number }) => h("li", link(`${host}:${number}`), name && h("small", name));
   const rest = ports.length - ADDRESSES_MAX;
   return h("ul.addresses", ports.slice(0, ADDRESSES_MAX).map(item), rest > 0 && h("li", `and ${rest} more`));
 }

@@ -104,7 +104,9 @@ export function fleetPage({ q = "", owner = "", model = "", show = "", view = ""
     ),
     shown.length > 0
       ? [draw, legend(isMap)]
-      : empty("No worker matches the filters", "Change one of them, or reset them."),
+      : show === "idle" && used.size === 0
+        ? empty("The usage of the GPUs is unknown")
+        : empty("No worker matches the filters", "Change one of them, or reset them."),
   ];
 }
 

@@ -32,7 +32,7 @@ export function searchPage({ q = "" }) {
       h("div.panel", allocations.length > 0 ? allocationsTable(allocations) : none),
     ];
   }
-  const { value: waiting = [] } = queue();
+  const { value: waiting = [], error } = queue();
   const requests = waiting.filter(({ names, owner }) => matches([...names, owner]));
   const workers = [...live.workers.values()].filter((of) =>
     matches([of.name, of.address, models(of)], of.labels, blockedPorts(of)),
@@ -48,7 +48,11 @@ export function searchPage({ q = "" }) {
   return [
     heading("Search", h("p", `${count(allocations.length, "allocation")} for “${q.trim()}”`)),
     section("Allocations", allocations.length > 0 ? allocationsTable(allocations) : none),
-    requests.length > 0 && section("Waiting requests", requestsTable(requests)),
+    (error || requests.length > 0) &&
+      section(
+        "Waiting requests",
+        loaded(queue(), () => requestsTable(requests)),
+      ),
     workers.length > 0 && section("Workers", workersTable(workers, port)),
     isManaged && earlierHolders(port),
   ];
