@@ -24,7 +24,9 @@ Examples:
   portwarden down
 
 Programs that `portwarden run` has started keep running, with their ports and
-GPUs. The next `portwarden up` continues with the same allocations.")]
+GPUs. The next `portwarden up` continues with the same allocations.
+
+Exit code 4: the `portwarden up` of another user is still running.")]
 pub struct Args {
     /// The --data-dir of `portwarden up`, if it had one
     #[arg(long, env = "PORTWARDEN_DATA_DIR", value_name = "DIR")]
@@ -32,19 +34,24 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    let has_default_dir = args.data_dir.is_none();
     let data_dir = args.data_dir.map_or_else(paths::data_dir, Ok)?;
     let holder = DataDir::holder(&data_dir);
     if let Some(pid) = holder {
         stop(pid, &data_dir).await?;
+    } else if has_default_dir && let Some(socket) = paths::find_socket() {
+        let text = format!(
+            "portwarden is still running, with the socket {}, for another user or with another --data-dir; \
+             if root has started it, use `sudo portwarden down`",
+            socket.display()
+        );
+        return Err(CliError::Precondition(text).into());
     }
     output::print(globals.output, &json!({ "stopped": holder }), || match holder {
         Some(pid) => {
             format!("stopped portwarden (process {pid}); the data is in {}", data_dir.display())
         }
-        None => {
-            let root = if paths::is_root() { "" } else { "; if root has started it, use sudo" };
-            format!("portwarden does not run with the data in {}{root}", data_dir.display())
-        }
+        None => format!("portwarden does not run with the data in {}", data_dir.display()),
     })?;
     Ok(ExitCode::SUCCESS)
 }

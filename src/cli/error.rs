@@ -312,6 +312,13 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
             "`portwarden worker list` shows all workers"
         }
         (Code::NotFound, _) if kind == Some("member") => "`portwarden member list` shows all nodes",
+        (Code::NotFound, _) if kind == Some("allocation") => {
+            let name = &refused.details.resource_info()?.resource_name;
+            return Some(format!(
+                "`portwarden history --name {name}` shows whether it has ended, and `portwarden list` shows all \
+                 allocations"
+            ));
+        }
         (Code::NotFound, _) => "`portwarden list` shows all allocations",
         (_, Some(Reason::NameTaken)) if has_fact("ticket") => {
             "use another name, or take that request out of the queue with `portwarden stop NAME`"

@@ -30,6 +30,7 @@ const HOUR_MS: f64 = 3_600_000.0;
 
 A time is an age such as 12h or 30d, a local time such as 2025-12-24 or
 '2025-12-24 03:00', or a time with an offset such as 2025-12-24T02:00:00Z.
+A time of day such as 03:00 means its latest occurrence.
 
 A note on stderr names each gap of the history that affects the result. Exit
 code 1: nothing was found, but that proves nothing because of such a gap.")]
@@ -308,8 +309,9 @@ fn local(ms: u64) -> String {
 }
 
 fn time(text: &str) -> Result<u64, String> {
-    parse_time(text, wall_clock_ms(), TimeZone::system())
-        .ok_or_else(|| "must be an age such as 12h, or a time such as '2025-12-24 03:00'".into())
+    parse_time(text, wall_clock_ms(), TimeZone::system()).ok_or_else(|| {
+        "must be an age such as 12h, or a time such as 03:00 or '2025-12-24 03:00'".into()
+    })
 }
 
 fn past_time(text: &str) -> Result<u64, String> {
@@ -321,13 +323,23 @@ fn past_time(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses an age, a time with an offset, or a time in this zone. Returns Unix time in milliseconds.
+/// Parses an age, a time with an offset, or a time or a time of day in this zone. Returns Unix time in milliseconds.
 fn parse_time(text: &str, now_ms: u64, zone: TimeZone) -> Option<u64> {
     if let Ok(age) = humantime::parse_duration(text) {
         return Some(now_ms.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)));
     }
     let in_zone = || zone.to_timestamp(text.parse::<civil::DateTime>().ok()?).ok();
-    u64::try_from(text.parse::<Timestamp>().ok().or_else(in_zone)?.as_millisecond()).ok()
+    let latest = || {
+        // Without a colon, `12` would be noon.
+        let time: civil::Time =
+            format!("{text:0>5}").parse().ok().filter(|_| text.contains(':'))?;
+        let now = Timestamp::from_millisecond(now_ms.try_into().ok()?).ok()?;
+        let today = now.to_zoned_datetime(zone.clone()).date();
+        let on = |day: civil::Date| zone.to_timestamp(day.to_datetime(time)).ok();
+        on(today).filter(|at| *at <= now).or_else(|| on(today.yesterday().ok()?))
+    };
+    let time = text.parse::<Timestamp>().ok().or_else(in_zone).or_else(latest)?;
+    u64::try_from(time.as_millisecond()).ok()
 }
 
 #[cfg(test)]
@@ -343,7 +355,11 @@ mod tests {
         assert_eq!(parse("1970-01-01 03:00"), Some(2 * 3_600_000));
         assert_eq!(parse("1970-01-01T03:00:00Z"), Some(3 * 3_600_000));
         assert_eq!(parse("1970-01-01T03:00:00.5+02:00"), Some(3_600_500));
-        for invalid in ["", "12", "03:00", "1969-01-01", "2025-02-30", "yesterday"] {
+        assert_eq!(parse("3:00"), Some(2 * 3_600_000));
+        let after_midnight = |text| parse_time(text, 25 * 3_600_000, TimeZone::UTC);
+        assert_eq!(after_midnight("01:00"), Some(25 * 3_600_000));
+        assert_eq!(after_midnight("01:00:01"), Some(3_601_000));
+        for invalid in ["", "12", "25:00", "1969-01-01", "2025-02-30", "yesterday"] {
             assert_eq!(parse(invalid), None, "{invalid}");
         }
     }

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::template::Template;
 use super::error::CliError;
 use super::globals::Globals;
+use super::queue::{self, Named};
 use super::service::stop_signals;
 use super::{output, parse};
 
@@ -165,11 +166,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     if template.is_none() && !wait {
         return print(&look_up(&globals.client()?, &query).await?, &globals);
     }
+    let limit = globals.timeout.filter(|_| wait);
+    globals.wait_for_up(limit.unwrap_or(Duration::MAX)).await?;
     let client = globals.patient_client()?;
     tokio::spawn(globals.clone().follow_config(client.clone()));
     let (publisher, mut current) = watch::channel(None);
     let consume = async {
-        let first = wait_for_first(&mut current, wait, globals.timeout.filter(|_| wait)).await?;
+        let first = wait_for_first(&mut current, wait, limit).await?;
         let Some(template) = template else { return print(&first, &globals) };
         tokio::select! {
             error = template.keep_current(current) => Err(error),
@@ -192,9 +195,17 @@ fn print(instances: &[Instance], globals: &Globals) -> anyhow::Result<ExitCode> 
 async fn look_up(client: &Client, query: &Query) -> Result<Vec<Instance>, CliError> {
     let mut copy = query.follow(client);
     copy.next().await?;
-    let found = Some(query.instances(&copy)).filter(|found| !found.is_empty());
-    let absent = || format!("{}; --wait waits for an instance", query.describe_absence(&copy));
-    found.ok_or_else(|| CliError::NotFound(absent()))
+    let found = query.instances(&copy);
+    if !found.is_empty() {
+        return Ok(found);
+    }
+    let mut why = query.describe_absence(&copy);
+    if let Some(name) = &query.name
+        && let Ok(Named::Waiting(request)) = queue::look_up(client, name).await
+    {
+        why = request.to_string();
+    }
+    Err(CliError::NotFound(format!("{why}; --wait waits for an instance")))
 }
 
 /// The current instances. `None` until the first successful listing.

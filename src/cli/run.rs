@@ -13,6 +13,7 @@ use clap::ValueEnum;
 use portwarden_agent::host::Linux;
 use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
+use portwarden_proto::v1::claim::Placement;
 use portwarden_table::{InstanceName, WorkerName, limits};
 
 use super::allocate::ClaimFlags;
@@ -206,7 +207,12 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let confirm_within = args.claim.confirm_within;
     let random = uuid::Uuid::new_v4().as_fields().0;
     let name = args.name.unwrap_or_else(|| generated_name(&args.command[0], random));
-    let mut claim = args.claim.or_worker(|| own_worker(&globals))?.claim(name)?;
+    let mut has_default_worker = false;
+    let default_worker = || {
+        has_default_worker = true;
+        own_worker(&globals)
+    };
+    let mut claim = args.claim.or_worker(default_worker)?.claim(name)?;
     claim.program = program_name(&args.command[0]);
     run::check_command(&args.command, &claim.ports).map_err(usage)?;
     if let Some(within) = confirm_within
@@ -239,6 +245,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         return Err(CliError::Usage(text.into()).into());
     }
     start_log(args.log_level.as_deref().or(args.verbose.then_some("info")), args.log_format)?;
+    globals.wait_for_up(args.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
+    if has_default_worker {
+        // `client.toml` may have appeared during the wait.
+        claim.placement = Some(Placement::Worker(own_worker(&globals)?));
+    }
     let job = Job {
         claim,
         command: args.command,
@@ -320,11 +331,7 @@ fn to_cli_error(error: RunError) -> anyhow::Error {
         | RunError::LeaseEnds
         | RunError::PlaceLost
         | RunError::AgentBehind(_) => CliError::TimedOut(text).into(),
-        RunError::NotStarted { error, .. } => {
-            // The same codes as a shell uses.
-            let missing = error.kind() == std::io::ErrorKind::NotFound;
-            CliError::Program { text, code: if missing { 127 } else { 126 } }.into()
-        }
+        RunError::NotStarted { code, .. } => CliError::Program { text, code }.into(),
         RunError::Stopped(signal) => {
             let code = u8::try_from(128 + signal.as_raw()).unwrap_or(1);
             CliError::Program { text, code }.into()

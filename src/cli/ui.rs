@@ -52,8 +52,8 @@ const HEADERS: [(HeaderName, &str); 6] = [
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   portwarden ui
-  # From your own computer; then open the link there
-  ssh -t -L 7900:127.0.0.1:7900 gpu1 portwarden ui --port 7900
+  # From your own computer; each user of gpu1 picks another port
+  ssh -t -L 7942:127.0.0.1:7942 gpu1 portwarden ui --port 7942
 
 The console listens only on 127.0.0.1. Its link contains a secret, with which a
 browser can see the cluster and act as you until this command ends.")]

@@ -209,6 +209,23 @@ fn assert_no_way_around_the_socket(machine: &Machine) {
 
 #[test]
 #[ignore = "needs root and ip"]
+fn commands_wait_for_the_first_up() {
+    let machine = Machine::new(Host::new(), 2101);
+    let run = machine.spawn("alice", "run web --ports 1 --listens none -- sleep 300");
+    let mut resolve = machine.spawn("bob", "resolve web --wait");
+    run.wait_for_stderr("waiting for `portwarden up`");
+    resolve.wait_for_stderr("waiting for `portwarden up`");
+    let _up = machine.up("root", "");
+    assert_eq!((resolve.ended(), resolve.stdout()), (0, "127.0.0.1:20000\n".into()));
+
+    let waits = machine.spawn("bob", "run next --port 20000 -- true");
+    waits.wait_for_stderr("is number 1 in the queue");
+    machine.cli("bob", "resolve next").refused(3, "is number 1 in the queue");
+    machine.cli("bob", "down").refused(4, "use `sudo portwarden down`");
+}
+
+#[test]
+#[ignore = "needs root and ip"]
 fn user_who_starts_up_administers_and_others_find_its_socket() {
     let machine = Machine::new(Host::new(), 2001);
     let up = machine.up("alice", "--worker w1");

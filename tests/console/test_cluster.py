@@ -57,6 +57,10 @@ def test_keyboard_finds_a_port_and_its_earlier_holder(
     expect(page.get_by_text("no longer needed")).to_be_visible()
     expect(address).to_be_hidden()
 
+    visit(page, link, "search?q=first")
+    page.get_by_role("link", name="Look for the name first in the history").click()
+    expect(page.get_by_role("row").filter(has_text="first")).to_contain_text("released by force")
+
 
 def test_actions_need_a_confirmation(page: Page, link: str, cluster: Cluster) -> None:
     register(cluster, "actions")
@@ -97,7 +101,7 @@ def test_reader_gets_no_actions(page: Page, cluster: Cluster, serve: Callable[..
     ]:
         visit(page, link, route)
         expect(page.get_by_text("visitor (reader)")).to_be_visible()
-        expect(page.get_by_text(text, exact=True)).to_be_visible()
+        expect(page.get_by_text(text, exact=True).first).to_be_visible()
         assert page.get_by_role("button").count() == 0
 
     cluster.run("token", "revoke", "visitor")

@@ -126,8 +126,9 @@ pub enum RunError {
          it; see --wait"
     )]
     PortClosing { port: u16, waited: Duration },
+    /// `code` is the exit code of a shell in this case.
     #[error("cannot start {program}: {error}")]
-    NotStarted { program: String, error: io::Error },
+    NotStarted { program: String, error: io::Error, code: u8 },
     #[error(
         "{program} did not listen on ports {ports} within {within:?} and was stopped; see \
          --start-timeout and --listens"

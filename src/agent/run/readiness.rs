@@ -6,9 +6,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_runtime::spawn_blocking;
+use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::container::Running;
@@ -19,6 +21,8 @@ use crate::host::{Host, SampleRequest, Seen, describe_process, is_port_proxy};
 /// Shortest and longest pause between two checks.
 const CHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Time between the first port on which the program listens and the warning about the others.
+const UNUSED_WARNING_DELAY: Duration = Duration::from_secs(60);
 
 /// The ports on which a program must listen before its allocation is confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +55,7 @@ pub struct ReadinessCheck {
     pause: Duration,
     /// The ports on which any check has seen the program listen.
     used: BTreeSet<u16>,
+    warn_of_unused_at: Option<Instant>,
     previous: Stage,
 }
 
@@ -63,6 +68,7 @@ impl ReadinessCheck {
             address: held.address.clone(),
             pause: CHECK_PAUSE_MIN,
             used: BTreeSet::new(),
+            warn_of_unused_at: None,
             previous: Stage::Waiting,
         }
     }
@@ -119,7 +125,10 @@ impl ReadinessCheck {
                 self.warn_of_loopback(&seen);
                 stage
             }
-            _ => stage,
+            _ => {
+                self.warn_of_unused();
+                stage
+            }
         })
     }
 
@@ -148,6 +157,9 @@ impl ReadinessCheck {
         let (own, others): (Vec<_>, Vec<_>) =
             listeners.partition(|(_, pids)| is_the_programs(pids));
         let listening: BTreeSet<_> = own.iter().map(|(socket, _)| socket.port).collect();
+        if self.used.is_empty() && !listening.is_empty() {
+            self.warn_of_unused_at = Some(Instant::now() + UNUSED_WARNING_DELAY);
+        }
         self.used.extend(&listening);
         for (socket, pids) in others.iter().filter(|(socket, _)| !self.used.contains(&socket.port))
         {
@@ -161,6 +173,18 @@ impl ReadinessCheck {
             _ => self.ports.iter().all(|port| listening.contains(port)),
         };
         if is_ready { Stage::Ready } else { Stage::Waiting }
+    }
+
+    /// Warns once if the program has listened on only some of its ports for a while.
+    fn warn_of_unused(&mut self) {
+        let is_due = self.warn_of_unused_at.take_if(|at| *at <= Instant::now()).is_some();
+        if is_due && !self.unused().is_empty() {
+            warn!(
+                "the allocation stays RESERVED until the program also listens on port {}; with \
+                 `--listens any`, one port is enough",
+                self.unused().iter().join(", ")
+            );
+        }
     }
 
     fn warn_of_loopback(&self, seen: &Seen) {

@@ -172,7 +172,9 @@ impl<'a> Supervisor<'a> {
             program::program(command, &hold.held, cidfile, *all_gpus_visible)
         };
         Running::start(self.host.clone(), contained.clone(), make).map_err(|error| {
-            RunError::NotStarted { program: program::display(&command[..1]), error }
+            let code = if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
+            self.exit_code = Some(code);
+            RunError::NotStarted { program: program::display(&command[..1]), error, code }
         })
     }
 

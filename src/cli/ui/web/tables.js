@@ -2,7 +2,7 @@
 
 import { dequeueButton } from "./actions.js";
 import { h } from "./dom.js";
-import { age, byName, count, duration, portNumbers, spans, time } from "./format.js";
+import { age, byName, count, duration, exactTime, portNumbers, spans } from "./format.js";
 import { ownerLabel, ownerName } from "./owners.js";
 import { allocationBadge, allocationLink, badge, recordHref, table, workerLink } from "./widgets.js";
 
@@ -18,6 +18,7 @@ export function allocationsTable(allocations) {
     Name: allocationLink,
     Phase: allocationBadge,
     ...PLACE,
+    Address: ({ address }) => address,
     Program: ({ program = "–" }) => program,
     Age: ({ grantedAtMs }) => age(grantedAtMs),
   });
@@ -51,10 +52,11 @@ const CAUSES = {
   namespace_ended: "its network namespace ended",
 };
 
-/** Describes how an allocation has ended: "released by alice, exit code 1". */
+/** Describes how an allocation has ended: "exit code 1", or "released by force by alice". */
 export function ending({ cause, by, exitCode }) {
+  if (exitCode !== undefined) return `exit code ${exitCode}`;
   const how = Object.hasOwn(CAUSES, cause) ? CAUSES[cause] : cause;
-  return `${how}${by ? ` by ${ownerName(by)}` : ""}${exitCode === undefined ? "" : `, exit code ${exitCode}`}`;
+  return `${how}${by ? ` by ${ownerName(by)}` : ""}`;
 }
 
 export function recordsTable(records) {
@@ -62,8 +64,9 @@ export function recordsTable(records) {
   return table(newestFirst, ({ name, uid, grantedAtMs }) => `${name} ${uid} ${grantedAtMs}`, {
     Name: (record) => h("a", { href: recordHref(record) }, record.name),
     ...PLACE,
-    Granted: ({ grantedAtMs }) => time(grantedAtMs),
+    Granted: ({ grantedAtMs }) => exactTime(grantedAtMs),
+    Ended: ({ end }) => (end ? exactTime(end.atMs) : "–"),
     Held: ({ grantedAtMs, end }) => (end ? duration(end.atMs - grantedAtMs) : age(grantedAtMs)),
-    End: ({ end }) => (end ? h("span", { class: end.exitCode && "flag bad" }, ending(end)) : "still held"),
+    Outcome: ({ end }) => (end ? h("span", { class: end.exitCode && "flag bad" }, ending(end)) : "still held"),
   });
 }

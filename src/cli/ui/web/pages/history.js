@@ -131,11 +131,14 @@ function ownersTable(parts) {
     longestWaitMs: Math.max(...all.map((part) => part.longestWaitMs)),
   }));
   owners.sort((a, b) => b.gpuMs - a.gpuMs || compare(a.owner, b.owner));
+  const hours = (ms) => (ms > 0 && ms < HOUR_MS / 10 ? "< 0.1" : number(ms / HOUR_MS));
+  // A full bar is the largest use, but at least one hour.
+  const fullMs = Math.max(owners[0]?.gpuMs ?? 0, HOUR_MS);
   const bar = ({ owner, gpuMs }) =>
-    h("span.meter", h("i.owned", { style: { ...ownerStyle(owner), width: percent(gpuMs, owners[0].gpuMs) } }));
+    h("span.meter", h("i.owned", { style: { ...ownerStyle(owner), width: percent(gpuMs, fullMs) } }));
   return table(owners, ({ owner }) => owner, {
     Owner: ({ owner }) => ownerLabel(owner),
-    "GPU hours": (of) => h("span.quota", number(of.gpuMs / HOUR_MS), bar(of)),
+    "GPU hours": (of) => h("span.quota", hours(of.gpuMs), bar(of)),
     Allocations: ({ allocations }) => number(allocations),
     "Mean wait": ({ waitMs, grants }) => (grants > 0 ? duration(waitMs / grants) : "–"),
     "Longest wait": ({ longestWaitMs, grants }) => (grants > 0 ? duration(longestWaitMs) : "–"),

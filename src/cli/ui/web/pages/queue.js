@@ -30,9 +30,9 @@ export function queuePage({ owner = "" }) {
     ),
     section("Waiting requests", loaded(requests, showRequests)),
     section(
-      "Quotas",
+      "Current use and quotas",
       loaded(limits, showQuotas),
-      h("p.more", "A shared GPU counts as one. Preemptible allocations do not count."),
+      h("p.more", "A number without “of” is a use that has no limit. A shared GPU counts as one. Preemptible allocations do not count."),
     ),
   ];
 }

@@ -45,9 +45,14 @@ export function searchPage({ q = "" }) {
     "No current allocation matches",
     "Search for a port (`40052`), a name, an owner, a program, or a label (`app=llm`).",
   );
+  const name = q.trim();
+  const history =
+    !port &&
+    /^[\w.-]+$/.test(name) &&
+    h("p.more", h("a", { href: href("history", { name, span: "30d" }) }, `Look for the name ${name} in the history`));
   return [
     heading("Search", h("p", `${count(allocations.length, "allocation")} for “${q.trim()}”`)),
-    section("Allocations", allocations.length > 0 ? allocationsTable(allocations) : none),
+    section("Allocations", allocations.length > 0 ? allocationsTable(allocations) : none, history),
     (error || requests.length > 0) &&
       section(
         "Waiting requests",
