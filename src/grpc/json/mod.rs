@@ -8,7 +8,7 @@
 //! 3. Instead of the gRPC codec, [`unary`] converts the messages. The descriptors of the API define their JSON
 //!    ([`messages`]), so a new method needs no code here. [`events`] converts the stream `Watch`, and
 //!    [`mod@targets`] serves the service discovery of Prometheus.
-//! 4. [`error_response`] converts an error, which is a gRPC status until then.
+//! 4. [`mod@error_response`] converts an error, which is a gRPC status until then.
 //!
 //! Unary methods have the form of the Connect protocol, <https://connectrpc.com/docs/protocol>. `docs/http.md`
 //! describes the interface for its users.
