@@ -144,8 +144,16 @@ impl Reader {
         missing(&self.segments, 1..=revision)
     }
 
+    /// Returns whether the store has some of these revisions in a segment that is too large for [`Reader::export`].
+    pub fn has_oversized(&self, revisions: RangeInclusive<u64>) -> bool {
+        let (first, last) = revisions.into_inner();
+        self.segments.values().any(|Segment { span, bytes, .. }| {
+            *bytes > EXPORT_MAX_BYTES && span.first.max(first) <= span.last.min(last)
+        })
+    }
+
     /// Returns the first part of a range of revisions that the store has, with the data of its records. The part is
-    /// within one segment.
+    /// within one segment. Oversized segments are skipped.
     pub fn export(&self, revisions: RangeInclusive<u64>) -> Result<Option<Export>, Error> {
         let (first, last) = revisions.into_inner();
         let mut spans = self

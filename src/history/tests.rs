@@ -129,6 +129,9 @@ fn export_skips_gaps_and_oversized_segments() {
     assert_eq!(export(1..=20), Some((5, 8, 4)));
     assert_eq!(export(6..=7), Some((6, 7, 2)));
     assert_eq!((export(1..=4), export(9..=20)), (None, None));
+    let reader = store.read().unwrap();
+    let found = [1..=9, 1..=10, 10..=20, 11..=20].map(|range| reader.has_oversized(range));
+    assert_eq!(found, [false, true, true, false]);
 }
 
 #[test]

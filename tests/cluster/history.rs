@@ -1,7 +1,9 @@
 //! The history with real processes: restarts, new nodes, damage, backups and gaps.
 
 use std::fs;
+use std::time::UNIX_EPOCH;
 
+use portwarden_history::{Record, Retention, Span, Store, Tag, Term};
 use serde_json::Value;
 
 use crate::backup::restored;
@@ -51,6 +53,16 @@ fn outlast_the_log(cluster: &Cluster) {
         started()
             .all(|at| cluster.metric(at, "portwarden_log_purged_index") > Some(first))
             .then_some(())
+    });
+}
+
+/// Waits until the removal of member 1 is refused for this reason. It must never succeed.
+fn refuses_removal(cluster: &Cluster, why: &str) {
+    wait_for(why, || {
+        let ran = cli(cluster, "member remove 1");
+        assert_ne!(ran.code(), 0);
+        let stderr = ran.stderr();
+        (stderr.contains("the leader has not copied") && stderr.contains(why)).then_some(())
     });
 }
 
@@ -169,14 +181,6 @@ fn node_copies_what_it_has_missed_and_the_last_copy_is_not_removed() {
     cluster.worker("w", 40_063);
     outlast_the_log(&cluster);
     let expected = wait_for("a complete history", || complete_history(&cluster, 0));
-    let refuses_removal = |cluster: &Cluster, why: &str| {
-        wait_for(why, || {
-            let ran = cli(cluster, "member remove 1");
-            assert_ne!(ran.code(), 0);
-            let stderr = ran.stderr();
-            (stderr.contains("the leader has not copied") && stderr.contains(why)).then_some(())
-        });
-    };
     // Node 2 cannot open its store, and still votes.
     let file = cluster.data_dir(1).join("history.redb");
     cluster.kill(1);
@@ -196,6 +200,38 @@ fn node_copies_what_it_has_missed_and_the_last_copy_is_not_removed() {
     cluster.node_flags.clear();
     cluster.spawn(1);
     assert_eq!(wait_for("a complete history", || complete_history(&cluster, 1)), expected);
+}
+
+#[test]
+#[ignore = "slow"]
+fn last_copy_of_an_oversized_segment_is_not_removed() {
+    let mut cluster = Cluster::start_with(2, &SHORT_LOG);
+    cluster.worker("w", 40_063);
+    outlast_the_log(&cluster);
+    for at in 0..2 {
+        wait_for("a complete history", || complete_history(&cluster, at));
+    }
+    let [first, second] = [0, 1].map(|at| cluster.data_dir(at).join("history.redb"));
+    // Only member 1 gets revision 1, in a segment above 20 MiB.
+    cluster.kill(0);
+    fs::remove_file(&first).unwrap();
+    let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let span = Span { first: 1, last: 1, from_ms: now_ms, until_ms: now_ms };
+    let huge = Record {
+        revision: 1,
+        granted_ms: now_ms,
+        ended_ms: now_ms,
+        worker: Tag::of("w"),
+        owner: Tag::of("alice"),
+        terms: vec![Term::name("huge")],
+        data: vec![0; 20 << 20],
+    };
+    Store::open(&first).unwrap().write(span, &[huge], Retention::default(), now_ms).unwrap();
+    cluster.spawn(0);
+    cluster.kill(1);
+    fs::remove_file(&second).unwrap();
+    cluster.spawn(1);
+    refuses_removal(&cluster, "too large to copy");
 }
 
 #[test]

@@ -83,30 +83,38 @@ impl Node {
         self.on_history(move |history| history.read(|reader| Ok(reader.missing(last.0)))).await
     }
 
-    /// Copies all that one member has of these revisions.
+    /// Copies all that one member has of these revisions. If it cannot send some of them, this copies the rest and then
+    /// fails.
     pub(crate) async fn copy_history_from(
         &self,
         member: NodeId,
         address: &str,
         missing: Vec<RangeInclusive<u64>>,
     ) -> Result<(), String> {
+        let mut has_oversized = false;
         for revisions in missing {
-            self.copy_range(member, address, revisions).await?;
+            has_oversized |= self.copy_range(member, address, revisions).await?;
         }
-        Ok(())
+        match has_oversized {
+            true => Err("some are in a segment that is too large to copy".into()),
+            false => Ok(()),
+        }
     }
 
+    /// Returns whether the member has skipped an oversized segment.
     async fn copy_range(
         &self,
         member: NodeId,
         address: &str,
         revisions: RangeInclusive<u64>,
-    ) -> Result<(), String> {
+    ) -> Result<bool, String> {
         let (mut first, last) = revisions.clone().into_inner();
+        let mut has_oversized = false;
         while first <= last {
             let request = peer::HistoryRequest { header: None, first, last };
             let response =
                 self.inner.network.history(member, address, request, COPY_TIMEOUT).await?;
+            has_oversized |= response.has_oversized;
             let Some(batch) = response.batch else { break };
             if !self.history().is_enabled() {
                 return Err(format!("member {} runs with --history-size 0", self.id()));
@@ -132,7 +140,7 @@ impl Node {
                 "copied revisions of the history"
             );
         }
-        Ok(())
+        Ok(has_oversized)
     }
 
     /// Handles the request of another member.
@@ -141,9 +149,14 @@ impl Node {
         request: peer::HistoryRequest,
     ) -> Result<peer::HistoryResponse, String> {
         self.history().flush_all().await;
-        let batch =
-            self.on_history(move |history| history.export(request.first..=request.last)).await?;
-        Ok(peer::HistoryResponse { batch })
+        let revisions = request.first..=request.last;
+        self.on_history(move |history| {
+            let batch = history.export(revisions.clone())?;
+            let has_oversized = history.is_enabled()
+                && history.read(|reader| Ok(reader.has_oversized(revisions)))?;
+            Ok(peer::HistoryResponse { batch, has_oversized })
+        })
+        .await
     }
 
     /// Runs `work` on a thread that may block.
