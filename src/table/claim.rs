@@ -245,6 +245,7 @@ impl Claim {
                 }
             }
             if let Some(name) = &request.name
+                && self.ports.len() > 1
                 && !named.insert(name)
             {
                 let limit = "unique in a claim";

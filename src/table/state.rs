@@ -534,7 +534,10 @@ impl State {
 
     /// Removes the tombstone of a name that is allocated again.
     pub(super) fn remove_tombstone(&mut self, name: &InstanceName) {
-        if let Some(tombstone) = self.tombstones.remove(name) {
+        // `remove` copies the nodes that a clone of the state shares, even if the name is absent.
+        if self.tombstones.contains_key(name)
+            && let Some(tombstone) = self.tombstones.remove(name)
+        {
             self.indexes.tombstones_by_age.remove(&(tombstone.revision, name.clone()));
         }
     }

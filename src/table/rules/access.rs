@@ -112,6 +112,9 @@ impl Access<'_> {
 
     /// Checks the creator of the allocation or waiting request with this name, if there is one.
     fn owner(&self, name: &InstanceName) -> Result<(), Refusal> {
+        if !self.state.limits_to_own(self.caller) {
+            return Ok(());
+        }
         let allocated = self.state.allocation(name).map(|held| &held.granted_by);
         match allocated.or_else(|| Some(&self.state.request(name)?.requested_by)) {
             Some(creator) if !self.state.may_change(self.caller, creator.as_ref()) => {

@@ -291,7 +291,7 @@ pub(crate) fn check_claims(claims: &[Arc<Claim>], confirm_within: Millis) -> Res
         if claim.adopt.is_some() && claims.len() > 1 {
             return Err(Invalid::new("claims", claims.len(), "1 if a claim adopts"));
         }
-        if !names.insert(&claim.name) {
+        if claims.len() > 1 && !names.insert(&claim.name) {
             let limit = "unique in the request";
             return Err(Invalid::new(format!("claims[{i}].name"), &claim.name, limit));
         }
