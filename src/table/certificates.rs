@@ -138,9 +138,8 @@ impl Certificates {
         record
     }
 
-    pub(super) fn remove(&mut self, name: &str) -> bool {
-        let Some(record) = self.records.remove(name) else { return false };
+    pub(super) fn remove(&mut self, name: &str) {
+        let Some(record) = self.records.remove(name) else { return };
         record.keys().for_each(|key| drop(self.index.remove(&key)));
-        true
     }
 }

@@ -45,7 +45,7 @@ impl Record<'_> {
 /// Adds the next record to the table. The first record must be the header, which creates `progress`.
 pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> Checked<()> {
     let out_of_place = |what: &str| Err(InvalidData(format!("{what} is out of place")));
-    let progress = match (record, progress) {
+    let (record, progress) = match (record, progress) {
         (
             Record::Header { feature_level, revision, counts, lists, demand, queue_records },
             slot @ None,
@@ -72,7 +72,6 @@ pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> C
         (_, None) => return out_of_place("a record before the header"),
         (record, Some(progress)) => (record, progress),
     };
-    let (record, progress) = progress;
     let PartialState {
         restore,
         left,
