@@ -45,6 +45,8 @@ mod start;
 mod start_error;
 mod status;
 pub mod telemetry;
+#[cfg(test)]
+mod tests;
 mod ticks;
 mod wall_clock;
 pub mod watch;
