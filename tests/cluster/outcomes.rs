@@ -19,7 +19,9 @@ use std::time::{Duration, Instant};
 use fail::FailScenario;
 use portwarden_grpc::startup::{Listeners, Server};
 use portwarden_proto::{Reason, v1};
+use portwarden_server::leader::membership::NotChanged;
 use portwarden_server::{CallError, ClusterStart, Lifecycle, NodeConfig, Upkeep};
+use portwarden_table::WorkerName;
 use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -209,6 +211,24 @@ fn each_failure_reports_the_right_outcome() {
             client.allocator.get(get).await.unwrap_or_else(|status| panic!("{point}: {status:?}"));
             fail::remove(point);
         }
+    });
+}
+
+/// A removal takes several log entries. Once the first is applied, an error must not promise that nothing was changed.
+#[test]
+fn interrupted_removal_of_a_machine_has_unknown_outcome() {
+    block_on(async {
+        let nodes = start().await;
+        let node = &nodes.servers[nodes.leader_index().await].node;
+        let name = WorkerName::parse("w").unwrap();
+        let deadline = tokio::time::Instant::now() + LONG;
+        // The worker is drained, and then the proposal of its removal is refused.
+        fail::cfg("propose-full", "1*off->1*return").unwrap();
+        let removed = node.remove_machine(&name, false, None, deadline).await;
+        fail::remove("propose-full");
+        assert!(matches!(removed, Err(NotChanged::Call(CallError::Unknown(_)))), "{removed:?}");
+        node.remove_machine(&name, false, None, deadline).await.unwrap();
+        assert!(node.read(deadline).await.unwrap().worker(&name).is_none());
     });
 }
 
