@@ -320,8 +320,7 @@ impl Node {
             return Ok(());
         }
         if level < held {
-            let refusal = Refusal::FeatureLevelPassed { asked: level, held };
-            return Err(NotChanged::Refused(refusal.into()));
+            return Err(Refusal::FeatureLevelPassed { asked: level, held }.into());
         }
         let Ok(_lock) = self.inner.leader.change_lock.try_lock() else {
             return Err(NotChanged::UnderWay);
@@ -333,7 +332,7 @@ impl Node {
         });
         all_support(level, join_all(levels).await)?;
         let raised = self.propose(Command::SetFeatureLevel { level }, deadline).await?;
-        raised.applied.outcome.map(drop).map_err(|refusal| NotChanged::Refused(refusal.into()))
+        raised.applied.outcome.map(drop).map_err(NotChanged::from)
     }
 
     /// Sets the number of voters. A value that is `None` stays.
@@ -343,18 +342,17 @@ impl Node {
         replace_after: Option<Millis>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        let refused = |refusal: Refusal| NotChanged::Refused(refusal.into());
         let held = self.table().state.sizing();
         let Some(voters) = voters.or(held.map(|held| held.voters)) else {
             let why = "set, because the cluster does not keep its size yet";
-            return Err(refused(Invalid::new("voters", "", why).into()));
+            return Err(Refusal::Invalid(Invalid::new("voters", "", why)).into());
         };
         let replace_after = replace_after.or(held.map(|held| held.replace_after));
         let replace_after = replace_after.unwrap_or(Sizing::REPLACE_AFTER);
         let sizing = Sizing { voters, replace_after };
-        sizing.validate().map_err(|invalid| refused(invalid.into()))?;
+        sizing.validate().map_err(Refusal::Invalid)?;
         let set = self.propose(Command::SetSizing { sizing, initial: false }, deadline).await?;
-        set.applied.outcome.map(drop).map_err(refused)
+        set.applied.outcome.map(drop).map_err(NotChanged::from)
     }
 
     /// Fails if another member has one of the addresses of this one.
