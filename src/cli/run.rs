@@ -1,6 +1,6 @@
 //! `portwarden run`: allocates ports and GPUs, runs a program on them, and releases them when it has ended.
 //!
-//! This file turns the flags into a [`Job`]. [`portwarden_agent::run`] does the work, and `to_cli_error` maps its
+//! This file turns the flags into a [`Job`]. [`portwarden_agent::run`] does the work, and `to_exit_code` maps its
 //! errors to exit codes.
 
 use std::ffi::{OsStr, OsString};
@@ -15,6 +15,7 @@ use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_table::{InstanceName, WorkerName, limits};
+use tracing::info;
 
 use super::allocate::ClaimFlags;
 use super::error::{CliError, usage};
@@ -27,6 +28,8 @@ use super::{output, parse, up};
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
 /// The exit code after a preemption: `EX_TEMPFAIL` of sysexits.h.
 const PREEMPTED: u8 = 75;
+/// The exit code after `portwarden stop`. A shell shows it for a program that SIGTERM has ended.
+const STOPPED: u8 = 143;
 /// Length of the program's name in a generated name.
 const NAME_STEM_BYTES: usize = 32;
 
@@ -276,7 +279,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let host = Arc::new(Linux::new(Box::new(NoGpus)));
     let client = globals.patient_client()?;
     tokio::spawn(globals.follow_config(client.clone()));
-    let code = run::run(client, host, job).await.map_err(to_cli_error)?;
+    let code = run::run(client, host, job).await.or_else(to_exit_code)?;
     Ok(ExitCode::from(code))
 }
 
@@ -315,10 +318,14 @@ pub(super) fn own_worker(globals: &Globals) -> anyhow::Result<String> {
     Ok(globals.config()?.worker.unwrap_or_else(up::worker_of_host))
 }
 
-/// Chooses the exit code of an error.
-fn to_cli_error(error: RunError) -> anyhow::Error {
+/// Chooses the exit code of a job that has not ended by itself. Only a requested stop is not an error.
+fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
     let text = error.to_string();
-    match error {
+    Err(match error {
+        RunError::Requested(_) => {
+            info!(target: run::SUMMARY_TARGET, "{text}");
+            return Ok(STOPPED);
+        }
         RunError::Call(error) => error.into(),
         RunError::NoPortLeft(_) | RunError::NotGranted(_) => CliError::NothingFits(text).into(),
         RunError::Elsewhere(_) | RunError::Gone(_) | RunError::Held(_) => {
@@ -334,11 +341,9 @@ fn to_cli_error(error: RunError) -> anyhow::Error {
             let code = u8::try_from(128 + signal.as_raw()).unwrap_or(1);
             CliError::Program { text, code }.into()
         }
-        // A shell shows this code for a program that SIGTERM has ended.
-        RunError::Requested(_) => CliError::Program { text, code: 143 }.into(),
         RunError::Preempted(_) => CliError::Program { text, code: PREEMPTED }.into(),
         RunError::Host(_) => anyhow::anyhow!(text),
-    }
+    })
 }
 
 #[cfg(test)]

@@ -33,7 +33,8 @@ fn gpu_is_granted_again_only_after_its_holder_has_ended() {
     let stopped = cli(&cluster, "stop a --reason maintenance -o json").ok();
     assert_eq!(stopped, json!({"stopped": ["a"], "stopping": []}));
     assert_eq!(run.ended(), 143, "{}", run.stderr());
-    assert!(run.stderr().contains("a was asked to stop: maintenance"), "{}", run.stderr());
+    run.wait_for_stderr("portwarden: a was asked to stop: maintenance");
+    assert_eq!(run.stderr().matches("asked to stop").count(), 1, "{}", run.stderr());
 
     // This process has no holder that would react.
     let mut sleep = Command::new("sleep");

@@ -60,7 +60,7 @@ pub use self::waiting::PlaceReport;
 use super::host::signals::{Received, Sender, Signals, raise_with_default_action};
 use super::host::{Host, boot_clock};
 
-/// The log target of the lines that show the user the place in the queue, and the grant.
+/// The log target of the lines that show the user the place in the queue, the grant, and a requested stop.
 pub const SUMMARY_TARGET: &str = "portwarden_agent::run::summary";
 /// The release is tried for at least this long, even if signals arrive that ask `run` to stop.
 const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(5);

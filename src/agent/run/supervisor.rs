@@ -251,7 +251,7 @@ impl<'a> Supervisor<'a> {
         let is_asked = matches!(lost, StopReason::Requested(_) | StopReason::Preempted(_));
         if is_asked && !self.job.stop_delay.is_zero() {
             let delay = self.job.stop_delay;
-            warn!(?delay, "{lost}; delaying SIGTERM");
+            info!(target: SUMMARY_TARGET, "{lost}; delaying SIGTERM by {delay:?}");
             tokio::select! {
                 event = self.next_event(child) => if let Event::Ended(code) = event {
                     return Ok(code);
@@ -369,9 +369,14 @@ impl<'a> Supervisor<'a> {
     }
 }
 
-/// Prints why the program is about to get SIGTERM. The error appears only after the program has ended.
+/// Logs why the program is about to get SIGTERM, because the error appears only after the program has ended. A requested
+/// stop is no cause for a warning.
 fn announce(reason: StopReason) -> RunError {
-    warn!("stopping the program: {reason}");
+    if matches!(reason, StopReason::Requested(_)) {
+        info!("stopping the program: {reason}");
+    } else {
+        warn!("stopping the program: {reason}");
+    }
     reason.into()
 }
 
