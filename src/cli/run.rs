@@ -98,7 +98,7 @@ Otherwise:
   5        nothing was free within --wait, or the request can never fit
   6        the program did not listen in time, or the lease was lost
   75       the program was preempted
-  126, 127 the program cannot be started
+  126, 127 the program cannot be started; `run` also checks before it waits
   143      `portwarden stop` has ended the program or the wait"
 )]
 pub struct Args {
@@ -247,6 +247,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         return Err(CliError::Usage(text.into()).into());
     }
     start_log(args.log_level.as_deref().or(args.verbose.then_some("info")), args.log_format)?;
+    if let Err(error) = run::check_executable(&args.command[0]) {
+        return to_exit_code(error).map(ExitCode::from);
+    }
     globals.wait_for_up(args.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
     if has_default_worker {
         // `client.toml` may have appeared during the wait.

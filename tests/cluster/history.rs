@@ -104,7 +104,8 @@ fn history_shows_ports_and_ends() {
         "{sums}"
     );
     cli(&cluster, "get job").refused(3, "`portwarden history --name job`");
-    assert_eq!(cli(&cluster, "run typo --worker w --ports 1 -- /no/such/program").code(), 127);
+    // With a placeholder in its name, the program fails only after the grant.
+    assert_eq!(cli(&cluster, "run typo --worker w --ports 1 -- /no/such/{port}").code(), 127);
     assert_eq!(cli(&cluster, "history --name typo -o json").ok()[0]["end"]["exit_code"], 127);
     let nobody = history_at(&cluster, 0, "--at 2020-01-01");
     assert!(names(&nobody.ok()).is_empty() && nobody.stderr().contains("no allocation matched"));

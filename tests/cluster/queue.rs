@@ -204,6 +204,7 @@ fn every_end_of_a_client_leaves_the_queue() {
     assert_eq!(stopped.run.ended(), 143);
     stopped.run.wait_for_stderr("portwarden: stopped was removed from the queue");
     site.cli("", "run late --worker w --gpus 1 --wait 10ms -- true").refused(5, "not granted");
+    site.cli("", "run typo --worker w --gpus 1 --wait 10ms -- pyhton").refused(127, "cannot start");
     site.cli("", "allocate later --gpus 1 --wait 10ms").refused(5, "not granted");
     site.wait_for_queue(&["replaced"]);
 

@@ -51,7 +51,7 @@ pub use self::container::ContainerSource;
 pub use self::hold::OnLeaseLost;
 use self::hold::{Hold, StopReason};
 pub(crate) use self::predecessor::supervisor_handle;
-pub use self::program::{check as check_command, names_cidfile};
+pub use self::program::{check as check_command, check_executable, names_cidfile};
 pub use self::readiness::Ready;
 use self::reserve::{Reserved, reserve};
 use self::supervisor::Supervisor;

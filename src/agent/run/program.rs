@@ -22,10 +22,14 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
+use std::{env, io};
 
 use itertools::Itertools as _;
 use portwarden_proto::v1;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 
+use super::RunError;
 use crate::host::child::Program;
 use crate::host::gpus::AMD;
 use crate::host::{NAME_VARIABLE, TOKEN_VARIABLE};
@@ -75,6 +79,42 @@ pub fn check(command: &[OsString], ports: &[v1::PortRequest]) -> Result<(), Stri
         }
     }
     Ok(())
+}
+
+/// Checks that a program can be started, so that a mistyped name fails before the wait in the queue. A name with a
+/// placeholder is known only after the grant, and passes.
+pub fn check_executable(program: &OsStr) -> Result<(), RunError> {
+    if fill(program.as_bytes(), |_| Vec::new()) != program.as_bytes() {
+        return Ok(());
+    }
+    search(program, env::var_os("PATH").as_deref()).map_err(|error| RunError::NotStarted {
+        program: program.to_string_lossy().into_owned(),
+        code: exit_code_of(&error),
+        error,
+    })
+}
+
+/// Searches for an executable file as `execvp` does. Without `PATH`, the directories depend on the C library, so every
+/// name passes.
+fn search(program: &OsStr, path: Option<&OsStr>) -> io::Result<()> {
+    let executable = |file: &Path| -> io::Result<()> {
+        access(file, Access::EXEC_OK)?;
+        if file.is_dir() { Err(Errno::ISDIR.into()) } else { Ok(()) }
+    };
+    if program.is_empty() || program.as_bytes().contains(&b'/') {
+        return executable(Path::new(program));
+    }
+    let Some(path) = path else { return Ok(()) };
+    let mut result: io::Result<()> = Err(Errno::NOENT.into());
+    for file in env::split_paths(path).map(|dir| dir.join(program)).filter(|file| file.is_file()) {
+        result = result.or_else(|_| executable(&file));
+    }
+    result
+}
+
+/// The exit code of a shell for a program that cannot be started.
+pub fn exit_code_of(error: &io::Error) -> u8 {
+    if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }
 }
 
 /// Whether the command has a `{cidfile}` placeholder.
@@ -293,6 +333,28 @@ mod tests {
         ] {
             assert_eq!(filled(argument), expected, "{argument}");
         }
+    }
+
+    #[test]
+    fn program_is_searched_as_in_a_shell() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("sh"), "").unwrap();
+        let dir = dir.path().display();
+        for (program, path, expected) in [
+            ("sh", format!("/no/such:{dir}:/bin"), None),
+            ("sh", format!("/bin:{dir}"), None),
+            ("sh", format!("{dir}"), Some(126)),
+            ("mistyped", format!("{dir}:/bin"), Some(127)),
+            ("./sh", "/bin".into(), Some(127)),
+            ("/bin/sh", String::new(), None),
+            ("/bin", String::new(), Some(126)),
+            ("", "/bin".into(), Some(127)),
+        ] {
+            let error = search(OsStr::new(program), Some(OsStr::new(&path))).err();
+            assert_eq!(error.as_ref().map(exit_code_of), expected, "{program} in {path}");
+        }
+        search(OsStr::new("mistyped"), None).unwrap();
+        check_executable(OsStr::new("./serve-{port}")).unwrap();
     }
 
     #[test]

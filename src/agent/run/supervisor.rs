@@ -173,7 +173,7 @@ impl<'a> Supervisor<'a> {
             program::program(command, &hold.held, cidfile, *all_gpus_visible)
         };
         Running::start(self.host.clone(), contained.clone(), make).map_err(|error| {
-            let code = if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
+            let code = program::exit_code_of(&error);
             self.exit_code = Some(code);
             RunError::NotStarted { program: program::display(&command[..1]), error, code }
         })
