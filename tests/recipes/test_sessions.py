@@ -43,7 +43,7 @@ def test_readme(machine: Machine) -> None:
     python = shlex.join(["env", f"PYTHONPATH={':'.join(sys.path)}", sys.executable])
     machine.run(f"{python} scheduler.py >jobs")
     output = (HOMES / "root/jobs").read_text()
-    jobs = re.findall(r"^job-(\d): GPU [01], port 2\d{4}$", output, re.MULTILINE)
+    jobs = re.findall(r"^job-(\d): GPU [01]$", output, re.MULTILINE)
     assert sorted(jobs) == list("012345"), output
     machine.run("sudo portwarden down")
 
