@@ -288,7 +288,8 @@ fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
     };
     let mut program = Cli::command();
     let given = program.try_get_matches_from_mut(&words);
-    let given = given.map_err(|error| print(with_help(error, &words)))?;
+    let given =
+        given.map_err(|error| print(run::with_tip(with_help(error, &words), &program, &words)))?;
     let cli = Cli::from_arg_matches(&given).map_err(print)?;
     let from_file = config_file::arguments(program, &given);
     let from_file = from_file.map_err(|error| report(&error, cli.globals.output))?;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use clap::error::{ContextKind, ContextValue};
 use portwarden_agent::host::Linux;
 use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
@@ -39,6 +40,7 @@ const NAME_STEM_BYTES: usize = 32;
     mut_arg("worker", |arg| arg.help(
         "Worker to place the instance on; it must be this host [default: the worker of `portwarden up`]"
     )),
+    mut_arg("gpu", |arg| arg.help_heading(None::<&'static str>)),
     override_usage = "portwarden run [OPTIONS] [NAME] -- <CMD>...",
     after_long_help = "Examples:
   portwarden run --gpus 1 -- python train.py
@@ -233,6 +235,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             "--bound does not wait in the queue; --wait limits only the retries after transient errors",
         );
     }
+    if let Some(gpus) = &claim.gpus
+        && let [index] = gpus.indexes[..]
+        && index > 0
+    {
+        output::note(&format!(
+            "--gpu {index} requests the GPU with index {index}; for a number of GPUs, use --gpus"
+        ));
+    }
     if claim.confirm_within_ms == 0 {
         // The program may also have to wait for closing connections on its ports.
         let wait = args.wait.unwrap_or(run::RETRY_TIMEOUT);
@@ -284,6 +294,21 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     tokio::spawn(globals.follow_config(client.clone()));
     let code = run::run(client, host, job).await.or_else(to_exit_code)?;
     Ok(ExitCode::from(code))
+}
+
+/// Adds a tip to the error of a `run` without `--`. `words` is the command line, and `program` the root command.
+pub(super) fn with_tip(
+    mut error: clap::Error,
+    program: &clap::Command,
+    words: &[OsString],
+) -> clap::Error {
+    let subcommand = words.iter().skip(1).find_map(|word| program.find_subcommand(word));
+    let is_run = subcommand.is_some_and(|command| command.get_name() == "run");
+    if is_run && !words.iter().any(|word| word == "--") {
+        let tip = "put `--` before the program: portwarden run --gpus 1 -- python3 train.py";
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
 }
 
 /// The file name of a program, in a form that a claim accepts.
@@ -352,6 +377,25 @@ fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn run_without_the_separator_gets_a_tip() {
+        for (line, has_tip) in [
+            ("portwarden run --gpus 1 python3 x.py", true),
+            ("portwarden run --gpus 1 python3 -m x", true),
+            ("portwarden run --gpus 1 nvidia-smi", true),
+            ("portwarden -o json run --gpus 1 ./x.py", true),
+            ("portwarden run --gpus x -- true", false),
+            ("portwarden run -h", false),
+            ("portwarden get run x", false),
+        ] {
+            let words: Vec<_> = line.split(' ').map(OsString::from).collect();
+            let mut program = <crate::Cli as clap::CommandFactory>::command();
+            let error = program.try_get_matches_from_mut(&words).unwrap_err();
+            let text = with_tip(error, &program, &words).to_string();
+            assert_eq!(text.contains("tip: put `--` before"), has_tip, "{line}: {text}");
+        }
+    }
 
     #[test]
     fn generated_name_is_valid_and_has_the_program() {
