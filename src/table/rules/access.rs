@@ -13,6 +13,7 @@
 //!
 //! [`Origin::caller`]: crate::Origin
 
+use std::iter::once;
 use std::sync::Arc;
 
 use portwarden_identity::{Principal, Role};
@@ -94,10 +95,13 @@ impl Access<'_> {
         }
     }
 
-    /// Checks the name of an instance, and the worker of its allocation or waiting claim if it has one.
+    /// Checks the name of an instance, and the worker of its allocation or waiting claim if it has one. A waiting gang
+    /// changes only as a whole, so all of its claims count.
     fn instance(&self, name: &InstanceName) -> Result<(), Refusal> {
         let scope = &self.caller.scope;
-        if !scope.has_name(name.as_str()) {
+        let waiting = if scope.names.is_empty() { None } else { self.state.request(name) };
+        let gang = waiting.into_iter().flat_map(|request| &request.claims).map(|claim| &claim.name);
+        if let Some(name) = once(name).chain(gang).find(|name| !scope.has_name(name.as_str())) {
             let what =
                 format!("can use only names that begin with {:?}, and not {name}", scope.names);
             return Err(self.denied(what));

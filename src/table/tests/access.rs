@@ -57,6 +57,17 @@ fn scheduler_changes_only_names_in_its_scope() {
 }
 
 #[test]
+fn scheduler_cannot_cancel_a_gang_that_is_partly_in_its_scope() {
+    let mut t = Table::with_ports(40001);
+    t.grant(claim("holder", "w").count(2));
+    let lease = t.lease();
+    let gang = [claim("a-1", "w").count(1), claim("b-1", "w").count(1)];
+    t.ok(submit(&gang, waiting(lease)));
+    let text = t.denied(&team("a"), cancel(&gang[..1]));
+    assert!(text.ends_with("and not b-1"), "{text}");
+}
+
+#[test]
 fn agent_changes_only_its_own_worker() {
     let mut t = Table::with_ports(40009);
     t.ok(register("x", spec(&[("service", 40000, 40009)], &[])));
