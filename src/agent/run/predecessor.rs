@@ -118,7 +118,7 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     let is_orphan = |pid: &u32| instance_of(*pid).is_some_and(|named| is_instance(&named, held));
     if !held.gpus.is_empty() {
         // The driver is slow to load, so `run` does not use it otherwise.
-        seen.gpus = Driver::of_all_gpus().look().unwrap_or_default();
+        seen.gpus = Driver::of_all_gpus().look().map_err(io::Error::other)?;
     }
     let orphan = seen.processes.iter().map(|process| process.pid).find(is_orphan);
     if let Some(pid) = orphan.or_else(|| seen.orphan_on_gpus(held)) {
