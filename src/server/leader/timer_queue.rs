@@ -48,6 +48,8 @@ struct Deadline {
     command: Command,
     /// The command is being proposed, so the timer can no longer be reset.
     ending: bool,
+    /// A proposal of the command had an unknown outcome, so it may still be applied.
+    may_be_in_log: bool,
 }
 
 /// The timers of this node. Clones share them. They run only while the node leads.
@@ -144,7 +146,7 @@ impl TimerQueue {
         let command = command(leader_term.leader);
         self.stop(&key);
         self.queue.insert((at, key.clone()));
-        self.deadlines.insert(key, Deadline { at, command, ending: false });
+        self.deadlines.insert(key, Deadline { at, command, ending: false, may_be_in_log: false });
     }
 
     /// Removes a timer.
@@ -380,10 +382,11 @@ impl TimerQueue {
             }
             // The table has applied the command, or refused it because of a change that has updated the timers.
             Ok(_) => self.stop(key),
-            // The command is proposed again. Until then the holder may renew, unless the first proposal may still
+            // The command is proposed again. Until then the holder may renew, unless an earlier proposal may still
             // be applied.
             Err(error) => {
-                deadline.ending = matches!(error, CallError::Unknown(_));
+                deadline.may_be_in_log |= matches!(error, CallError::Unknown(_));
+                deadline.ending = deadline.may_be_in_log;
                 self.queue.insert((deadline.at, key.clone()));
             }
         }
@@ -462,15 +465,26 @@ mod tests {
         pass(500).await;
         let due = timers.take_due(&mut Instant::now());
         assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Ending);
-        // The result of the proposal is unknown: the lease stays `Ending`, and the command is proposed again.
-        let (key, command) = &due[0];
-        timers.settle(key, command, &Err(CallError::Unknown(String::new())));
-        assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Ending);
-        assert_eq!(timers.take_due(&mut Instant::now()), due);
         // The command was certainly not proposed, so the holder may renew again.
+        let (key, command) = &due[0];
         timers.settle(key, command, &Err(CallError::Expired));
         assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Renewed);
         assert!(!timers.is_due());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_is_not_renewed_while_its_expiry_may_be_in_the_log() {
+        let mut timers = leading();
+        timers.start_lease(&lease(7, 2_000));
+        pass(2_000).await;
+        let due = timers.take_due(&mut Instant::now());
+        let (key, command) = &due[0];
+        // The failure of the second proposal proves nothing about the first one.
+        for error in [CallError::Unknown(String::new()), CallError::Expired] {
+            timers.settle(key, command, &Err(error));
+            assert_eq!(timers.renew(&lease(7, 2_000)), Renewal::Ending);
+            assert_eq!(timers.take_due(&mut Instant::now()), due);
+        }
     }
 
     #[tokio::test(start_paused = true)]
