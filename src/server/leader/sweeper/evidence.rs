@@ -272,14 +272,16 @@ fn end_evidence(
     // An expired lease gives a confirmed allocation a newer version, but its instance is as old as before. An
     // unconfirmed start may have begun after the boot.
     let last_start = if held.confirmed { held.holder_version() } else { held.version };
-    let before_boot = last_start < worker.booted;
+    // The leader may detect a boot after the confirmation. A handle of this boot proves that the instance is newer.
+    let names_this_boot = held.liveness.as_deref().is_some_and(|l| of_this_boot(&l));
+    let before_boot = last_start < worker.booted && !names_this_boot;
     if gone && before_boot {
         let samples = if held.liveness.is_some() { 1 } else { GONE_SAMPLES };
         return Some((Proof::Samples(samples), "its worker has booted since".into()));
     }
     // A scheduler may have changed the allocation after the boot, for example its lease. Its handle still names the
     // earlier boot.
-    let names_other_boot = held.liveness.as_ref().is_some_and(|l| !of_this_boot(&l.as_ref()));
+    let names_other_boot = held.liveness.is_some() && !names_this_boot;
     let of_earlier_boot = before_boot || names_other_boot;
     if uses_own_gpu && !of_earlier_boot {
         return None;

@@ -528,6 +528,23 @@ async fn allocation_of_current_boot_survives_late_boot_report() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn released_gpu_of_current_boot_survives_late_boot_report() {
+    let mut s = Scene::new();
+    s.ok(make::allocate(&[make::claim("a", "w").gpus_alone(1)]));
+    let held = s.held("a").clone();
+    s.confirm_while_lost(&held, process("b2"));
+    s.reboot("b2");
+    s.ok(make::force("a", "stuck"));
+    // The agent cannot see the handle.
+    s.sample.gpus.insert(0, gpu_use(1));
+    s.report(100).await;
+    assert!(s.is_held("a"), "a process is on its GPU");
+    s.sample.gpus.insert(0, gpu_use(0));
+    s.report(3).await;
+    assert!(!s.is_held("a"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn handle_of_unknown_boot_is_ignored() {
     let mut s = Scene::new();
     let number = s.allocate_port("a", true);
