@@ -1,4 +1,5 @@
-//! The host's wall clock. It only produces timestamps for people; no decision depends on it.
+//! The host's wall clock. It produces timestamps, and decides when credentials and records of the history expire.
+//! Leases and the other timers of the leader do not depend on it.
 
 #![expect(clippy::disallowed_types, reason = "this module is the adapter to the clock of the host")]
 

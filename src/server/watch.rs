@@ -463,9 +463,7 @@ impl Subscription {
         }
         next
     }
-}
 
-impl Subscription {
     /// Returns the next retained events. Small batches are merged up to [`HISTORY_BATCH_EVENTS`], so that their
     /// messages are built in one piece of work.
     fn next_kept(&mut self) -> Option<Batch> {
