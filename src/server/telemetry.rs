@@ -60,6 +60,7 @@ pub fn describe() {
             "portwarden_connections_refused_total",
             "Connections closed because the limit was reached, by kind",
         ),
+        ("portwarden_handshakes_failed_total", "Connections refused in the TLS handshake, by kind"),
         ("portwarden_snapshots_installed_total", "Snapshots received from a peer and installed"),
         (
             "portwarden_checkpoints_total",
@@ -185,7 +186,7 @@ pub fn describe() {
     for result in ["ok", "failed"] {
         counter!("portwarden_backups_total", "result" => result).absolute(0);
     }
-    for result in ["renewed", "gone"] {
+    for result in ["renewed", "denied", "gone"] {
         counter!("portwarden_keepalives_total", "result" => result).absolute(0);
     }
     for cause in Cause::ALL {
@@ -202,6 +203,7 @@ pub fn describe() {
     for kind in Kind::ALL {
         gauge!("portwarden_connections", "kind" => kind.name()).set(0.0);
         counter!("portwarden_connections_refused_total", "kind" => kind.name()).absolute(0);
+        counter!("portwarden_handshakes_failed_total", "kind" => kind.name()).absolute(0);
     }
     for kind in ["bound_but_closed", "open_but_unknown", "held_by_another"] {
         gauge!("portwarden_drift", "kind" => kind).set(0.0);
