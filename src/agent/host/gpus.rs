@@ -263,12 +263,15 @@ impl Gpus for Nvidia {
             open.since.elapsed() >= lasts
         });
         if open.is_none() {
-            let library = self.library.clone();
-            opening.start(move || {
-                let nvml = Nvml::builder().lib_path(&library).init()?;
-                let count = nvml.device_count()?;
-                Ok((nvml, count))
-            })?;
+            // Opening may always take longer than a sample waits, so a late result counts.
+            if !opening.is_started() {
+                let library = self.library.clone();
+                opening.start(move || {
+                    let nvml = Nvml::builder().lib_path(&library).init()?;
+                    let count = nvml.device_count()?;
+                    Ok((nvml, count))
+                })?;
+            }
             *open = match opening.wait(self.answer_max) {
                 CallResult::Returned(Ok((nvml, count))) => {
                     let (nvml, since) = (Arc::new(nvml), Instant::now());
@@ -500,6 +503,19 @@ mod tests {
             }
             thread::sleep(Duration::from_millis(10));
         }
+    }
+
+    #[test]
+    fn library_that_opens_between_two_samples_is_used() {
+        let library = StandIn::new("gpu GPU-a 8 0\n");
+        let nvml = Nvml::builder().lib_path(library.path().as_os_str()).init().unwrap();
+        let (answer, answered) = sync_channel(1);
+        answer.send(Ok((nvml, 1))).unwrap();
+        // A second attempt to open the library would find no driver.
+        let driver = Nvidia::new(Some("/nowhere/libnvidia-ml.so.1".into()), None);
+        guard(&driver.asked).opening = Call(Some((Instant::now(), answered)));
+        let look = sample_until(&driver, |look| look.pending.is_empty());
+        assert_eq!(uuids(&look), [(0, "GPU-a")]);
     }
 
     /// Field failure pai-4344: one GPU of several did not come up, and the machine counted as having none.
