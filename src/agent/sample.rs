@@ -141,7 +141,7 @@ pub fn report(
     let ports = in_use(seen, header.kernel);
     let handles = plan.names.iter().zip(&seen.alive).filter_map(|(name, alive)| {
         let held = view.allocations.get(name)?;
-        let alive = (*alive)? || has_orphans(held, view, seen);
+        let alive = (*alive)? || has_orphans(held, view, seen)?;
         Some(v1::HandleState { name: name.clone(), token: held.token, alive })
     });
     let port = |(number, port): (&u16, &PortUse)| v1::PortInUse {
@@ -168,13 +168,15 @@ pub fn report(
     }
 }
 
-/// Whether processes that the process of a handle may have started are still running.
-fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> bool {
+/// Whether processes that the process of a handle may have started are still running. `None` if that is unknown.
+fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<bool> {
     // After a restore, a process on its GPUs may be a later holder that the backup lacks.
     let is_verified =
         view.worker.as_ref().is_some_and(|it| it.phase() != v1::WorkerPhase::Unverified);
-    seen.instances.iter().any(|instance| is_instance(instance, held))
-        || (is_verified && seen.orphan_on_gpus(held).is_some())
+    let is_found = seen.instances.iter().any(|instance| is_instance(instance, held))
+        || (is_verified && seen.orphan_on_gpus(held).is_some());
+    let is_unknown = !is_found && is_verified && seen.may_miss_orphan(held);
+    (!is_unknown).then_some(is_found)
 }
 
 /// Truncates a report that is too large. It first removes the details, which are for people, and then halves the lists
@@ -461,6 +463,22 @@ mod tests {
             };
             let alive = report_of(&view, &seen).handles[0].alive;
             assert_eq!(alive, is_alive, "{pid} {exclusive} {phase:?}");
+        }
+    }
+
+    #[test]
+    fn end_of_an_instance_is_unknown_while_its_whole_gpu_cannot_be_read() {
+        let ended = Seen { alive: vec![Some(false)], ..Seen::default() };
+        let failed = Seen { gpu_error: Some("no response".into()), ..ended.clone() };
+        let look = Look { pending: [0].into(), ..Look::default() };
+        let pending = Seen { gpus: Some(look), ..ended.clone() };
+        for (seen, exclusive, reported) in
+            [(&failed, true, 0), (&pending, true, 0), (&failed, false, 1), (&ended, true, 1)]
+        {
+            let (name, held) = held("a", v1::Phase::Bound, &[], 50);
+            let gpus = vec![v1::Gpu { exclusive, ..Default::default() }];
+            let view = view([(name, v1::Allocation { gpus, ..held })]);
+            assert_eq!(report_of(&view, seen).handles.len(), reported, "{seen:?} {exclusive}");
         }
     }
 

@@ -95,6 +95,18 @@ impl Seen {
         later.find(|process| pids.contains(&process.pid)).map(|process| process.pid)
     }
 
+    /// Whether [`Seen::orphan_on_gpus`] may miss a process, because the driver or one of these GPUs has not responded.
+    pub(crate) fn may_miss_orphan(&self, held: &v1::Allocation) -> bool {
+        let is_unread = |gpu: &v1::Gpu| match &self.gpus {
+            None => self.gpu_error.is_some(),
+            Some(look) => {
+                !look.pending.is_empty() && gpu_record::find(look, gpu.index, &gpu.uuid).is_none()
+            }
+        };
+        held.handle().and_then(process_of).is_some()
+            && held.gpus.iter().any(|gpu| gpu.exclusive && is_unread(gpu))
+    }
+
     /// Whether a port is listened on only at loopback addresses, although the cluster publishes another address for it.
     pub(crate) fn is_only_local(&self, port: u16, published: &str) -> bool {
         let is_local =

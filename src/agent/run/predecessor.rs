@@ -124,6 +124,9 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     if let Some(pid) = orphan.or_else(|| seen.orphan_on_gpus(held)) {
         return Ok(Predecessor::Remains(describe_process(pid)));
     }
+    if seen.may_miss_orphan(held) {
+        return Err(io::Error::other("a GPU of the allocation has not responded"));
+    }
     for (handle, alive) in handles.iter().zip(&seen.alive).skip(1) {
         match (alive, handle) {
             (Some(false), _) => {}
