@@ -35,7 +35,7 @@ const RESPONSE_MAX_BYTES: usize = 32 << 20;
 
 impl Client {
     /// Calls a method, with as many attempts as the timeout allows. See the documentation of the
-    /// [`client`](super) module for the rules.
+    /// crate for the rules.
     pub(super) async fn call<Req, Res>(
         &self,
         method: Method<Req, Res>,

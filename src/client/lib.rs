@@ -179,7 +179,7 @@ impl Default for Options {
 
 /// A client of one cluster.
 ///
-/// It is cheap to clone, and clones share their connections. See the [module documentation](crate)
+/// It is cheap to clone, and clones share their connections. See the [crate documentation](crate)
 /// for an example, and for the rules of retries.
 ///
 /// Every method waits at most for the timeout in [`Options`]. The methods share these errors:

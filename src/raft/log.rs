@@ -121,7 +121,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Waits while too many entries are queued for a slow disk. Raft on this node is then blocked. If this node is
         // the leader, it sends no heartbeats, and the others elect a new leader. They can commit entries in the
         // meantime.
-        self.room().await;
+        self.wait_for_capacity().await;
         Ok(())
     }
 

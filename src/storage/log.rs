@@ -416,7 +416,7 @@ impl LogStore {
     }
 
     /// Waits until this node can append entries of its own.
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         self.wait_for_unflushed_at_most(UNFLUSHED_MAX_BYTES).await;
     }
 
@@ -958,7 +958,8 @@ mod tests {
             let record = LogRecord::new(at, batch.payload().clone()).with_batch(batch.clone());
             log.append(vec![record], Box::new(|| ())).unwrap();
             appended += 1;
-            if tokio::time::timeout(Duration::from_secs(1), log.room()).await.is_err() {
+            if tokio::time::timeout(Duration::from_secs(1), log.wait_for_capacity()).await.is_err()
+            {
                 break;
             }
             tokio::task::yield_now().await;

@@ -36,7 +36,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Frees all that an allocation holds. With `closing`, its ports are closing from that revision on.
+    /// Frees the ports, GPUs and host memory of an allocation. With `closing`, its ports are closing from that revision on.
     pub(super) fn free(&mut self, held: &Allocation, closing: Option<Revision>) {
         let name = held.name();
         for port in &held.ports {
@@ -67,7 +67,7 @@ impl Worker {
         }
     }
 
-    /// Frees the closing ports without evidence. This is only for copies.
+    /// Frees the closing ports without evidence. This is only for copies of the table.
     pub(super) fn free_closing_ports(&mut self) {
         for pool in &mut self.pools {
             for (number, _) in pool.closing().collect::<Vec<_>>() {

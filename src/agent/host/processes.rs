@@ -244,8 +244,7 @@ pub fn describe(pid: u32) -> String {
 /// Returns the reason if some processes of the host are not visible to this process. In that case, a missing process
 /// may still be running.
 pub fn blind_spot() -> Option<String> {
-    let namespace = fs::metadata("/proc/self/ns/pid").map(|ns| ns.ino());
-    if !matches!(namespace, Ok(INIT_PID_NAMESPACE)) {
+    if !matches!(pid_namespace(), Ok(INIT_PID_NAMESPACE)) {
         return Some(
             "not in the host's PID namespace, so processes outside it are not visible".into(),
         );
