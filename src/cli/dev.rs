@@ -45,7 +45,8 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, _: Globals) -> anyhow::Result<ExitCode> {
-    log_to_stderr("warn", LogFormat::Text)?;
+    // The nodes stop one at a time, and openraft logs errors for each. If Raft fails, the command still ends with an error.
+    log_to_stderr("warn,openraft=off", LogFormat::Text)?;
     let nodes: u16 = args.nodes.parse()?;
     let [clients, peers, http] = UP_PORTS;
     let ports: Vec<_> = (0..nodes)
