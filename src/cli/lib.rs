@@ -192,6 +192,8 @@ pub enum Everyday {
     Adopt(adopt::Args),
     /// Print the completion script of a shell
     Completion(completion::Args),
+    /// Write the man pages to a directory
+    Man(man::Args),
 }
 
 #[derive(Debug, Subcommand)]
@@ -236,9 +238,6 @@ pub enum Operator {
     Snapshot(snapshot::Args),
     /// Rebuild a cluster from one node after the quorum is lost
     Recover(recover::Args),
-    /// Write the man pages; `scripts/package` adds them to the packages
-    #[command(hide = true)]
-    Man(man::Args),
 }
 
 #[derive(Debug, Subcommand)]
@@ -338,6 +337,7 @@ async fn run(cli: Cli) -> ExitCode {
             Everyday::Ui(args) => ui::run(args, globals).await,
             Everyday::Down(args) => down::run(args, globals).await,
             Everyday::Completion(args) => completion::run(args, Cli::command()),
+            Everyday::Man(args) => man::run(args, Cli::command(), &groups()),
         },
         Command::Scheduler(command) => match command {
             Scheduler::Allocate(args) => allocate::run(args, globals).await,
@@ -359,7 +359,6 @@ async fn run(cli: Cli) -> ExitCode {
             Operator::Token(args) => token::run(args, globals).await,
             Operator::Snapshot(args) => snapshot::run(args, globals).await,
             Operator::Recover(args) => recover::run(args, globals).await,
-            Operator::Man(args) => man::run(args, Cli::command(), &groups()),
         },
         Command::Trial(command) => match command {
             Trial::Demo(args) => demo::run(args, globals).await,
