@@ -168,13 +168,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     if template.is_none() && !wait {
         return print(&look_up(&globals.client()?, &query).await?, &globals);
     }
-    let limit = globals.timeout.filter(|_| wait);
-    globals.wait_for_up(limit.unwrap_or(Duration::MAX)).await?;
+    let limit = globals.timeout.filter(|_| wait).unwrap_or(Duration::MAX);
+    let started = Instant::now();
+    globals.wait_for_up(limit).await?;
     let client = globals.patient_client()?;
     tokio::spawn(globals.clone().follow_config(client.clone()));
     let (publisher, mut current) = watch::channel(None);
     let consume = async {
-        let first = wait_for_first(&mut current, wait, limit).await?;
+        let first = wait_for_first(&mut current, wait, started, limit).await?;
         let Some(template) = template else { return print(&first, &globals) };
         tokio::select! {
             error = template.keep_current(current) => Err(error),
@@ -213,16 +214,18 @@ async fn look_up(client: &Client, query: &Query) -> Result<Vec<Instance>, CliErr
 /// The current instances. `None` until the first successful listing.
 type Instances = Option<Vec<Instance>>;
 
-/// Waits for the first listing, or with `needs_instance` for the first one that is not empty.
+/// Waits for the first listing, or with `needs_instance` for the first one that is not empty. The `limit` counts
+/// from `started`.
 async fn wait_for_first(
     current: &mut watch::Receiver<Instances>,
     needs_instance: bool,
-    limit: Option<Duration>,
+    started: Instant,
+    limit: Duration,
 ) -> anyhow::Result<Vec<Instance>> {
     let is_ready =
         |found: &Instances| found.as_ref().is_some_and(|f| !(needs_instance && f.is_empty()));
-    let limit = limit.unwrap_or(Duration::MAX);
-    let found = timeout(limit, current.wait_for(is_ready)).await.map_err(|_| {
+    let remaining = limit.saturating_sub(started.elapsed());
+    let found = timeout(remaining, current.wait_for(is_ready)).await.map_err(|_| {
         let limit = humantime::format_duration(limit);
         CliError::TimedOut(format!("found no BOUND instance within --timeout {limit}"))
     })?;
@@ -294,6 +297,16 @@ mod tests {
     use portwarden_table::RESTORE_GAP;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_includes_the_wait_for_up() {
+        let (_publisher, mut current) = watch::channel(None);
+        let (started, limit) = (Instant::now(), Duration::from_secs(10));
+        tokio::time::advance(Duration::from_secs(7)).await;
+        let error = wait_for_first(&mut current, true, started, limit).await.unwrap_err();
+        assert!(error.to_string().contains("within --timeout 10s"), "{error}");
+        assert_eq!(started.elapsed().as_secs(), 10);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn instances_that_a_backup_lacks_stay_until_they_return_or_expire() {
