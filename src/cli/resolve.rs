@@ -46,6 +46,9 @@ The command prints HOST:PORT of each instance that is BOUND and was not asked
 to stop, in order of name. Every user can take any free name and set any label,
 so use --owner on a shared cluster.
 
+This is no health check. A program that hangs, or listens only on loopback, is
+printed too. `portwarden status` names those that listen only on loopback.
+
 With --template, it follows the changes until SIGTERM or Ctrl-C. It renders the
 template, replaces the file atomically, and runs CMD: at the start, and whenever
 the text changes. It retries a CMD that fails or takes over 30 s. While the
