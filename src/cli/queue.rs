@@ -36,9 +36,6 @@ pub struct Args {
     /// Only requests with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
-    /// Only requests whose names have this prefix
-    #[arg(long)]
-    prefix: Option<String>,
 }
 
 // The flags that decide the rank of a request.
@@ -73,7 +70,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let request = v1::ListQueueRequest {
         worker: args.worker.unwrap_or_default(),
         selector: args.selector.unwrap_or_default(),
-        name_prefix: args.prefix.unwrap_or_default(),
         ..Default::default()
     };
     let requests = globals.client()?.queue(request).await?.items;
