@@ -46,7 +46,7 @@ pub struct Args {
     port: Vec<parse::NamedPort>,
     /// A GPU that it uses; may be repeated
     #[arg(long, value_name = "INDEX", value_delimiter = ',')]
-    gpu: Vec<u32>,
+    gpu: Vec<u8>,
     /// Memory on each GPU, such as 8GiB [default: the whole GPU]
     #[arg(long, value_name = "SIZE", requires = "gpu", value_parser = parse::memory)]
     gpu_memory: Option<u64>,
@@ -73,7 +73,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Some(bytes) => v1::gpu_request::Share::MemoryBytes(bytes),
         None => v1::gpu_request::Share::Exclusive(true),
     };
-    let gpus = v1::GpuRequest { indexes: args.gpu, share: Some(share), ..Default::default() };
+    let indexes = args.gpu.into_iter().map(u32::from).collect();
+    let gpus = v1::GpuRequest { indexes, share: Some(share), ..Default::default() };
     let worker = args.worker.map_or_else(|| super::run::own_worker(&globals), Ok)?;
     let claim = v1::Claim {
         name: args.name,

@@ -70,10 +70,11 @@ pub struct Args {
         long,
         value_name = "N",
         default_value = "100000",
+        value_parser = clap::value_parser!(u32).range(1..),
         conflicts_with = "sum",
         help_heading = "Advanced"
     )]
-    limit: NonZero<usize>,
+    limit: u32,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -141,7 +142,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             (found.items.is_empty(), found.gaps)
         }
         None => {
-            let found = client.history(filter, args.limit.get()).await?;
+            let found = client.history(filter, args.limit as usize).await?;
             print_records(format, &found.items)?;
             if found.is_truncated {
                 output::note(&format!("more than {} allocations match; see --limit", args.limit));

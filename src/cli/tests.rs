@@ -425,6 +425,8 @@ fn first_page_lists_every_command_in_its_group() {
 #[test]
 fn usage_errors_name_the_flag_and_the_limit() {
     for (line, named) in [
+        ("adopt a --pid 7 --gpu 256", "0..=255"),
+        ("history --limit 0", "0 is not in 1.."),
         ("allocate a --worker w --ports 0", "--ports"),
         ("allocate a --worker w --ports 1025", "1024"),
         ("allocate a --worker w --ports -1", "--ports"),
