@@ -306,7 +306,6 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
                  allocations"
             ));
         }
-        (Code::NotFound, _) => "`portwarden list` shows all allocations",
         (_, Some(Reason::NameTaken)) if has_fact("ticket") => {
             "use another name, or take that request out of the queue with `portwarden stop NAME`"
         }
