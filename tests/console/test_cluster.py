@@ -118,6 +118,8 @@ def test_gpu_that_is_reserved_for_a_waiting_request_is_not_free(
         try:
             visit(page, link, "worker?name=reserving")
             expect(page.get_by_text("reserved for both")).to_be_visible()
+            visit(page, link, "fleet?q=reserving")
+            expect(page.get_by_text("of 2 · 1 held · 1 reserved")).to_be_visible()
         finally:
             waiting.terminate()
 

@@ -59,6 +59,14 @@ def test_lost_worker_does_not_look_idle(page: Page, link: str) -> None:
     assert "%" not in card.inner_text()
 
 
+def test_numbers_of_gpus_add_up(page: Page, link: str) -> None:
+    page.goto(link)
+    tile = page.get_by_role("link").filter(has_text="Free GPUs")
+    expect(tile).to_contain_text(re.compile(r"\d held.* \d+ unavailable"))
+    free, total, *others = map(int, re.findall(r"\d+", tile.inner_text()))
+    assert free + sum(others) == total
+
+
 def test_filters_are_in_the_url(page: Page, link: str) -> None:
     page.goto(link)
     page.get_by_label("Owner").select_option("dave")

@@ -140,6 +140,11 @@ function totals(shown, owner) {
   const gpus = shown.flatMap(({ gpus }) => gpus);
   const held = gpus.filter(({ holders }) => holders.length > 0);
   const free = gpus.filter(({ state }) => state === "free");
+  const reserved = gpus.filter(({ state }) => state === "reserved").length;
+  const unavailable = gpus.length - free.length - held.length - reserved;
+  const others = Object.entries({ held: held.length, reserved, unavailable })
+    .filter(([, amount]) => amount > 0)
+    .map(([state, amount]) => `${number(amount)} ${state}`);
   // Granted and used memory are comparable only for the same GPUs.
   const measured = held.filter(({ usage }) => usage);
   const [used, granted] = [sum(measured, ({ usage }) => usage.usedBytes), sum(measured, (gpu) => gpu.grantedBytes)];
@@ -156,7 +161,7 @@ function totals(shown, owner) {
       tile(
         "Free GPUs",
         number(free.length),
-        `${number(held.length)} of ${number(gpus.length)} are held`,
+        [`of ${number(gpus.length)}`, ...others].join(" · "),
         hrefWith({ show: "free" }),
       ),
       tile(
