@@ -50,9 +50,6 @@ pub struct Args {
     /// Memory on each GPU, such as 8GiB [default: the whole GPU]
     #[arg(long, value_name = "SIZE", requires = "gpu", value_parser = parse::memory)]
     gpu_memory: Option<u64>,
-    /// Host memory to reserve besides the ports or GPUs, such as 16GiB
-    #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "Advanced")]
-    memory: Option<u64>,
     /// Label of the allocation; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label, help_heading = "Advanced")]
     label: Vec<(String, String)>,
@@ -81,7 +78,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         placement: Some(v1::claim::Placement::Worker(worker)),
         ports,
         gpus: Some(gpus).filter(|gpus| !gpus.indexes.is_empty()),
-        memory_bytes: args.memory.unwrap_or_default(),
         labels: parse::labels(args.label)?,
         program: program_of(pid),
         adopt: Some(v1::Liveness { boot_id: host::boot_id()?, handle: Some(handle) }),
