@@ -37,7 +37,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, node: "1"}
             exp_annotations:
-              summary: The disk of node 1 takes nothing
+              summary: The disk of node 1 is stalled
               description: Entries of its log have waited 60 s for the disk. The other nodes commit while they are a majority.
   - name: nobody leads
     interval: 15s
@@ -51,7 +51,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: No node of the cluster knows a leader
+              summary: No node of the cluster has a leader
               description: Nothing is granted, confirmed or released. Is a majority of the nodes up?
   - name: nothing is heard of the cluster at all
     interval: 15s
@@ -62,7 +62,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: No node of the cluster knows a leader
+              summary: No node of the cluster has a leader
               description: Nothing is granted, confirmed or released. Is a majority of the nodes up?
   - name: of three clusters, one has no leader and one does not respond
     interval: 15s
@@ -80,7 +80,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: b}
             exp_annotations: &no_leader
-              summary: No node of the cluster knows a leader
+              summary: No node of the cluster has a leader
               description: Nothing is granted, confirmed or released. Is a majority of the nodes up?
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations: *no_leader
@@ -89,8 +89,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: b, node: "1"}
             exp_annotations:
-              summary: Node 1 leads, and hears from no majority
-              description: Nothing is granted, confirmed or released. Is a majority of the nodes up, and of both configurations where members are being changed?
+              summary: Node 1 is the leader, and has no quorum
+              description: Nothing is granted, confirmed or released. Is a majority of the nodes up? During a membership change, both the old and the new voters need one.
   - name: one leads in name alone
     interval: 15s
     input_series:
@@ -106,8 +106,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, node: "1"}
             exp_annotations:
-              summary: Node 1 leads, and hears from no majority
-              description: Nothing is granted, confirmed or released. Is a majority of the nodes up, and of both configurations where members are being changed?
+              summary: Node 1 is the leader, and has no quorum
+              description: Nothing is granted, confirmed or released. Is a majority of the nodes up? During a membership change, both the old and the new voters need one.
   - name: the leader is not scraped, or was cut off and has a successor
     interval: 15s
     input_series:
@@ -136,8 +136,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node: "2"}
             exp_annotations:
-              summary: Node 2 knows no leader
-              description: It is cut off from the others, or stopped taking part.
+              summary: Node 2 has no leader
+              description: It is partitioned from the other nodes, or Raft has stopped on it.
       - eval_time: 5m
         alertname: PortwardenNodeDown
         exp_alerts:
@@ -166,7 +166,7 @@ tests:
           - exp_labels: {severity: critical, node: "3"}
             exp_annotations:
               summary: Node 3 is low on disk space
-              description: With a majority low, nothing new is granted. Make room for its data directory.
+              description: If a majority is low, new allocations are refused. Free space for its data directory.
   - name: a voter is gone, and there is no spare until later
     interval: 1m
     input_series:
@@ -235,7 +235,7 @@ tests:
         alertname: PortwardenZombies
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: Instances end without giving their ports back}
+            exp_annotations: {summary: Instances end without a release}
       - {eval_time: 20m, alertname: PortwardenLingering}
       - eval_time: 40m
         alertname: PortwardenLingering
@@ -243,7 +243,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: 4 allocations linger
-              description: Their holders are silent and nothing proves them gone. Look at the workers.
+              description: Their holders do not respond, and there is no proof that their instances have ended. Check the workers.
       - eval_time: 20m
         alertname: PortwardenDrift
         exp_alerts:
@@ -255,7 +255,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The agents of 2 workers are silent
-              description: Nothing new is placed there, and nothing held is freed.
+              description: These workers get no new allocations, and keep the ones that they have.
       - eval_time: 20m
         alertname: PortwardenWorkerUnverified
         exp_alerts:
@@ -307,7 +307,7 @@ tests:
         alertname: PortwardenOverloaded
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: Calls are turned away because too much is under way}
+            exp_annotations: {summary: An overloaded node refuses requests}
       - {eval_time: 30m, alertname: PortwardenOverloaded}
   - name: the leader changes again and again, and a node that is cut off counts alone
     interval: 15s
@@ -345,8 +345,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: b}
             exp_annotations:
-              summary: The node at b is sent one snapshot after another
-              description: It takes entries more slowly than they come, and the log does not wait for it.
+              summary: The node at b receives snapshots repeatedly
+              description: It stores entries too slowly, so the leader purges them before it has them.
   - name: a backup a day fails, the next one does not
     interval: 5m
     input_series:
@@ -394,7 +394,7 @@ tests:
             exp_labels: {severity: warning, node: "1", instance: a}
             exp_annotations:
               summary: The newest backup of node 1 is too old
-              description: What changed over two backups ago is in none.
+              description: Changes that are older than two backup intervals are in no backup.
       - eval_time: 51h
         alertname: PortwardenBackupsStale
         exp_alerts:
@@ -402,7 +402,7 @@ tests:
           - exp_labels: {severity: warning, node: "2", instance: b}
             exp_annotations:
               summary: The newest backup of node 2 is too old
-              description: What changed over two backups ago is in none.
+              description: Changes that are older than two backup intervals are in no backup.
   - name: connections have no room, starts fail, leases end, watchers are slow, the table is nearly full
     interval: 15s
     input_series:
@@ -455,13 +455,13 @@ tests:
         alertname: PortwardenRangeNearlyFull
         exp_alerts:
           - exp_labels: {severity: info}
-            exp_annotations: {summary: Of 3 port ranges less than a tenth is free}
+            exp_annotations: {summary: 3 port ranges are over 90 % full}
       - eval_time: 20m
         alertname: PortwardenTableNearlyFull
         exp_alerts:
           - exp_labels: {severity: warning, kind: leases}
             exp_annotations:
-              summary: The table has over nine tenths of the leases that it may have
+              summary: The table is at over 90 % of its limit of leases
               description: At the limit new ones are refused (docs/limits.md).
   - interval: 1m
     input_series:

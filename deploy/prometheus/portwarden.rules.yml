@@ -1,5 +1,5 @@
-# What an operator should hear of. Each alert, what it means and what to do: docs/monitoring.md.
-# Checked with `promtool check rules` and tried with `promtool test rules` (portwarden.rules.test.yml).
+# Alerts for portwarden. docs/monitoring.md has the meaning of each one, and what to do.
+# `promtool test rules portwarden.rules.test.yml` tests them.
 groups:
   - name: portwarden-cluster
     rules:
@@ -11,24 +11,24 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: No node of the cluster knows a leader
+          summary: No node of the cluster has a leader
           description: Nothing is granted, confirmed or released. Is a majority of the nodes up?
       - alert: PortwardenNoMajority
-        # A follower believes in its leader for as long as that one lives; whether it has a majority, the
-        # leader knows itself. One that was cut off and has a successor does not count.
+        # Followers report a leader for as long as it responds, so only the leader can report a lost quorum.
+        # A partitioned leader that has a successor does not count.
         expr: (portwarden_is_leader == 1 and portwarden_has_leader == 0) unless on (cluster) (max by (cluster) (portwarden_is_leader * portwarden_has_leader) == 1)
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Node {{ $labels.node }} leads, and hears from no majority
-          description: Nothing is granted, confirmed or released. Is a majority of the nodes up, and of both configurations where members are being changed?
+          summary: Node {{ $labels.node }} is the leader, and has no quorum
+          description: Nothing is granted, confirmed or released. Is a majority of the nodes up? During a membership change, both the old and the new voters need one.
       - alert: PortwardenNodeWithoutLeader
         expr: portwarden_has_leader == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} knows no leader
-          description: It is cut off from the others, or stopped taking part.
+          summary: Node {{ $labels.node }} has no leader
+          description: It is partitioned from the other nodes, or Raft has stopped on it.
       - alert: PortwardenNodeDown
         expr: up{job="portwarden"} == 0
         for: 1m
@@ -37,14 +37,14 @@ groups:
           summary: The node at {{ $labels.instance }} does not answer
           description: The cluster is available while a majority is up; one more failure may stop it.
       - alert: PortwardenLeaderChanges
-        # A node that is cut off counts terms alone: half of the nodes must have seen them.
+        # A partitioned node can raise its term alone, so half of the nodes must have seen the changes.
         expr: quantile by (cluster) (0.5, changes(portwarden_term[15m])) > 3
         labels: {severity: warning}
         annotations:
           summary: The leader changed {{ $value }} times in 15 minutes
           description: Calls wait or fail for each change. A disk, a CPU or a link is too slow at times.
       - alert: PortwardenMemberLags
-        # The median: one that is sent snapshot after snapshot is near for a moment each time.
+        # The rule uses the median, because each snapshot ends the lag of a slow member for a moment.
         expr: max by (cluster, member) (quantile_over_time(0.5, portwarden_member_lag_entries[10m])) > 1000
         for: 2m
         labels: {severity: warning}
@@ -55,8 +55,8 @@ groups:
         expr: increase(portwarden_snapshots_installed_total[1h]) > 3
         labels: {severity: warning}
         annotations:
-          summary: The node at {{ $labels.instance }} is sent one snapshot after another
-          description: It takes entries more slowly than they come, and the log does not wait for it.
+          summary: The node at {{ $labels.instance }} receives snapshots repeatedly
+          description: It stores entries too slowly, so the leader purges them before it has them.
       - alert: PortwardenApplyLags
         expr: portwarden_log_last_index - portwarden_log_applied_index > 5000
         for: 2m
@@ -82,7 +82,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: The disk of node {{ $labels.node }} takes nothing
+          summary: The disk of node {{ $labels.node }} is stalled
           description: Entries of its log have waited {{ $value }} s for the disk. The other nodes commit while they are a majority.
       - alert: PortwardenDiskLow
         expr: max by (cluster, node) (portwarden_low_space) == 1
@@ -90,9 +90,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Node {{ $labels.node }} is low on disk space
-          description: With a majority low, nothing new is granted. Make room for its data directory.
+          description: If a majority is low, new allocations are refused. Free space for its data directory.
       - alert: PortwardenReplicasDiffer
-        # The leader tells of another; of itself it can tell only after its next start.
+        # The leader reports other nodes. It can report its own difference only after its next start.
         expr: max by (cluster, instance) (increase(portwarden_replicas_differ_total[15m])) > 0 or max by (cluster, instance) (portwarden_replica_differed) > 0
         labels: {severity: critical}
         annotations:
@@ -103,7 +103,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Calls are turned away because too much is under way
+          summary: An overloaded node refuses requests
       - alert: PortwardenConnectionsRefused
         expr: sum by (cluster, instance, kind) (increase(portwarden_connections_refused_total[10m])) > 0
         labels: {severity: warning}
@@ -118,8 +118,8 @@ groups:
           summary: The certificate of the node at {{ $labels.instance }} expires in less than 14 days
           description: Without a new certificate, the node can then reach no other node and no client.
       - alert: PortwardenBackupsFail
-        # Fires until one is written, be the next one a day away: so it asks whether it fires (ALERTS). A process
-        # makes its first one before anybody has seen its counters at 0: so it asks for one that never came too.
+        # The next attempt can be a day later, so the rule uses ALERTS to keep firing until a backup succeeds. The
+        # first attempt of a process can precede the first scrape, so a failure without any success also counts.
         expr: |
           max by (cluster, instance) (increase(portwarden_backups_total{result="failed"}[1h])) > 0
           or (
@@ -134,7 +134,7 @@ groups:
         annotations:
           summary: A scheduled backup could not be written at {{ $labels.instance }}
       - alert: PortwardenBackupsStale
-        # The table as it was so long ago is in no backup: of who makes one an hour, or more, and one a day.
+        # No backup has the revision of 3 hours ago. With an interval of over an hour, the limit is 50 hours.
         expr: |
           (portwarden_revision offset 3h > portwarden_backup_revision and 0 < portwarden_backup_every_seconds <= 3600)
           or (portwarden_revision offset 50h > portwarden_backup_revision and 3600 < portwarden_backup_every_seconds <= 86400)
@@ -142,7 +142,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The newest backup of node {{ $labels.node }} is too old
-          description: What changed over two backups ago is in none.
+          description: Changes that are older than two backup intervals are in no backup.
 
   - name: portwarden-table
     rules:
@@ -158,13 +158,13 @@ groups:
         for: 10m
         labels: {severity: info}
         annotations:
-          summary: Of {{ $value }} port ranges less than a tenth is free
+          summary: "{{ $value }} port ranges are over 90 % full"
       - alert: PortwardenTableNearlyFull
         expr: max by (cluster, kind) (portwarden_table_used_ratio) > 0.9
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The table has over nine tenths of the {{ $labels.kind }} that it may have
+          summary: The table is at over 90 % of its limit of {{ $labels.kind }}
           description: At the limit new ones are refused (docs/limits.md).
       - alert: PortwardenConflictsRise
         expr: sum by (cluster) (increase(portwarden_conflicts_total[10m])) / count by (cluster) (portwarden_is_leader) > 10
@@ -176,7 +176,7 @@ groups:
         expr: sum by (cluster) (increase(portwarden_reclaims_total{cause="gone"}[10m])) / count by (cluster) (portwarden_is_leader) > 5
         labels: {severity: warning}
         annotations:
-          summary: Instances end without giving their ports back
+          summary: Instances end without a release
       - alert: PortwardenStartsFail
         expr: sum by (cluster) (increase(portwarden_reclaims_total{cause="unconfirmed"}[10m])) / count by (cluster) (portwarden_is_leader) > 5
         labels: {severity: warning}
@@ -194,7 +194,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} allocations linger"
-          description: Their holders are silent and nothing proves them gone. Look at the workers.
+          description: Their holders do not respond, and there is no proof that their instances have ended. Check the workers.
       - alert: PortwardenRequestWaits
         expr: max by (cluster) (portwarden_queue_oldest_seconds) > 6 * 3600
         for: 5m
@@ -214,7 +214,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The agents of {{ $value }} workers are silent
-          description: Nothing new is placed there, and nothing held is freed.
+          description: These workers get no new allocations, and keep the ones that they have.
       - alert: PortwardenWorkerUnverified
         expr: max by (cluster) (portwarden_workers{phase="UNVERIFIED"}) > 0
         for: 10m
