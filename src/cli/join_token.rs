@@ -96,6 +96,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
 
 async fn create(args: Create, globals: &Globals) -> anyhow::Result<()> {
     let Create { role, take_over, ttl, file } = args;
+    if take_over.is_some() && matches!(role, MachineRole::Node) {
+        return Err(usage("--take-over needs --role worker"));
+    }
     let client = globals.client()?;
     let ca = client.issue_certificates(Default::default()).await?.ca;
     let host = reachable_host(&client).await?;
