@@ -20,8 +20,10 @@ use crate::entropy::real_now;
 use crate::runner::{self, Args};
 
 /// The bugs that the simulation rarely or never finds, each with a filter for the tests to try first.
-const NOT_SIMULATED: [(Bug, &str); 8] = [
+const NOT_SIMULATED: [(Bug, &str); 10] = [
     (Bug::RecoveredEarly, "restarted_node_refuses_stale_reads"),
+    (Bug::WipedNodeVotes, "wiped_node_is_refused"),
+    (Bug::MoveWithOldSelfAlive, "copy_is_refused_while_the_original_runs"),
     (Bug::SecondReplacementEarly, "leader::sizing::"),
     (Bug::ReadJoinsRound, "reads::"),
     (Bug::DeposedExpiry, "deposed"),
