@@ -5,11 +5,10 @@
 //!
 //! A new command, or a new field of a command, needs an example in [`later_commands`].
 //!
-//! `fixtures/level-3.txt` contains the commands and the records that exist since feature level 3. Until that
-//! level is released, the file is updated with `UPDATE_FIXTURES=1 cargo test --test storage codec::`.
+//! `fixtures/level-N.txt` contains the snapshot records that exist since feature level N. A test whose line is missing
+//! prints it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use portwarden_storage::SnapshotStore;
@@ -158,6 +157,14 @@ fn decode(blocks: &[Vec<u8>]) -> Result<State, CodecError> {
     decoder.finish()
 }
 
+/// Checks that the snapshot of a table has the bytes of this fixture of its level, and restores the table.
+fn assert_snapshot_matches(name: &str, state: &State) {
+    let (file, blocks) = (format!("level-{}.txt", state.feature_level), blocks(state));
+    let bytes = blocks.concat();
+    assert!(read_fixtures(&file).get(name) == Some(&bytes), "{file} lacks: {name} {}", hex(&bytes));
+    assert_eq!(decode(&blocks).as_ref(), Ok(state));
+}
+
 fn snapshot_file() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let store = SnapshotStore::open(dir.path()).unwrap();
@@ -209,7 +216,7 @@ fn later_commands_match_their_bytes() {
 fn snapshot_keeps_links_filters_and_demand() {
     let state = samples::state_at_level(4, &choice_of_gpus());
     assert_eq!(state.demand().by_model.len(), 1);
-    assert_eq!(decode(&blocks(&state)), Ok(state));
+    assert_snapshot_matches("gpus", &state);
 }
 
 #[test]
@@ -220,23 +227,10 @@ fn every_command_has_an_example() {
 }
 
 #[test]
-fn values_of_feature_level_3_match_the_fixtures() {
+fn snapshot_keeps_the_size() {
     let sizing = Sizing { voters: 3, replace_after: Millis(600_000) };
-    let set = batch(&[Command::SetSizing { sizing, initial: true }]);
     let state = samples::state_at_level(3, &[Command::SetSizing { sizing, initial: false }]);
-    let records = blocks(&state).concat();
-    let written = [("entry", encode_payload(&set).to_vec()), ("snapshot-records", records.clone())];
-    if std::env::var_os("UPDATE_FIXTURES").is_some() {
-        let mut text = String::new();
-        for (name, bytes) in &written {
-            writeln!(text, "{name} {}", hex(bytes)).unwrap();
-        }
-        std::fs::write(path("level-3.txt"), text).unwrap();
-    }
-    let written: BTreeMap<_, _> = written.map(|(name, bytes)| (name.to_string(), bytes)).into();
-    assert_eq!(written, read_fixtures("level-3.txt"));
-    assert_eq!(decode_payload(&encode_payload(&set)), Ok(set));
-    assert_eq!(decode(&[records]), Ok(state));
+    assert_snapshot_matches("size", &state);
 }
 
 #[test]
@@ -256,7 +250,7 @@ fn adoptions_and_stop_marks_are_stored() {
     assert_eq!(decode_payload(&encode_payload(&entry)), Ok(entry));
     let state = samples::state_at_level(4, &commands);
     assert_eq!(state.allocations_after(None).filter(|held| held.stop.is_some()).count(), 2);
-    assert_eq!(decode(&blocks(&state)), Ok(state));
+    assert_snapshot_matches("stops", &state);
 }
 
 #[test]
@@ -279,11 +273,11 @@ fn snapshot_keeps_the_queue_and_the_quotas() {
     let statuses: Vec<_> = state.requests().map(|request| &request.status).collect();
     assert!(matches!(statuses[..], [Status::Reserved(_), Status::Parked(_)]), "{statuses:?}");
     assert!(state.needs_dispatch());
-    assert_eq!(decode(&blocks(&state)), Ok(state.clone()));
+    assert_snapshot_matches("queue", &state);
 
     let overdue = make::mark_overdue("victim", Token(5));
     portwarden_table::apply(&mut state, &make::ORIGIN, &overdue).0.outcome.unwrap();
-    assert_eq!(decode(&blocks(&state)), Ok(state));
+    assert_snapshot_matches("overdue", &state);
 }
 
 #[test]
@@ -305,7 +299,7 @@ fn snapshot_keeps_waiting_times_and_replaced_ports() {
     portwarden_table::apply(&mut state, &later, &report).0.outcome.unwrap();
     let held = state.allocation(&make::instance("b")).unwrap();
     assert_eq!((held.waited, held.replaced.len()), (Millis(500), 1));
-    assert_eq!(decode(&blocks(&state)), Ok(state));
+    assert_snapshot_matches("waited", &state);
 }
 
 #[test]
@@ -313,7 +307,7 @@ fn certificates_survive_snapshots_and_memberships() {
     let revoke = Command::RevokeCertificates { name: "b".into() };
     let state = samples::state_at_level(4, &[revoke, record_certificates()]);
     assert!(state.certificates().has_records());
-    assert_eq!(decode(&blocks(&state)), Ok(state));
+    assert_snapshot_matches("certificates", &state);
 
     let mut record = membership();
     record.nodes.values_mut().for_each(|member| member.fingerprint = Some([7; 32]));

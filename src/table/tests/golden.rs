@@ -252,7 +252,12 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
             ),
         ],
         3 => vec![("the size", vec![size(3, true), size(5, true), size(5, false), size(2, false)])],
-        4 => vec![("the choice of GPUs", choice_of_gpus()), ("the queue", queue())],
+        4 => vec![
+            ("the choice of GPUs", choice_of_gpus()),
+            ("the queue", queue()),
+            ("stops and adoptions", stops_and_adoptions()),
+            ("certificates", certificates()),
+        ],
         _ => Vec::new(),
     }
 }
@@ -296,6 +301,39 @@ fn queue() -> Vec<Command> {
         set_quota(None, Quota { gpus: Some(4), ..Quota::default() }),
         force_now("qg", "done"),
     ]
+}
+
+fn stops_and_adoptions() -> Vec<Command> {
+    // The token of the first allocation.
+    const TOKEN: u64 = 86;
+    let job = |name: &str| [claim(name, "e1").count(1).gpus_alone(1)];
+    let identity = Some(golden_identity("b-1"));
+    vec![
+        set_quota(None, Quota::default()),
+        register("e1", WorkerSpec { identity, ..spec(&[("service", 42000, 42007)], &[24, 24]) }),
+        allocate(&job("ea")),
+        allocate(&job("eb")),
+        confirm_with("ea", Token(TOKEN), TOKEN, process("b-1", 7), None),
+        stop("ea", Token(TOKEN), "enough"),
+        force("ea", "stuck"),
+        allocate(&job("ec")),
+        release_exited("eb", Token(TOKEN + 1), 3),
+        observe("e1", &[42005]),
+        allocate(&[claim("ed", "e1").specific(42005).adopts("b-2")]),
+        allocate(&[claim("ed", "e1").specific(42005).adopts("b-1")]),
+    ]
+}
+
+fn certificates() -> Vec<Command> {
+    let record = |name: &str, member| CertificateRecord {
+        name: name.into(),
+        machine: Some(worker(name)),
+        member: Some(member),
+        ..Default::default()
+    };
+    let revoke = |name: &str| Command::RevokeCertificates { name: name.into() };
+    let records = vec![record("e1", 1), record("e2", 2)];
+    vec![Command::RecordCertificates { records }, revoke("e1"), revoke("e1"), revoke("e2")]
 }
 
 fn golden_identity(boot: &str) -> Identity {
