@@ -38,7 +38,7 @@ fn follower_that_needs_purged_entries_gets_a_snapshot() {
     let end = |cluster: &Cluster| cluster.metric(leader, "portwarden_log_last_index");
     let enough = end(&cluster).expect("metrics") + 6.0 * EVERY as f64;
     while end(&cluster).expect("metrics") < enough {
-        cluster.cli(&["bench", "--clients", "2", "--seconds", "1"]).ok();
+        cluster.bench("--clients 2");
     }
     cluster.cli(&["allocate", "after", "--worker", "w", "--ports", "2"]).ok();
     let listed = cluster.cli(&["list", "-o", "json"]).ok();

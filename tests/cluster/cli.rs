@@ -216,7 +216,9 @@ fn json_output_has_the_documented_shapes() {
     assert_shape(&ok(&["worker", "remove", "w"]), &removed, "worker remove");
 
     let status = ok(&["status"]);
-    assert_eq!(status["members"], ok(&["member", "list"]), "the same members");
+    // The followers may apply entries between the two commands.
+    let ids = |members: &Value| [0, 1, 2].map(|at| members[at]["id"].as_u64().expect("an id"));
+    assert_eq!(ids(&status["members"]), ids(&ok(&["member", "list"])));
     for m in status["members"].as_array().expect("members") {
         assert!(["voter", "learner"].contains(&m["role"].as_str().expect("a role")), "{m}");
         let state = m["state"].as_str().expect("a state");
@@ -241,9 +243,8 @@ fn json_output_has_the_documented_shapes() {
             assert_shape(of_kind, &latency, kind);
         }
     };
-    check_bench(ok(&["bench", "--clients", "4", "--seconds", "1", "--workers", "2"]));
-    let batches = ["bench", "--workload", "batch", "--batch", "300", "--gang", "2"];
-    check_bench(ok(&[&batches[..], &["--clients", "2", "--seconds", "1"]].concat()));
+    check_bench(cluster.bench("--clients 4 --workers 2"));
+    check_bench(cluster.bench("--clients 2 --workload batch --batch 300 --gang 2"));
     assert_eq!(ok(&["worker", "list"]), json!([]), "a benchmark leaves nothing behind");
 }
 
