@@ -286,8 +286,8 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
             "an operator raises the limit with `portwarden quota set OWNER --max-priority N`"
         }
         (Code::PermissionDenied, _) if refused.status.message().starts_with("unix:") => {
-            "users change their own allocations (`portwarden list --mine`), from feature level 4 on; root and the user \
-             of `portwarden up` administer, except on a machine that has joined as a worker"
+            "users can change only their own allocations (`portwarden list --mine`); root and the user of \
+             `portwarden up` can change all, except on a machine that has joined as a worker"
         }
         (Code::PermissionDenied, _) => {
             "use the token or the certificate of a client whose role and scope allow this; `portwarden token \
