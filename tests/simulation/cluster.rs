@@ -75,6 +75,8 @@ pub struct NodeSlot {
     node: Rc<RefCell<Option<Node>>>,
     /// Asks the process to stop.
     stop: Rc<Notify>,
+    /// The last process was asked to stop. It may still serve for a while.
+    pub is_stopping: bool,
     /// The process may end on its own for this reason.
     pub may_end: Option<&'static str>,
     /// The disk fails, so the process may end with an error.
@@ -114,6 +116,7 @@ impl NodeSlot {
             entry,
             node: Rc::default(),
             stop: Rc::default(),
+            is_stopping: false,
             may_end: None,
             disk_fails: false,
             health: Health::default(),
@@ -136,7 +139,8 @@ impl NodeSlot {
     }
 
     /// Asks the process to stop, as SIGTERM does.
-    pub fn ask_to_stop(&self) {
+    pub fn ask_to_stop(&mut self) {
+        self.is_stopping = true;
         self.stop.notify_one();
     }
 
@@ -189,6 +193,7 @@ impl NodeSlot {
         };
         let (net, host, disk) = (world.net.clone(), self.host, self.disk.clone());
         self.stop = Rc::default();
+        self.is_stopping = false;
         let (shown, stop) = (self.node.clone(), self.stop.clone());
         world.start(host, || Box::pin(serve(net, host, config, disk, shown, stop)));
     }

@@ -171,7 +171,7 @@ impl Sim {
         }
     }
 
-    /// Runs the simulation until each member serves a read and a write.
+    /// Runs the simulation until each member serves a read and a write, with a process that is not stopping.
     pub fn wait_until_available(&mut self) -> Result<(), Failure> {
         let began = self.now();
         for at in 0..self.cluster.nodes.len() {
@@ -180,7 +180,7 @@ impl Sim {
                 continue;
             }
             let id = slot.id;
-            while !self.serves(at)? {
+            while self.cluster.nodes[at].is_stopping || !self.serves(at)? {
                 self.start_what_is_down();
                 if self.now() - began > AVAILABLE_WITHIN {
                     return Err(format!(
