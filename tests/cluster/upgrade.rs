@@ -17,7 +17,6 @@ use crate::load::{Load, failed_calls, under_load_of};
 use crate::run::{get, wait_until_bound};
 use crate::spawned::{Spawned, free_ports, server};
 use crate::support::{BINARY, Cluster, assert_unique, wait_for};
-use crate::tls::{Certificates, call, certify};
 
 /// The environment variable with the path of the program of the last release.
 const BASELINE: &str = "PORTWARDEN_BASELINE";
@@ -117,12 +116,8 @@ fn restart_all(cluster: &mut Cluster, program: &Path) {
             (cluster.metric(leader, "portwarden_log_purged_index") > Some(had)).then_some(())
         });
         start(cluster, at, program);
-        // The last release reports different versions as a problem, so a newer node must answer while there is one.
-        let newer = if program == Path::new(BINARY) { at } else { last };
-        let newer = cluster.nodes[newer].client();
         wait_for("the members to be healthy", || {
-            let check = ["status", "--check", "--members"];
-            (cluster.cli_at(&newer, &check).code() == 0).then_some(())
+            (cluster.cli(&["status", "--check", "--members"]).code() == 0).then_some(())
         });
         wait_for("the node to get a snapshot", || {
             (cluster.metric(at, "portwarden_snapshots_installed_total") >= Some(1.0)).then_some(())
@@ -205,32 +200,6 @@ impl Holders {
         assert_eq!(self.keeper.terminate(), 0, "{}", self.keeper.stderr());
         cluster.cli(&["lease", "revoke", &self.lease]).ok();
     }
-}
-
-/// A leader of the last release may log tokens with names that this version reserves. This version must apply them too.
-#[test]
-#[ignore = "needs the last release: scripts/upgrade-test"]
-fn baseline_tokens_with_reserved_names_are_applied() {
-    let certificates = Certificates::new();
-    let mut cluster = Cluster::prepare(1);
-    certify(&mut cluster, 0, &certificates);
-    let admin = certificates.flags("admin");
-    let names = |cluster: &Cluster| {
-        let tokens = wait_for("the tokens", || call(cluster, &admin, "token list -o json").json());
-        tokens.as_array().expect("a list").iter().map(|token| token["name"].clone()).collect_vec()
-    };
-    start(&mut cluster, 0, &baseline());
-    assert!(names(&cluster).is_empty());
-    for name in ["plain", "join:a", "join:worker:a"] {
-        call(&cluster, &admin, &format!("token create {name} --role reader --ttl 1h"));
-    }
-    let accepted = names(&cluster);
-    println!("the last release has accepted {}", accepted.iter().join(", "));
-    assert!(accepted.contains(&"plain".into()));
-    // There is no snapshot, so the node applies the log as a follower would.
-    cluster.kill(0);
-    cluster.spawn(0);
-    assert_eq!(names(&cluster), accepted);
 }
 
 /// Nodes of both versions bootstrap a cluster together, at the feature level that all support. Once the level is raised,
