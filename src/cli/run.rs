@@ -346,7 +346,7 @@ pub(super) fn own_worker(globals: &Globals) -> anyhow::Result<String> {
     Ok(globals.config()?.worker.unwrap_or_else(up::worker_of_host))
 }
 
-/// Chooses the exit code of a job that has not ended by itself. Only a requested stop is not an error.
+/// Chooses the exit code of a job that has failed or was interrupted. A requested stop is not reported as an error.
 fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
     let text = error.to_string();
     Err(match error {

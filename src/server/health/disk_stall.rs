@@ -4,9 +4,9 @@
 //! them too. Most stalls end soon.
 //!
 //! Meanwhile, the entries for this node's log wait in memory. This memory is limited, and Raft stops on this node
-//! once it is full ([`LogStore::wait_for_capacity`]). Two measures act before that: a follower accepts no more entries
-//! from its leader, and a leader transfers its leadership. So only clients of this node must switch to another node,
-//! and no election is needed.
+//! once it is full ([`LogStore::wait_for_capacity`]). Before that, a follower applies backpressure to its leader,
+//! and a leader transfers its leadership. So only clients of this node must switch to another node, and no election is
+//! needed.
 
 use std::mem;
 use std::time::Duration;

@@ -83,8 +83,8 @@ impl Node {
         self.on_history(move |history| history.read(|reader| Ok(reader.missing(last.0)))).await
     }
 
-    /// Copies all that one member has of these revisions. If it cannot send some of them, this copies the rest and then
-    /// fails.
+    /// Copies these revisions from one member, as far as it has them. If some are in an oversized segment, this copies
+    /// the rest and then fails.
     pub(crate) async fn copy_history_from(
         &self,
         member: NodeId,
