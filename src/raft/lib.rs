@@ -44,6 +44,7 @@ mod types;
 
 pub use backup::{Backup, RestoreError, restore, restore_into, salvage, write_backup};
 pub use config::{CALL_MAX_BYTES, PEER_MESSAGE_MAX_BYTES, raft_config};
+pub use convert::read_log_id;
 #[doc(hidden)]
 pub use convert::reread_entry;
 pub use identity::{ClusterCell, ClusterMismatch, LocalIdentity};

@@ -17,6 +17,12 @@
 //! From then on, a process at the old address can reach only the voters without this entry. Together with the process
 //! itself, they are less than a majority, so it can neither lead nor commit anything.
 //!
+//! A node that restarts after its move may lack the entry of rule 3. It takes part as soon as one voter reports that
+//! entry as committed, because an election may need its vote.
+//!
+//! A majority of the voters cannot move at once. Two of three nodes at new addresses look exactly like two copies whose
+//! originals still run, and those could commit entries with each other.
+//!
 //! The only voter of a cluster records its own move. A copy of its directory would be a cluster of its own, and nobody
 //! could notice it.
 //!
@@ -25,11 +31,11 @@
 use std::net::ToSocketAddrs as _;
 use std::time::Duration;
 
-use itertools::Itertools as _;
+use fail::fail_point;
 use openraft::{ChangeMembers, ServerState};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer;
-use portwarden_raft::{JoinError, Member};
+use portwarden_raft::{JoinError, Member, read_log_id};
 use portwarden_runtime::blocking;
 use portwarden_table::{MOVES_LEVEL, Refusal};
 use tokio::time::{Instant, sleep};
@@ -85,19 +91,21 @@ pub(super) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, Star
     }
 }
 
-/// Returns the peer address that the cluster has for this node, if it is another place than the current one. The log of
-/// this node can lack its last move, so the other voters are asked too.
+/// Returns the peer address that the cluster has for this node, if it is another place than the current one.
+///
+/// The latest membership counts: the one in the log of this node, or the one that another voter has committed.
 async fn earlier_address(node: &Node, probed: &Probed) -> Option<String> {
     let address = &node.inner.config.advertise_peer;
     let membership_view = node.membership_view();
-    let own = membership_view.member(node.id()).ok()?.peer.clone();
-    let others = probed.iter().filter_map(|(_, answer)| Some(answer.as_ref()?.voter_peer.clone()));
-    for recorded in [own].into_iter().chain(others).filter(|known| !known.is_empty()).unique() {
-        if !address.is_empty() && !is_same_place(&recorded, address).await {
-            return Some(recorded);
-        }
-    }
-    None
+    let own = (membership_view.at(), &membership_view.member(node.id()).ok()?.peer);
+    let voters = membership_view.voters();
+    let others = probed.iter().filter(|(id, _)| voters.contains(id)).filter_map(|(_, answer)| {
+        let answer = answer.as_ref()?;
+        Some((read_log_id(answer.voter_peer_at).ok()?, &answer.voter_peer))
+    });
+    let (_, recorded) = others.chain([own]).filter(|(_, peer)| !peer.is_empty()).max()?;
+    let has_moved = !address.is_empty() && !is_same_place(recorded, address).await;
+    has_moved.then(|| recorded.clone())
 }
 
 /// A host name and its address are the same place.
@@ -143,9 +151,15 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
     let mut logged_at: Option<Instant> = None;
     loop {
         // Voters that did not respond before may have seen an entry that this node lacks.
-        check_directory(node, &node.probe_others(PROBE_TIMEOUT).await)?;
-        let why = match ask_to_record(node).await {
+        let probed = node.probe_others(PROBE_TIMEOUT).await;
+        check_directory(node, &probed)?;
+        let recorded = match earlier_address(node, &probed).await {
+            Some(_) => ask_to_record(node).await,
+            None => Ok(()),
+        };
+        let why = match recorded {
             Ok(()) => {
+                fail_point!("move-recorded");
                 info!(address, "the cluster has recorded the new address of this node");
                 return Ok(());
             }
@@ -161,8 +175,8 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
                 old,
                 address,
                 why,
-                "this node takes part once a majority of the other voters has recorded its new address; if they have \
-                 all moved too, start them at their old addresses, or use `portwarden recover`"
+                "this node takes part once a majority of the other voters has recorded its new address; if most \
+                 voters have moved, start them at their old addresses, or use `portwarden recover`"
             );
         }
         sleep(RETRY_DELAY).await;

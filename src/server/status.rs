@@ -353,7 +353,10 @@ fn problems(
         problems
             .push("the cluster has not begun: waiting for all nodes of --initial-cluster".into());
     } else if let Some((live, voters)) = lacking {
-        problems.push(format!("no quorum: {live} of {voters} voters can be reached"));
+        problems.push(format!(
+            "no quorum: {live} of {voters} voters can be reached; start the others at their recorded addresses, \
+             because a new address needs a quorum, or else use `portwarden recover`"
+        ));
     } else if leader.is_none() {
         problems.push("no leader: an election is in progress".into());
     }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::chunks;
 use super::codec::{self, Ballot, Position};
-use super::disk::{Changes, Disk, Key, Pairs, VOTE};
+use super::disk::{COMMITTED, Changes, Disk, Key, Pairs, VOTE};
 
 /// Clones share the same disk.
 #[derive(Debug, Clone, Default)]
@@ -131,6 +131,12 @@ impl SimulatedDisk {
     pub fn durable_vote(&self) -> Option<Ballot> {
         let state = self.state();
         state.durable.values.get(VOTE).and_then(|bytes| codec::decode_ballot(bytes).ok())
+    }
+
+    /// Returns the committed position that would survive a crash now.
+    pub fn durable_commit(&self) -> Option<Position> {
+        let state = self.state();
+        state.durable.values.get(COMMITTED).and_then(|bytes| codec::decode_position(bytes).ok())
     }
 
     /// Returns the number of completed flushes.

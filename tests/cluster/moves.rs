@@ -110,6 +110,50 @@ fn moved_member_waits_for_a_majority_of_the_others() {
     allocate(&cluster, "a");
 }
 
+/// The node ends before it receives the entry with its new address, and the next election needs its vote.
+#[test]
+#[ignore = "slow"]
+fn recorded_move_needs_no_leader_after_a_restart() {
+    let mut cluster = Cluster::start(3);
+    cluster.worker("w", 40_063);
+    let moved = (cluster.leader() + 1) % 3;
+    cluster.kill(moved);
+    let (old, new) = (cluster.nodes[moved].peer(), new_address(&cluster, moved));
+    let mut command = Command::new(BINARY);
+    command.args(cluster.serve_args(moved).into_iter().map(|arg| arg.replace(&old, &new)));
+    command.env("FAILPOINTS", "move-recorded=pause");
+    cluster.spawn_as(moved, command);
+    wait_for("the move", || (peer_address(&cluster, moved)? == new).then_some(()));
+    // The second entry carries a commit index after the move to the other follower.
+    allocate(&cluster, "a");
+    allocate(&cluster, "b");
+    cluster.kill(moved);
+    cluster.kill(cluster.leader());
+    spawn_elsewhere(&mut cluster, moved);
+    cluster.leader();
+    allocate(&cluster, "c");
+}
+
+#[test]
+#[ignore = "slow"]
+fn status_names_the_way_out_if_a_majority_has_moved() {
+    let mut cluster = Cluster::start(3);
+    cluster.worker("w", 40_063);
+    (1..3).for_each(|at| cluster.kill(at));
+    for at in 1..3 {
+        spawn_elsewhere(&mut cluster, at);
+        wait_for("the node to wait", || cluster.log(at).contains("old addresses").then_some(()));
+    }
+    let status = cluster.cli_at(&cluster.nodes[0].client(), &["status"]).stdout();
+    assert!(status.contains("start the others at their recorded addresses"), "{status}");
+    assert!(status.contains(&format!("at {} is unreachable", cluster.nodes[1].peer())), "{status}");
+    // One node at its old address is enough to record the move of the other one.
+    cluster.kill(1);
+    cluster.spawn(1);
+    cluster.wait_until_healthy();
+    assert_eq!(peer_address(&cluster, 2), Some(new_address(&cluster, 2)));
+}
+
 #[test]
 #[ignore = "slow"]
 fn copy_is_refused_while_the_original_runs() {

@@ -59,14 +59,25 @@ impl Sim {
         !self.has_lost_voter() && !self.is_moving(Some(at))
     }
 
-    /// Whether a node, apart from this one, has an address that the cluster has not recorded yet.
+    /// Whether a node, apart from this one, has an address that the cluster has not recorded yet, or could fail to find
+    /// that record after a restart.
     pub fn is_moving(&self, except: Option<usize>) -> bool {
-        self.cluster.nodes.iter().enumerate().any(|(at, slot)| {
-            let recorded = self.invariants.members.address(slot.id);
-            Some(at) != except
-                && slot.state != NodeState::Gone
-                && recorded.is_some_and(|known| *known != slot.peer())
-        })
+        !self.is_last_move_known()
+            || self.cluster.nodes.iter().enumerate().any(|(at, slot)| {
+                let recorded = self.invariants.members.address(slot.id);
+                Some(at) != except
+                    && slot.state != NodeState::Gone
+                    && recorded.is_some_and(|known| *known != slot.peer())
+            })
+    }
+
+    /// Whether each other voter would report the last move as committed, also after a crash.
+    fn is_last_move_known(&self) -> bool {
+        let Some((moved, entry)) = self.invariants.members.last_move else { return true };
+        let voters = self.invariants.members.voters();
+        let is_other_voter = |slot: &&NodeSlot| slot.id != moved && voters.contains(&slot.id);
+        let mut others = self.cluster.nodes.iter().filter(is_other_voter);
+        others.all(|slot| slot.disk.durable_commit() >= Some(entry))
     }
 
     /// Moves a stopped node to a new machine, and starts it there. If too few others can record that, it starts at

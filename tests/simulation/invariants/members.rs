@@ -10,23 +10,27 @@ use portwarden_server::NodeId;
 use portwarden_storage::SimulatedDisk;
 use portwarden_storage::codec::{MembershipRecord, Position};
 
-/// The last committed membership.
 #[derive(Default)]
-pub struct Members(MembershipRecord);
+pub struct Members {
+    /// The last committed membership.
+    committed: MembershipRecord,
+    /// The node that has moved last, and the entry with its new address.
+    pub last_move: Option<(NodeId, Position)>,
+}
 
 impl Members {
     /// The recorded peer address of a member.
     pub fn address(&self, id: NodeId) -> Option<&str> {
-        self.0.nodes.get(&id).map(|member| member.peer.as_str())
+        self.committed.nodes.get(&id).map(|member| member.peer.as_str())
     }
 
     /// The voters. During a change of the membership, these are the old and the new ones.
     pub fn voters(&self) -> BTreeSet<NodeId> {
-        self.0.configs.iter().flatten().copied().collect()
+        self.committed.configs.iter().flatten().copied().collect()
     }
 
     pub fn is_joint(&self) -> bool {
-        self.0.configs.len() > 1
+        self.committed.configs.len() > 1
     }
 
     /// Continues with a membership that was committed in this step, and checks the moves in it.
@@ -36,13 +40,14 @@ impl Members {
         membership: MembershipRecord,
         disks: &BTreeMap<NodeId, SimulatedDisk>,
     ) -> Result<(), String> {
-        let before = std::mem::replace(&mut self.0, membership);
+        let before = std::mem::replace(&mut self.committed, membership);
         let has = |id: &&NodeId| disks.get(id).is_some_and(|disk| disk.has_durable_entry(at));
-        for (id, member) in &self.0.nodes {
+        for (id, member) in &self.committed.nodes {
             let Some(before) = before.nodes.get(id).filter(|held| held.peer != member.peer) else {
                 continue;
             };
-            for voters in self.0.configs.iter().filter(|voters| voters.contains(id)) {
+            self.last_move = Some((*id, at));
+            for voters in self.committed.configs.iter().filter(|voters| voters.contains(id)) {
                 let others: BTreeSet<_> = voters.iter().filter(|voter| *voter != id).collect();
                 let having = others.iter().copied().filter(has).count();
                 if having * 2 <= others.len() && !others.is_empty() {

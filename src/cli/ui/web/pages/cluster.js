@@ -20,10 +20,7 @@ const ADVICE = [
     "Repair the GPU, or end the processes that hold no grant. The agent lifts its own quarantine once the GPU works.",
     PROBLEM_WORKERS,
   ],
-  [
-    /^no quorum/,
-    "Start the missing nodes. Programs continue, but nothing can change. If the nodes are gone permanently, use `portwarden recover`.",
-  ],
+  [/^no quorum/, "Programs continue, but nothing can change until a majority of the voters runs."],
   [/^no leader/, "An election takes a few seconds. If it lasts longer, check the network between the nodes."],
   [
     / is unreachable/,
