@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use futures::{StreamExt as _, poll};
+use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{RPCError, RaftError};
 use openraft::network::{RPCOption, RaftNetworkFactory as _, v2::RaftNetworkV2 as _};
@@ -17,8 +19,10 @@ use portwarden_proto::peer as proto;
 use portwarden_raft::*;
 use portwarden_storage::DataDir;
 use portwarden_table::{self as table, Applied, Command, Event, digest};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -537,4 +541,86 @@ async fn idle_stream_ends_without_error_when_the_connection_breaks() {
     proxy.abort();
     let end = tokio::time::timeout(TIMEOUT, answers.next()).await.expect("the stream did not end");
     assert!(end.is_none(), "{end:?}");
+}
+
+/// A proxy in front of a node, which can hold back the bytes of each direction.
+struct Gate {
+    address: SocketAddr,
+    passes_requests: watch::Sender<bool>,
+    passes_responses: watch::Sender<bool>,
+}
+
+impl Gate {
+    async fn before(node: &Node) -> Gate {
+        let (listener, to) = (listen().await, node.address);
+        let address = listener.local_addr().unwrap();
+        let (passes_requests, requests) = watch::channel(true);
+        let (passes_responses, responses) = watch::channel(true);
+        tokio::spawn(async move {
+            while let Ok((caller, _)) = listener.accept().await {
+                let (from_caller, to_caller) = caller.into_split();
+                let Ok(node) = TcpStream::connect(to).await else { return };
+                let (from_node, to_node) = node.into_split();
+                tokio::spawn(Gate::copy(from_caller, to_node, requests.clone()));
+                tokio::spawn(Gate::copy(from_node, to_caller, responses.clone()));
+            }
+        });
+        Gate { address, passes_requests, passes_responses }
+    }
+
+    async fn copy(
+        mut from: OwnedReadHalf,
+        mut to: OwnedWriteHalf,
+        mut passes: watch::Receiver<bool>,
+    ) {
+        let mut buffer = [0; 4096];
+        while let Ok(length @ 1..) = from.read(&mut buffer).await
+            && passes.wait_for(|passes| *passes).await.is_ok()
+            && to.write_all(&buffer[..length]).await.is_ok()
+        {}
+    }
+}
+
+/// A response that a follower sent before a read must not confirm the leadership for that read, because the follower
+/// may have voted for another leader since (docs/decisions/0015-answers-and-reads.md).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delayed_response_does_not_confirm_a_later_read() {
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let (mut nodes, mut gates, mut members) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for (id, dir) in (1..).zip(&dirs) {
+        let node = Node::start(dir.path(), id, listen().await, 50_000).await;
+        let gate = Gate::before(&node).await;
+        members.insert(id, Member { peer: gate.address.to_string(), ..member(&node) });
+        nodes.push(node);
+        gates.push(gate);
+    }
+    nodes[0].raft.initialize(members).await.unwrap();
+    let at = write(&nodes, &[samples::register("w1", 0)]).await;
+    let (leader, followers) = (&nodes[at].raft, [(at + 1) % 3, (at + 2) % 3]);
+    let index = leader.metrics().borrow_watched().last_log_index.unwrap() + 1;
+
+    // Both followers store an entry. Their responses are delayed, and they receive nothing after it.
+    for follower in followers {
+        nodes[follower].caught_up(&nodes[at]).await;
+        gates[follower].passes_responses.send_replace(false);
+    }
+    let batch = Batch::new(samples::ORIGIN.at, vec![samples::register("w2", 0)]);
+    let mut written = pin!(leader.client_write(batch));
+    assert!(poll!(&mut written).is_pending());
+    for follower in followers {
+        let wait = nodes[follower].raft.wait(Some(TIMEOUT));
+        wait.log_index_at_least(Some(index), "the entry").await.unwrap();
+        gates[follower].passes_requests.send_replace(false);
+    }
+
+    let mut read = pin!(leader.get_read_linearizer(ReadPolicy::ReadIndex));
+    assert!(poll!(&mut read).is_pending());
+    // Raft handles its calls in order, so the read has begun when this one returns.
+    leader.is_initialized().await.unwrap();
+    // The first response commits the entry. The leader announces that in a request that ends at the same entry.
+    gates[followers[0]].passes_responses.send_replace(true);
+    written.await.unwrap();
+    gates[followers[1]].passes_responses.send_replace(true);
+    let read = tokio::time::timeout(TIMEOUT, read).await.expect("the read did not end");
+    assert!(read.is_err(), "no follower has responded to a request that was sent after the read");
 }
