@@ -41,8 +41,8 @@ use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer::{self as proto, Header};
 use portwarden_runtime::guard;
 
-use super::claims::Claim;
 use super::convert::{self, Malformed};
+use super::shutdown_demands::ShutdownDemand;
 use super::state_machine::TableView;
 use super::types::{LeaderId, LogId, Member, Membership, Metrics, NodeId, TypeConfig, Vote};
 
@@ -134,14 +134,14 @@ impl RefusalKind {
         }
     }
 
-    /// The claim that a refusal with this name contains, if the node that receives it must shut down.
-    pub fn claim(name: &str) -> Option<Claim> {
-        let claims = [
-            (RefusalKind::SenderIncarnation, Claim::Replaced),
-            (RefusalKind::SenderSession, Claim::Replaced),
-            (RefusalKind::SenderRemoved, Claim::Removed),
+    /// The demand that a refusal with this name contains, if the node that receives it must shut down.
+    pub fn demand(name: &str) -> Option<ShutdownDemand> {
+        let demands = [
+            (RefusalKind::SenderIncarnation, ShutdownDemand::Replaced),
+            (RefusalKind::SenderSession, ShutdownDemand::Replaced),
+            (RefusalKind::SenderRemoved, ShutdownDemand::Removed),
         ];
-        claims.into_iter().find(|(kind, _)| kind.on_wire() == name).map(|(_, claim)| claim)
+        demands.into_iter().find(|(kind, _)| kind.on_wire() == name).map(|(_, demand)| demand)
     }
 }
 

@@ -26,11 +26,10 @@
 //!   of `portwarden_storage::codec`, and messages between members use protobuf.
 //! - Every call between members names its cluster, sender and receiver. A node refuses calls that are not for it, and
 //!   with TLS those whose sender has another certificate (`identity`).
-//! - A single member cannot end the process of another one (`claims`).
+//! - A single member cannot end the process of another one (`shutdown_demands`).
 //! - A follower's log is never allowed to revert, and a leader that restarts must be elected again ([`raft_config`]).
 
 mod backup;
-mod claims;
 mod config;
 mod convert;
 mod flow;
@@ -39,6 +38,7 @@ mod identity;
 mod log;
 mod peer_client;
 mod peer_server;
+mod shutdown_demands;
 mod state_machine;
 mod types;
 

@@ -44,9 +44,9 @@ use tonic::{Code, Status};
 
 pub use self::calls::{ForwardError, JoinError};
 pub use self::messages::PeerClient;
-use super::claims::{Claim, Claims, Reaction};
 use super::config::PEER_MESSAGE_MAX_BYTES;
 use super::identity::{ClusterCell, Identities, LocalIdentity, RefusalKind};
+use super::shutdown_demands::{Reaction, ShutdownDemand, ShutdownDemands};
 use super::state_machine::TableView;
 use super::types::{LeaderId, LogId, Metrics, NodeId, TypeConfig};
 
@@ -65,10 +65,10 @@ const REASONS_MAX: usize = 8;
 const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// How long a node can take to show its certificate.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout and interval of the probes that check a claim.
-const CLAIM_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-const CLAIM_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A claim also takes effect if no member has contradicted it for this time. The voters that this node knows may all have
+/// Timeout and interval of the probes that check a demand.
+const DEMAND_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const DEMAND_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A demand also takes effect if no member has contradicted it for this time. The voters that this node knows may all have
 /// been replaced.
 const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// HTTP/2 flow control: the bytes that one stream can have in flight. It has room for several append requests.
@@ -112,8 +112,8 @@ pub struct PeerNetwork {
     pub(super) identities: Identities,
     channels: Arc<Mutex<BTreeMap<(Lane, String), Channel>>>,
     dial: Dial,
-    /// The claims of other members that this node must shut down.
-    claims: Arc<Mutex<Claims>>,
+    /// The demands of other members that this node shuts down.
+    demands: Arc<Mutex<ShutdownDemands>>,
     refusal: Arc<watch::Sender<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
     /// The node that last sent entries or a heartbeat to this node, and when.
@@ -142,7 +142,7 @@ impl PeerNetwork {
             dial,
             identities: Identities::new(local, cluster),
             channels: Arc::default(),
-            claims: Arc::default(),
+            demands: Arc::default(),
             refusal: Arc::new(watch::channel(None).0),
             removed: Arc::new(watch::channel(false).0),
             led: Arc::default(),
@@ -315,22 +315,22 @@ impl PeerNetwork {
         }
     }
 
-    /// Records the claim of another member that this node must shut down. `why` has the reason. See [`Claims`].
-    pub(super) fn note_claim(&self, claim: Claim, by: NodeId, why: &str) {
+    /// Records the demand of another member that this node shuts down. `why` has the reason. See [`ShutdownDemands`].
+    pub(super) fn note_demand(&self, demand: ShutdownDemand, by: NodeId, why: &str) {
         let voters = self.identities.other_voters();
-        let reaction = guard(&self.claims).add(claim, by, voters.as_ref());
+        let reaction = guard(&self.demands).add(demand, by, voters.as_ref());
         match reaction {
-            Reaction::End => self.end_because_of(claim, why),
+            Reaction::End => self.end_because_of(demand, why),
             Reaction::Ask => {
                 tracing::warn!(
                     member = by,
                     why,
-                    "a member claims that this node must end; asking the others"
+                    "a member demands that this node shuts down; asking the others"
                 );
                 let network = self.clone();
                 tokio::spawn(async move {
                     tokio::select! {
-                        () = network.ask_about_claims() => {}
+                        () = network.ask_about_demands() => {}
                         () = network.closed() => {}
                     }
                 });
@@ -339,32 +339,33 @@ impl PeerNetwork {
         }
     }
 
-    fn end_because_of(&self, claim: Claim, why: &str) {
-        match claim {
-            Claim::Removed => self.note_removed(),
-            Claim::Replaced => drop(self.refusal.send_replace(Some(why.into()))),
+    fn end_because_of(&self, demand: ShutdownDemand, why: &str) {
+        match demand {
+            ShutdownDemand::Removed => self.note_removed(),
+            ShutdownDemand::Replaced => drop(self.refusal.send_replace(Some(why.into()))),
         }
     }
 
-    /// Sends probes to all other members while there are claims. A refusal of a probe is a claim too.
-    async fn ask_about_claims(&self) {
+    /// Sends probes to all other members while there are demands. A refusal of a probe is a demand too.
+    async fn ask_about_demands(&self) {
         let mut contradicted_at = Instant::now();
         loop {
-            let claim = guard(&self.claims).current();
-            let Some(claim) = claim else { return };
+            let demand = guard(&self.demands).current();
+            let Some(demand) = demand else { return };
             let others = self.identities.other_members();
             let asked = others.iter().map(|(id, peer_addr)| {
-                self.probe(*id, peer_addr, Default::default(), CLAIM_PROBE_TIMEOUT)
+                self.probe(*id, peer_addr, Default::default(), DEMAND_PROBE_TIMEOUT)
             });
             let answers = join_all(asked).await;
             if answers.iter().any(Result::is_ok) {
                 contradicted_at = Instant::now();
             }
             if contradicted_at.elapsed() >= CONTRADICTION_TIMEOUT {
-                let why = "a member claims that this node must end, and no other member responds";
-                return self.end_because_of(claim, why);
+                let why =
+                    "a member demands that this node shuts down, and no other member responds";
+                return self.end_because_of(demand, why);
             }
-            sleep(CLAIM_PROBE_INTERVAL).await;
+            sleep(DEMAND_PROBE_INTERVAL).await;
         }
     }
 
@@ -374,9 +375,9 @@ impl PeerNetwork {
         let why = format!("node {to} at {peer_addr}: {}", describe(status));
         let kind = status.metadata().get(REFUSAL_KEY).and_then(|kind| kind.to_str().ok());
         if status.code() == Code::FailedPrecondition
-            && let Some(claim) = kind.and_then(RefusalKind::claim)
+            && let Some(demand) = kind.and_then(RefusalKind::demand)
         {
-            self.note_claim(claim, to, &why);
+            self.note_demand(demand, to, &why);
         }
         if kind == Some(RefusalKind::SenderCertificate.on_wire()) {
             // The certificate may have been replaced since these connections were made.

@@ -51,11 +51,11 @@ use self::entries::{LeaderStream, read_append, wait_for_log_space, wait_for_remo
 use self::routes::CallerLimit;
 pub use self::routes::{PeerRoutes, peer_service, peer_transport};
 use self::snapshot::receive;
-use super::claims::Claim;
 use super::convert::{self, Malformed, read_log_id, wire_log_id, wire_vote};
 use super::heartbeats;
 use super::identity::Strictness;
 use super::peer_client::PeerNetwork;
+use super::shutdown_demands::ShutdownDemand;
 use super::state_machine::Raft;
 use super::types::{LogId, NodeId, Snapshot, Vote};
 
@@ -356,7 +356,7 @@ impl Peer for PeerService {
         let is_sender = check_header(network, certificate.as_ref(), header, strict)?;
         if let Some(header) = header.filter(|_| is_sender && message.removed) {
             let why = "this node was removed from the cluster";
-            network.note_claim(Claim::Removed, header.from, why);
+            network.note_demand(ShutdownDemand::Removed, header.from, why);
         }
         let session = network.identities.local.session.clone();
         let (voter_certificate, voter_fingerprint) =

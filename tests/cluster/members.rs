@@ -270,7 +270,7 @@ fn invalid_membership_changes_are_refused() {
     assert_eq!(ids(&cluster), [1, 2, 3]);
 }
 
-/// An operator adds an address at which somebody else listens. This server answers each call with the claim that the
+/// An operator adds an address at which somebody else listens. This server answers each call with the refusal that the
 /// caller was removed from the cluster. A node ends only if more than half of the other voters claim this.
 #[test]
 #[ignore = "slow"]

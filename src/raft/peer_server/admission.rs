@@ -16,16 +16,16 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::{sender, stopped};
-use crate::claims::Claim;
 use crate::convert::read_log_id;
 use crate::identity::{self, RefusalKind, Strictness};
 use crate::peer_client::{PeerNetwork, REFUSAL_KEY};
+use crate::shutdown_demands::ShutdownDemand;
 use crate::types::NodeId;
 
 /// How long a member can take to confirm that a new process with its id is really its own.
 const SESSION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long this node waits before it records a claim that can end its process. The response must be sent first.
-const CLAIM_DELAY: Duration = Duration::from_millis(200);
+/// How long this node waits before it records a demand that can end its process. The response must be sent first.
+const DEMAND_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) fn refused(refusal: identity::Refusal) -> Status {
     let identity::Refusal { kind, why } = refusal;
@@ -64,8 +64,8 @@ pub(super) fn check_header(
             // The sender has another incarnation for this node's id. So this node may have the wrong data directory.
             let (network, by, why) = (network.clone(), header.from, refusal.why.clone());
             tokio::spawn(async move {
-                tokio::time::sleep(CLAIM_DELAY).await;
-                network.note_claim(Claim::Replaced, by, &why);
+                tokio::time::sleep(DEMAND_DELAY).await;
+                network.note_demand(ShutdownDemand::Replaced, by, &why);
             });
         }
         return Err(refused(refusal));

@@ -16,7 +16,7 @@
 //!
 //! A single member must not be able to stop this node with a false response. So the node trusts a leader only if a
 //! majority of the other voters is in the same term, and no member is in a later one. In a cluster of three, both other
-//! nodes must therefore respond. If a member claims to lead and to have an entry that this node lacks, but too few
+//! nodes must therefore respond. If a member reports that it leads and has an entry that this node lacks, but too few
 //! others respond, then neither starting nor exiting is safe. So the node waits, and asks again.
 
 use std::collections::BTreeSet;
@@ -32,8 +32,8 @@ use crate::{Node, NodeId, StartError};
 
 /// Maximum number of attempts. The node retries if a member did not respond in time and no leader was found.
 const ATTEMPTS: u32 = 4;
-/// Pause while a single member claims that this node lacks an entry.
-const CLAIM_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause while a single member reports that this node lacks an entry.
+const UNCONFIRMED_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member that has responded, and its response.
 type Answer<'a> = (NodeId, &'a peer::ProbeResponse);
@@ -61,10 +61,10 @@ pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
             let (id, path) = (node.id(), node.inner.config.data_dir.clone());
             return Err(StartError::OutdatedData { id, path, leader, acknowledged, last });
         }
-        let claim = |(id, answer): &Answer<'_>| {
+        let reported_missing = |(id, answer): &Answer<'_>| {
             missing_entry((*id, answer), last_vote, last).map(|entry| (*id, entry))
         };
-        if let (None, Some((member, entry))) = (leader, answers.iter().find_map(claim)) {
+        if let (None, Some((member, entry))) = (leader, answers.iter().find_map(reported_missing)) {
             if attempt % ATTEMPTS == 1 {
                 warn!(
                     member,
@@ -73,7 +73,7 @@ pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
                     "this node may have an outdated data directory; it waits until more members respond"
                 );
             }
-            sleep(CLAIM_PROBE_INTERVAL).await;
+            sleep(UNCONFIRMED_PROBE_INTERVAL).await;
             continue;
         }
         let silent = all.iter().filter(|(_, answer)| answer.is_none()).map(|(id, _)| *id);
