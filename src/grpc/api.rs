@@ -13,13 +13,13 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::adoptions::Inquiries;
-use super::convert::{self, FindSpec};
 use super::errors;
 use super::large_responses::Builders;
 use super::limits::{CALLS_IN_FLIGHT_MAX, URGENT_CALLS_MAX};
-use super::pagination::{PageToken, VIEW_EXPIRY_INTERVAL, Views};
-use super::queue::Order;
+use super::services::adoptions::Inquiries;
+use super::services::convert::{self, FindSpec};
+use super::services::pagination::{PageToken, VIEW_EXPIRY_INTERVAL, Views};
+use super::services::queue::Order;
 use super::telemetry::DenialLog;
 
 /// The gRPC API of one node.

@@ -11,43 +11,31 @@
 //! | [`dispatch`] | runs the request on this node if it leads, or forwards it to the leader |
 //! | [`method`] | proposes a command or reads the table, and encodes the response |
 //!
-//! [`convert`] checks every field of a request against its limit. [`errors`] converts a failure into a status with
+//! [`services::convert`] checks every field of a request against its limit. [`errors`] converts a failure into a status with
 //! details for programs.
 //!
-//! The list of all methods is in [`services`]. `Watch` ([`watch`]) and `Snapshot` ([`cluster`]) return
-//! streams. Listings return all their pages at one revision ([`pagination`]), and large responses are
+//! The list of all methods is in [`services`]. `Watch` ([`services::watch`]) and `Snapshot` ([`services::cluster`]) return
+//! streams. Listings return all their pages at one revision ([`services::pagination`]), and large responses are
 //! built outside the async runtime ([`large_responses`]).
 //!
 //! This layer stores nothing except the cached views of unfinished listings, the order of the queue, and the inquiries
-//! about [`adoptions`].
+//! about [`services::adoptions`].
 //!
 //! [`startup`] starts a node with all its listeners.
 
 mod address;
-mod adoptions;
-mod allocator;
 mod api;
 mod authentication;
-mod batch;
 mod bodies;
 mod call;
-mod certificates;
-mod cluster;
-mod convert;
 mod deadline;
 mod decoded_size;
 mod dispatch;
 mod errors;
-mod filter;
-mod history;
 mod json;
 mod large_responses;
-mod leases;
 mod limits;
 mod method;
-mod pagination;
-mod queue;
-mod quotas;
 #[cfg(any(test, feature = "testing"))]
 pub mod replay;
 mod request;
@@ -60,12 +48,8 @@ mod telemetry;
 pub mod testing;
 #[cfg(test)]
 mod tests;
-mod tokens;
-mod usage;
-mod watch;
-mod workers;
 
 pub use address::check_host_port;
-pub use convert::worker_spec;
 pub use json::{WebAccess, decode_response, encode_request, error_json, error_response};
 pub use limits::REQUEST_MAX_BYTES;
+pub use services::convert::worker_spec;

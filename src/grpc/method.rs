@@ -20,11 +20,10 @@ use prost::bytes::Bytes;
 use tonic::Status;
 
 use super::api::{Api, Context};
-use super::convert::FindSpec;
-use super::errors;
 use super::large_responses::Turn;
-use super::pagination::Paged;
-use super::{decoded_size, json};
+use super::services::convert::FindSpec;
+use super::services::pagination::Paged;
+use super::{decoded_size, errors, json};
 
 /// A unary method. Implement [`Write`] or [`Read`] instead if one of them fits.
 pub(super) trait Method: Send + Sync + 'static {

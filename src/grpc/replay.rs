@@ -11,8 +11,9 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::api::Context;
+use super::errors;
 use super::method::{Method as _, Read as _, Write as _};
-use super::{allocator, errors, leases, queue, quotas, watch, workers};
+use super::services::{allocator, leases, queue, quotas, watch, workers};
 
 macro_rules! calls {
     ($($name:ident: $request:ident => $response:ident,)*) => {

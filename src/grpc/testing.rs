@@ -18,10 +18,10 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use super::api::Api;
-use super::convert;
 pub use super::errors::call as status_of;
 use super::json::WebAccess;
 use super::server::{Readiness, serve};
+use super::services::convert;
 
 const ID: NodeId = 1;
 /// The node has no peers, so nobody connects to this address.

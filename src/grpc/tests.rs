@@ -28,10 +28,11 @@ use super::call::Call;
 use super::dispatch::Attempt;
 use super::limits::{CALLS_IN_FLIGHT_MAX, RESPONSE_MAX_BYTES, URGENT_CALLS_MAX};
 use super::method::{Failure, Method as _, ParsedCall};
-use super::pagination::{PAGE_SIZE_MAX, PAGE_SOFT_BYTES, SCAN_MAX, fill, page_size};
+use super::services::convert;
+use super::services::pagination::{PAGE_SIZE_MAX, PAGE_SOFT_BYTES, SCAN_MAX, fill, page_size};
+use super::services::workers::Report;
 use super::testing::{TestNode, claim, count, first_commands, request, spec};
-use super::workers::Report;
-use super::{convert, errors, services};
+use super::{errors, services};
 
 // Conversions.
 
@@ -725,7 +726,7 @@ async fn listing_keeps_its_revision_until_the_view_expires() {
     assert_eq!(page.revision, next.revision);
     assert_eq!(next.next_page_token, "");
 
-    for i in 0..super::pagination::VIEWS_MAX {
+    for i in 0..super::services::pagination::VIEWS_MAX {
         let name = format!("z{i}");
         call(&api, methods::ALLOCATE, allocate(&name)).await.unwrap();
         call(&api, methods::LIST, list("")).await.unwrap();
@@ -741,7 +742,7 @@ async fn listing_keeps_its_revision_until_the_view_expires() {
 /// A cached view keeps old data in memory, so it must expire even if no other listing follows.
 #[tokio::test(start_paused = true)]
 async fn views_of_finished_and_abandoned_listings_expire() {
-    use super::pagination::{VIEW_ENDED_TTL, VIEW_EXPIRY_INTERVAL, VIEW_IDLE_TTL};
+    use super::services::pagination::{VIEW_ENDED_TTL, VIEW_EXPIRY_INTERVAL, VIEW_IDLE_TTL};
     let api = api().await;
     for name in ["b", "c", "d"] {
         call(&api, methods::ALLOCATE, allocate(name)).await.unwrap();
@@ -914,7 +915,7 @@ fn report_limits_are_exact_and_errors_name_the_field() {
     for (field, limit, grow) in [
         ("gpus[0].foreign", convert::REPORTED_FOREIGN_MAX, foreign),
         ("gpus[0].holders", convert::HOLDERS_SHOWN_MAX, holders),
-        ("findings", crate::adoptions::FINDINGS_MAX, findings),
+        ("findings", crate::services::adoptions::FINDINGS_MAX, findings),
         ("ports", convert::REPORTED_PORTS_MAX, ports),
         ("handles", convert::REPORTED_HANDLES_MAX, handles),
         ("drift", convert::REPORTED_DRIFT_MAX, drifts),

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use super::events::last_complete;
 use super::{TARGETS_PATH, WebAccess};
 use crate::limits::{CALLS_IN_FLIGHT_MAX, REQUEST_MAX_BYTES};
-use crate::pagination::PAGE_SIZE_DEFAULT;
 use crate::services;
+use crate::services::pagination::PAGE_SIZE_DEFAULT;
 use crate::testing::{TestNode, allocate};
 
 const JSON: &str = "Content-Type: application/json\r\n";

@@ -28,12 +28,13 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::api::{Api, sees_token};
-use super::authentication::Identity;
-use super::call::Call;
 use super::convert::FindSpec;
 use super::filter::Filter;
-use super::{convert, errors, queue};
+use super::{convert, queue};
+use crate::api::{Api, sees_token};
+use crate::authentication::Identity;
+use crate::call::Call;
+use crate::errors;
 
 /// Time between two progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
@@ -70,7 +71,7 @@ fn is_selected(filter: &Filter, event: &Event) -> bool {
 }
 
 /// Converts an event into its message.
-pub(super) fn watch_event(
+pub(crate) fn watch_event(
     event: &Event,
     revision: Revision,
     specs: &impl FindSpec,
@@ -370,7 +371,7 @@ async fn send_progress<F: Future<Output = Result<Revision, Status>>>(
 
 impl Api {
     /// Sends progress messages to all watches until this node stops.
-    pub(super) async fn send_watch_progress(self) {
+    pub(crate) async fn send_watch_progress(self) {
         let prove = send_progress(self.inner.node.hub(), |deadline| self.latest_revision(deadline));
         tokio::select! {
             () = prove => {}
@@ -409,7 +410,7 @@ impl Api {
     }
 
     /// Serves the stream `Watch`. The request and the responses are encoded.
-    pub(super) async fn serve_watch(
+    pub(crate) async fn serve_watch(
         &self,
         call: &Call,
         message: Bytes,

@@ -9,10 +9,10 @@ use portwarden_table::{
 };
 use tonic::Status;
 
-use super::api::{Api, Context};
 use super::convert::FindSpec;
-use super::errors;
-use super::method::{Freshness, Read, Write};
+use crate::api::{Api, Context};
+use crate::errors;
+use crate::method::{Freshness, Read, Write};
 
 fn message(token: &AccessToken) -> v1::AccessToken {
     let AccessToken { principal: _, hash: _, expires_at, created_at, created_by } = token;
@@ -74,7 +74,7 @@ fn created(revision: u64, outcome: Outcome) -> Option<v1::CreateTokenResponse> {
     Some(v1::CreateTokenResponse { token: Some(message(&token)), revision })
 }
 
-pub(super) struct Create;
+pub(crate) struct Create;
 
 impl Write for Create {
     type Request = v1::CreateTokenRequest;
@@ -91,7 +91,7 @@ impl Write for Create {
     }
 }
 
-pub(super) struct Bootstrap;
+pub(crate) struct Bootstrap;
 
 impl Write for Bootstrap {
     type Request = v1::BootstrapTokenRequest;
@@ -108,7 +108,7 @@ impl Write for Bootstrap {
     }
 }
 
-pub(super) struct Revoke;
+pub(crate) struct Revoke;
 
 impl Write for Revoke {
     type Request = v1::RevokeTokenRequest;
@@ -125,7 +125,7 @@ impl Write for Revoke {
     }
 }
 
-pub(super) struct List;
+pub(crate) struct List;
 
 impl Read for List {
     type Request = v1::ListTokensRequest;

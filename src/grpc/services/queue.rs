@@ -25,13 +25,13 @@ use prost::bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use super::api::{Api, Context};
-use super::call::Call;
 use super::convert::FindSpec;
-use super::errors;
 use super::filter::Filter;
-use super::method::{Encoded, Failure, Freshness, Method, Read, Write};
 use super::pagination::Paged;
+use crate::api::{Api, Context};
+use crate::call::Call;
+use crate::errors;
+use crate::method::{Encoded, Failure, Freshness, Method, Read, Write};
 
 /// For a longer queue, `Await` can use an order that is up to [`ORDER_TTL`] old.
 const SHORT_QUEUE: usize = 1000;
@@ -40,9 +40,9 @@ const ORDER_TTL: Duration = Duration::from_secs(1);
 const RESPONSE_TIME_DIVISOR: u32 = 10;
 
 /// The names and uids of the claims of one request. It is not empty.
-pub(super) type ClaimIds = Vec<(InstanceName, Uid)>;
+pub(crate) type ClaimIds = Vec<(InstanceName, Uid)>;
 
-pub(super) fn claim_ids(claims: &[v1::ClaimId]) -> Result<ClaimIds, Status> {
+pub(crate) fn claim_ids(claims: &[v1::ClaimId]) -> Result<ClaimIds, Status> {
     if !(1..=limits::CLAIMS_MAX).contains(&claims.len()) {
         let limit = format!("1 to {} claims", limits::CLAIMS_MAX);
         return Err(errors::invalid(Invalid::new("claims", claims.len(), limit)));
@@ -53,7 +53,7 @@ pub(super) fn claim_ids(claims: &[v1::ClaimId]) -> Result<ClaimIds, Status> {
 }
 
 /// Converts a request, without its position and its reason.
-pub(super) fn message(request: &Request) -> v1::WaitingRequest {
+pub(crate) fn message(request: &Request) -> v1::WaitingRequest {
     let claims = || request.claims.iter();
     let gpus = claims().filter_map(|claim| claim.gpus.as_ref()).map(|gpus| gpus.which.count());
     let ports = claims().flat_map(|claim| &claim.ports).map(|request| request.ports.count());
@@ -73,7 +73,7 @@ pub(super) fn message(request: &Request) -> v1::WaitingRequest {
 }
 
 /// The waiting requests of one revision, in their expected order.
-pub(super) struct Order {
+pub(crate) struct Order {
     revision: Revision,
     sorted_at: Instant,
     requests: Vec<Arc<Request>>,
@@ -82,7 +82,7 @@ pub(super) struct Order {
 }
 
 impl Order {
-    pub(super) fn of(view: &State) -> Arc<Order> {
+    pub(crate) fn of(view: &State) -> Arc<Order> {
         let requests = view.queue_order();
         let indexes = requests.iter().enumerate().map(|(i, r)| (r.arrived, i)).collect();
         Arc::new(Order { revision: view.revision, sorted_at: Instant::now(), requests, indexes })
@@ -103,7 +103,7 @@ impl Api {
     }
 
     /// Serves an `Await` that the budget of its caller allows to be held. Both messages are encoded.
-    pub(super) async fn hold_await(&self, call: &Call, message: Bytes) -> Result<Bytes, Status> {
+    pub(crate) async fn hold_await(&self, call: &Call, message: Bytes) -> Result<Bytes, Status> {
         let start = async {
             let request = v1::AwaitRequest::decode(message).map_err(|error| {
                 Status::invalid_argument(format!("cannot decode the request for Await: {error}"))
@@ -165,7 +165,7 @@ fn find<'a>(view: &'a State, claims: &ClaimIds) -> Option<&'a Arc<Request>> {
 }
 
 /// Returns the state of a request, with its position and its reason if it waits.
-pub(super) fn explained_state_of(
+pub(crate) fn explained_state_of(
     view: &State,
     claims: &ClaimIds,
     context: &Context,
@@ -203,7 +203,7 @@ fn state_of(view: &State, claims: &ClaimIds, context: &Context) -> v1::AwaitResp
 }
 
 /// `Await` for a call that is not held.
-pub(super) struct Await;
+pub(crate) struct Await;
 
 impl Method for Await {
     type Request = v1::AwaitRequest;
@@ -225,7 +225,7 @@ impl Method for Await {
     }
 }
 
-pub(super) struct Cancel;
+pub(crate) struct Cancel;
 
 impl Write for Cancel {
     type Request = v1::CancelRequest;
@@ -241,12 +241,12 @@ impl Write for Cancel {
     }
 }
 
-pub(super) struct List;
+pub(crate) struct List;
 
 impl List {
     /// Returns all matching requests by position, without pages and reasons.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn all(filter: &Filter, view: &State) -> Vec<v1::WaitingRequest> {
+    pub(crate) fn all(filter: &Filter, view: &State) -> Vec<v1::WaitingRequest> {
         let wanted = (1..).zip(view.queue_order()).filter(|(_, request)| matches(filter, request));
         wanted
             .map(|(position, request)| v1::WaitingRequest { position, ..message(&request) })
@@ -310,7 +310,7 @@ mod tests {
     use tonic_types::StatusExt as _;
 
     use super::*;
-    use crate::convert;
+    use crate::services::convert;
     use crate::testing::{TestNode, claim, count, request, spec};
 
     /// Calls a method as this Unix user. Root is an admin.

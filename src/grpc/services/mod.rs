@@ -1,8 +1,25 @@
 //! The list of all unary methods.
 //!
-//! A new method needs a row in [`methods`](portwarden_proto::methods), a [`Method`](super::method::Method) in the file
+//! A new method needs a row in [`methods`](portwarden_proto::methods), a [`Method`](crate::method::Method) in the file
 //! of its service, and a line in [`HANDLERS`]. The two streams `Watch` and `Snapshot` have no handler, because peers do
 //! not forward them.
+
+pub mod adoptions;
+pub mod allocator;
+pub mod batch;
+pub mod certificates;
+pub mod cluster;
+pub mod convert;
+pub mod filter;
+pub mod history;
+pub mod leases;
+pub mod pagination;
+pub mod queue;
+pub mod quotas;
+pub mod tokens;
+pub mod usage;
+pub mod watch;
+pub mod workers;
 
 use std::sync::Arc;
 
@@ -13,16 +30,13 @@ use prost::bytes::Bytes;
 use tonic::Status;
 use tracing::Instrument as _;
 
-use super::api::{Api, Context};
-use super::method::{Failure, Handler, LargeRead, ReadMethod, WriteMethod};
-use super::revision::NEWEST_REVISION;
-use super::telemetry::span;
-use super::{
-    allocator, batch, certificates, cluster, history, leases, queue, quotas, tokens, usage, workers,
-};
+use crate::api::{Api, Context};
+use crate::method::{Failure, Handler, LargeRead, ReadMethod, WriteMethod};
+use crate::revision::NEWEST_REVISION;
+use crate::telemetry::span;
 
 /// The services for clients. The peer protocol has its own listener.
-pub(super) const SERVICES: [&str; 7] = [
+pub(crate) const SERVICES: [&str; 7] = [
     "portwarden.v1.Allocator",
     "portwarden.v1.Queue",
     "portwarden.v1.History",
@@ -87,7 +101,7 @@ const HANDLERS: &[Handler] = &[
 ];
 
 /// Returns the handler of the unary method with this path.
-pub(super) fn handler(path: &str) -> Option<&'static Handler> {
+pub(crate) fn handler(path: &str) -> Option<&'static Handler> {
     HANDLERS.iter().find(|handler| handler.method.path == path)
 }
 

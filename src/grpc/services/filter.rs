@@ -3,10 +3,11 @@
 use portwarden_table::{Allocation, Claim, Placement, Selector, WorkerName, check_text, limits};
 use tonic::Status;
 
-use super::{convert, errors};
+use super::convert;
+use crate::errors;
 
 /// Selects allocations. All conditions must match; empty conditions match everything.
-pub(super) struct Filter {
+pub(crate) struct Filter {
     pub worker: Option<WorkerName>,
     /// Matches the labels of the allocation.
     selector: Selector,

@@ -17,12 +17,13 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::api::{Api, Context};
 use super::convert::FindSpec;
 use super::filter::Filter;
-use super::method::{Encoded, Failure, Freshness, Method, Read, Write, propose};
 use super::pagination::Paged;
-use super::{convert, errors, queue};
+use super::{convert, queue};
+use crate::api::{Api, Context};
+use crate::errors;
+use crate::method::{Encoded, Failure, Freshness, Method, Read, Write, propose};
 
 /// Size limit for the workers in an explanation. The other parts of the response are far smaller
 /// than the rest of the maximum response.
@@ -30,10 +31,10 @@ const EXPLAINED_MAX_BYTES: usize = 3 << 20;
 /// Encoding overhead of a message field.
 const FIELD_BYTES: usize = 8;
 
-pub(super) struct Allocate;
+pub(crate) struct Allocate;
 
 /// A parsed `Allocate` request.
-pub(super) struct Claims {
+pub(crate) struct Claims {
     claims: Vec<Arc<Claim>>,
     /// See [`convert::oldest_known_revision`].
     known: Revision,
@@ -43,7 +44,7 @@ pub(super) struct Claims {
 
 impl Claims {
     /// `confirm_within` is the leader's default for the confirm deadline.
-    pub(super) fn command(&self, confirm_within: Millis) -> Command {
+    pub(crate) fn command(&self, confirm_within: Millis) -> Command {
         allocate_command(self.claims.clone(), confirm_within, self.known, self.terms)
     }
 }
@@ -90,7 +91,7 @@ impl Method for Allocate {
 }
 
 impl Allocate {
-    pub(super) fn answer(
+    pub(crate) fn answer(
         revision: u64,
         outcome: Outcome,
         specs: &impl FindSpec,
@@ -109,7 +110,7 @@ impl Allocate {
     }
 }
 
-pub(super) struct Confirm;
+pub(crate) struct Confirm;
 
 impl Write for Confirm {
     type Request = v1::ConfirmRequest;
@@ -142,7 +143,7 @@ impl Write for Confirm {
     }
 }
 
-pub(super) struct Attach;
+pub(crate) struct Attach;
 
 impl Write for Attach {
     type Request = v1::AttachRequest;
@@ -169,7 +170,7 @@ impl Write for Attach {
     }
 }
 
-pub(super) struct Release;
+pub(crate) struct Release;
 
 impl Write for Release {
     type Request = v1::ReleaseRequest;
@@ -225,7 +226,7 @@ impl Write for Release {
     }
 }
 
-pub(super) struct Stop;
+pub(crate) struct Stop;
 
 impl Write for Stop {
     type Request = v1::StopRequest;
@@ -250,7 +251,7 @@ impl Write for Stop {
     }
 }
 
-pub(super) struct ReportConflict;
+pub(crate) struct ReportConflict;
 
 impl Write for ReportConflict {
     type Request = v1::ReportConflictRequest;
@@ -281,7 +282,7 @@ impl Write for ReportConflict {
     }
 }
 
-pub(super) struct Get;
+pub(crate) struct Get;
 
 impl Read for Get {
     type Request = v1::GetRequest;
@@ -303,7 +304,7 @@ impl Read for Get {
     }
 }
 
-pub(super) fn get(
+pub(crate) fn get(
     view: &State,
     name: &InstanceName,
     context: &Context,
@@ -319,7 +320,7 @@ pub(super) fn get(
     Ok(v1::GetResponse { allocation, revision: view.revision.0 })
 }
 
-pub(super) struct Explain;
+pub(crate) struct Explain;
 
 impl Method for Explain {
     type Request = v1::ExplainRequest;
@@ -482,9 +483,9 @@ fn allocate_command(
     }
 }
 
-pub(super) struct List;
+pub(crate) struct List;
 
-pub(super) struct ListFilter {
+pub(crate) struct ListFilter {
     claims: Filter,
     phase: v1::Phase,
     port: Option<Port>,
@@ -494,7 +495,7 @@ pub(super) struct ListFilter {
 impl ListFilter {
     /// Returns all matching allocations without pages, sorted by name.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn all(&self, view: &State) -> Vec<v1::Allocation> {
+    pub(crate) fn all(&self, view: &State) -> Vec<v1::Allocation> {
         let held = view.allocations_named(&self.claims.prefix, None);
         let wanted = held.filter(|held| self.matches(held));
         wanted.map(|held| convert::allocation(held, view)).collect()

@@ -6,14 +6,14 @@ use portwarden_proto::{methods, v1};
 use portwarden_table::{Selector, State, Worker, WorkerName};
 use tonic::Status;
 
-use super::api::{Api, Context};
 use super::convert;
-use super::method::{Freshness, Read};
 use super::pagination::Paged;
+use crate::api::{Api, Context};
+use crate::method::{Freshness, Read};
 
-pub(super) struct List;
+pub(crate) struct List;
 
-pub(super) struct ListFilter {
+pub(crate) struct ListFilter {
     worker: Option<WorkerName>,
     selector: Selector,
 }

@@ -21,8 +21,8 @@ use portwarden_table::{
 };
 use tonic::Status;
 
-use super::address::check_host;
-use super::errors;
+use crate::address::check_host;
+use crate::errors;
 
 /// Maximum number of quarantined ports, and of closing ports, in a response about a worker.
 pub const PORTS_SHOWN_MAX: usize = 2048;
@@ -35,7 +35,7 @@ pub const REPORTED_DRIFT_MAX: usize = 1024;
 /// Maximum number of holders of a GPU in a response, and in an agent's report.
 pub const HOLDERS_SHOWN_MAX: usize = 64;
 /// Maximum number of foreign processes of one GPU in a report, and the length to which their users and names are cut.
-pub(super) const REPORTED_FOREIGN_MAX: usize = 8;
+pub(crate) const REPORTED_FOREIGN_MAX: usize = 8;
 const FOREIGN_NAME_MAX_BYTES: usize = 64;
 
 // Requests.
@@ -529,7 +529,7 @@ pub fn allocation(allocation: &Allocation, specs: &impl FindSpec) -> v1::Allocat
     }
 }
 
-pub(super) fn liveness(liveness: &Liveness) -> v1::Liveness {
+pub(crate) fn liveness(liveness: &Liveness) -> v1::Liveness {
     let handle = match &liveness.handle {
         Handle::Process { pid, start_ticks } => {
             v1::liveness::Handle::Process(v1::Process { pid: *pid, start_ticks: *start_ticks })

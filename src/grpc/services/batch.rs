@@ -14,14 +14,15 @@ use v1::batch_command::Command as CommandMessage;
 use v1::batch_result::Answer;
 
 use super::allocator::{Allocate, Attach, Claims, Confirm, Release, ReportConflict, get};
-use super::api::{Api, Context};
-use super::method::{Encoded, Failure, Method, Write, WriteMethod, denial_of};
-use super::{convert, errors};
+use super::convert;
+use crate::api::{Api, Context};
+use crate::errors;
+use crate::method::{Encoded, Failure, Method, Write, WriteMethod, denial_of};
 
-pub(super) struct Batch;
+pub(crate) struct Batch;
 
 /// A parsed batch.
-pub(super) struct ParsedBatch {
+pub(crate) struct ParsedBatch {
     commands: Vec<ParsedCommand>,
     /// Whether one of the commands is urgent.
     urgent: bool,

@@ -12,12 +12,12 @@ use portwarden_server::{Deadline, MemberReport, StatusReport};
 use portwarden_table::{HISTORY_LEVEL, Invalid, Millis, Sizing, WorkerName};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::address::check_host_port;
-use super::api::{Api, Context};
-use super::authentication::Identity;
-use super::call::Call;
-use super::errors;
-use super::method::{Encoded, Failure, Method};
+use crate::address::check_host_port;
+use crate::api::{Api, Context};
+use crate::authentication::Identity;
+use crate::call::Call;
+use crate::errors;
+use crate::method::{Encoded, Failure, Method};
 
 fn member(report: MemberReport) -> v1::Member {
     let MemberReport { id, role, state, endpoint, peer_endpoint, applied, lag, version, .. } =
@@ -65,7 +65,7 @@ fn status_response(report: StatusReport, context: &Context) -> v1::StatusRespons
 }
 
 /// Returns the state of the cluster as this node sees it.
-pub(super) struct Status;
+pub(crate) struct Status;
 
 impl Method for Status {
     type Request = v1::StatusRequest;
@@ -90,7 +90,7 @@ impl Method for Status {
     }
 }
 
-pub(super) struct ListMembers;
+pub(crate) struct ListMembers;
 
 impl Method for ListMembers {
     type Request = v1::ListMembersRequest;
@@ -127,7 +127,7 @@ impl Method for ListMembers {
 /// Defines a method that changes the membership and returns the members after the change.
 macro_rules! member_change {
     ($name:ident, $request:ty, $method:expr, $change:expr) => {
-        pub(super) struct $name;
+        pub(crate) struct $name;
 
         impl Method for $name {
             type Request = $request;
@@ -171,9 +171,9 @@ member_change!(TransferLeader, v1::MemberRequest, methods::TRANSFER_LEADER, |req
     Ok(MemberChange::Transfer { id: request.id })
 });
 
-pub(super) struct RemoveMember;
+pub(crate) struct RemoveMember;
 
-pub(super) enum Removed {
+pub(crate) enum Removed {
     Member(u64),
     Machine(WorkerName),
 }
@@ -213,7 +213,7 @@ impl Method for RemoveMember {
     }
 }
 
-pub(super) struct SetFeatureLevel;
+pub(crate) struct SetFeatureLevel;
 
 impl Method for SetFeatureLevel {
     type Request = v1::SetFeatureLevelRequest;
@@ -238,7 +238,7 @@ impl Method for SetFeatureLevel {
     }
 }
 
-pub(super) struct SetSizing;
+pub(crate) struct SetSizing;
 
 impl Method for SetSizing {
     type Request = v1::SetSizingRequest;
@@ -271,7 +271,7 @@ async fn change(api: &Api, requested: MemberChange, deadline: Deadline) -> Resul
     api.inner.node.change_members(requested, deadline).await.map_err(not_changed)
 }
 
-pub(super) fn not_changed(why: NotChanged) -> Failure {
+pub(crate) fn not_changed(why: NotChanged) -> Failure {
     match why {
         NotChanged::Call(error) => Failure::Call(error),
         NotChanged::Refused(why) => Failure::Status(errors::refusal(*why)),
@@ -290,7 +290,7 @@ type Chunks = BoxStream<'static, Result<v1::SnapshotChunk, tonic::Status>>;
 
 impl Api {
     /// Serves the stream `Snapshot`.
-    pub(super) async fn serve_backup(
+    pub(crate) async fn serve_backup(
         &self,
         call: &Call,
         with_history: bool,
@@ -300,7 +300,7 @@ impl Api {
     }
 
     /// Starts a backup that contains every change that was acknowledged before the call.
-    pub(super) async fn start_backup(
+    pub(crate) async fn start_backup(
         &self,
         identity: Identity,
         with_history: bool,

@@ -9,10 +9,10 @@ use portwarden_proto::{methods, v1};
 use portwarden_table::{Command, Invalid, Outcome, Owner, Quota, State, limits};
 use tonic::Status;
 
-use super::api::{Api, Context};
-use super::errors;
-use super::method::{Encoded, Failure, Freshness, Method, Read, propose};
 use super::pagination::Paged;
+use crate::api::{Api, Context};
+use crate::errors;
+use crate::method::{Encoded, Failure, Freshness, Method, Read, propose};
 
 /// Resolves the name of an owner. An empty name stands for the default quota.
 fn owner_or_default(view: &State, name: &str) -> Result<Option<Owner>, Invalid> {
@@ -34,10 +34,10 @@ async fn set(
     })
 }
 
-pub(super) struct SetQuota;
+pub(crate) struct SetQuota;
 
 impl SetQuota {
-    pub(super) fn command(request: &v1::SetQuotaRequest, view: &State) -> Result<Command, Invalid> {
+    pub(crate) fn command(request: &v1::SetQuotaRequest, view: &State) -> Result<Command, Invalid> {
         let v1::Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting } =
             request.quota.unwrap_or_default();
         let quota = Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting };
@@ -64,7 +64,7 @@ impl Method for SetQuota {
     }
 }
 
-pub(super) struct SetTeam;
+pub(crate) struct SetTeam;
 
 impl Method for SetTeam {
     type Request = v1::SetTeamRequest;
@@ -96,7 +96,7 @@ impl Method for SetTeam {
     }
 }
 
-pub(super) struct List;
+pub(crate) struct List;
 
 impl Read for List {
     type Request = v1::ListQuotasRequest;

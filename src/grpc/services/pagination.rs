@@ -24,8 +24,8 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::api::{Api, Context};
-use super::errors;
+use crate::api::{Api, Context};
+use crate::errors;
 
 pub const PAGE_SIZE_DEFAULT: u32 = 1000;
 pub const PAGE_SIZE_MAX: u32 = 10_000;
@@ -121,7 +121,7 @@ impl Views {
 }
 
 /// The query of a listing: its filter, and the page that it requests.
-pub(super) struct Paged<F> {
+pub(crate) struct Paged<F> {
     pub filter: F,
     size: usize,
     /// `None` for the first page.

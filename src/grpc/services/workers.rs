@@ -8,11 +8,12 @@ use portwarden_table::{
 };
 use tonic::Status;
 
-use super::api::{Api, Context};
+use super::convert;
 use super::convert::FindSpec;
-use super::method::{Encoded, Failure, Freshness, Method, Read, Write};
 use super::pagination::Paged;
-use super::{convert, errors};
+use crate::api::{Api, Context};
+use crate::errors;
+use crate::method::{Encoded, Failure, Freshness, Method, Read, Write};
 
 fn worker_answer(revision: u64, outcome: Outcome) -> Option<v1::WorkerResponse> {
     let Outcome::Worker(worker) = outcome else { return None };
@@ -22,7 +23,7 @@ fn worker_answer(revision: u64, outcome: Outcome) -> Option<v1::WorkerResponse> 
 /// Defines a method that proposes one command and returns the worker after it.
 macro_rules! worker_write {
     ($name:ident, $request:ty, $method:expr, $command:expr) => {
-        pub(super) struct $name;
+        pub(crate) struct $name;
 
         impl Write for $name {
             type Request = $request;
@@ -110,7 +111,7 @@ fn is_about_ports(ports: &[u32], gpus: &[u32]) -> Result<bool, Status> {
 
 /// Reports a sample of an agent. The sample itself does not change the table, so the method is
 /// idempotent.
-pub(super) struct Report;
+pub(crate) struct Report;
 
 impl Method for Report {
     type Request = v1::ReportRequest;
@@ -154,7 +155,7 @@ impl Method for Report {
     }
 }
 
-pub(super) struct Remove;
+pub(crate) struct Remove;
 
 impl Write for Remove {
     type Request = v1::RemoveRequest;
@@ -174,7 +175,7 @@ impl Write for Remove {
     }
 }
 
-pub(super) struct Get;
+pub(crate) struct Get;
 
 impl Read for Get {
     type Request = v1::GetWorkerRequest;
@@ -197,13 +198,13 @@ impl Read for Get {
     }
 }
 
-pub(super) fn get(view: &State, name: &WorkerName) -> Result<v1::WorkerResponse, Status> {
+pub(crate) fn get(view: &State, name: &WorkerName) -> Result<v1::WorkerResponse, Status> {
     let found = view.worker(name);
     let found = found.ok_or_else(|| errors::refusal(Refusal::NoWorker(name.clone())))?;
     Ok(v1::WorkerResponse { worker: Some(convert::worker(found)), revision: view.revision.0 })
 }
 
-pub(super) struct List;
+pub(crate) struct List;
 
 impl Read for List {
     type Request = v1::ListWorkersRequest;

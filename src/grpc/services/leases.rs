@@ -4,13 +4,14 @@ use portwarden_proto::{KEEP_ALIVE_LEASES_MAX, methods, v1};
 use portwarden_table::{Command, Invalid, LeaseId, Millis, Outcome, Refusal, State};
 use tonic::Status;
 
-use super::api::{Api, Context};
+use super::convert;
 use super::convert::FindSpec;
-use super::method::{Encoded, Failure, Freshness, Method, Read, Write};
 use super::pagination::Paged;
-use super::{convert, errors};
+use crate::api::{Api, Context};
+use crate::errors;
+use crate::method::{Encoded, Failure, Freshness, Method, Read, Write};
 
-pub(super) struct Grant;
+pub(crate) struct Grant;
 
 impl Write for Grant {
     type Request = v1::GrantRequest;
@@ -28,7 +29,7 @@ impl Write for Grant {
     }
 }
 
-pub(super) struct Revoke;
+pub(crate) struct Revoke;
 
 impl Write for Revoke {
     type Request = v1::RevokeRequest;
@@ -46,7 +47,7 @@ impl Write for Revoke {
 }
 
 /// Renews leases. A renewal changes nothing in the table, so it is idempotent.
-pub(super) struct KeepAlive;
+pub(crate) struct KeepAlive;
 
 impl Method for KeepAlive {
     type Request = v1::KeepAliveRequest;
@@ -77,11 +78,11 @@ impl Method for KeepAlive {
 }
 
 /// `ttl` is `None` if the lease has ended.
-pub(super) fn renewal(id: LeaseId, ttl: Option<Millis>) -> v1::LeaseRenewal {
+pub(crate) fn renewal(id: LeaseId, ttl: Option<Millis>) -> v1::LeaseRenewal {
     v1::LeaseRenewal { id: id.0, ttl_ms: ttl.map_or(0, |ttl| ttl.0) }
 }
 
-pub(super) struct Get;
+pub(crate) struct Get;
 
 impl Read for Get {
     type Request = v1::GetLeaseRequest;
@@ -103,7 +104,7 @@ impl Read for Get {
     }
 }
 
-pub(super) fn get(view: &State, id: LeaseId) -> Result<v1::GetLeaseResponse, Status> {
+pub(crate) fn get(view: &State, id: LeaseId) -> Result<v1::GetLeaseResponse, Status> {
     let lease = view.lease(id).ok_or_else(|| errors::refusal(Refusal::NoLease(id)))?;
     Ok(v1::GetLeaseResponse {
         lease: Some(convert::lease_message(lease)),
@@ -112,7 +113,7 @@ pub(super) fn get(view: &State, id: LeaseId) -> Result<v1::GetLeaseResponse, Sta
     })
 }
 
-pub(super) struct List;
+pub(crate) struct List;
 
 impl Read for List {
     type Request = v1::ListLeasesRequest;

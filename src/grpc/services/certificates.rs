@@ -12,16 +12,16 @@ use portwarden_table::{CertificateRecord, Command, State, TokenHash, WorkerName}
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use super::api::{Api, Context};
 use super::cluster::not_changed;
-use super::errors;
-use super::method::{Encoded, Failure, Freshness, Method, Read};
+use crate::api::{Api, Context};
+use crate::errors;
+use crate::method::{Encoded, Failure, Freshness, Method, Read};
 
 /// Maximum number of certificates in one response.
 const LISTED_MAX: usize = 100;
 
 /// A machine that requests certificates.
-pub(super) struct Applicant {
+pub(crate) struct Applicant {
     name: WorkerName,
     request: MachineRequest,
     token: TokenHash,
@@ -61,7 +61,7 @@ fn not_certified(error: CertifyError) -> Failure {
     })
 }
 
-pub(super) struct Issue;
+pub(crate) struct Issue;
 
 impl Method for Issue {
     type Request = v1::IssueCertificatesRequest;
@@ -88,7 +88,7 @@ impl Method for Issue {
     }
 }
 
-pub(super) struct Renew;
+pub(crate) struct Renew;
 
 impl Method for Renew {
     type Request = v1::IssueCertificatesRequest;
@@ -110,7 +110,7 @@ impl Method for Renew {
     }
 }
 
-pub(super) struct Revoke;
+pub(crate) struct Revoke;
 
 impl Method for Revoke {
     type Request = v1::RevokeCertificatesRequest;
@@ -135,7 +135,7 @@ impl Method for Revoke {
     }
 }
 
-pub(super) fn message(record: &CertificateRecord) -> v1::Certificate {
+pub(crate) fn message(record: &CertificateRecord) -> v1::Certificate {
     let CertificateRecord { name, machine, node, host, join_token, recorded_at, .. } = record;
     v1::Certificate {
         name: name.to_string(),
@@ -148,7 +148,7 @@ pub(super) fn message(record: &CertificateRecord) -> v1::Certificate {
     }
 }
 
-pub(super) struct List;
+pub(crate) struct List;
 
 impl Read for List {
     type Request = v1::ListCertificatesRequest;

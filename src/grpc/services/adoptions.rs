@@ -23,21 +23,22 @@ use portwarden_table::{
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::api::{Api, Context};
-use super::method::{Failure, Freshness};
-use super::{convert, errors};
+use super::convert;
+use crate::api::{Api, Context};
+use crate::errors;
+use crate::method::{Failure, Freshness};
 
 /// Maximum number of open inquiries, and of those of one caller. Further calls wait for their turn.
 const INQUIRIES_MAX: usize = 4096;
 const CALLER_INQUIRIES_MAX: usize = 256;
 /// Maximum number of inquiries in a response to an agent, and of findings in a report.
-pub(super) const FINDINGS_MAX: usize = 16;
+pub(crate) const FINDINGS_MAX: usize = 16;
 /// How long the leader keeps an inquiry, with its finding.
 const INQUIRY_TTL: Duration = Duration::from_secs(60);
 
 /// The inquiries for which no call has taken the finding yet, the oldest first.
 #[derive(Default)]
-pub(super) struct Inquiries(Mutex<Vec<OpenInquiry>>);
+pub(crate) struct Inquiries(Mutex<Vec<OpenInquiry>>);
 
 struct OpenInquiry {
     worker: WorkerName,
@@ -90,7 +91,7 @@ impl Inquiries {
 
 impl Api {
     /// Fails if the claims are an adoption that the caller may not make, or not yet.
-    pub(super) async fn check_adoption(
+    pub(crate) async fn check_adoption(
         &self,
         claims: &[Arc<Claim>],
         context: &Context,

@@ -24,10 +24,11 @@ use portwarden_table::{
 use prost::Message as _;
 use tonic::Status;
 
-use super::api::{Api, Context};
-use super::method::{Encoded, Failure, Freshness, Method};
+use super::convert;
 use super::pagination::{PAGE_SOFT_BYTES, page_size};
-use super::{convert, errors};
+use crate::api::{Api, Context};
+use crate::errors;
+use crate::method::{Encoded, Failure, Freshness, Method};
 
 /// Maximum number of records that a page examines, including those that its filter excludes.
 const EXAMINED_MAX: usize = 100_000;
@@ -164,7 +165,7 @@ impl fmt::Display for Cursor {
 }
 
 /// The parts of a request that both methods have.
-pub(super) struct Search {
+pub(crate) struct Search {
     filter: Filter,
     freshness: Freshness,
     /// `None` for the first page.
@@ -360,7 +361,7 @@ fn gap_messages(mut gaps: Vec<Gap>, since_ms: u64) -> Vec<v1::HistoryGap> {
     gaps.into_iter().map(message).collect()
 }
 
-pub(super) struct List;
+pub(crate) struct List;
 
 impl Method for List {
     type Request = v1::ListHistoryRequest;
@@ -396,7 +397,7 @@ impl Method for List {
     }
 }
 
-pub(super) struct Sum;
+pub(crate) struct Sum;
 
 impl Method for Sum {
     type Request = v1::SumHistoryRequest;
