@@ -257,7 +257,8 @@ mod tests {
             let user = machine.user(name, administers).map(Arc::new);
             let (shown, headers) = (Caller::Known(machine.clone()), HeaderMap::new());
             let deadline = Instant::now() + Duration::from_secs(60);
-            let identity = node.api.identify(&shown, user.as_ref(), None, &headers, deadline);
+            let api = &node.services.api;
+            let identity = api.identify(&shown, user.as_ref(), None, &headers, deadline);
             identity.await.unwrap().caller.principal().unwrap().role
         };
         assert_eq!(role_of("unix:bob", false).await, Role::Reader);

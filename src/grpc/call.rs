@@ -28,7 +28,7 @@ use super::api::{Api, Context, Inner};
 use super::authentication::Identity;
 use super::bodies::LargeResponse;
 use super::errors;
-use super::method::Handler;
+use super::handler::Handler;
 use super::telemetry::{Timer, code_name, span};
 
 /// Longest `x-request-id` that a caller may choose.
@@ -59,9 +59,10 @@ impl Call {
 
 impl Api {
     /// Serves a unary request of a client. Both messages are encoded.
-    pub(super) async fn serve_unary(
+    pub(super) async fn serve_unary<S: Sync + 'static>(
         &self,
-        handler: &Handler,
+        handler: &Handler<S>,
+        state: &S,
         call: &Call,
         message: Bytes,
     ) -> Result<Bytes, Status> {
@@ -71,7 +72,7 @@ impl Api {
             Ok(()) => self.parse(handler, message.clone(), deadline).await,
             Err(denied) => Err(denied),
         };
-        let urgent = parsed.as_ref().is_ok_and(|parsed| parsed.is_urgent());
+        let urgent = parsed.as_ref().is_ok_and(|parsed| method.is_urgent() || parsed.is_urgent());
         let run = pin!(async move {
             check_tokens_allowed(caller, method)?;
             let parsed = parsed?;
@@ -86,11 +87,13 @@ impl Api {
             call.wait_for_large_response().await?;
             let certificate = call.identity.certificate.clone();
             let context = Context { caller: caller.clone(), certificate, deadline };
-            let response = self.dispatch(method, message, &*parsed, &context).await?;
-            if parsed.runs_anywhere() {
-                // This node may have applied the revocation of the credential while it caught up for the call.
-                self.check_valid(&call.identity)?;
+            let run_locally = || parsed.run(state, &context);
+            if !parsed.runs_anywhere() {
+                return self.dispatch(method, message, &run_locally, &context).await;
             }
+            let response = run_locally().await?;
+            // This node may have applied the revocation of the credential while it caught up for the call.
+            self.check_valid(&call.identity)?;
             Ok(response)
         });
         self.admit(method, urgent, call, run).await
@@ -203,7 +206,7 @@ mod tests {
 
     #[tokio::test]
     async fn too_long_request_id_is_replaced() {
-        let api = crate::testing::TestNode::without_leader().await.api;
+        let api = crate::testing::TestNode::without_leader().await.services.api;
         let is_accepted = |id: String| api.request_id(Some(&id.parse().unwrap())) == id;
         assert!(is_accepted("a".repeat(REQUEST_ID_MAX_BYTES)));
         assert!(!is_accepted("a".repeat(REQUEST_ID_MAX_BYTES + 1)));

@@ -75,7 +75,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::json::request_type;
+    use crate::descriptors::request_type;
 
     #[test]
     fn request_is_accepted_up_to_the_limit() {

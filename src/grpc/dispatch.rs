@@ -16,6 +16,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use portwarden_proto::methods::MethodInfo;
 use portwarden_server::{CallError, Deadline, ForwardError, NodeId};
 use prost::bytes::Bytes;
@@ -24,21 +25,23 @@ use tonic::Status;
 
 use super::api::{Api, Context};
 use super::authentication::certificate_refused;
-use super::errors;
-use super::method::{Failure, ParsedCall};
+use super::errors::{self, Failure};
 
 /// The backoff between attempts while no leader is known. It doubles each time, up to [`LONGEST_RETRY_DELAY`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(5);
 const LONGEST_RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// Runs a request on this node, and returns its encoded response. The dispatcher calls it once for each attempt here.
+pub(super) type RunLocally<'a> = dyn Fn() -> BoxFuture<'a, Result<Bytes, Failure>> + Sync + 'a;
+
 impl Api {
-    /// Runs a parsed request on the leader, with retries within the deadline. `request` is the same
-    /// request in its encoded form. See the module documentation.
+    /// Runs a request on the leader, with retries within the deadline. It calls `run` if this node leads, and forwards
+    /// the encoded `request` otherwise.
     pub(super) async fn dispatch(
         &self,
         method: MethodInfo,
         request: Bytes,
-        call: &dyn ParsedCall,
+        run: &RunLocally<'_>,
         context: &Context,
     ) -> Result<Bytes, Status> {
         // Do not execute a write whose caller has already given up, for example because this
@@ -47,10 +50,7 @@ impl Api {
         if method.writes() {
             tokio::task::yield_now().await;
         }
-        if call.runs_anywhere() {
-            return call.run(self, context).await.map_err(Failure::into_status);
-        }
-        self.retry(method, context.deadline, || self.attempt(method, &request, call, context)).await
+        self.retry(method, context.deadline, || self.attempt(method, &request, run, context)).await
     }
 
     /// Retries an attempt until it has a result. The backoff ends early if another node becomes the leader.
@@ -83,16 +83,15 @@ impl Api {
     /// the revocation of its certificate yet.
     pub(super) async fn run_as_leader(
         &self,
-        call: &dyn ParsedCall,
+        run: &RunLocally<'_>,
         context: &Context,
     ) -> Result<Bytes, Failure> {
-        if let Some(certificate) = &context.certificate {
-            let accepted = self.inner.node.confirm_certificate(certificate, context.deadline).await;
-            if !accepted.map_err(Failure::Call)? {
-                return Err(Failure::Status(certificate_refused(certificate)));
-            }
+        if let Some(certificate) = &context.certificate
+            && !self.inner.node.confirm_certificate(certificate, context.deadline).await?
+        {
+            return Err(Failure::Status(certificate_refused(certificate)));
         }
-        call.run(self, context).await
+        run().await
     }
 
     /// Makes one attempt at the presumed leader.
@@ -100,12 +99,12 @@ impl Api {
         &self,
         method: MethodInfo,
         request: &Bytes,
-        call: &dyn ParsedCall,
+        run: &RunLocally<'_>,
         context: &Context,
     ) -> Attempt {
         let node = &self.inner.node;
         match node.route(context.deadline).await {
-            Ok(None) => Attempt::local(method, node.id(), self.run_as_leader(call, context).await),
+            Ok(None) => Attempt::local(method, node.id(), self.run_as_leader(run, context).await),
             Ok(Some(peer)) => {
                 let (caller, deadline) = (context.caller.principal(), context.deadline);
                 let certificate = context.certificate.as_ref();
@@ -138,7 +137,7 @@ impl Attempt {
                 retry("this node is no longer the leader".into())
             }
             Err(Failure::Call(CallError::Unknown(why))) if !method.writes() => retry(why),
-            result => Attempt::Done(result.map_err(Failure::into_status)),
+            result => Attempt::Done(result.map_err(Status::from)),
         }
     }
 

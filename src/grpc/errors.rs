@@ -18,6 +18,40 @@ use portwarden_table::{
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+/// The reason why a method returned no response.
+pub enum Failure {
+    /// The request was processed, and this error is its result.
+    Status(Status),
+    /// The request was not processed completely. The dispatcher may retry it.
+    Call(CallError),
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Self {
+        Failure::Status(status)
+    }
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        Failure::Call(error)
+    }
+}
+
+impl From<Failure> for Status {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Status(status) => status,
+            Failure::Call(error) => call(error),
+        }
+    }
+}
+
+/// `INVALID_ARGUMENT` for bytes that are not a request of the method.
+pub fn undecodable(path: &str, error: &prost::DecodeError) -> Status {
+    Status::invalid_argument(format!("cannot decode the request for {path}: {error}"))
+}
+
 /// `INVALID_ARGUMENT` with the field, its value and the limit.
 pub fn invalid(error: Invalid) -> Status {
     let Invalid { field, value, limit } = &error;

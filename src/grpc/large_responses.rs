@@ -41,6 +41,15 @@ impl Builders {
     pub async fn turn(&self, deadline: Deadline) -> Result<Turn, CallError> {
         Ok(Turn { _permit: acquire_before(&self.0, deadline).await? })
     }
+
+    /// Waits for a permit, and then runs `work` as [`Turn::run`] does.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        deadline: Deadline,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        self.turn(deadline).await?.run(work).await
+    }
 }
 
 impl Turn {

@@ -9,19 +9,14 @@
 //! | [`request`] | identifies the caller ([`authentication`]), and counts the request against its budget ([`bodies`]) |
 //! | [`call`] | checks the capacity of the node and the role of the caller, and parses the request |
 //! | [`dispatch`] | runs the request on this node if it leads, or forwards it to the leader |
-//! | [`method`] | proposes a command or reads the table, and encodes the response |
+//! | [`services`] | proposes a command or reads the table, and encodes the response |
 //!
-//! [`services::convert`] checks every field of a request against its limit. [`errors`] converts a failure into a status with
-//! details for programs.
+//! The modules above [`services`] are the path of a request. They are the same for all methods, and share the state in
+//! [`api`]. Only [`request`] and [`json`] select a method. The later steps see it as a [`handler`], and do not depend
+//! on [`services`].
 //!
-//! The list of all methods is in [`services`]. `Watch` ([`services::watch`]) and `Snapshot` ([`services::cluster`]) return
-//! streams. Listings return all their pages at one revision ([`services::pagination`]), and large responses are
-//! built outside the async runtime ([`large_responses`]).
-//!
-//! This layer stores nothing except the cached views of unfinished listings, the order of the queue, and the inquiries
-//! about [`services::adoptions`].
-//!
-//! [`startup`] starts a node with all its listeners.
+//! [`errors`] converts a failure into a status with details for programs. [`large_responses`] are built outside the
+//! async runtime. [`startup`] starts a node with all its listeners.
 
 mod address;
 mod api;
@@ -30,12 +25,13 @@ mod bodies;
 mod call;
 mod deadline;
 mod decoded_size;
+mod descriptors;
 mod dispatch;
 mod errors;
+mod handler;
 mod json;
 mod large_responses;
 mod limits;
-mod method;
 #[cfg(any(test, feature = "testing"))]
 pub mod replay;
 mod request;

@@ -12,7 +12,8 @@ use tonic::Status;
 
 use super::api::Context;
 use super::errors;
-use super::method::{Method as _, Read as _, Write as _};
+use super::services::method::{Listing as _, Method as _, Read as _, Write as _};
+use super::services::queue_order::Order;
 use super::services::{allocator, leases, queue, quotas, watch, workers};
 
 macro_rules! calls {
@@ -151,11 +152,10 @@ impl Request {
 
     /// Returns the response to a read from this view, or an error for a write.
     pub fn read(&self, view: &State) -> Result<Response, Status> {
+        let context = Context::unchecked(Instant::now());
         match self {
-            Request::Get(r) => {
-                let context = Context::unchecked(Instant::now());
-                allocator::get(view, &allocator::Get::query(r)?.1, &context).map(Response::Get)
-            }
+            Request::Get(r) => allocator::Get::answer(view, &allocator::Get::query(r)?.1, &context)
+                .map(Response::Get),
             Request::List(r) => {
                 let allocations = allocator::List::query(r)?.1.filter.all(view);
                 let (next_page_token, revision) = (String::new(), view.revision.0);
@@ -163,9 +163,7 @@ impl Request {
                 Ok(Response::List(response))
             }
             Request::Await(r) => {
-                let (claims, context) =
-                    (queue::Await::parse(r)?, Context::unchecked(Instant::now()));
-                let order = || queue::Order::of(view);
+                let (claims, order) = (queue::Await::parse(r)?, || Order::of(view));
                 Ok(Response::Await(queue::explained_state_of(view, &claims, &context, order)))
             }
             Request::ListQueue(r) => {
@@ -178,11 +176,11 @@ impl Request {
                 }))
             }
             Request::GetWorker(r) => {
-                workers::get(view, &workers::Get::query(r)?.1).map(Response::GetWorker)
+                workers::Get::answer(view, &workers::Get::query(r)?.1, &context)
+                    .map(Response::GetWorker)
             }
-            Request::GetLease(r) => {
-                leases::get(view, leases::Get::query(r)?.1).map(Response::GetLease)
-            }
+            Request::GetLease(r) => leases::Get::answer(view, &leases::Get::query(r)?.1, &context)
+                .map(Response::GetLease),
             Request::KeepAlive(r) => {
                 let ttl = |id| view.lease(id).map(|lease| lease.ttl);
                 let renewal = |id: &u64| leases::renewal(LeaseId(*id), ttl(LeaseId(*id)));

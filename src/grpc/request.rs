@@ -3,10 +3,10 @@
 //! This is one plain function per step, and not a stack of tower layers. Each layer would box a future and clone the
 //! layers below it for every request.
 //!
-//! 1. [`Services::respond`] selects the protocol. A request with JSON passes the checks of [`json`] first.
-//! 2. [`Services::serve`] identifies the caller, before it reads the body, and selects the method.
-//! 3. [`Services::unary`] or [`Services::stream`] counts the call and its bytes against the budget of the caller.
-//! 4. [`Api::serve_unary`] checks the limits of the node and the role of the caller, and dispatches the call.
+//! 1. [`Router::respond`] selects the protocol. A request with JSON passes the checks of [`json`] first.
+//! 2. [`Router::serve`] identifies the caller, before it reads the body, and selects the method.
+//! 3. [`Router::unary`] or [`Router::stream`] counts the call and its bytes against the budget of the caller.
+//! 4. [`call`](super::call) checks the limits of the node and the role of the caller, and dispatches the call.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -28,18 +28,17 @@ use tonic::transport::server::Connected;
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt as _, service_fn};
 
-use super::api::Api;
 use super::bodies::{CallBudget, EndingBody};
 use super::call::Call;
 use super::deadline::timeout_of;
+use super::handler::Handler;
 use super::json::{self, WebAccess};
 use super::limits::{BATCH_RESPONSE_MAX_BYTES, REQUEST_MAX_BYTES, RESPONSE_MAX_BYTES};
-use super::method::Handler;
-use super::services;
+use super::services::{self, Services, cluster, queue, watch};
 
-/// All services of the client listener.
-pub(super) struct Services {
-    pub api: Api,
+/// Passes each request of the client listener to its method.
+pub(super) struct Router {
+    pub services: Services,
     pub web: WebAccess,
     /// The standard services of gRPC: health checks and reflection.
     pub standard: Routes,
@@ -71,7 +70,7 @@ enum Protocol {
     Targets,
 }
 
-impl Services {
+impl Router {
     /// Serves one HTTP request.
     ///
     /// Unary gRPC calls are by far the most frequent ones. The futures of all others are boxed, so that the future of
@@ -101,11 +100,12 @@ impl Services {
         let deadline = arrived + timeout_of(headers);
 
         let certificate = connection.and_then(|connection| connection.certificate.as_ref());
-        let identity = self.api.identify(shown, user, certificate, headers, deadline).await;
+        let identity =
+            self.services.api.identify(shown, user, certificate, headers, deadline).await;
         let identity = match identity {
             Ok(identity) => identity,
             Err(status) => {
-                self.api.inner.denials.record(path, &Caller::Anonymous, address, &status);
+                self.services.api.inner.denials.record(path, &Caller::Anonymous, address, &status);
                 if protocol == Protocol::Json {
                     Box::pin(json::discard(request)).await;
                 }
@@ -129,12 +129,12 @@ impl Services {
     async fn unary(
         &self,
         protocol: Protocol,
-        handler: &Handler,
+        handler: &Handler<Services>,
         mut call: Call,
         budget: &CallBudget,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        let path = handler.method.path;
+        let (api, path) = (&self.services.api, handler.method.path);
         let is_batch = path == methods::BATCH.info.path;
         let held = (path == methods::AWAIT.info.path).then(|| budget.hold_call()).flatten();
         // The node finds out later whether a batch is urgent, and has its own limit for calls that are not.
@@ -148,8 +148,8 @@ impl Services {
         let serve = async |message: Bytes| {
             let _counted = budget.count_request(&message)?;
             let response = match held {
-                Some(_) => Box::pin(self.api.hold_await(&call, message)).await?,
-                None => self.api.serve_unary(handler, &call, message).await?,
+                Some(_) => Box::pin(queue::hold_await(&self.services, &call, message)).await?,
+                None => api.serve_unary(handler, &self.services, &call, message).await?,
             };
             response_bytes.store(response.len(), Ordering::Relaxed);
             Ok(response)
@@ -167,11 +167,11 @@ impl Services {
             }
             Protocol::Json => {
                 let (body, serve) = (request.into_body(), |message| serve(message));
-                Box::pin(json::unary(&self.api, path, &call, body, serve)).await?
+                Box::pin(json::unary(api, path, &call, body, serve)).await?
             }
             Protocol::Targets => {
                 let (uri, list) = (request.uri().clone(), |message| serve(message));
-                Box::pin(json::targets(&self.api, &call, &uri, list)).await?
+                Box::pin(json::targets(api, &call, &uri, list)).await?
             }
         };
 
@@ -193,7 +193,7 @@ impl Services {
         budget: &CallBudget,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        let (api, permits) = (&self.api, budget.start_stream()?);
+        let (api, permits) = (&self.services.api, budget.start_stream()?);
         let limited = |request: Request<Body>| request.map(|body| budget.limit(body));
         let response = match request.uri().path() {
             path if path == methods::WATCH.info.path && protocol == Protocol::Json => {
@@ -201,16 +201,15 @@ impl Services {
             }
             path if path == methods::WATCH.info.path => {
                 let serve = service_fn(|request: tonic::Request<Bytes>| {
-                    api.serve_watch(call, request.into_inner()).map_ok(tonic::Response::new)
+                    watch::serve(api, call, request.into_inner()).map_ok(tonic::Response::new)
                 });
                 grpc(BytesCodec, RESPONSE_MAX_BYTES).server_streaming(serve, limited(request)).await
             }
             path if path == methods::SNAPSHOT.info.path => {
                 let codec = ProstCodec::<v1::SnapshotChunk, v1::SnapshotRequest>::default();
                 let serve = service_fn(async |request: tonic::Request<v1::SnapshotRequest>| {
-                    api.serve_backup(call, request.get_ref().history)
-                        .await
-                        .map(tonic::Response::new)
+                    let chunks = cluster::serve_backup(api, call, request.get_ref().history);
+                    chunks.await.map(tonic::Response::new)
                 });
                 grpc(codec, RESPONSE_MAX_BYTES).server_streaming(serve, limited(request)).await
             }

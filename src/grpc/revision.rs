@@ -2,6 +2,7 @@
 //!
 //! Watches, backups and checks of access tokens use this, because they read the local copy of the table.
 
+use futures::FutureExt as _;
 use portwarden_proto::{methods, peer};
 use portwarden_server::Deadline;
 use portwarden_table::Revision;
@@ -11,41 +12,23 @@ use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::api::{Api, Context};
-use super::errors;
-use super::method::{Encoded, Failure, Handler, Method};
-
-struct NewestRevision;
-
-impl Method for NewestRevision {
-    type Request = peer::RevisionRequest;
-    type Response = peer::RevisionResponse;
-    /// Whether the request is urgent.
-    type Parsed = bool;
-    const METHOD: methods::Method<Self::Request, Self::Response> = methods::NEWEST_REVISION;
-
-    fn parse(request: &peer::RevisionRequest) -> Result<bool, Status> {
-        Ok(request.urgent)
-    }
-
-    async fn run(
-        api: &Api,
-        is_urgent: &bool,
-        Context { deadline, .. }: &Context,
-    ) -> Result<Encoded<peer::RevisionResponse>, Failure> {
-        let node = &api.inner.node;
-        let view = match is_urgent {
-            true => node.read_urgently(*deadline).await,
-            false => node.read(*deadline).await,
-        };
-        let revision = view.map_err(Failure::Call)?.revision.0;
-        Ok(Encoded::new(&peer::RevisionResponse { revision }))
-    }
-}
-
-/// The handler of [`methods::NEWEST_REVISION`].
-pub(super) const NEWEST_REVISION: Handler = Handler::of::<NewestRevision>();
+use super::errors::{self, Failure};
+use super::handler::encode;
 
 impl Api {
+    /// Serves [`methods::NEWEST_REVISION`] on the leader, and returns the encoded response.
+    pub(super) async fn serve_newest_revision(
+        &self,
+        request: peer::RevisionRequest,
+        deadline: Deadline,
+    ) -> Result<Bytes, Failure> {
+        let view = match request.urgent {
+            true => self.inner.node.read_urgently(deadline).await?,
+            false => self.inner.node.read(deadline).await?,
+        };
+        Ok(encode(&peer::RevisionResponse { revision: view.revision.0 }))
+    }
+
     /// Asks the leader for the newest revision, and waits until the local view has reached it.
     pub(super) async fn latest_revision(&self, deadline: Deadline) -> Result<Revision, Status> {
         self.reach_newest_revision(false, deadline).await
@@ -58,12 +41,11 @@ impl Api {
         urgent: bool,
         deadline: Deadline,
     ) -> Result<Revision, Status> {
-        let request = peer::RevisionRequest { urgent }.encode_to_vec();
-        let (handler, request) = (NEWEST_REVISION, Bytes::from(request));
-        let call = handler.parse(request.clone())?;
-        // The leader answers this to every node.
+        let (method, request) = (methods::NEWEST_REVISION.info, peer::RevisionRequest { urgent });
+        let run_locally = || self.serve_newest_revision(request, deadline).boxed();
+        // The node sends this request for itself, so it needs no credential of a client.
         let context = Context::unchecked(deadline);
-        let response = self.dispatch(handler.method, request, &*call, &context).await?;
+        let response = self.dispatch(method, encode(&request), &run_locally, &context).await?;
         let response = peer::RevisionResponse::decode(response)
             .map_err(|error| errors::not_ready(&format!("cannot decode the revision: {error}")))?;
         let revision = Revision(response.revision);

@@ -24,11 +24,10 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tonic_reflection::pb::{v1, v1alpha};
 use tonic_reflection::server::Builder;
 
-use super::api::Api;
 use super::json::WebAccess;
 use super::limits::QUERY_MAX_BYTES;
-use super::request::{Client, Services};
-use super::services::SERVICES;
+use super::request::{Client, Router};
+use super::services::{SERVICES, Services};
 
 /// Maximum number of concurrent calls on a connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
@@ -59,8 +58,8 @@ impl Readiness {
 
 /// Serves the connections of `incoming` until `shutdown` resolves, and then waits for the calls in
 /// flight.
-pub async fn serve<Io, E>(
-    api: Api,
+pub(super) async fn serve<Io, E>(
+    services: Services,
     web: WebAccess,
     readiness: Readiness,
     incoming: impl Stream<Item = Result<Io, E>>,
@@ -69,14 +68,14 @@ pub async fn serve<Io, E>(
 where
     Io: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    let services = Arc::new(Services { api, web, standard: standard_services(readiness)? });
+    let router = Arc::new(Router { services, web, standard: standard_services(readiness)? });
     let connections = GracefulShutdown::new();
     // The listener closes at the end of this statement, so new clients are refused during the wait below.
     incoming
         .take_until(shutdown)
         .for_each(|accepted| {
             if let Ok(io) = accepted {
-                tokio::spawn(serve_connection(services.clone(), io, connections.watcher()));
+                tokio::spawn(serve_connection(router.clone(), io, connections.watcher()));
             }
             ready(())
         })
@@ -85,19 +84,19 @@ where
     Ok(())
 }
 
-async fn serve_connection<Io>(services: Arc<Services>, io: Io, shutdown: Watcher)
+async fn serve_connection<Io>(router: Arc<Router>, io: Io, shutdown: Watcher)
 where
     Io: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
     let client = Client::of(&io);
     let server = http_server(client.connection.as_ref().is_some_and(|c| c.has_agreed_on_http2));
-    let shared = Arc::new((services, client));
+    let shared = Arc::new((router, client));
     let service = service_fn(move |request: Request<Incoming>| {
         let (shared, request) = (shared.clone(), request.map(Body::new));
         // Without the box, hyper and tokio would copy this large future several times.
         Box::pin(async move {
-            let (services, client) = &*shared;
-            Ok::<_, Infallible>(services.respond(client, request).await)
+            let (router, client) = &*shared;
+            Ok::<_, Infallible>(router.respond(client, request).await)
         })
     });
     if let Err(error) = shutdown.watch(server.serve_connection(TokioIo::new(io), service)).await {

@@ -32,7 +32,6 @@ use portwarden_proto::{Precondition, methods, v1};
 use portwarden_server::{LocalCalls as _, Node, NodeConfig, StartError, formation, telemetry};
 use portwarden_storage::bootstrap_secret;
 use prost::Message;
-use prost::bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket};
@@ -44,13 +43,14 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 use tracing::{error, info, warn};
 
-use super::api::{Api, Context};
+use super::api::Context;
 use super::authentication::token_of;
 use super::bodies::{CallBudget, ResponsePermits};
 use super::deadline::DEFAULT_TIMEOUT;
+use super::handler::encode;
 use super::json::WebAccess;
 use super::server::{Readiness, serve};
-use super::services;
+use super::services::{self, Services};
 use super::telemetry::describe_metrics;
 
 /// How long a stopping server waits for its open calls.
@@ -165,7 +165,7 @@ impl axum::serve::Listener for HttpListener {
 /// A running server. Call [`Server::stop`] to end it cleanly.
 pub struct Server {
     pub node: Node,
-    api: Api,
+    services: Services,
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -178,10 +178,9 @@ impl Server {
         method: methods::Method<Req, Res>,
         request: Req,
     ) -> Result<Res, Status> {
-        let (request, deadline) =
-            (request.encode_to_vec().into(), Instant::now() + DEFAULT_TIMEOUT);
+        let (request, deadline) = (encode(&request), Instant::now() + DEFAULT_TIMEOUT);
         let response =
-            self.api.call(method.info.path, request, "", Some(caller.clone()), None, deadline);
+            self.services.call(method.info.path, request, "", Some(caller.clone()), None, deadline);
         Res::decode(response.await?).map_err(|error| Status::internal(error.to_string()))
     }
 
@@ -206,12 +205,13 @@ impl Server {
                 server_tls.clone().map(|tls| if is_local { tls.optional() } else { tls });
             let clients = tcp_incoming(clients, Kind::Client, for_clients);
             let mut server = Server::of(node, web, clients).await;
-            server.api.inner.is_local.store(is_local, Ordering::Relaxed);
+            server.services.api.inner.is_local.store(is_local, Ordering::Relaxed);
             let (drained, stopping) = (metrics.clone(), stopped(server.stop.subscribe()));
             server.tasks.push(tokio::spawn(drain_histograms(drained, stopping)));
             if server_tls.is_some() {
                 let secret = bootstrap_secret(&data_dir)?;
-                let _ = server.api.inner.bootstrap_secret.set(Sha256::digest(secret).into());
+                let _ =
+                    server.services.api.inner.bootstrap_secret.set(Sha256::digest(secret).into());
             }
             if let Some(listener) = http_listener {
                 let app = http(server.node.clone(), metrics, server_tls.clone());
@@ -240,11 +240,12 @@ impl Server {
         Io: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
         E: Send + 'static,
     {
-        let api = Api::new(node.clone());
-        node.serve_calls(Arc::new(api.clone()));
+        let services = Services::new(node.clone());
+        node.serve_calls(Arc::new(services.clone()));
         let (stop, stopping) = watch::channel(false);
         let readiness = Readiness::new().await;
-        let served = serve(api.clone(), web, readiness.clone(), clients, stopped(stopping.clone()));
+        let served =
+            serve(services.clone(), web, readiness.clone(), clients, stopped(stopping.clone()));
         let served = tokio::spawn(async move {
             if let Err(e) = served.await {
                 error!("the client listener failed: {e}");
@@ -252,8 +253,9 @@ impl Server {
         });
         let readiness_task =
             tokio::spawn(publish_readiness(node.clone(), readiness, stopped(stopping)));
-        let progress_task = tokio::spawn(api.clone().send_watch_progress());
-        Server { node, api, stop, tasks: vec![served, readiness_task, progress_task] }
+        let progress_task =
+            tokio::spawn(services::watch::send_progress_until_stop(services.api.clone()));
+        Server { node, services, stop, tasks: vec![served, readiness_task, progress_task] }
     }
 
     /// The address for clients, as `host:port`.
@@ -271,18 +273,14 @@ impl Server {
     /// SHA-256 of the token. Tries again until the cluster has answered.
     pub async fn bootstrap_token(&self, hash: [u8; 32]) {
         let request = v1::BootstrapTokenRequest { name: "admin".into(), hash: hash.to_vec() };
-        let request = Bytes::from(request.encode_to_vec());
-        let path = methods::TOKEN_BOOTSTRAP.info.path;
-        let Some(handler) = services::handler(path) else { return };
+        let (method, request) = (methods::TOKEN_BOOTSTRAP.info, encode(&request));
+        let handler = services::handler(method.path).expect("each unary method has a handler");
+        let call = (handler.parse)(request.clone()).expect("the request is valid for every hash");
         loop {
             let context = Context::unchecked(Instant::now() + DEFAULT_TIMEOUT);
-            let answer = match handler.parse(request.clone()) {
-                Ok(call) => {
-                    self.api.dispatch(handler.method, request.clone(), &*call, &context).await
-                }
-                Err(status) => Err(status),
-            };
-            match answer {
+            let run_locally = || call.run(&self.services, &context);
+            match self.services.api.dispatch(method, request.clone(), &run_locally, &context).await
+            {
                 Ok(_) => return info!("created the first access token"),
                 Err(status) if is_bootstrapped(&status) => {
                     return info!(why = status.message(), "did not create an access token");
@@ -300,7 +298,7 @@ impl Server {
     pub async fn stop(self) {
         self.node.hand_over().await;
         let _ = self.stop.send(true);
-        self.api.end_streams();
+        self.services.api.end_streams();
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         for mut task in self.tasks {
             if timeout_at(deadline, &mut task).await.is_err() {
@@ -314,7 +312,7 @@ impl Server {
     /// Stops the server immediately, without a leadership transfer and without waiting for open
     /// calls. Tests use it to imitate a killed process.
     pub async fn abort(self) {
-        self.api.end_streams();
+        self.services.api.end_streams();
         self.tasks.iter().for_each(JoinHandle::abort);
         self.node.stop().await;
     }

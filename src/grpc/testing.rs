@@ -17,11 +17,10 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use super::api::Api;
 pub use super::errors::call as status_of;
 use super::json::WebAccess;
 use super::server::{Readiness, serve};
-use super::services::convert;
+use super::services::{Services, convert};
 
 const ID: NodeId = 1;
 /// The node has no peers, so nobody connects to this address.
@@ -71,7 +70,7 @@ pub(crate) fn first_commands() -> [Command; 2] {
 #[derive(Clone)]
 pub struct TestNode {
     pub node: Node,
-    pub(crate) api: Api,
+    pub(crate) services: Services,
     /// The web pages that can use the listeners of the node.
     pub(crate) web: WebAccess,
 }
@@ -123,7 +122,7 @@ impl TestNode {
         });
         let peers = stream::pending::<io::Result<Connection>>();
         let node = Node::start_with(config, data, peers, Dial::default()).await.unwrap();
-        TestNode { api: Api::new(node.clone()), node, web: WebAccess::default() }
+        TestNode { services: Services::new(node.clone()), node, web: WebAccess::default() }
     }
 
     async fn become_leader(&self) {
@@ -173,9 +172,10 @@ impl TestNode {
         tls: Option<ServerTls>,
         shutdown: impl Future<Output = ()> + Send + 'static,
     ) {
-        let (api, web, readiness) = (self.api.clone(), self.web.clone(), Readiness::new().await);
+        let (services, web, readiness) =
+            (self.services.clone(), self.web.clone(), Readiness::new().await);
         let incoming = tcp_incoming(listener, Kind::Client, tls);
-        tokio::spawn(serve(api, web, readiness, incoming, shutdown));
+        tokio::spawn(serve(services, web, readiness, incoming, shutdown));
     }
 }
 

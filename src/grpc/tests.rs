@@ -26,13 +26,14 @@ use super::api::{Api, Context};
 use super::authentication::Identity;
 use super::call::Call;
 use super::dispatch::Attempt;
+use super::errors::{self, Failure};
+use super::handler::encode;
 use super::limits::{CALLS_IN_FLIGHT_MAX, RESPONSE_MAX_BYTES, URGENT_CALLS_MAX};
-use super::method::{Failure, Method as _, ParsedCall};
-use super::services::convert;
+use super::services::method::Method as _;
 use super::services::pagination::{PAGE_SIZE_MAX, PAGE_SOFT_BYTES, SCAN_MAX, fill, page_size};
 use super::services::workers::Report;
+use super::services::{self, Services, cluster, convert};
 use super::testing::{TestNode, claim, count, first_commands, request, spec};
-use super::{errors, services};
 
 // Conversions.
 
@@ -394,13 +395,13 @@ fn each_difference_has_the_name_of_its_enum_value() {
 /// The timeout of calls. Tests that reach it run in simulated time.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn api() -> Api {
-    TestNode::start().await.api
+async fn services() -> Services {
+    TestNode::start().await.services
 }
 
 /// Calls a unary method like a client.
 pub(super) async fn call<Req: Message, Res: Message + Default>(
-    api: &Api,
+    services: &Services,
     method: Method<Req, Res>,
     request: Req,
 ) -> Result<Res, Status> {
@@ -414,7 +415,7 @@ pub(super) async fn call<Req: Message, Res: Message + Default>(
         large_response: None,
     };
     let handler = services::handler(method.info.path).expect("a unary method");
-    let response = api.serve_unary(handler, &call, request.encode_to_vec().into()).await?;
+    let response = services.api.serve_unary(handler, services, &call, encode(&request)).await?;
     Ok(Res::decode(response).expect("a response of the method"))
 }
 
@@ -432,31 +433,16 @@ impl Scripted {
 
     async fn dispatch(&self, api: &Api, method: MethodInfo) -> Result<Bytes, Status> {
         let context = Context::unchecked(Instant::now() + TIMEOUT);
-        api.dispatch(method, Bytes::new(), self, &context).await
+        api.dispatch(method, Bytes::new(), &|| self.run().boxed(), &context).await
+    }
+
+    async fn run(&self) -> Result<Bytes, Failure> {
+        *self.attempts.lock().unwrap() += 1;
+        self.errors.lock().unwrap().pop_front().map_or(Ok(Bytes::new()), |e| Err(Failure::Call(e)))
     }
 
     fn attempts(&self) -> usize {
         *self.attempts.lock().unwrap()
-    }
-}
-
-#[tonic::async_trait]
-impl ParsedCall for Scripted {
-    fn runs_anywhere(&self) -> bool {
-        false
-    }
-
-    fn is_urgent(&self) -> bool {
-        false
-    }
-
-    fn denial(&self, _: &Principal) -> Option<&'static str> {
-        None
-    }
-
-    async fn run(&self, _: &Api, _: &Context) -> Result<Bytes, Failure> {
-        *self.attempts.lock().unwrap() += 1;
-        self.errors.lock().unwrap().pop_front().map_or(Ok(Bytes::new()), |e| Err(Failure::Call(e)))
     }
 }
 
@@ -497,12 +483,12 @@ fn reason_of(status: &Status) -> Option<Reason> {
 
 #[tokio::test]
 async fn allocation_has_address_and_revision() {
-    let api = api().await;
-    let response = call(&api, methods::ALLOCATE, allocate("b")).await.unwrap();
+    let services = services().await;
+    let response = call(&services, methods::ALLOCATE, allocate("b")).await.unwrap();
     assert_eq!(response.allocations[0].address, "10.0.0.1");
     assert_eq!(response.allocations[0].token, response.revision);
     assert!(!response.repeated_request);
-    let again = call(&api, methods::ALLOCATE, allocate("b")).await.unwrap();
+    let again = call(&services, methods::ALLOCATE, allocate("b")).await.unwrap();
     assert!(again.repeated_request);
     assert_eq!(again.allocations, response.allocations);
 }
@@ -510,16 +496,16 @@ async fn allocation_has_address_and_revision() {
 #[tokio::test]
 async fn dry_run_and_explain_have_no_token_for_new_allocations() {
     let node = TestNode::start().await;
-    let (api, before) = (node.api.clone(), node.state());
+    let (services, before) = (node.services.clone(), node.state());
     let held = before.allocation(&"a".parse().unwrap()).unwrap().token.0;
     let dry_run = async |name: &str| {
         let mut request = allocate(name);
         request.dry_run = true;
-        call(&api, methods::ALLOCATE, request).await.unwrap()
+        call(&services, methods::ALLOCATE, request).await.unwrap()
     };
     let explain = async |name: &str| {
         let request = v1::ExplainRequest { claims: vec![claim(name)], read: None };
-        let answer = call(&api, methods::EXPLAIN, request).await.unwrap();
+        let answer = call(&services, methods::EXPLAIN, request).await.unwrap();
         answer.allocations[0].clone()
     };
     let shown = dry_run("b").await;
@@ -561,7 +547,7 @@ async fn explanation_size_is_limited() {
     };
     let claims: Vec<_> = (0..limits::CLAIMS_MAX).map(anywhere).collect();
     let request = v1::ExplainRequest { claims, read: None };
-    let answer = call(&node.api, methods::EXPLAIN, request).await.unwrap();
+    let answer = call(&node.services, methods::EXPLAIN, request).await.unwrap();
     let bytes = answer.encoded_len();
     assert!(bytes < RESPONSE_MAX_BYTES, "{bytes}");
     assert_eq!(answer.claims.len(), limits::CLAIMS_MAX);
@@ -575,7 +561,7 @@ async fn explanation_size_is_limited() {
 
 #[tokio::test]
 async fn requests_that_were_not_executed_are_retried() {
-    let (api, write) = (api().await, methods::ALLOCATE.info);
+    let (api, write) = (services().await.api, methods::ALLOCATE.info);
     let local = Scripted::failing([CallError::NotLeader { leader: Some(2) }]);
     local.dispatch(&api, write).await.unwrap();
     assert_eq!(local.attempts(), 2);
@@ -591,7 +577,7 @@ async fn requests_that_were_not_executed_are_retried() {
 /// Node 1 leads. So a call that has tried node 2 sees a new leader, and one that has tried node 1 does not.
 #[tokio::test(start_paused = true)]
 async fn waiting_call_continues_after_an_election() {
-    let api = api().await;
+    let api = services().await.api;
     for (tried, waits) in [(2, Duration::ZERO), (1, Duration::from_millis(5))] {
         let began = Instant::now();
         let results = vec![Ok(Err(errors::call(CallError::NotLeader { leader: None })))];
@@ -602,7 +588,7 @@ async fn waiting_call_continues_after_an_election() {
 
 #[tokio::test]
 async fn abandoned_write_is_not_proposed() {
-    let api = api().await;
+    let api = services().await.api;
     for method in [methods::ALLOCATE.info, methods::BATCH.info] {
         let write = Scripted::default();
         let abandoned = write.dispatch(&api, method).now_or_never();
@@ -615,7 +601,7 @@ async fn abandoned_write_is_not_proposed() {
 
 #[tokio::test]
 async fn uncertain_write_is_not_retried() {
-    let (api, write) = (api().await, methods::ALLOCATE.info);
+    let (api, write) = (services().await.api, methods::ALLOCATE.info);
     let local = Scripted::failing([CallError::Unknown("discarded".into())]);
     let status = local.dispatch(&api, write).await.unwrap_err();
     assert_eq!(status.code(), Code::Unknown);
@@ -631,7 +617,7 @@ async fn uncertain_write_is_not_retried() {
 
 #[tokio::test]
 async fn uncertain_read_is_retried() {
-    let (api, read) = (api().await, methods::GET.info);
+    let (api, read) = (services().await.api, methods::GET.info);
     let local = Scripted::failing([CallError::Unknown("lost".into())]);
     local.dispatch(&api, read).await.unwrap();
     assert_eq!(local.attempts(), 2);
@@ -644,7 +630,7 @@ async fn uncertain_read_is_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn call_without_a_leader_fails_before_its_deadline() {
-    let api = api().await;
+    let api = services().await.api;
     let write = Scripted::failing(vec![CallError::NotLeader { leader: None }; 1000]);
     let started = Instant::now();
     let status = write.dispatch(&api, methods::ALLOCATE.info).await.unwrap_err();
@@ -655,7 +641,7 @@ async fn call_without_a_leader_fails_before_its_deadline() {
 
 #[tokio::test]
 async fn node_errors_have_codes_and_reasons() {
-    let (api, retry_after) = (api().await, Duration::from_millis(70));
+    let (api, retry_after) = (services().await.api, Duration::from_millis(70));
     for (error, code, expected_reason) in [
         (CallError::NotReady("starting".into()), Code::Unavailable, Reason::NotReady),
         (CallError::Overloaded { retry_after }, Code::ResourceExhausted, Reason::Overloaded),
@@ -678,30 +664,31 @@ async fn node_errors_have_codes_and_reasons() {
 
 #[tokio::test]
 async fn forwarded_call_is_not_forwarded_again() {
-    let api = api().await;
+    let services = services().await;
     let deadline = Instant::now() + TIMEOUT;
     let path = methods::GET.info.path;
     let request = Bytes::from(get("a").encode_to_vec());
-    let answer = api.call(path, request.clone(), "id", None, None, deadline).await.unwrap();
+    let answer = services.call(path, request.clone(), "id", None, None, deadline).await.unwrap();
     let response = v1::GetResponse::decode(answer).unwrap();
     assert_eq!(response.allocation.unwrap().name, "a");
 
-    let follower = TestNode::without_leader().await.api;
+    let follower = TestNode::without_leader().await.services;
     let status = follower.call(path, request, "id", None, None, deadline).await.unwrap_err();
     assert!(errors::is_not_leader(&status));
     let invalid = Bytes::from_static(b"\xff");
-    let status = api.call(path, invalid, "id", None, None, deadline).await.unwrap_err();
+    let status = services.call(path, invalid, "id", None, None, deadline).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
 }
 
 /// Clients cannot call a method that is missing in the list of [`super::services`].
 #[tokio::test]
 async fn each_unary_method_has_a_handler() {
-    let api = api().await;
+    let services = services().await;
     let deadline = Instant::now() + Duration::from_secs(10);
     let streams = [methods::WATCH.info, methods::SNAPSHOT.info];
     for method in methods::ALL {
-        let error = api.call(method.path, Bytes::new(), "id", None, None, deadline).await.err();
+        let error =
+            services.call(method.path, Bytes::new(), "id", None, None, deadline).await.err();
         let has_handler = error.is_none_or(|status| status.code() != Code::Unimplemented);
         assert_eq!(has_handler, !streams.contains(method), "{}", method.path);
     }
@@ -713,13 +700,13 @@ fn list(page_token: &str) -> v1::ListRequest {
 
 #[tokio::test]
 async fn listing_keeps_its_revision_until_the_view_expires() {
-    let api = api().await;
+    let services = services().await;
     for name in ["b", "c", "d"] {
-        call(&api, methods::ALLOCATE, allocate(name)).await.unwrap();
+        call(&services, methods::ALLOCATE, allocate(name)).await.unwrap();
     }
-    let page = call(&api, methods::LIST, list("")).await.unwrap();
-    call(&api, methods::ALLOCATE, allocate("bb")).await.unwrap();
-    let next = call(&api, methods::LIST, list(&page.next_page_token)).await.unwrap();
+    let page = call(&services, methods::LIST, list("")).await.unwrap();
+    call(&services, methods::ALLOCATE, allocate("bb")).await.unwrap();
+    let next = call(&services, methods::LIST, list(&page.next_page_token)).await.unwrap();
     let names: Vec<_> =
         page.allocations.iter().chain(&next.allocations).map(|a| a.name.as_str()).collect();
     assert_eq!(names, ["a", "b", "c", "d"], "bb was allocated after the first page");
@@ -728,13 +715,13 @@ async fn listing_keeps_its_revision_until_the_view_expires() {
 
     for i in 0..super::services::pagination::VIEWS_MAX {
         let name = format!("z{i}");
-        call(&api, methods::ALLOCATE, allocate(&name)).await.unwrap();
-        call(&api, methods::LIST, list("")).await.unwrap();
+        call(&services, methods::ALLOCATE, allocate(&name)).await.unwrap();
+        call(&services, methods::LIST, list("")).await.unwrap();
         let authority = Some(v1::release_request::Authority::Force(v1::Force::default()));
         let release = v1::ReleaseRequest { name, authority, ..Default::default() };
-        call(&api, methods::RELEASE, release).await.unwrap();
+        call(&services, methods::RELEASE, release).await.unwrap();
     }
-    let status = call(&api, methods::LIST, list(&page.next_page_token)).await.unwrap_err();
+    let status = call(&services, methods::LIST, list(&page.next_page_token)).await.unwrap_err();
     assert_eq!(status.code(), Code::Aborted);
     assert_eq!(reason_of(&status), Some(Reason::PageExpired));
 }
@@ -743,14 +730,14 @@ async fn listing_keeps_its_revision_until_the_view_expires() {
 #[tokio::test(start_paused = true)]
 async fn views_of_finished_and_abandoned_listings_expire() {
     use super::services::pagination::{VIEW_ENDED_TTL, VIEW_EXPIRY_INTERVAL, VIEW_IDLE_TTL};
-    let api = api().await;
+    let services = services().await;
     for name in ["b", "c", "d"] {
-        call(&api, methods::ALLOCATE, allocate(name)).await.unwrap();
+        call(&services, methods::ALLOCATE, allocate(name)).await.unwrap();
     }
-    let ask = async |token: &str| call(&api, methods::LIST, list(token)).await;
+    let ask = async |token: &str| call(&services, methods::LIST, list(token)).await;
     let begin = async || ask("").await.unwrap().next_page_token;
     let little = Duration::from_millis(10);
-    let kept = || api.views().count();
+    let kept = || services.views.count();
 
     let token = begin().await;
     sleep(VIEW_IDLE_TTL - little).await;
@@ -779,15 +766,15 @@ async fn views_of_finished_and_abandoned_listings_expire() {
 
 #[tokio::test]
 async fn all_filters_must_match() {
-    let api = api().await;
+    let services = services().await;
     for name in ["qwen-0", "qwen-1", "qwen", "r", "qwen_0"] {
         let mut request = allocate(name);
         let number = name.len().to_string();
         request.claims[0].labels = [("length".to_string(), number)].into();
-        call(&api, methods::ALLOCATE, request).await.unwrap();
+        call(&services, methods::ALLOCATE, request).await.unwrap();
     }
     let names = async |request: v1::ListRequest| {
-        let answer = call(&api, methods::LIST, request).await.unwrap();
+        let answer = call(&services, methods::LIST, request).await.unwrap();
         answer.allocations.into_iter().map(|a| a.name).collect::<Vec<_>>()
     };
     let prefix = |p: &str| v1::ListRequest { name_prefix: p.into(), ..Default::default() };
@@ -802,22 +789,22 @@ async fn all_filters_must_match() {
     let on_port = |port| v1::ListRequest { port, ..Default::default() };
     assert_eq!(names(on_port(40_001)).await, ["qwen-0"], "allocation a holds port 40000");
     assert!(names(on_port(40_063)).await.is_empty());
-    let bad = call(&api, methods::LIST, on_port(65_536)).await.unwrap_err();
+    let bad = call(&services, methods::LIST, on_port(65_536)).await.unwrap_err();
     assert_eq!(violation(&bad).0, "port");
     let bad = v1::ListRequest { page_size: 10_001, ..Default::default() };
-    assert_eq!(violation(&call(&api, methods::LIST, bad).await.unwrap_err()).0, "page_size");
+    assert_eq!(violation(&call(&services, methods::LIST, bad).await.unwrap_err()).0, "page_size");
 }
 
 #[tokio::test]
 async fn worker_methods_work() {
-    let api = api().await;
+    let services = services().await;
     let phase = v1::SetPhaseRequest { name: "w".into(), phase: v1::WorkerPhase::Cordoned.into() };
-    let response = call(&api, methods::WORKER_SET_PHASE, phase).await.unwrap();
+    let response = call(&services, methods::WORKER_SET_PHASE, phase).await.unwrap();
     let worker = response.worker.unwrap();
     assert_eq!(worker.phase(), v1::WorkerPhase::Cordoned);
     assert_eq!((worker.ranges[0].held, worker.ranges[0].free), (1, 63));
     let remove = v1::RemoveRequest { name: "w".into(), force: None };
-    let status = call(&api, methods::WORKER_REMOVE, remove).await.unwrap_err();
+    let status = call(&services, methods::WORKER_REMOVE, remove).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
     let quarantine = v1::QuarantineRequest {
         worker: "w".into(),
@@ -826,19 +813,19 @@ async fn worker_methods_work() {
         gpus: Vec::new(),
     };
     let both = v1::QuarantineRequest { gpus: vec![0], ..quarantine.clone() };
-    let status = call(&api, methods::WORKER_QUARANTINE, both).await.unwrap_err();
+    let status = call(&services, methods::WORKER_QUARANTINE, both).await.unwrap_err();
     assert!(status.message().contains("one request for ports"), "{status}");
-    let response = call(&api, methods::WORKER_QUARANTINE, quarantine).await.unwrap();
+    let response = call(&services, methods::WORKER_QUARANTINE, quarantine).await.unwrap();
     assert_eq!(response.worker.unwrap().ranges[0].quarantined[0].number, 40_010);
 }
 
 #[tokio::test]
 async fn keep_alive_renews_leases_in_the_order_of_the_request() {
-    let api = api().await;
+    let services = services().await;
     let grant = v1::GrantRequest { ttl_ms: 5_000 };
-    let lease = call(&api, methods::LEASE_GRANT, grant).await.unwrap().lease.unwrap().id;
+    let lease = call(&services, methods::LEASE_GRANT, grant).await.unwrap().lease.unwrap().id;
     let renew = async |ids: Vec<u64>| {
-        call(&api, methods::LEASE_KEEP_ALIVE, v1::KeepAliveRequest { ids }).await
+        call(&services, methods::LEASE_KEEP_ALIVE, v1::KeepAliveRequest { ids }).await
     };
     let renewals = renew(vec![lease + 1, lease]).await.unwrap().renewals;
     let renewal = |id, ttl_ms| v1::LeaseRenewal { id, ttl_ms };
@@ -852,8 +839,8 @@ async fn keep_alive_renews_leases_in_the_order_of_the_request() {
 
 #[tokio::test]
 async fn batch_limits_are_exact() {
-    let api = api().await;
-    let run = async |commands| call(&api, methods::BATCH, batch(commands)).await;
+    let services = services().await;
+    let run = async |commands| call(&services, methods::BATCH, batch(commands)).await;
     let read = BatchCommand::Get(get("a"));
     let gang = |claims: usize, ports: u32| {
         let claim = |i| v1::Claim { ports: vec![count(ports)], ..claim(&format!("g{i}")) };
@@ -915,7 +902,7 @@ fn report_limits_are_exact_and_errors_name_the_field() {
     for (field, limit, grow) in [
         ("gpus[0].foreign", convert::REPORTED_FOREIGN_MAX, foreign),
         ("gpus[0].holders", convert::HOLDERS_SHOWN_MAX, holders),
-        ("findings", crate::services::adoptions::FINDINGS_MAX, findings),
+        ("findings", convert::FINDINGS_MAX, findings),
         ("ports", convert::REPORTED_PORTS_MAX, ports),
         ("handles", convert::REPORTED_HANDLES_MAX, handles),
         ("drift", convert::REPORTED_DRIFT_MAX, drifts),
@@ -982,9 +969,10 @@ fn worker_response_size_is_limited() {
 /// Without an error at the end, the client would take a partial backup for a complete one.
 #[tokio::test]
 async fn backup_ends_with_an_error_if_the_node_stops() {
-    let api = api().await;
+    let api = services().await.api;
     let read = async || {
-        let chunks = api.start_backup(Identity::UNCHECKED, false, Instant::now() + TIMEOUT).await;
+        let chunks =
+            cluster::start_backup(&api, Identity::UNCHECKED, false, Instant::now() + TIMEOUT).await;
         chunks.unwrap().try_collect::<Vec<_>>().await
     };
     let whole = read().await.unwrap();
@@ -996,11 +984,12 @@ async fn backup_ends_with_an_error_if_the_node_stops() {
 
 #[tokio::test]
 async fn calls_beyond_the_limit_are_refused() {
-    let api = api().await;
-    let others = api.inner.in_flight.try_acquire_many(CALLS_IN_FLIGHT_MAX as u32 - 1).unwrap();
-    call(&api, methods::GET, get("a")).await.unwrap();
-    let last = api.inner.in_flight.try_acquire().unwrap();
-    let refused = call(&api, methods::GET, get("a")).await.unwrap_err();
+    let services = services().await;
+    let others =
+        services.api.inner.in_flight.try_acquire_many(CALLS_IN_FLIGHT_MAX as u32 - 1).unwrap();
+    call(&services, methods::GET, get("a")).await.unwrap();
+    let last = services.api.inner.in_flight.try_acquire().unwrap();
+    let refused = call(&services, methods::GET, get("a")).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
     assert_eq!(reason_of(&refused), Some(Reason::Overloaded));
     // Urgent calls have separate capacity.
@@ -1009,22 +998,23 @@ async fn calls_beyond_the_limit_are_refused() {
         authority: Some(v1::release_request::Authority::Token(99)),
         ..Default::default()
     };
-    let answer = call(&api, methods::RELEASE, release.clone()).await.unwrap_err();
+    let answer = call(&services, methods::RELEASE, release.clone()).await.unwrap_err();
     assert_eq!(answer.code(), Code::FailedPrecondition, "it came to the table");
     // A batch is urgent if one of its commands is.
     let read = BatchCommand::Get(get("a"));
-    let refused = call(&api, methods::BATCH, batch(vec![read.clone()])).await.unwrap_err();
+    let refused = call(&services, methods::BATCH, batch(vec![read.clone()])).await.unwrap_err();
     assert_eq!(reason_of(&refused), Some(Reason::Overloaded));
     let urgent = batch(vec![read, BatchCommand::Release(release.clone())]);
-    let results = call(&api, methods::BATCH, urgent).await.unwrap().results;
+    let results = call(&services, methods::BATCH, urgent).await.unwrap().results;
     assert!(matches!(results[0].answer, Some(Answer::Get(_))), "{results:?}");
     let Some(Answer::Error(refused)) = &results[1].answer else { panic!("{results:?}") };
     assert_eq!(Code::from(refused.code), Code::FailedPrecondition, "it came to the table");
-    let urgent = api.inner.urgent_in_flight.try_acquire_many(URGENT_CALLS_MAX as u32).unwrap();
-    let refused = call(&api, methods::RELEASE, release).await.unwrap_err();
+    let urgent =
+        services.api.inner.urgent_in_flight.try_acquire_many(URGENT_CALLS_MAX as u32).unwrap();
+    let refused = call(&services, methods::RELEASE, release).await.unwrap_err();
     assert_eq!(reason_of(&refused), Some(Reason::Overloaded));
     drop((last, urgent));
-    call(&api, methods::GET, get("a")).await.unwrap();
+    call(&services, methods::GET, get("a")).await.unwrap();
     drop(others);
 }
 
@@ -1032,17 +1022,18 @@ async fn calls_beyond_the_limit_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn only_refused_urgent_calls_postpone_the_expiry_of_leases() {
     let node = TestNode::start().await;
-    let (api, ttl) = (&node.api, Duration::from_secs(1));
+    let (services, ttl) = (&node.services, Duration::from_secs(1));
     let grant = v1::GrantRequest { ttl_ms: ttl.as_millis() as u64 };
-    let id = call(api, methods::LEASE_GRANT, grant).await.unwrap().lease.unwrap().id;
-    let _calls = api.inner.in_flight.try_acquire_many(CALLS_IN_FLIGHT_MAX as u32).unwrap();
-    let mut urgent = api.inner.urgent_in_flight.try_acquire_many(URGENT_CALLS_MAX as u32).ok();
+    let id = call(services, methods::LEASE_GRANT, grant).await.unwrap().lease.unwrap().id;
+    let _calls = services.api.inner.in_flight.try_acquire_many(CALLS_IN_FLIGHT_MAX as u32).unwrap();
+    let mut urgent =
+        services.api.inner.urgent_in_flight.try_acquire_many(URGENT_CALLS_MAX as u32).ok();
     for survives in [true, false] {
         let began = Instant::now();
         while began.elapsed() < 5 * ttl {
-            call(api, methods::GET, get("a")).await.expect_err("the node is overloaded");
+            call(services, methods::GET, get("a")).await.expect_err("the node is overloaded");
             let other = v1::KeepAliveRequest { ids: vec![id + 1] };
-            assert_eq!(call(api, methods::LEASE_KEEP_ALIVE, other).await.is_err(), survives);
+            assert_eq!(call(services, methods::LEASE_KEEP_ALIVE, other).await.is_err(), survives);
             sleep(Duration::from_millis(20)).await;
         }
         assert_eq!(node.state().lease(LeaseId(id)).is_some(), survives);
@@ -1055,5 +1046,9 @@ async fn only_refused_urgent_calls_postpone_the_expiry_of_leases() {
 async fn newest_revision_is_no_method_for_clients() {
     let path = methods::NEWEST_REVISION.info.path;
     assert!(services::handler(path).is_none());
-    api().await.call(path, Bytes::new(), "id", None, None, Instant::now() + TIMEOUT).await.unwrap();
+    services()
+        .await
+        .call(path, Bytes::new(), "id", None, None, Instant::now() + TIMEOUT)
+        .await
+        .unwrap();
 }

@@ -29,6 +29,7 @@ use crate::api::Api;
 use crate::call::Call;
 use crate::deadline::LONGEST_TIMEOUT;
 use crate::errors;
+use crate::services::watch;
 
 /// The node sends a comment after this time without an event, so that proxies do not close the connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -39,7 +40,7 @@ pub async fn watch(
     call: &Call,
     request: http::request::Parts,
 ) -> Result<http::Response<Body>, Status> {
-    let responses = api.serve_watch(call, read_request(&request)?).await?;
+    let responses = watch::serve(api, call, read_request(&request)?).await?;
     let api = api.clone();
     let events = responses.then(move |response| {
         let api = api.clone();

@@ -5,19 +5,17 @@
 //! too.
 
 use std::fmt::Display;
-use std::sync::LazyLock;
 
 use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
-use portwarden_proto::DESCRIPTORS;
 use portwarden_server::{CallError, Deadline};
 use prost::Message as _;
 use prost::bytes::Bytes;
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
+use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Deserializer, Value};
 use tonic::Status;
-use tonic_types::pb;
 
 use crate::api::Api;
+use crate::descriptors::{TYPES, method, request_type};
 use crate::limits::JSON_OBJECTS_MAX;
 
 /// The content type of requests and responses.
@@ -25,28 +23,6 @@ pub(super) const JSON: &str = "application/json";
 
 /// Maximum length of the reason why a request is invalid.
 const ERROR_MAX_CHARS: usize = 500;
-
-/// The types of the API, and those of the details in errors.
-static TYPES: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    let mut types =
-        DescriptorPool::decode(DESCRIPTORS).expect("the build creates valid descriptors");
-    let added = types.decode_file_descriptor_set(pb::FILE_DESCRIPTOR_SET);
-    added.expect("the library has valid descriptors");
-    types
-});
-
-/// Finds a method by its path, `/package.Service/Method`.
-fn method(path: &str) -> Option<MethodDescriptor> {
-    let (service, name) = path.strip_prefix('/')?.split_once('/')?;
-    let service = TYPES.get_service_by_name(service)?;
-    service.methods().find(|method| method.name() == name)
-}
-
-/// Returns the message type of the requests for a method.
-pub(crate) fn request_type(path: &str) -> Result<MessageDescriptor, Status> {
-    let method = method(path).ok_or_else(|| Status::unimplemented(format!("no method {path}")))?;
-    Ok(method.input())
-}
 
 /// The error for JSON that does not have the form of the message.
 fn invalid(kind: &MessageDescriptor, error: impl Display) -> Status {
@@ -104,6 +80,6 @@ pub(super) async fn convert<T: Send + 'static>(
 ) -> Result<T, CallError> {
     match bytes <= UNCOUNTED_MAX_BYTES {
         true => Ok(conversion()),
-        false => api.inner.builders.turn(deadline).await?.run(conversion).await,
+        false => api.inner.builders.run(deadline, conversion).await,
     }
 }

@@ -39,7 +39,6 @@ use tonic::codegen::http::{self, HeaderMap, HeaderValue, Method, StatusCode, Ver
 pub use self::browsers::WebAccess;
 pub use self::error_response::{error_json, of as error_response};
 pub(super) use self::events::watch;
-pub(super) use self::messages::request_type;
 use self::messages::{JSON, convert};
 pub use self::messages::{decode_response, encode_request};
 pub(super) use self::targets::{TARGETS_PATH, targets};

@@ -127,7 +127,8 @@ async fn errors_have_readable_details() {
     let violations = &detail(&invalid.body, "BadRequest")["fieldViolations"];
     assert_eq!(violations[0]["field"], "claims");
 
-    let _others = node.api.inner.in_flight.try_acquire_many(CALLS_IN_FLIGHT_MAX as u32).unwrap();
+    let _others =
+        node.services.api.inner.in_flight.try_acquire_many(CALLS_IN_FLIGHT_MAX as u32).unwrap();
     let refused = post(&address, methods::GET.info.path, r#"{"name": "a"}"#).await;
     assert_eq!(refused.status, 429);
     let delay = format!("{:.3}s", RETRY_AFTER.as_secs_f64());

@@ -23,16 +23,14 @@ use portwarden_table::{
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::convert;
+use super::convert::{self, FINDINGS_MAX};
+use super::freshness::Freshness;
 use crate::api::{Api, Context};
-use crate::errors;
-use crate::method::{Failure, Freshness};
+use crate::errors::{self, Failure};
 
 /// Maximum number of open inquiries, and of those of one caller. Further calls wait for their turn.
 const INQUIRIES_MAX: usize = 4096;
 const CALLER_INQUIRIES_MAX: usize = 256;
-/// Maximum number of inquiries in a response to an agent, and of findings in a report.
-pub(crate) const FINDINGS_MAX: usize = 16;
 /// How long the leader keeps an inquiry, with its finding.
 const INQUIRY_TTL: Duration = Duration::from_secs(60);
 
@@ -89,26 +87,24 @@ impl Inquiries {
     }
 }
 
-impl Api {
-    /// Fails if the claims are an adoption that the caller may not make, or not yet.
-    pub(crate) async fn check_adoption(
-        &self,
-        claims: &[Arc<Claim>],
-        context: &Context,
-    ) -> Result<(), Failure> {
-        let (Some(claim), Some(caller)) = (claims.first(), context.caller.principal()) else {
-            return Ok(());
-        };
-        if claim.adopt.is_none() || caller.role.allows(Role::Operator) {
-            return Ok(());
-        }
-        let (view, turn) = self.view_and_turn(Freshness::Linearizable, context.deadline).await?;
-        let confirm_within = self.inner.node.confirm_within();
-        let adoption = Adoption { claim: claim.clone(), caller: caller.clone(), confirm_within };
-        let api = self.clone();
-        let checked = turn.run(move || adoption.check(view, &api.inner.inquiries)).await;
-        checked.map_err(Failure::Call)?.map_err(Failure::Status)
+/// Fails if the claims are an adoption that the caller may not make, or not yet.
+pub(crate) async fn check(
+    api: &Api,
+    inquiries: &Arc<Inquiries>,
+    claims: &[Arc<Claim>],
+    context: &Context,
+) -> Result<(), Failure> {
+    let (Some(claim), Some(caller)) = (claims.first(), context.caller.principal()) else {
+        return Ok(());
+    };
+    if claim.adopt.is_none() || caller.role.allows(Role::Operator) {
+        return Ok(());
     }
+    let (view, turn) = Freshness::Linearizable.view_and_turn(api, context.deadline).await?;
+    let confirm_within = api.node().confirm_within();
+    let adoption = Adoption { claim: claim.clone(), caller: caller.clone(), confirm_within };
+    let inquiries = inquiries.clone();
+    Ok(turn.run(move || adoption.check(view, &inquiries)).await??)
 }
 
 struct Adoption {

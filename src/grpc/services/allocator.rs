@@ -19,11 +19,13 @@ use tonic::Status;
 
 use super::convert::FindSpec;
 use super::filter::Filter;
+use super::freshness::Freshness;
+use super::method::{Encoded, Listing, Method, Read, Reply, Write, propose};
 use super::pagination::Paged;
-use super::{convert, queue};
-use crate::api::{Api, Context};
+use super::state::Services;
+use super::{adoptions, convert, queue};
+use crate::api::Context;
 use crate::errors;
-use crate::method::{Encoded, Failure, Freshness, Method, Read, Write, propose};
 
 /// Size limit for the workers in an explanation. The other parts of the response are far smaller
 /// than the rest of the maximum response.
@@ -66,27 +68,22 @@ impl Method for Allocate {
         Ok(parsed)
     }
 
-    async fn run(
-        api: &Api,
-        parsed: &Claims,
-        context: &Context,
-    ) -> Result<Encoded<v1::AllocateResponse>, Failure> {
-        let node = &api.inner.node;
+    async fn run(services: &Services, parsed: &Claims, context: &Context) -> Reply<Self> {
+        let node = services.node();
         if parsed.dry_run {
             let (mut view, turn) =
-                api.view_and_turn(Freshness::Linearizable, context.deadline).await?;
+                Freshness::Linearizable.view_and_turn(&services.api, context.deadline).await?;
             let revision = view.revision.0;
             let simulation = Simulation::new(parsed, node.confirm_within(), context);
-            let result = turn.run(move || simulation.run(&mut view)).await;
             let (allocations, repeated_request) =
-                result.map_err(Failure::Call)?.map_err(Failure::Status)?;
+                turn.run(move || simulation.run(&mut view)).await??;
             let response =
                 v1::AllocateResponse { allocations, repeated_request, revision, waiting: None };
             return Ok(Encoded::new(&response));
         }
-        api.check_adoption(&parsed.claims, context).await?;
+        adoptions::check(&services.api, &services.inquiries, &parsed.claims, context).await?;
         let command = parsed.command(node.confirm_within());
-        propose(api, command, context).await?.response(Self::METHOD.info.path, Self::answer)
+        Ok(Encoded::new(&propose(node, command, context, Self::answer).await?))
     }
 }
 
@@ -295,29 +292,20 @@ impl Read for Get {
     }
 
     fn answer(
-        _: &Api,
         view: &State,
         name: &InstanceName,
         context: &Context,
     ) -> Result<v1::GetResponse, Status> {
-        get(view, name, context)
+        let Some(found) = view.allocation(name) else {
+            if let Some(request) = view.request(name) {
+                return Err(errors::still_waiting(name, request));
+            }
+            let departed = view.tombstone(name).cloned();
+            return Err(errors::refusal(Refusal::NoAllocation { name: name.clone(), departed }));
+        };
+        let allocation = Some(convert::allocation_for(&context.caller, found, view));
+        Ok(v1::GetResponse { allocation, revision: view.revision.0 })
     }
-}
-
-pub(crate) fn get(
-    view: &State,
-    name: &InstanceName,
-    context: &Context,
-) -> Result<v1::GetResponse, Status> {
-    let Some(found) = view.allocation(name) else {
-        if let Some(request) = view.request(name) {
-            return Err(errors::still_waiting(name, request));
-        }
-        let departed = view.tombstone(name).cloned();
-        return Err(errors::refusal(Refusal::NoAllocation { name: name.clone(), departed }));
-    };
-    let allocation = Some(context.shown(found, view));
-    Ok(v1::GetResponse { allocation, revision: view.revision.0 })
 }
 
 pub(crate) struct Explain;
@@ -336,19 +324,18 @@ impl Method for Explain {
     }
 
     fn runs_anywhere((freshness, _): &Self::Parsed) -> bool {
-        *freshness != Freshness::Linearizable
+        freshness.is_stale()
     }
 
     async fn run(
-        api: &Api,
+        services: &Services,
         (freshness, claims): &Self::Parsed,
         context: &Context,
-    ) -> Result<Encoded<v1::ExplainResponse>, Failure> {
-        let (view, turn) = api.view_and_turn(*freshness, context.deadline).await?;
-        let within = api.inner.node.confirm_within();
+    ) -> Reply<Self> {
+        let (view, turn) = freshness.view_and_turn(&services.api, context.deadline).await?;
+        let within = services.node().confirm_within();
         let simulation = Simulation::new(claims, within, context);
-        let explained = turn.run(move || Encoded::new(&explain_claims(view, &simulation)));
-        explained.await.map_err(Failure::Call)
+        Ok(turn.run(move || Encoded::new(&explain_claims(view, &simulation))).await?)
     }
 }
 
@@ -461,7 +448,7 @@ impl Simulation {
             return Ok((Vec::new(), false));
         };
         let shown = allocations.iter().map(|allocation| match repeated {
-            true => self.context.shown(allocation, copy),
+            true => convert::allocation_for(&self.context.caller, allocation, copy),
             false => {
                 v1::Allocation { token: 0, version: 0, ..convert::allocation(allocation, copy) }
             }
@@ -509,13 +496,13 @@ impl ListFilter {
     }
 }
 
-impl Read for List {
+impl Listing for List {
     type Request = v1::ListRequest;
     type Response = v1::ListResponse;
-    type Query = Paged<ListFilter>;
+    type Filter = ListFilter;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::LIST;
 
-    fn query(request: &v1::ListRequest) -> Result<(Freshness, Self::Query), Status> {
+    fn query(request: &v1::ListRequest) -> Result<(Freshness, Paged<Self::Filter>), Status> {
         let filter = ListFilter {
             claims: Filter::parse(&request.worker, &request.selector, &request.name_prefix)?,
             phase: convert::phase_filter(request.phase)?,
@@ -530,26 +517,27 @@ impl Read for List {
     }
 
     fn answer(
-        api: &Api,
+        services: &Services,
         view: &State,
-        query: &Self::Query,
+        query: &Paged<Self::Filter>,
         context: &Context,
     ) -> Result<v1::ListResponse, Status> {
         let (filter, after) = (&query.filter, query.after(InstanceName::parse)?);
         let caller = context.caller.principal().map(|caller| &caller.name);
         let shown = |allocation: &table::Allocation| {
             let owner_fits = !filter.mine || allocation.granted_by.as_ref() == caller;
-            (owner_fits && filter.matches(allocation)).then(|| context.shown(allocation, view))
+            (owner_fits && filter.matches(allocation))
+                .then(|| convert::allocation_for(&context.caller, allocation, view))
         };
         let (allocations, next_page_token) = match &filter.claims.worker {
             Some(name) => {
                 let worker = view.worker(name);
                 let on = worker.into_iter().flat_map(|w| view.allocations_on(w, after.as_ref()));
-                query.page(api, view, context, on.map(|a| (a.name(), shown(a))))
+                query.page(&services.views, view, context, on.map(|a| (a.name(), shown(a))))
             }
             None => {
                 let named = view.allocations_named(&filter.claims.prefix, after.as_ref());
-                query.page(api, view, context, named.map(|a| (a.name(), shown(a))))
+                query.page(&services.views, view, context, named.map(|a| (a.name(), shown(a))))
             }
         };
         Ok(v1::ListResponse { allocations, next_page_token, revision: view.revision.0 })

@@ -8,16 +8,17 @@ use portwarden_identity::Principal;
 use portwarden_proto::batch::Size;
 use portwarden_proto::{methods, v1};
 use portwarden_server::{CallError, Written};
-use portwarden_table::{Command, InstanceName, Invalid, Millis, Outcome, State};
+use portwarden_table::{Command, InstanceName, Invalid, Millis, Outcome, Specs, State};
 use tonic::Status;
 use v1::batch_command::Command as CommandMessage;
 use v1::batch_result::Answer;
 
-use super::allocator::{Allocate, Attach, Claims, Confirm, Release, ReportConflict, get};
+use super::allocator::{Allocate, Attach, Claims, Confirm, Get, Release, ReportConflict};
 use super::convert;
-use crate::api::{Api, Context};
-use crate::errors;
-use crate::method::{Encoded, Failure, Method, Write, WriteMethod, denial_of};
+use super::method::{Encoded, Method, Read as _, Reply, Write, denial_of, respond, validated};
+use super::state::Services;
+use crate::api::Context;
+use crate::errors::{self, Failure};
 
 pub(crate) struct Batch;
 
@@ -68,11 +69,11 @@ impl Method for Batch {
     }
 
     async fn run(
-        api: &Api,
+        services: &Services,
         ParsedBatch { commands, .. }: &ParsedBatch,
         context: &Context,
-    ) -> Result<Encoded<v1::BatchResponse>, Failure> {
-        let (node, deadline) = (&api.inner.node, context.deadline);
+    ) -> Reply<Self> {
+        let (node, deadline) = (services.node(), context.deadline);
         let caller = context.caller.principal();
         let within = node.confirm_within();
         let writes = commands.iter().filter_map(|command| command.write(within)).collect();
@@ -87,16 +88,17 @@ impl Method for Batch {
         if let Some(error) = not_leader_error(&applied, read.as_ref()) {
             return Err(Failure::Call(error));
         }
-        let mut applied = applied.into_iter();
+        let (mut applied, denials) = (applied.into_iter(), &services.api.inner.denials);
         let result = |command: &ParsedCommand| {
             let answer = match (command, &read) {
                 (ParsedCommand::Rejected(status), _) => Err(status.clone()),
                 (ParsedCommand::Allocate(_) | ParsedCommand::Write(_), _) => match applied.next() {
-                    Some(applied) => write_answer(applied),
+                    Some(Ok(written)) => respond(node, written, write_answer).map_err(Status::from),
+                    Some(Err(error)) => Err(errors::call(error)),
                     None => Err(errors::outcome_unknown("the command got no answer")),
                 },
                 (ParsedCommand::Read(name), Some(Ok(view))) => {
-                    get(view, name, context).map(Answer::Get)
+                    Get::answer(view, name, context).map(Answer::Get)
                 }
                 (ParsedCommand::Read(_), Some(Err(error))) => Err(errors::call(error.clone())),
                 (ParsedCommand::Read(_), None) => {
@@ -104,7 +106,7 @@ impl Method for Batch {
                 }
             };
             let answer = answer.unwrap_or_else(|status| {
-                api.inner.denials.record(Self::METHOD.info.path, &context.caller, None, &status);
+                denials.record(Self::METHOD.info.path, &context.caller, None, &status);
                 error_answer(status)
             });
             v1::BatchResult { answer: Some(answer) }
@@ -129,7 +131,7 @@ impl ParsedCommand {
 /// Parses one command.
 fn parse_command(message: Option<&CommandMessage>) -> Result<ParsedCommand, Status> {
     fn write<W: Write>(request: &W::Request) -> Result<ParsedCommand, Status> {
-        WriteMethod::<W>::parse(request).map(ParsedCommand::Write)
+        validated(W::command(request)?).map(ParsedCommand::Write)
     }
     let invalid = |field, value: &str, limit| errors::invalid(Invalid::new(field, value, limit));
     match message {
@@ -178,12 +180,8 @@ fn not_leader_error(
 }
 
 /// Creates the answer to a write.
-fn write_answer(applied: Result<Written, CallError>) -> Result<Answer, Status> {
-    let Written { applied, specs } = applied.map_err(errors::call)?;
-    let specs = &*specs;
-    let outcome = applied.outcome.map_err(errors::refusal)?;
-    let revision = applied.revision.0;
-    let answer = match &outcome {
+fn write_answer(revision: u64, outcome: Outcome, specs: &Specs) -> Option<Answer> {
+    match &outcome {
         Outcome::Allocated { .. } | Outcome::Waiting(_) => {
             Allocate::answer(revision, outcome, specs).map(Answer::Allocate)
         }
@@ -196,9 +194,7 @@ fn write_answer(applied: Result<Written, CallError>) -> Result<Answer, Status> {
             ReportConflict::answer(revision, outcome, specs).map(Answer::ReportConflict)
         }
         _ => None,
-    };
-    // The change is made at this point, so an error must not suggest that it was not.
-    answer.ok_or_else(|| errors::outcome_unknown("the outcome does not match the command"))
+    }
 }
 
 fn error_answer(status: Status) -> Answer {

@@ -7,15 +7,17 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 use portwarden_net::tls::{MachineCertificates, MachineRequest};
 use portwarden_proto::{methods, v1};
-use portwarden_server::CertifyError;
+use portwarden_server::{CertifyError, Node};
 use portwarden_table::{CertificateRecord, Command, State, TokenHash, WorkerName};
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
 use super::cluster::not_changed;
-use crate::api::{Api, Context};
-use crate::errors;
-use crate::method::{Encoded, Failure, Freshness, Method, Read};
+use super::freshness::Freshness;
+use super::method::{Encoded, Method, Read, Reply};
+use super::state::Services;
+use crate::api::Context;
+use crate::errors::{self, Failure};
 
 /// Maximum number of certificates in one response.
 const LISTED_MAX: usize = 100;
@@ -37,14 +39,10 @@ impl Applicant {
         Ok(Applicant { name, request, token: Sha256::digest(join_token).into() })
     }
 
-    async fn certify(
-        &self,
-        api: &Api,
-        context: &Context,
-    ) -> Result<Encoded<v1::IssueCertificatesResponse>, Failure> {
+    /// Serves both `Issue` and `Renew`, which have the same response.
+    async fn certify(&self, node: &Node, context: &Context) -> Reply<Issue> {
         let Applicant { name, request, token } = self;
-        let issued =
-            api.inner.node.issue_certificates(name, request, token, context.deadline).await;
+        let issued = node.issue_certificates(name, request, token, context.deadline).await;
         let MachineCertificates { ca, node, client } = issued.map_err(not_certified)?;
         Ok(Encoded::new(&v1::IssueCertificatesResponse { ca, node, client }))
     }
@@ -74,16 +72,12 @@ impl Method for Issue {
         (*request != Self::Request::default()).then(|| Applicant::parse(request)).transpose()
     }
 
-    async fn run(
-        api: &Api,
-        machine: &Self::Parsed,
-        context: &Context,
-    ) -> Result<Encoded<Self::Response>, Failure> {
+    async fn run(services: &Services, machine: &Self::Parsed, context: &Context) -> Reply<Self> {
         if let Some(machine) = machine {
-            return machine.certify(api, context).await;
+            return machine.certify(services.node(), context).await;
         }
-        api.inner.node.read(context.deadline).await.map_err(Failure::Call)?;
-        let ca = api.inner.node.ca_certificate().await.map_err(not_certified)?;
+        services.node().read(context.deadline).await?;
+        let ca = services.node().ca_certificate().await.map_err(not_certified)?;
         Ok(Encoded::new(&v1::IssueCertificatesResponse { ca, ..Default::default() }))
     }
 }
@@ -101,12 +95,8 @@ impl Method for Renew {
         Ok(Applicant { token: TokenHash::default(), ..Applicant::parse(request)? })
     }
 
-    async fn run(
-        api: &Api,
-        machine: &Applicant,
-        context: &Context,
-    ) -> Result<Encoded<Self::Response>, Failure> {
-        machine.certify(api, context).await
+    async fn run(services: &Services, machine: &Applicant, context: &Context) -> Reply<Self> {
+        machine.certify(services.node(), context).await
     }
 }
 
@@ -124,12 +114,8 @@ impl Method for Revoke {
         Ok(name)
     }
 
-    async fn run(
-        api: &Api,
-        name: &Arc<str>,
-        context: &Context,
-    ) -> Result<Encoded<Self::Response>, Failure> {
-        let (node, caller) = (&api.inner.node, context.caller.principal());
+    async fn run(services: &Services, name: &Arc<str>, context: &Context) -> Reply<Self> {
+        let (node, caller) = (services.node(), context.caller.principal());
         let revoked = node.revoke_certificates(name.clone(), caller, context.deadline).await;
         Ok(Encoded::new(&v1::RevokeCertificatesResponse { revoked: revoked.map_err(not_changed)? }))
     }
@@ -161,12 +147,7 @@ impl Read for List {
         Ok((Freshness::Linearizable, request.after.clone()))
     }
 
-    fn answer(
-        _: &Api,
-        view: &State,
-        after: &String,
-        _: &Context,
-    ) -> Result<Self::Response, Status> {
+    fn answer(view: &State, after: &String, _: &Context) -> Result<Self::Response, Status> {
         let recorded = view.certificates().records_after(after).map(|record| message(record));
         let revoked = view.certificates().revoked_after(after);
         let revoked = revoked.map(|name| v1::Certificate {

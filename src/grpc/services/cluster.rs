@@ -8,16 +8,17 @@ use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use portwarden_proto::{methods, v1};
 use portwarden_server::leader::membership::{MemberChange, NotChanged};
-use portwarden_server::{Deadline, MemberReport, StatusReport};
+use portwarden_server::{Deadline, MemberReport, Node, StatusReport};
 use portwarden_table::{HISTORY_LEVEL, Invalid, Millis, Sizing, WorkerName};
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::method::{Encoded, Method, Reply};
+use super::state::Services;
 use crate::address::check_host_port;
 use crate::api::{Api, Context};
 use crate::authentication::Identity;
 use crate::call::Call;
-use crate::errors;
-use crate::method::{Encoded, Failure, Method};
+use crate::errors::{self, Failure};
 
 fn member(report: MemberReport) -> v1::Member {
     let MemberReport { id, role, state, endpoint, peer_endpoint, applied, lag, version, .. } =
@@ -81,12 +82,8 @@ impl Method for Status {
         true
     }
 
-    async fn run(
-        api: &Api,
-        (): &(),
-        context: &Context,
-    ) -> Result<Encoded<v1::StatusResponse>, Failure> {
-        Ok(Encoded::new(&status_response(api.inner.node.status(context.deadline).await, context)))
+    async fn run(services: &Services, (): &(), context: &Context) -> Reply<Self> {
+        Ok(Encoded::new(&status_response(services.node().status(context.deadline).await, context)))
     }
 }
 
@@ -107,17 +104,13 @@ impl Method for ListMembers {
         *endpoints_only
     }
 
-    async fn run(
-        api: &Api,
-        endpoints_only: &bool,
-        context: &Context,
-    ) -> Result<Encoded<v1::ListMembersResponse>, Failure> {
+    async fn run(services: &Services, endpoints_only: &bool, context: &Context) -> Reply<Self> {
         let report = match endpoints_only {
-            true => api.inner.node.membership(),
+            true => services.node().membership(),
             // A node that was removed, or cut off, still has the old members.
             false => {
-                api.inner.node.read(context.deadline).await.map_err(Failure::Call)?;
-                api.inner.node.status(context.deadline).await
+                services.node().read(context.deadline).await?;
+                services.node().status(context.deadline).await
             }
         };
         Ok(members(report))
@@ -144,12 +137,12 @@ macro_rules! member_change {
             }
 
             async fn run(
-                api: &Api,
+                services: &Services,
                 change: &MemberChange,
                 context: &Context,
-            ) -> Result<Encoded<v1::ListMembersResponse>, Failure> {
-                self::change(api, change.clone(), context.deadline).await?;
-                Ok(members(api.inner.node.status(context.deadline).await))
+            ) -> Reply<Self> {
+                self::change(services.node(), change.clone(), context.deadline).await?;
+                Ok(members(services.node().status(context.deadline).await))
             }
         }
     };
@@ -198,12 +191,12 @@ impl Method for RemoveMember {
     }
 
     async fn run(
-        api: &Api,
+        services: &Services,
         (removed, force): &Self::Parsed,
         context: &Context,
-    ) -> Result<Encoded<v1::ListMembersResponse>, Failure> {
+    ) -> Reply<Self> {
         let (node, caller, deadline) =
-            (&api.inner.node, context.caller.principal(), context.deadline);
+            (services.node(), context.caller.principal(), context.deadline);
         let done = match removed {
             Removed::Member(id) => node.remove_member(*id, *force, caller, deadline).await,
             Removed::Machine(name) => node.remove_machine(name, *force, caller, deadline).await,
@@ -228,12 +221,9 @@ impl Method for SetFeatureLevel {
         }
     }
 
-    async fn run(
-        api: &Api,
-        level: &u32,
-        context: &Context,
-    ) -> Result<Encoded<v1::SetFeatureLevelResponse>, Failure> {
-        change(api, MemberChange::FeatureLevel { level: *level }, context.deadline).await?;
+    async fn run(services: &Services, level: &u32, context: &Context) -> Reply<Self> {
+        change(services.node(), MemberChange::FeatureLevel { level: *level }, context.deadline)
+            .await?;
         Ok(Encoded::new(&v1::SetFeatureLevelResponse { feature_level: *level }))
     }
 }
@@ -251,13 +241,9 @@ impl Method for SetSizing {
         Ok(MemberChange::Size { voters, replace_after: replace_after_ms.map(Millis) })
     }
 
-    async fn run(
-        api: &Api,
-        asked: &MemberChange,
-        context: &Context,
-    ) -> Result<Encoded<v1::Sizing>, Failure> {
-        change(api, asked.clone(), context.deadline).await?;
-        let held = api.inner.node.membership().sizing.map(sizing);
+    async fn run(services: &Services, asked: &MemberChange, context: &Context) -> Reply<Self> {
+        change(services.node(), asked.clone(), context.deadline).await?;
+        let held = services.node().membership().sizing.map(sizing);
         Ok(Encoded::new(&held.unwrap_or_default()))
     }
 }
@@ -267,8 +253,8 @@ fn address(field: &str, text: &str) -> Result<String, tonic::Status> {
     Ok(text.into())
 }
 
-async fn change(api: &Api, requested: MemberChange, deadline: Deadline) -> Result<(), Failure> {
-    api.inner.node.change_members(requested, deadline).await.map_err(not_changed)
+async fn change(node: &Node, requested: MemberChange, deadline: Deadline) -> Result<(), Failure> {
+    node.change_members(requested, deadline).await.map_err(not_changed)
 }
 
 pub(crate) fn not_changed(why: NotChanged) -> Failure {
@@ -288,47 +274,44 @@ fn members(report: StatusReport) -> Encoded<v1::ListMembersResponse> {
 /// The messages of a backup.
 type Chunks = BoxStream<'static, Result<v1::SnapshotChunk, tonic::Status>>;
 
-impl Api {
-    /// Serves the stream `Snapshot`.
-    pub(crate) async fn serve_backup(
-        &self,
-        call: &Call,
-        with_history: bool,
-    ) -> Result<Chunks, tonic::Status> {
-        let start = self.start_backup(call.identity.clone(), with_history, call.deadline);
-        self.start_stream(methods::SNAPSHOT.info, call, start).await
-    }
+/// Serves the stream `Snapshot`.
+pub(crate) async fn serve_backup(
+    api: &Api,
+    call: &Call,
+    with_history: bool,
+) -> Result<Chunks, tonic::Status> {
+    let start = start_backup(api, call.identity.clone(), with_history, call.deadline);
+    api.start_stream(methods::SNAPSHOT.info, call, start).await
+}
 
-    /// Starts a backup that contains every change that was acknowledged before the call.
-    pub(crate) async fn start_backup(
-        &self,
-        identity: Identity,
-        with_history: bool,
-        deadline: Deadline,
-    ) -> Result<Chunks, tonic::Status> {
-        let (node, revision) = (&self.inner.node, self.latest_revision(deadline).await?);
-        let history = (with_history && node.feature_level() >= HISTORY_LEVEL).then_some(revision);
-        if history.is_some() {
-            node.history().flush(revision, deadline).await.map_err(errors::call)?;
-        }
-        let (table, pieces) = node.backup(history).map_err(errors::call)?;
-        let head = v1::SnapshotChunk {
-            data: Vec::new(),
-            revision: table.state.revision.0,
-            allocations: table.state.allocation_count() as u64,
-            workers: table.state.worker_count() as u64,
-        };
-        let pieces = ReceiverStream::new(pieces).map(|piece| match piece {
-            Ok(data) => Ok(v1::SnapshotChunk { data, ..Default::default() }),
-            Err(error) => Err(errors::not_ready(&format!("the backup failed: {error}"))),
-        });
-        let chunks = stream::once(ready(Ok(head))).chain(pieces);
-        let all_chunks = chunks.map(Some).chain(stream::once(ready(None)));
-        // Without this error, the client would take a backup that was cut off for a complete one.
-        let cut_off =
-            stream::once(self.clone().wait_for_stream_end(identity)).map(|why| Some(Err(why)));
-        let chunks = stream::select(all_chunks, cut_off);
-        let chunks = chunks.take_while(|chunk| ready(chunk.is_some())).filter_map(ready);
-        Ok(Box::pin(chunks))
+/// Starts a backup that contains every change that was acknowledged before the call.
+pub(crate) async fn start_backup(
+    api: &Api,
+    identity: Identity,
+    with_history: bool,
+    deadline: Deadline,
+) -> Result<Chunks, tonic::Status> {
+    let (node, revision) = (api.node(), api.latest_revision(deadline).await?);
+    let history = (with_history && node.feature_level() >= HISTORY_LEVEL).then_some(revision);
+    if history.is_some() {
+        node.history().flush(revision, deadline).await.map_err(errors::call)?;
     }
+    let (table, pieces) = node.backup(history).map_err(errors::call)?;
+    let head = v1::SnapshotChunk {
+        data: Vec::new(),
+        revision: table.state.revision.0,
+        allocations: table.state.allocation_count() as u64,
+        workers: table.state.worker_count() as u64,
+    };
+    let pieces = ReceiverStream::new(pieces).map(|piece| match piece {
+        Ok(data) => Ok(v1::SnapshotChunk { data, ..Default::default() }),
+        Err(error) => Err(errors::not_ready(&format!("the backup failed: {error}"))),
+    });
+    let chunks = stream::once(ready(Ok(head))).chain(pieces);
+    let all_chunks = chunks.map(Some).chain(stream::once(ready(None)));
+    // Without this error, the client would take a backup that was cut off for a complete one.
+    let cut_off = stream::once(api.clone().wait_for_stream_end(identity)).map(|why| Some(Err(why)));
+    let chunks = stream::select(all_chunks, cut_off);
+    let chunks = chunks.take_while(|chunk| ready(chunk.is_some())).filter_map(ready);
+    Ok(Box::pin(chunks))
 }

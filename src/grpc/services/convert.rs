@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_identity::{Principal, Role};
+use portwarden_net::connections::Caller;
 use portwarden_proto::v1;
 use portwarden_server::history::stop_message;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
@@ -32,6 +34,8 @@ pub const REPORTED_PORTS_MAX: usize = 65_535;
 pub const REPORTED_HANDLES_MAX: usize = 16_384;
 /// Maximum number of differences between host and table in an agent's report.
 pub const REPORTED_DRIFT_MAX: usize = 1024;
+/// Maximum number of findings in an agent's report, and of inquiries in the response to it.
+pub const FINDINGS_MAX: usize = 16;
 /// Maximum number of holders of a GPU in a response, and in an agent's report.
 pub const HOLDERS_SHOWN_MAX: usize = 64;
 /// Maximum number of foreign processes of one GPU in a report, and the length to which their users and names are cut.
@@ -240,7 +244,7 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
     check_count("closed", request.closed.len(), REPORTED_HANDLES_MAX)?;
     check_count("gpus", request.gpus.len(), limits::GPUS_PER_WORKER_MAX)?;
     check_count("gpu_faults", request.gpu_faults.len(), limits::GPUS_PER_WORKER_MAX)?;
-    check_count("findings", request.findings.len(), super::adoptions::FINDINGS_MAX)?;
+    check_count("findings", request.findings.len(), FINDINGS_MAX)?;
     check_count("drift", request.drift.len(), REPORTED_DRIFT_MAX)?;
     let missing = || Invalid::new("identity", "", "given: it identifies the machine and its boot");
     check_text("run", &request.run, limits::UID_MAX_BYTES)?;
@@ -497,6 +501,23 @@ impl FindSpec for Specs {
     fn find_spec(&self, worker: &WorkerName) -> Option<&WorkerSpec> {
         self.get(worker).map(|spec| &**spec)
     }
+}
+
+/// Converts an allocation for a caller. The fencing token is 0 unless the caller can change the allocation.
+pub fn allocation_for(caller: &Caller, held: &Allocation, specs: &impl FindSpec) -> v1::Allocation {
+    let token = if sees_token(caller, held) { held.token.0 } else { 0 };
+    v1::Allocation { token, ..allocation(held, specs) }
+}
+
+/// Returns true if the caller can see the fencing token of an allocation.
+pub fn sees_token(caller: &Caller, allocation: &Allocation) -> bool {
+    caller.principal().is_none_or(|caller| {
+        let Principal { role, scope, .. } = &**caller;
+        role.allows(Role::Scheduler)
+            && scope.has_name(allocation.name().as_str())
+            && scope.has_worker(allocation.worker.as_str())
+            && (!caller.is_limited_to_own() || allocation.is_owned_by(caller))
+    })
 }
 
 pub fn allocation(allocation: &Allocation, specs: &impl FindSpec) -> v1::Allocation {

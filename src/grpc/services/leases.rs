@@ -6,10 +6,12 @@ use tonic::Status;
 
 use super::convert;
 use super::convert::FindSpec;
+use super::freshness::Freshness;
+use super::method::{Encoded, Listing, Method, Read, Reply, Write};
 use super::pagination::Paged;
-use crate::api::{Api, Context};
+use super::state::Services;
+use crate::api::Context;
 use crate::errors;
-use crate::method::{Encoded, Failure, Freshness, Method, Read, Write};
 
 pub(crate) struct Grant;
 
@@ -64,14 +66,9 @@ impl Method for KeepAlive {
         request.ids.iter().map(|id| lease_id(*id)).collect()
     }
 
-    async fn run(
-        api: &Api,
-        ids: &Vec<LeaseId>,
-        context: &Context,
-    ) -> Result<Encoded<v1::KeepAliveResponse>, Failure> {
+    async fn run(services: &Services, ids: &Vec<LeaseId>, context: &Context) -> Reply<Self> {
         let caller = context.caller.principal().map(|caller| &**caller);
-        let ttls = api.inner.node.keep_alive(ids, caller, context.deadline).await;
-        let ttls = ttls.map_err(Failure::Call)?;
+        let ttls = services.node().keep_alive(ids, caller, context.deadline).await?;
         let renewals = ids.iter().zip(ttls).map(|(id, ttl)| renewal(*id, ttl)).collect();
         Ok(Encoded::new(&v1::KeepAliveResponse { renewals }))
     }
@@ -94,47 +91,38 @@ impl Read for Get {
         Ok((Freshness::parse(request.read.as_ref())?, lease_id(request.id)?))
     }
 
-    fn answer(
-        _: &Api,
-        view: &State,
-        id: &LeaseId,
-        _: &Context,
-    ) -> Result<v1::GetLeaseResponse, Status> {
-        get(view, *id)
+    fn answer(view: &State, &id: &LeaseId, _: &Context) -> Result<v1::GetLeaseResponse, Status> {
+        let lease = view.lease(id).ok_or_else(|| errors::refusal(Refusal::NoLease(id)))?;
+        Ok(v1::GetLeaseResponse {
+            lease: Some(convert::lease_message(lease)),
+            allocations: lease.allocations.keys().map(ToString::to_string).collect(),
+            revision: view.revision.0,
+        })
     }
-}
-
-pub(crate) fn get(view: &State, id: LeaseId) -> Result<v1::GetLeaseResponse, Status> {
-    let lease = view.lease(id).ok_or_else(|| errors::refusal(Refusal::NoLease(id)))?;
-    Ok(v1::GetLeaseResponse {
-        lease: Some(convert::lease_message(lease)),
-        allocations: lease.allocations.keys().map(ToString::to_string).collect(),
-        revision: view.revision.0,
-    })
 }
 
 pub(crate) struct List;
 
-impl Read for List {
+impl Listing for List {
     type Request = v1::ListLeasesRequest;
     type Response = v1::ListLeasesResponse;
-    type Query = Paged<()>;
+    type Filter = ();
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::LEASE_LIST;
 
-    fn query(request: &v1::ListLeasesRequest) -> Result<(Freshness, Self::Query), Status> {
+    fn query(request: &v1::ListLeasesRequest) -> Result<(Freshness, Paged<Self::Filter>), Status> {
         let query = Paged::parse((), request.page_size, &request.page_token)?;
         Ok((Freshness::parse(request.read.as_ref())?, query))
     }
 
     fn answer(
-        api: &Api,
+        services: &Services,
         view: &State,
-        query: &Self::Query,
+        query: &Paged<Self::Filter>,
         context: &Context,
     ) -> Result<v1::ListLeasesResponse, Status> {
         let leases = view.leases_after(query.after(|id| id.parse().map(LeaseId))?);
         let shown = leases.map(|lease| (lease.id, Some(convert::lease_message(lease))));
-        let (leases, next_page_token) = query.page(api, view, context, shown);
+        let (leases, next_page_token) = query.page(&services.views, view, context, shown);
         Ok(v1::ListLeasesResponse { leases, next_page_token, revision: view.revision.0 })
     }
 }

@@ -1,23 +1,30 @@
-//! The list of all unary methods.
+//! The methods of all services, and the list of their handlers.
 //!
-//! A new method needs a row in [`methods`](portwarden_proto::methods), a [`Method`](crate::method::Method) in the file
-//! of its service, and a line in [`HANDLERS`]. The two streams `Watch` and `Snapshot` have no handler, because peers do
-//! not forward them.
+//! Each service has a file with its name. Some of its methods have their own files: [`batch`] and [`watch`] belong to
+//! `Allocator`, [`quotas`] to `Queue`, [`usage`] to `Workers`, and [`certificates`] to `Cluster`. The methods share the
+//! traits in [`mod@method`], the [`state`], and the conversions in [`convert`].
+//!
+//! A new unary method needs a row in [`methods`], a type in the file of its service, and a line in [`HANDLERS`]. The
+//! two streams `Watch` and `Snapshot` have no handler, because peers do not forward them.
 
-pub mod adoptions;
+mod adoptions;
 pub mod allocator;
-pub mod batch;
-pub mod certificates;
+mod batch;
+mod certificates;
 pub mod cluster;
 pub mod convert;
-pub mod filter;
-pub mod history;
+mod filter;
+mod freshness;
+mod history;
 pub mod leases;
+pub mod method;
 pub mod pagination;
 pub mod queue;
+pub mod queue_order;
 pub mod quotas;
-pub mod tokens;
-pub mod usage;
+mod state;
+mod tokens;
+mod usage;
 pub mod watch;
 pub mod workers;
 
@@ -25,14 +32,16 @@ use std::sync::Arc;
 
 use portwarden_identity::{CertificateId, Principal};
 use portwarden_net::connections::Caller;
+use portwarden_proto::methods;
 use portwarden_server::{Deadline, LocalCalls};
 use prost::bytes::Bytes;
 use tonic::Status;
 use tracing::Instrument as _;
 
-use crate::api::{Api, Context};
-use crate::method::{Failure, Handler, LargeRead, ReadMethod, WriteMethod};
-use crate::revision::NEWEST_REVISION;
+use self::method::{listing, method, read, write};
+pub(crate) use self::state::Services;
+use crate::api::Context;
+use crate::handler::{Handler, decode};
 use crate::telemetry::span;
 
 /// The services for clients. The peer protocol has its own listener.
@@ -47,67 +56,67 @@ pub(crate) const SERVICES: [&str; 7] = [
 ];
 
 /// The handlers of all unary methods for clients.
-const HANDLERS: &[Handler] = &[
-    Handler::of::<allocator::Allocate>(),
-    Handler::of::<batch::Batch>(),
-    Handler::of::<WriteMethod<allocator::Confirm>>(),
-    Handler::of::<WriteMethod<allocator::Attach>>(),
-    Handler::of::<WriteMethod<allocator::Release>>(),
-    Handler::of::<WriteMethod<allocator::Stop>>(),
-    Handler::of::<WriteMethod<allocator::ReportConflict>>(),
-    Handler::of::<ReadMethod<allocator::Get>>(),
-    Handler::of::<LargeRead<allocator::List>>(),
-    Handler::of::<allocator::Explain>(),
-    Handler::of::<queue::Await>(),
-    Handler::of::<WriteMethod<queue::Cancel>>(),
-    Handler::of::<LargeRead<queue::List>>(),
-    Handler::of::<quotas::SetQuota>(),
-    Handler::of::<quotas::SetTeam>(),
-    Handler::of::<LargeRead<quotas::List>>(),
-    Handler::of::<history::List>(),
-    Handler::of::<history::Sum>(),
-    Handler::of::<WriteMethod<leases::Grant>>(),
-    Handler::of::<WriteMethod<leases::Revoke>>(),
-    Handler::of::<leases::KeepAlive>(),
-    Handler::of::<ReadMethod<leases::Get>>(),
-    Handler::of::<LargeRead<leases::List>>(),
-    Handler::of::<WriteMethod<workers::Register>>(),
-    Handler::of::<WriteMethod<workers::Update>>(),
-    Handler::of::<WriteMethod<workers::SetPhase>>(),
-    Handler::of::<WriteMethod<workers::Verify>>(),
-    Handler::of::<WriteMethod<workers::Remove>>(),
-    Handler::of::<WriteMethod<workers::Quarantine>>(),
-    Handler::of::<WriteMethod<workers::LiftQuarantine>>(),
-    Handler::of::<workers::Report>(),
-    Handler::of::<ReadMethod<workers::Get>>(),
-    Handler::of::<LargeRead<workers::List>>(),
-    Handler::of::<LargeRead<usage::List>>(),
-    Handler::of::<cluster::Status>(),
-    Handler::of::<cluster::ListMembers>(),
-    Handler::of::<cluster::AddMember>(),
-    Handler::of::<cluster::PromoteMember>(),
-    Handler::of::<cluster::RemoveMember>(),
-    Handler::of::<cluster::TransferLeader>(),
-    Handler::of::<cluster::SetFeatureLevel>(),
-    Handler::of::<cluster::SetSizing>(),
-    Handler::of::<certificates::Issue>(),
-    Handler::of::<certificates::Renew>(),
-    Handler::of::<certificates::Revoke>(),
-    Handler::of::<ReadMethod<certificates::List>>(),
-    Handler::of::<WriteMethod<tokens::Create>>(),
-    Handler::of::<WriteMethod<tokens::Bootstrap>>(),
-    Handler::of::<WriteMethod<tokens::Revoke>>(),
-    Handler::of::<ReadMethod<tokens::List>>(),
+const HANDLERS: &[Handler<Services>] = &[
+    method::<allocator::Allocate>(),
+    method::<batch::Batch>(),
+    write::<allocator::Confirm>(),
+    write::<allocator::Attach>(),
+    write::<allocator::Release>(),
+    write::<allocator::Stop>(),
+    write::<allocator::ReportConflict>(),
+    read::<allocator::Get>(),
+    listing::<allocator::List>(),
+    method::<allocator::Explain>(),
+    method::<queue::Await>(),
+    write::<queue::Cancel>(),
+    listing::<queue::List>(),
+    method::<quotas::SetQuota>(),
+    method::<quotas::SetTeam>(),
+    listing::<quotas::List>(),
+    method::<history::List>(),
+    method::<history::Sum>(),
+    write::<leases::Grant>(),
+    write::<leases::Revoke>(),
+    method::<leases::KeepAlive>(),
+    read::<leases::Get>(),
+    listing::<leases::List>(),
+    write::<workers::Register>(),
+    write::<workers::Update>(),
+    write::<workers::SetPhase>(),
+    write::<workers::Verify>(),
+    write::<workers::Remove>(),
+    write::<workers::Quarantine>(),
+    write::<workers::LiftQuarantine>(),
+    method::<workers::Report>(),
+    read::<workers::Get>(),
+    listing::<workers::List>(),
+    listing::<usage::List>(),
+    method::<cluster::Status>(),
+    method::<cluster::ListMembers>(),
+    method::<cluster::AddMember>(),
+    method::<cluster::PromoteMember>(),
+    method::<cluster::RemoveMember>(),
+    method::<cluster::TransferLeader>(),
+    method::<cluster::SetFeatureLevel>(),
+    method::<cluster::SetSizing>(),
+    method::<certificates::Issue>(),
+    method::<certificates::Renew>(),
+    method::<certificates::Revoke>(),
+    read::<certificates::List>(),
+    write::<tokens::Create>(),
+    write::<tokens::Bootstrap>(),
+    write::<tokens::Revoke>(),
+    read::<tokens::List>(),
 ];
 
 /// Returns the handler of the unary method with this path.
-pub(crate) fn handler(path: &str) -> Option<&'static Handler> {
+pub(crate) fn handler(path: &str) -> Option<&'static Handler<Services>> {
     HANDLERS.iter().find(|handler| handler.method.path == path)
 }
 
 /// Runs the calls that peers forward. They can also request the newest revision, which clients cannot.
 #[tonic::async_trait]
-impl LocalCalls for Api {
+impl LocalCalls for Services {
     async fn call(
         &self,
         path: &str,
@@ -117,14 +126,17 @@ impl LocalCalls for Api {
         certificate: Option<CertificateId>,
         deadline: Deadline,
     ) -> Result<Bytes, Status> {
-        let handler = handler(path)
-            .or((path == NEWEST_REVISION.method.path).then_some(&NEWEST_REVISION))
-            .ok_or_else(|| Status::unimplemented(format!("nodes do not forward {path}")))?;
+        let newest_revision = methods::NEWEST_REVISION.info;
+        if path == newest_revision.path {
+            let request = decode(newest_revision, request)?;
+            return Ok(self.api.serve_newest_revision(request, deadline).await?);
+        }
+        let unknown = || Status::unimplemented(format!("nodes do not forward {path}"));
+        let call = self.api.parse(handler(path).ok_or_else(unknown)?, request, deadline).await?;
         let caller = caller.map_or(Caller::Unchecked, Caller::Known);
         let span = span(path, request_id, &caller, true);
-        let call = self.parse(handler, request, deadline).await?;
         let context = Context { caller, certificate, deadline };
-        let run = self.run_as_leader(&*call, &context).instrument(span);
-        run.await.map_err(Failure::into_status)
+        let run_locally = || call.run(self, &context);
+        Ok(self.api.run_as_leader(&run_locally, &context).instrument(span).await?)
     }
 }

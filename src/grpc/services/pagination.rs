@@ -15,16 +15,17 @@
 
 use std::collections::VecDeque;
 use std::mem;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_runtime::BackgroundDrop;
+use portwarden_runtime::{BackgroundDrop, guard};
 use portwarden_table::{Invalid, Revision, State};
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use crate::api::{Api, Context};
+use crate::api::Context;
 use crate::errors;
 
 pub const PAGE_SIZE_DEFAULT: u32 = 1000;
@@ -42,11 +43,58 @@ pub const VIEW_ENDED_TTL: Duration = Duration::from_secs(10);
 /// How often expired views are removed.
 pub const VIEW_EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The cached views: first those of finished listings, then the others, most recently used last.
+/// The views of the listings on one node. Clones share them.
+#[derive(Clone, Default)]
+pub struct Views(Arc<Mutex<Cache>>);
+
+impl Views {
+    /// Returns the view of the earlier pages of a listing, or the status `PAGE_EXPIRED`.
+    pub fn resume(&self, revision: Revision, context: &Context) -> Result<State, Status> {
+        guard(&self.0).find(revision, caller_name(context)).ok_or_else(errors::page_expired)
+    }
+
+    /// Returns the token for the next page, and caches the view for it. `from` is the token of this page.
+    ///
+    /// `after` is the last name on this page, or `None` on the last page. The token is then empty, and the cached view
+    /// expires soon.
+    fn next_page_token(
+        &self,
+        view: &State,
+        from: Option<&PageToken>,
+        after: Option<String>,
+        context: &Context,
+    ) -> String {
+        let caller = caller_name(context);
+        let Some(after) = after else {
+            from.into_iter().for_each(|token| guard(&self.0).end(token.revision, caller));
+            return String::new();
+        };
+        if guard(&self.0).keep(view, caller) {
+            let cache = Arc::downgrade(&self.0);
+            tokio::spawn(async move {
+                while cache.upgrade().is_some_and(|cache| guard(&cache).expire()) {
+                    sleep(VIEW_EXPIRY_INTERVAL).await;
+                }
+            });
+        }
+        format!("{}.{after}", view.revision)
+    }
+
+    #[cfg(test)]
+    pub fn count(&self) -> usize {
+        guard(&self.0).cached.len()
+    }
+}
+
+fn caller_name(context: &Context) -> Option<&str> {
+    context.caller.principal().map(|caller| &*caller.name)
+}
+
 #[derive(Default)]
-pub struct Views {
+struct Cache {
+    /// The views of finished listings come first. The others follow, the most recently used one last.
     cached: VecDeque<CachedView>,
-    /// True while a task calls [`Views::expire`] regularly.
+    /// True while a task calls [`Cache::expire`] regularly.
     is_expiry_running: bool,
 }
 
@@ -63,11 +111,11 @@ impl CachedView {
     }
 }
 
-impl Views {
+impl Cache {
     /// Caches a view. If it returns true, the caller must start a task that calls
-    /// [`Views::expire`].
+    /// [`Cache::expire`].
     #[must_use]
-    pub fn keep(&mut self, view: &State, caller: Option<&str>) -> bool {
+    fn keep(&mut self, view: &State, caller: Option<&str>) -> bool {
         // Another listing may have cached a view of the same revision.
         let replaced = self.position(view.revision, caller).and_then(|at| self.cached.remove(at));
         if replaced.is_none() && self.cached.len() == VIEWS_MAX {
@@ -82,7 +130,7 @@ impl Views {
     }
 
     /// Returns the view of a revision and extends its time.
-    pub fn find(&mut self, revision: Revision, caller: Option<&str>) -> Option<State> {
+    fn find(&mut self, revision: Revision, caller: Option<&str>) -> Option<State> {
         let CachedView { view, .. } = self.cached.remove(self.position(revision, caller)?)?;
         self.cached.push_back(CachedView::new(view.clone(), caller, VIEW_IDLE_TTL));
         Some(view)
@@ -90,7 +138,7 @@ impl Views {
 
     /// Shortens the time of a view after the last page. Another listing may still use the same
     /// view.
-    pub fn end(&mut self, revision: Revision, caller: Option<&str>) {
+    fn end(&mut self, revision: Revision, caller: Option<&str>) {
         let ended = self.position(revision, caller).and_then(|at| self.cached.remove(at));
         if let Some(CachedView { view, .. }) = ended {
             self.cached.push_front(CachedView::new(view, caller, VIEW_ENDED_TTL));
@@ -104,7 +152,7 @@ impl Views {
     }
 
     /// Removes expired views. Returns true if others remain and the caller must call again.
-    pub fn expire(&mut self) -> bool {
+    fn expire(&mut self) -> bool {
         let now = Instant::now();
         let expired: VecDeque<_>;
         (self.cached, expired) =
@@ -112,11 +160,6 @@ impl Views {
         drop(BackgroundDrop::from(expired));
         self.is_expiry_running = !self.cached.is_empty();
         self.is_expiry_running
-    }
-
-    #[cfg(test)]
-    pub fn count(&self) -> usize {
-        self.cached.len()
     }
 }
 
@@ -146,13 +189,13 @@ impl<F> Paged<F> {
     /// Fills the page from `source`, as [`fill`] does. Returns its items and the token of the next page.
     pub fn page<T: Message>(
         &self,
-        api: &Api,
+        views: &Views,
         view: &State,
         context: &Context,
         source: impl Iterator<Item = (impl ToString, Option<T>)>,
     ) -> (Vec<T>, String) {
         let Page { items, after } = fill(source, self.size);
-        (items, api.next_page_token(view, self.token.as_ref(), after, context))
+        (items, views.next_page_token(view, self.token.as_ref(), after, context))
     }
 }
 
@@ -174,19 +217,12 @@ impl PageToken {
         let parsed = text.split_once('.').and_then(|(revision, after)| {
             Some(PageToken { revision: Revision(revision.parse().ok()?), after: after.into() })
         });
-        let token = parsed.ok_or_else(|| {
-            errors::invalid(Invalid::new(
-                "page_token",
-                text,
-                "the next_page_token of the last response",
-            ))
-        })?;
-        Ok(Some(token))
+        parsed.map(Some).ok_or_else(|| malformed_token(text))
     }
+}
 
-    pub fn text(&self) -> String {
-        format!("{}.{}", self.revision, self.after)
-    }
+pub fn malformed_token(text: &str) -> Status {
+    errors::invalid(Invalid::new("page_token", text, "the next_page_token of the last response"))
 }
 
 /// Checks the requested page size; 0 selects the default.

@@ -9,29 +9,30 @@
 //!
 //! **Positions and reasons** need a sorted queue and a search, so they are computed like large responses.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_proto::v1::await_response::State as RequestState;
 use portwarden_proto::{methods, v1};
-use portwarden_runtime::guard;
 use portwarden_server::wall_clock;
 use portwarden_table::{
-    Command, InstanceName, Invalid, Outcome, Phase, Request, Revision, State, Uid, limits,
+    Command, InstanceName, Invalid, Outcome, Phase, Request, State, Uid, limits,
 };
-use prost::Message as _;
 use prost::bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use super::convert::FindSpec;
+use super::convert::{self, FindSpec};
 use super::filter::Filter;
+use super::freshness::Freshness;
+use super::method::{Encoded, Listing, Method, Reply, Write};
 use super::pagination::Paged;
-use crate::api::{Api, Context};
+use super::queue_order::Order;
+use super::state::Services;
+use crate::api::Context;
 use crate::call::Call;
-use crate::errors;
-use crate::method::{Encoded, Failure, Freshness, Method, Read, Write};
+use crate::errors::{self, Failure};
+use crate::handler::{decode, encode};
 
 /// For a longer queue, `Await` can use an order that is up to [`ORDER_TTL`] old.
 const SHORT_QUEUE: usize = 1000;
@@ -72,84 +73,54 @@ pub(crate) fn message(request: &Request) -> v1::WaitingRequest {
     }
 }
 
-/// The waiting requests of one revision, in their expected order.
-pub(crate) struct Order {
-    revision: Revision,
-    sorted_at: Instant,
-    requests: Vec<Arc<Request>>,
-    /// The index in `requests`, by the arrival of a request.
-    indexes: BTreeMap<Revision, usize>,
+/// Serves an `Await` that the budget of its caller allows to be held. Both messages are encoded.
+pub(crate) async fn hold_await(
+    services: &Services,
+    call: &Call,
+    message: Bytes,
+) -> Result<Bytes, Status> {
+    let (api, node) = (&services.api, services.node());
+    let start = async {
+        let request = decode(methods::AWAIT.info, message)?;
+        let claims = Await::parse(&request)?;
+        api.latest_revision(call.deadline).await?;
+        Ok((claims, Duration::from_millis(request.wait_ms)))
+    };
+    let (claims, wait) = api.start_stream(methods::AWAIT.info, call, start).await?;
+    let time = call.deadline - call.arrived;
+    let until = call.arrived + wait.min(time - time / RESPONSE_TIME_DIVISOR);
+    if let Some(request) = node.with_state(|state| find(state, &claims).cloned()) {
+        tokio::select! {
+            biased;
+            () = node.wait_for_departure(&request) => {}
+            () = api.stopping() => return Err(errors::not_ready("this node is stopping")),
+            () = sleep_until(until) => {}
+        }
+    }
+    api.check_valid(&call.identity)?;
+    let caller = call.identity.caller.clone();
+    let context = Context { caller, certificate: None, deadline: call.deadline };
+    Ok(encode(&await_response(services, &claims, &context).await?))
 }
 
-impl Order {
-    pub(crate) fn of(view: &State) -> Arc<Order> {
-        let requests = view.queue_order();
-        let indexes = requests.iter().enumerate().map(|(i, r)| (r.arrived, i)).collect();
-        Arc::new(Order { revision: view.revision, sorted_at: Instant::now(), requests, indexes })
+/// Answers `Await` from this node's copy of the table. A grant needs no turn, so listings cannot delay it.
+async fn await_response(
+    services: &Services,
+    claims: &ClaimIds,
+    context: &Context,
+) -> Result<v1::AwaitResponse, Failure> {
+    let response = services.node().with_state(|state| state_of(state, claims, context));
+    if response.waiting.is_none() {
+        return Ok(response);
     }
-
-    /// A request that is newer than this order is the last one.
-    fn position(&self, request: &Request) -> usize {
-        self.indexes.get(&request.arrived).unwrap_or(&self.requests.len()) + 1
-    }
-}
-
-impl Api {
-    /// Returns the order of the queue in `view`, or one that is younger than `ttl`. It blocks while it sorts.
-    fn queue_order(&self, view: &State, ttl: Duration) -> Arc<Order> {
-        let mut cached = guard(&self.inner.queue_order);
-        cached.take_if(|order| order.revision != view.revision && order.sorted_at.elapsed() >= ttl);
-        cached.get_or_insert_with(|| Order::of(view)).clone()
-    }
-
-    /// Serves an `Await` that the budget of its caller allows to be held. Both messages are encoded.
-    pub(crate) async fn hold_await(&self, call: &Call, message: Bytes) -> Result<Bytes, Status> {
-        let start = async {
-            let request = v1::AwaitRequest::decode(message).map_err(|error| {
-                Status::invalid_argument(format!("cannot decode the request for Await: {error}"))
-            })?;
-            let claims = Await::parse(&request)?;
-            self.latest_revision(call.deadline).await?;
-            Ok((claims, Duration::from_millis(request.wait_ms)))
-        };
-        let (claims, wait) = self.start_stream(methods::AWAIT.info, call, start).await?;
-        let time = call.deadline - call.arrived;
-        let until = call.arrived + wait.min(time - time / RESPONSE_TIME_DIVISOR);
-        let node = &self.inner.node;
-        if let Some(request) = node.with_state(|state| find(state, &claims).cloned()) {
-            tokio::select! {
-                biased;
-                () = node.wait_for_departure(&request) => {}
-                () = self.stopping() => return Err(errors::not_ready("this node is stopping")),
-                () = sleep_until(until) => {}
-            }
-        }
-        self.check_valid(&call.identity)?;
-        let caller = call.identity.caller.clone();
-        let context = Context { caller, certificate: None, deadline: call.deadline };
-        let response = self.await_response(&claims, &context).await;
-        Ok(response.map_err(Failure::into_status)?.encode_to_vec().into())
-    }
-
-    /// Answers `Await` from this node's copy of the table. A grant needs no turn, so listings cannot delay it.
-    async fn await_response(
-        &self,
-        claims: &ClaimIds,
-        context: &Context,
-    ) -> Result<v1::AwaitResponse, Failure> {
-        let response = self.inner.node.with_state(|state| state_of(state, claims, context));
-        if response.waiting.is_none() {
-            return Ok(response);
-        }
-        let turn = self.inner.builders.turn(context.deadline).await.map_err(Failure::Call)?;
-        let (api, claims, context) = (self.clone(), claims.clone(), context.clone());
-        let with_place = move || {
-            let view = api.inner.node.with_state(State::clone);
-            let ttl = if view.queue_len() > SHORT_QUEUE { ORDER_TTL } else { Duration::ZERO };
-            explained_state_of(&view, &claims, &context, || api.queue_order(&view, ttl))
-        };
-        turn.run(with_place).await.map_err(Failure::Call)
-    }
+    let turn = services.api.inner.builders.turn(context.deadline).await?;
+    let (services, claims, context) = (services.clone(), claims.clone(), context.clone());
+    let with_place = move || {
+        let view = services.node().with_state(State::clone);
+        let ttl = if view.queue_len() > SHORT_QUEUE { ORDER_TTL } else { Duration::ZERO };
+        explained_state_of(&view, &claims, &context, || services.queue_order.get(&view, ttl))
+    };
+    Ok(turn.run(with_place).await?)
 }
 
 fn reason(copy: &mut State, request: &Arc<Request>) -> String {
@@ -190,7 +161,8 @@ fn state_of(view: &State, claims: &ClaimIds, context: &Context) -> v1::AwaitResp
         response.waiting = Some(message(request));
         RequestState::Waiting
     } else if held.len() == claims.len() && held.iter().all(|a| a.phase != Phase::Lingering) {
-        response.allocations = held.iter().map(|a| context.shown(a, view)).collect();
+        response.allocations =
+            held.iter().map(|a| convert::allocation_for(&context.caller, a, view)).collect();
         RequestState::Granted
     } else if !held.is_empty() || claims.iter().any(|(name, uid)| view.fence().has_ended(name, uid))
     {
@@ -215,13 +187,9 @@ impl Method for Await {
         claim_ids(&request.claims)
     }
 
-    async fn run(
-        api: &Api,
-        claims: &ClaimIds,
-        context: &Context,
-    ) -> Result<Encoded<v1::AwaitResponse>, Failure> {
-        api.inner.node.read(context.deadline).await.map_err(Failure::Call)?;
-        Ok(Encoded::new(&api.await_response(claims, context).await?))
+    async fn run(services: &Services, claims: &ClaimIds, context: &Context) -> Reply<Self> {
+        services.node().read(context.deadline).await?;
+        Ok(Encoded::new(&await_response(services, claims, context).await?))
     }
 }
 
@@ -258,25 +226,25 @@ fn matches(filter: &Filter, request: &Request) -> bool {
     request.claims.iter().any(|claim| filter.matches_claim(claim))
 }
 
-impl Read for List {
+impl Listing for List {
     type Request = v1::ListQueueRequest;
     type Response = v1::ListQueueResponse;
-    type Query = Paged<Filter>;
+    type Filter = Filter;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::QUEUE_LIST;
 
-    fn query(request: &v1::ListQueueRequest) -> Result<(Freshness, Self::Query), Status> {
+    fn query(request: &v1::ListQueueRequest) -> Result<(Freshness, Paged<Self::Filter>), Status> {
         let filter = Filter::parse(&request.worker, &request.selector, &request.name_prefix)?;
         let query = Paged::parse(filter, request.page_size, &request.page_token)?;
         Ok((Freshness::parse(request.read.as_ref())?, query))
     }
 
     fn answer(
-        api: &Api,
+        services: &Services,
         view: &State,
-        query: &Self::Query,
+        query: &Paged<Self::Filter>,
         context: &Context,
     ) -> Result<v1::ListQueueResponse, Status> {
-        let order = api.queue_order(view, Duration::ZERO);
+        let order = services.queue_order.get(view, Duration::ZERO);
         let position_of = |name: &str| {
             let request = InstanceName::parse(name).ok().and_then(|name| view.request(&name));
             request.map(|request| order.position(request)).ok_or(())
@@ -296,7 +264,7 @@ impl Read for List {
         let requests = order.requests.iter().skip(skipped).map(|request| {
             (request.name().as_str(), matches(&query.filter, request).then(|| shown(request)))
         });
-        let (requests, next_page_token) = query.page(api, view, context, requests);
+        let (requests, next_page_token) = query.page(&services.views, view, context, requests);
         Ok(v1::ListQueueResponse { requests, next_page_token, revision: view.revision.0 })
     }
 }
@@ -310,7 +278,6 @@ mod tests {
     use tonic_types::StatusExt as _;
 
     use super::*;
-    use crate::services::convert;
     use crate::testing::{TestNode, claim, count, request, spec};
 
     /// Calls a method as this Unix user. Root is an admin.
@@ -326,7 +293,7 @@ mod tests {
         let (request, deadline) =
             (request.encode_to_vec(), Instant::now() + Duration::from_secs(60));
         let response =
-            node.api.call(method.info.path, request.into(), "", Some(user), None, deadline);
+            node.services.call(method.info.path, request.into(), "", Some(user), None, deadline);
         Ok(Res::decode(response.await?).unwrap())
     }
 

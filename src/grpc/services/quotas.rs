@@ -6,13 +6,16 @@
 use std::collections::BTreeMap;
 
 use portwarden_proto::{methods, v1};
+use portwarden_server::Node;
 use portwarden_table::{Command, Invalid, Outcome, Owner, Quota, State, limits};
 use tonic::Status;
 
+use super::freshness::Freshness;
+use super::method::{Encoded, Listing, Method, Reply, propose, validated};
 use super::pagination::Paged;
-use crate::api::{Api, Context};
-use crate::errors;
-use crate::method::{Encoded, Failure, Freshness, Method, Read, propose};
+use super::state::Services;
+use crate::api::Context;
+use crate::errors::{self, Failure};
 
 /// Resolves the name of an owner. An empty name stands for the default quota.
 fn owner_or_default(view: &State, name: &str) -> Result<Option<Owner>, Invalid> {
@@ -21,17 +24,15 @@ fn owner_or_default(view: &State, name: &str) -> Result<Option<Owner>, Invalid> 
 
 /// Proposes the command that `resolve` builds from the current table.
 async fn set(
-    api: &Api,
+    node: &Node,
     context: &Context,
-    path: &str,
     resolve: impl FnOnce(&State) -> Result<Command, Invalid>,
 ) -> Result<Encoded<v1::SetQuotaResponse>, Failure> {
-    let command = resolve(&api.inner.node.read(context.deadline).await.map_err(Failure::Call)?);
-    let command = command.and_then(|command| command.validate().map(|()| command));
-    let command = command.map_err(|error| Failure::Status(errors::invalid(error)))?;
-    propose(api, command, context).await?.response(path, |revision, outcome, _| {
+    let command = resolve(&node.read(context.deadline).await?).map_err(errors::invalid)?;
+    let answer = |revision, outcome, _: &_| {
         matches!(outcome, Outcome::QuotaSet).then_some(v1::SetQuotaResponse { revision })
-    })
+    };
+    Ok(Encoded::new(&propose(node, validated(command)?, context, answer).await?))
 }
 
 pub(crate) struct SetQuota;
@@ -55,12 +56,8 @@ impl Method for SetQuota {
         Ok(request.clone())
     }
 
-    async fn run(
-        api: &Api,
-        request: &Self::Parsed,
-        context: &Context,
-    ) -> Result<Encoded<Self::Response>, Failure> {
-        set(api, context, Self::METHOD.info.path, |view| Self::command(request, view)).await
+    async fn run(services: &Services, request: &Self::Parsed, context: &Context) -> Reply<Self> {
+        set(services.node(), context, |view| Self::command(request, view)).await
     }
 }
 
@@ -82,38 +79,34 @@ impl Method for SetTeam {
         }
     }
 
-    async fn run(
-        api: &Api,
-        request: &Self::Parsed,
-        context: &Context,
-    ) -> Result<Encoded<Self::Response>, Failure> {
+    async fn run(services: &Services, request: &Self::Parsed, context: &Context) -> Reply<Self> {
         let resolve = |view: &State| {
             let members = request.members.iter().map(|member| view.resolve_owner(member));
             let members = members.collect::<Result<_, _>>()?;
             Ok(Command::SetTeam { team: Owner::parse(&request.team)?, members })
         };
-        set(api, context, Self::METHOD.info.path, resolve).await
+        set(services.node(), context, resolve).await
     }
 }
 
 pub(crate) struct List;
 
-impl Read for List {
+impl Listing for List {
     type Request = v1::ListQuotasRequest;
     type Response = v1::ListQuotasResponse;
-    /// The filter is the name of an owner. It is empty for all owners.
-    type Query = Paged<String>;
+    /// The name of an owner. It is empty for all owners.
+    type Filter = String;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::QUOTA_LIST;
 
-    fn query(request: &v1::ListQuotasRequest) -> Result<(Freshness, Self::Query), Status> {
+    fn query(request: &v1::ListQuotasRequest) -> Result<(Freshness, Paged<Self::Filter>), Status> {
         let query = Paged::parse(request.owner.clone(), request.page_size, &request.page_token)?;
         Ok((Freshness::parse(request.read.as_ref())?, query))
     }
 
     fn answer(
-        api: &Api,
+        services: &Services,
         view: &State,
-        query: &Self::Query,
+        query: &Paged<Self::Filter>,
         context: &Context,
     ) -> Result<v1::ListQuotasResponse, Status> {
         let only = owner_or_default(view, &query.filter).map_err(errors::invalid)?;
@@ -145,7 +138,7 @@ impl Read for List {
             };
             (owner.as_str(), Some(row))
         });
-        let (owners, next_page_token) = query.page(api, view, context, shown);
+        let (owners, next_page_token) = query.page(&services.views, view, context, shown);
         Ok(v1::ListQuotasResponse {
             owners,
             default_quota: Some(message(&view.default_quota())),

@@ -10,9 +10,10 @@ use portwarden_table::{
 use tonic::Status;
 
 use super::convert::FindSpec;
-use crate::api::{Api, Context};
+use super::freshness::Freshness;
+use super::method::{Read, Write};
+use crate::api::Context;
 use crate::errors;
-use crate::method::{Freshness, Read, Write};
 
 fn message(token: &AccessToken) -> v1::AccessToken {
     let AccessToken { principal: _, hash: _, expires_at, created_at, created_by } = token;
@@ -137,12 +138,7 @@ impl Read for List {
         Ok((Freshness::Linearizable, ()))
     }
 
-    fn answer(
-        _: &Api,
-        view: &State,
-        (): &(),
-        _: &Context,
-    ) -> Result<v1::ListTokensResponse, Status> {
+    fn answer(view: &State, (): &(), _: &Context) -> Result<v1::ListTokensResponse, Status> {
         let tokens = view.access_tokens().iter().map(|token| message(token)).collect();
         Ok(v1::ListTokensResponse { tokens, revision: view.revision.0 })
     }

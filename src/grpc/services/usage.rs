@@ -7,9 +7,11 @@ use portwarden_table::{Selector, State, Worker, WorkerName};
 use tonic::Status;
 
 use super::convert;
+use super::freshness::Freshness;
+use super::method::Listing;
 use super::pagination::Paged;
-use crate::api::{Api, Context};
-use crate::method::{Freshness, Read};
+use super::state::Services;
+use crate::api::Context;
 
 pub(crate) struct List;
 
@@ -18,13 +20,13 @@ pub(crate) struct ListFilter {
     selector: Selector,
 }
 
-impl Read for List {
+impl Listing for List {
     type Request = v1::ListUsageRequest;
     type Response = v1::ListUsageResponse;
-    type Query = Paged<ListFilter>;
+    type Filter = ListFilter;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::WORKER_LIST_USAGE;
 
-    fn query(request: &v1::ListUsageRequest) -> Result<(Freshness, Self::Query), Status> {
+    fn query(request: &v1::ListUsageRequest) -> Result<(Freshness, Paged<Self::Filter>), Status> {
         let worker = Some(&request.worker).filter(|name| !name.is_empty());
         let filter = ListFilter {
             worker: worker.map(|name| convert::worker_name("worker", name)).transpose()?,
@@ -34,20 +36,27 @@ impl Read for List {
     }
 
     fn answer(
-        api: &Api,
+        services: &Services,
         view: &State,
-        query: &Self::Query,
+        query: &Paged<Self::Filter>,
         context: &Context,
     ) -> Result<v1::ListUsageResponse, Status> {
         let (filter, after) = (&query.filter, query.after(WorkerName::parse)?);
         let usage = |worker: &Worker| {
             let is_shown = !worker.gpus.is_empty() && filter.selector.matches(&worker.spec.labels);
-            is_shown.then(|| api.inner.node.usage(view, worker))
+            is_shown.then(|| services.node().usage(view, worker))
         };
         let shown = |worker: &Arc<Worker>| (worker.name.clone(), usage(worker));
         let (workers, next_page_token) = match &filter.worker {
-            Some(name) => query.page(api, view, context, view.worker(name).into_iter().map(shown)),
-            None => query.page(api, view, context, view.workers_after(after.as_ref()).map(shown)),
+            Some(name) => {
+                query.page(&services.views, view, context, view.worker(name).into_iter().map(shown))
+            }
+            None => query.page(
+                &services.views,
+                view,
+                context,
+                view.workers_after(after.as_ref()).map(shown),
+            ),
         };
         Ok(v1::ListUsageResponse { workers, next_page_token, revision: view.revision.0 })
     }

@@ -28,13 +28,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::convert::FindSpec;
+use super::convert::{FindSpec, sees_token};
 use super::filter::Filter;
 use super::{convert, queue};
-use crate::api::{Api, sees_token};
+use crate::api::Api;
 use crate::authentication::Identity;
 use crate::call::Call;
 use crate::errors;
+use crate::handler::{decode, encode};
 
 /// Time between two progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
@@ -208,7 +209,7 @@ impl Watcher {
                 }
                 Err(WatchEnd::Slow) => return Err(slow()),
                 Err(WatchEnd::Gap) => {
-                    return Err(errors::compacted(self.api.inner.node.hub().oldest()));
+                    return Err(errors::compacted(self.api.node().hub().oldest()));
                 }
                 Err(WatchEnd::Unproven) => {
                     return Err(errors::not_ready(
@@ -221,7 +222,7 @@ impl Watcher {
 
     /// A progress message.
     fn progress(&self) -> Bytes {
-        encoded(&v1::WatchResponse { revision: self.sent.0, ..Default::default() })
+        encode(&v1::WatchResponse { revision: self.sent.0, ..Default::default() })
     }
 
     /// Sends the events of a batch that match the filter.
@@ -233,18 +234,18 @@ impl Watcher {
         let is_large = batch.event_count() >= LARGE_EVENTS;
         let mut position = Position { sent: self.sent, group: 0, event: 0, is_split: false };
         while position.group < batch.batch.len() {
-            let (node, filter) = (self.api.inner.node.clone(), self.filter.clone());
+            let (node, filter) = (self.api.node().clone(), self.filter.clone());
             let (caller, from, batch) = (self.identity.caller.clone(), self.from, batch.clone());
             let make = move || {
                 let specs = batch.specs(|workers| node.specs_of(workers));
                 let next = next_message(&filter, &caller, from, &batch.batch, specs, position);
-                (next.0.as_ref().map(encoded), next.1)
+                (next.0.as_ref().map(encode), next.1)
             };
             let (message, next) = match is_large {
                 false => make(),
                 true => {
-                    let turn = self.api.inner.builders.turn(Instant::now() + SEND_TIMEOUT).await;
-                    turn.map_err(errors::call)?.run(make).await.map_err(errors::call)?
+                    let deadline = Instant::now() + SEND_TIMEOUT;
+                    self.api.inner.builders.run(deadline, make).await.map_err(errors::call)?
                 }
             };
             (self.sent, position) = (next.sent, next);
@@ -331,10 +332,6 @@ fn shown_event(group: &Group, event: &Event, caller: &Caller, specs: &Specs) -> 
     event
 }
 
-fn encoded(message: &v1::WatchResponse) -> Bytes {
-    message.encode_to_vec().into()
-}
-
 /// Counts a client that is cut off, and returns its status.
 fn slow() -> Status {
     metrics::counter!("portwarden_watchers_cut_off_total").increment(1);
@@ -369,58 +366,53 @@ async fn send_progress<F: Future<Output = Result<Revision, Status>>>(
     }
 }
 
-impl Api {
-    /// Sends progress messages to all watches until this node stops.
-    pub(crate) async fn send_watch_progress(self) {
-        let prove = send_progress(self.inner.node.hub(), |deadline| self.latest_revision(deadline));
-        tokio::select! {
-            () = prove => {}
-            () = self.stopping() => {}
-        }
+/// Sends progress messages to all watches until this node stops.
+pub(crate) async fn send_progress_until_stop(api: Api) {
+    let prove = send_progress(api.node().hub(), |deadline| api.latest_revision(deadline));
+    tokio::select! {
+        () = prove => {}
+        () = api.stopping() => {}
     }
+}
 
-    /// Checks the request and starts the task of a watch.
-    async fn start_watch(
-        &self,
-        request: v1::WatchRequest,
-        identity: Identity,
-        deadline: Deadline,
-    ) -> Result<mpsc::Receiver<Result<Bytes, Status>>, Status> {
-        let filter = Filter::parse(&request.worker, &request.selector, &request.name_prefix)?;
-        let now = self.latest_revision(deadline).await?;
-        let from = match request.from_revision {
-            0 => Revision(now.0 + 1),
-            from if planted::is(Bug::WatchSkips) => Revision(from + 1),
-            from if from > now.0 + 1 => return Err(errors::ahead(Revision(from), now)),
-            from => Revision(from),
-        };
-        let subscription = self.inner.node.hub().subscribe(from, filter.worker.clone());
-        let subscription = subscription.map_err(|why| match why {
-            SubscribeError::TooOld { oldest } => errors::compacted(oldest),
-            SubscribeError::TooMany => errors::overloaded(RETRY_AFTER),
-        })?;
-        let (out, messages) = mpsc::channel(MESSAGES_AHEAD);
-        let sent = Revision(from.0 - 1);
-        let api = self.clone();
-        tokio::spawn(
-            Watcher { api, filter: Arc::new(filter), identity, subscription, from, sent, out }
-                .run(),
-        );
-        Ok(messages)
-    }
+/// Checks the request and starts the task of a watch.
+async fn start_watch(
+    api: &Api,
+    request: v1::WatchRequest,
+    identity: Identity,
+    deadline: Deadline,
+) -> Result<mpsc::Receiver<Result<Bytes, Status>>, Status> {
+    let filter = Filter::parse(&request.worker, &request.selector, &request.name_prefix)?;
+    let now = api.latest_revision(deadline).await?;
+    let from = match request.from_revision {
+        0 => Revision(now.0 + 1),
+        from if planted::is(Bug::WatchSkips) => Revision(from + 1),
+        from if from > now.0 + 1 => return Err(errors::ahead(Revision(from), now)),
+        from => Revision(from),
+    };
+    let subscription = api.node().hub().subscribe(from, filter.worker.clone());
+    let subscription = subscription.map_err(|why| match why {
+        SubscribeError::TooOld { oldest } => errors::compacted(oldest),
+        SubscribeError::TooMany => errors::overloaded(RETRY_AFTER),
+    })?;
+    let (out, messages) = mpsc::channel(MESSAGES_AHEAD);
+    let sent = Revision(from.0 - 1);
+    let api = api.clone();
+    tokio::spawn(
+        Watcher { api, filter: Arc::new(filter), identity, subscription, from, sent, out }.run(),
+    );
+    Ok(messages)
+}
 
-    /// Serves the stream `Watch`. The request and the responses are encoded.
-    pub(crate) async fn serve_watch(
-        &self,
-        call: &Call,
-        message: Bytes,
-    ) -> Result<ReceiverStream<Result<Bytes, Status>>, Status> {
-        let message = v1::WatchRequest::decode(message).map_err(|error| {
-            Status::invalid_argument(format!("cannot decode the request for a watch: {error}"))
-        })?;
-        let start = self.start_watch(message, call.identity.clone(), call.deadline);
-        self.start_stream(methods::WATCH.info, call, start).await.map(ReceiverStream::new)
-    }
+/// Serves the stream `Watch`. The request and the responses are encoded.
+pub(crate) async fn serve(
+    api: &Api,
+    call: &Call,
+    message: Bytes,
+) -> Result<ReceiverStream<Result<Bytes, Status>>, Status> {
+    let request = decode(methods::WATCH.info, message)?;
+    let start = start_watch(api, request, call.identity.clone(), call.deadline);
+    api.start_stream(methods::WATCH.info, call, start).await.map(ReceiverStream::new)
 }
 
 #[cfg(test)]
@@ -466,7 +458,7 @@ mod tests {
         let mut watcher = node.node.hub().subscribe(Revision(table.revision.0 + 1), None).unwrap();
         let failures = Arc::new(Mutex::new(0..0));
         let fail = |times| *failures.lock().unwrap() = 0..times;
-        let (api, failures) = (node.api, failures.clone());
+        let (api, failures) = (node.services.api, failures.clone());
         let proving = tokio::spawn(async move {
             let newest = |deadline| {
                 let (api, fails) = (api.clone(), failures.lock().unwrap().next().is_some());
@@ -477,7 +469,7 @@ mod tests {
                     }
                 }
             };
-            send_progress(api.inner.node.hub(), newest).await;
+            send_progress(api.node().hub(), newest).await;
         });
         for failed in [0, 0, 2] {
             fail(failed);

@@ -10,10 +10,12 @@ use tonic::Status;
 
 use super::convert;
 use super::convert::FindSpec;
+use super::freshness::Freshness;
+use super::method::{Encoded, Listing, Method, Read, Reply, Write};
 use super::pagination::Paged;
-use crate::api::{Api, Context};
-use crate::errors;
-use crate::method::{Encoded, Failure, Freshness, Method, Read, Write};
+use super::state::Services;
+use crate::api::Context;
+use crate::errors::{self, Failure};
 
 fn worker_answer(revision: u64, outcome: Outcome) -> Option<v1::WorkerResponse> {
     let Outcome::Worker(worker) = outcome else { return None };
@@ -130,17 +132,17 @@ impl Method for Report {
     }
 
     async fn run(
-        api: &Api,
+        services: &Services,
         (sample, findings): &Self::Parsed,
         context: &Context,
-    ) -> Result<Encoded<v1::ReportResponse>, Failure> {
-        match api.inner.node.report(sample.clone(), context.deadline).await {
+    ) -> Reply<Self> {
+        match services.node().report(sample.clone(), context.deadline).await {
             Ok(ReportAck { ignored, revision, lost_after }) => {
                 Ok(Encoded::new(&v1::ReportResponse {
                     ignored: ignored.unwrap_or_default().into(),
                     revision: revision.0,
                     lost_after_ms: lost_after.0,
-                    inquiries: api.inner.inquiries.exchange(&sample.worker, findings),
+                    inquiries: services.inquiries.exchange(&sample.worker, findings),
                 }))
             }
             Err(ReportError::Call(error)) => Err(Failure::Call(error)),
@@ -188,40 +190,31 @@ impl Read for Get {
         Ok((Freshness::parse(request.read.as_ref())?, name))
     }
 
-    fn answer(
-        _: &Api,
-        view: &State,
-        name: &WorkerName,
-        _: &Context,
-    ) -> Result<v1::WorkerResponse, Status> {
-        get(view, name)
+    fn answer(view: &State, name: &WorkerName, _: &Context) -> Result<v1::WorkerResponse, Status> {
+        let found = view.worker(name);
+        let found = found.ok_or_else(|| errors::refusal(Refusal::NoWorker(name.clone())))?;
+        Ok(v1::WorkerResponse { worker: Some(convert::worker(found)), revision: view.revision.0 })
     }
-}
-
-pub(crate) fn get(view: &State, name: &WorkerName) -> Result<v1::WorkerResponse, Status> {
-    let found = view.worker(name);
-    let found = found.ok_or_else(|| errors::refusal(Refusal::NoWorker(name.clone())))?;
-    Ok(v1::WorkerResponse { worker: Some(convert::worker(found)), revision: view.revision.0 })
 }
 
 pub(crate) struct List;
 
-impl Read for List {
+impl Listing for List {
     type Request = v1::ListWorkersRequest;
     type Response = v1::ListWorkersResponse;
-    type Query = Paged<Selector>;
+    type Filter = Selector;
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::WORKER_LIST;
 
-    fn query(request: &v1::ListWorkersRequest) -> Result<(Freshness, Self::Query), Status> {
+    fn query(request: &v1::ListWorkersRequest) -> Result<(Freshness, Paged<Self::Filter>), Status> {
         let selector = convert::selector(&request.selector)?;
         let query = Paged::parse(selector, request.page_size, &request.page_token)?;
         Ok((Freshness::parse(request.read.as_ref())?, query))
     }
 
     fn answer(
-        api: &Api,
+        services: &Services,
         view: &State,
-        query: &Self::Query,
+        query: &Paged<Self::Filter>,
         context: &Context,
     ) -> Result<v1::ListWorkersResponse, Status> {
         let after = query.after(WorkerName::parse)?;
@@ -229,7 +222,7 @@ impl Read for List {
             let shown = query.filter.matches(&worker.spec.labels);
             (worker.name.as_str(), shown.then(|| convert::worker(worker)))
         });
-        let (workers, next_page_token) = query.page(api, view, context, workers);
+        let (workers, next_page_token) = query.page(&services.views, view, context, workers);
         Ok(v1::ListWorkersResponse { workers, next_page_token, revision: view.revision.0 })
     }
 }

@@ -25,10 +25,12 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::convert;
-use super::pagination::{PAGE_SOFT_BYTES, page_size};
+use super::freshness::Freshness;
+use super::method::{Encoded, Method, Reply};
+use super::pagination::{PAGE_SOFT_BYTES, malformed_token, page_size};
+use super::state::Services;
 use crate::api::{Api, Context};
-use crate::errors;
-use crate::method::{Encoded, Failure, Freshness, Method};
+use crate::errors::{self, Failure};
 
 /// Maximum number of records that a page examines, including those that its filter excludes.
 const EXAMINED_MAX: usize = 100_000;
@@ -185,18 +187,11 @@ impl Search {
         read: Option<&v1::ReadOptions>,
         page_token: &str,
     ) -> Result<Arc<Search>, Status> {
-        let invalid = || {
-            errors::invalid(Invalid::new(
-                "page_token",
-                page_token,
-                "the next_page_token of the last response",
-            ))
-        };
         Ok(Arc::new(Search {
             filter: Filter::parse(&filter.cloned().unwrap_or_default())?,
             freshness: Freshness::parse(read)?,
             cursor: (!page_token.is_empty())
-                .then(|| Cursor::parse(page_token).ok_or_else(invalid))
+                .then(|| Cursor::parse(page_token).ok_or_else(|| malformed_token(page_token)))
                 .transpose()?,
         }))
     }
@@ -208,13 +203,11 @@ impl Search {
         &Context { deadline, .. }: &Context,
         mut add: impl FnMut(&mut T, v1::HistoryRecord) -> bool + Send + 'static,
     ) -> Result<(T, PageEnd), Failure> {
-        let node = &api.inner.node;
+        let node = api.node();
         let required = match (&self.cursor, self.freshness) {
             (Some(cursor), _) => cursor.revision,
             (None, Freshness::Stale { min }) => min,
-            (None, Freshness::Linearizable) => {
-                api.latest_revision(deadline).await.map_err(Failure::Status)?
-            }
+            (None, Freshness::Linearizable) => api.latest_revision(deadline).await?,
         };
         let view = node.read_stale(required, deadline).await.map_err(Failure::Call)?;
         if view.feature_level < HISTORY_LEVEL {
@@ -229,10 +222,9 @@ impl Search {
             Position::Existing { .. } => view.revision,
             Position::Ended { .. } => cursor.revision,
         };
-        node.history().flush(needed, deadline).await.map_err(Failure::Call)?;
-        let turn = api.inner.builders.turn(deadline).await.map_err(Failure::Call)?;
+        node.history().flush(needed, deadline).await?;
         let (search, history) = (self.clone(), node.history().clone());
-        let built = turn.run(move || {
+        let built = api.inner.builders.run(deadline, move || {
             let mut page = T::default();
             let mut walk = |reader: Option<&Reader>| {
                 let walk =
@@ -244,10 +236,10 @@ impl Search {
                 false => walk(None).map_err(|error| error.to_string()),
             };
             // The client tries another node.
-            let end = end.map_err(|why| Failure::Call(CallError::NotReady(why)))?;
-            Ok((page, end.ok_or_else(|| Failure::Status(errors::page_expired()))?))
+            let end = end.map_err(CallError::NotReady)?;
+            Ok((page, end.ok_or_else(errors::page_expired)?))
         });
-        built.await.map_err(Failure::Call)?
+        built.await?
     }
 }
 
@@ -381,10 +373,10 @@ impl Method for List {
     }
 
     async fn run(
-        api: &Api,
+        services: &Services,
         (search, size): &Self::Parsed,
         context: &Context,
-    ) -> Result<Encoded<Self::Response>, Failure> {
+    ) -> Reply<Self> {
         let (size, mut bytes) = (*size, 0);
         let add = move |records: &mut Vec<_>, record: v1::HistoryRecord| {
             bytes += record.encoded_len();
@@ -392,7 +384,7 @@ impl Method for List {
             records.len() < size && bytes < PAGE_SOFT_BYTES
         };
         let (records, PageEnd { gaps, next_page_token, revision }) =
-            search.page(api, context, add).await?;
+            search.page(&services.api, context, add).await?;
         Ok(Encoded::new(&v1::ListHistoryResponse { records, gaps, next_page_token, revision }))
     }
 }
@@ -421,10 +413,10 @@ impl Method for Sum {
     }
 
     async fn run(
-        api: &Api,
+        services: &Services,
         (search, by): &Self::Parsed,
         context: &Context,
-    ) -> Result<Encoded<Self::Response>, Failure> {
+    ) -> Reply<Self> {
         let (of, by, now_ms) = (search.clone(), *by, wall_clock().0);
         let add = move |sums: &mut BTreeMap<String, v1::HistorySum>, record: v1::HistoryRecord| {
             let part = use_of(&record, &of.filter, now_ms);
@@ -437,7 +429,7 @@ impl Method for Sum {
             sums.len() < GROUPS_MAX
         };
         let (sums, PageEnd { gaps, next_page_token, revision }) =
-            search.page(api, context, add).await?;
+            search.page(&services.api, context, add).await?;
         let sums = sums.into_iter().map(|(group, sum)| v1::HistorySum { group, ..sum }).collect();
         Ok(Encoded::new(&v1::SumHistoryResponse { sums, gaps, next_page_token, revision }))
     }

@@ -101,7 +101,7 @@ async fn list(node: &TestNode, page_token: &str) -> Result<v1::ListHistoryRespon
         page_token: page_token.into(),
         ..Default::default()
     };
-    call(&node.api, methods::HISTORY_LIST, request).await
+    call(&node.services, methods::HISTORY_LIST, request).await
 }
 
 #[tokio::test]
@@ -138,7 +138,7 @@ async fn listing_shows_each_allocation_once_while_they_end() {
         assert_eq!(list(&node, token).await.unwrap_err().code(), Code::InvalidArgument, "{token}");
     }
 
-    let sums = call(&node.api, methods::HISTORY_SUM, Default::default()).await.unwrap().sums;
+    let sums = call(&node.services, methods::HISTORY_SUM, Default::default()).await.unwrap().sums;
     assert_eq!(
         sums.iter().map(|sum| (&*sum.group, sum.allocations)).collect_vec(),
         [("@anonymous", 10)]
