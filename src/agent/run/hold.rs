@@ -23,6 +23,8 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::{debug, info, warn};
 
+use super::error::RunError;
+use super::job::OnLeaseLost;
 use super::monitor::{Monitor, stop_reason};
 use super::ports::{port_numbers, probe_ports};
 use crate::warning::RepeatedWarning;
@@ -45,12 +47,6 @@ struct Margin {
 /// suspension.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OnLeaseLost {
-    Keep,
-    Stop,
-}
-
 /// The reasons for which a program must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum StopReason {
@@ -66,6 +62,17 @@ pub enum StopReason {
     /// A waiting request needs the ports or GPUs; the text has the details.
     #[error("{0}")]
     Preempted(String),
+}
+
+impl From<StopReason> for RunError {
+    fn from(lost: StopReason) -> Self {
+        match lost {
+            StopReason::LeaseEnds => RunError::LeaseEnds,
+            StopReason::Gone(why) => RunError::Gone(why),
+            StopReason::Requested(why) => RunError::Requested(why),
+            StopReason::Preempted(why) => RunError::Preempted(why),
+        }
+    }
 }
 
 /// An allocation, the lease that it is on, and the deadlines that follow from both.

@@ -26,7 +26,9 @@
 //! daemons that have left its process group. A release tells the cluster that the ports are free.
 
 mod container;
+mod error;
 mod hold;
+mod job;
 mod monitor;
 mod ports;
 mod predecessor;
@@ -36,23 +38,21 @@ mod reserve;
 mod supervisor;
 mod waiting;
 
-use std::ffi::OsString;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_client::{Client, ClientError, Keeper, NoPortLeft, WaitError};
+use portwarden_client::{Client, Keeper};
 use portwarden_proto::v1;
 use rustix::process::Signal;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 pub use self::container::ContainerSource;
-pub use self::hold::OnLeaseLost;
+pub use self::error::RunError;
 use self::hold::{Hold, StopReason};
+pub use self::job::{Job, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 pub(crate) use self::predecessor::supervisor_handle;
 pub use self::program::{check as check_command, check_executable, names_cidfile};
-pub use self::readiness::Ready;
 use self::reserve::{Reserved, reserve};
 use self::supervisor::Supervisor;
 use self::waiting::Pending;
@@ -60,118 +60,8 @@ pub use self::waiting::PlaceReport;
 use super::host::signals::{Received, Sender, Signals, raise_with_default_action};
 use super::host::{Host, boot_clock};
 
-/// The log target of the lines that show the user the place in the queue, the grant, and a requested stop.
-pub const SUMMARY_TARGET: &str = "portwarden_agent::run::summary";
 /// The release is tried for at least this long, even if signals arrive that ask `run` to stop.
 const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
-
-/// How long `run` retries after transient errors if the job has no time limit.
-pub const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// The program to run, what it needs, and the time limits.
-pub struct Job {
-    /// The ports and GPUs to allocate. `run` fills in the lease.
-    pub claim: v1::Claim,
-    /// The program and its arguments; not empty.
-    pub command: Vec<OsString>,
-    /// How to find the container that the command starts, if it starts one.
-    pub contained: Option<ContainerSource>,
-    /// How long to wait for the ports and GPUs, in the queue and after transient errors. `None`: the wait in the queue
-    /// has no limit.
-    pub wait: Option<Duration>,
-    pub priority: i32,
-    pub preemptible: bool,
-    /// Whether the program starts again after a preemption.
-    pub requeue: bool,
-    /// How many port conflicts to report before giving up. After each one, the cluster grants another port.
-    pub retries: u32,
-    pub lease_ttl: Duration,
-    /// `None`: [`OnLeaseLost::Keep`] if the worker has an agent, else [`OnLeaseLost::Stop`].
-    pub on_lease_lost: Option<OnLeaseLost>,
-    /// How long the program may take until it listens.
-    pub start_timeout: Duration,
-    pub ready: Ready,
-    /// Time between a request to stop and SIGTERM, in which load balancers can remove the instance.
-    pub stop_delay: Duration,
-    /// Time between SIGTERM and SIGKILL when `run` itself stops the program or its orphaned processes.
-    pub stop_grace: Duration,
-    /// Whether a program without an allocated GPU sees all GPUs of the host.
-    pub all_gpus_visible: bool,
-}
-
-impl Job {
-    /// How long to retry after transient errors.
-    fn retry_timeout(&self) -> Duration {
-        self.wait.unwrap_or(RETRY_TIMEOUT)
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    #[error(transparent)]
-    Call(#[from] ClientError),
-    #[error(transparent)]
-    NoPortLeft(Box<NoPortLeft>),
-    /// The allocation is on a worker other than this host.
-    #[error("{0}")]
-    Elsewhere(String),
-    /// The worker's agent has not registered the current boot of this host yet.
-    #[error("{0}")]
-    AgentBehind(String),
-    /// Another `run` on this host holds the name, or its orphaned processes do.
-    #[error("{0}")]
-    Held(String),
-    #[error(
-        "old connections of port {port} are still closing after {waited:?}, so no program can bind \
-         it; see --wait"
-    )]
-    PortClosing { port: u16, waited: Duration },
-    /// `code` is the exit code of a shell in this case.
-    #[error("cannot start {program}: {error}")]
-    NotStarted { program: String, error: io::Error, code: u8 },
-    #[error(
-        "{program} did not listen on ports {ports} within {within:?} and was stopped; see \
-         --start-timeout and --listens"
-    )]
-    NotListening { program: String, ports: String, within: Duration },
-    #[error(
-        "the lease could not be kept alive, or the allocation was not confirmed in time; the \
-         program does not run, because the cluster then reuses the ports of a worker without an \
-         agent"
-    )]
-    LeaseEnds,
-    #[error(
-        "the program was stopped because the cluster has reclaimed its allocation or its ports: {0}"
-    )]
-    Gone(String),
-    /// A caller has asked the program to end, with `portwarden stop`.
-    #[error("{0}")]
-    Requested(String),
-    /// The program was stopped, because a waiting request needs its ports or GPUs.
-    #[error("{0}")]
-    Preempted(String),
-    /// The request was still in the queue at the end of [`Job::wait`].
-    #[error("{0}")]
-    NotGranted(String),
-    #[error("{}", WaitError::Lost)]
-    PlaceLost,
-    #[error("cannot use this host: {0}")]
-    Host(#[from] io::Error),
-    /// A signal arrived while the program did not run.
-    #[error("cancelled by signal {} before the start of the program", .0.as_raw())]
-    Stopped(Signal),
-}
-
-impl From<StopReason> for RunError {
-    fn from(lost: StopReason) -> Self {
-        match lost {
-            StopReason::LeaseEnds => RunError::LeaseEnds,
-            StopReason::Gone(why) => RunError::Gone(why),
-            StopReason::Requested(why) => RunError::Requested(why),
-            StopReason::Preempted(why) => RunError::Preempted(why),
-        }
-    }
-}
 
 /// Runs a program until it ends. Returns its exit code as a shell does: 128 plus the signal's number if a signal
 /// ended it.

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::container::Running;
+use super::job::Ready;
 use super::ports::port_numbers;
 use crate::host::sockets::State;
 use crate::host::{Host, SampleRequest, Seen, describe_process, is_port_proxy};
@@ -23,15 +24,6 @@ const CHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Time between the first port on which the program listens and the warning about the others.
 const UNUSED_WARNING_DELAY: Duration = Duration::from_secs(60);
-
-/// The ports on which a program must listen before its allocation is confirmed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ready {
-    All,
-    Any,
-    /// None: the allocation is confirmed as soon as the program is started.
-    Started,
-}
 
 /// The state of a starting program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,0 +1,63 @@
+//! The reasons why `run` ends without the exit code of its program.
+
+use std::io;
+use std::time::Duration;
+
+use portwarden_client::{ClientError, NoPortLeft, WaitError};
+use rustix::process::Signal;
+
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    #[error(transparent)]
+    Call(#[from] ClientError),
+    #[error(transparent)]
+    NoPortLeft(Box<NoPortLeft>),
+    /// The allocation is on a worker other than this host.
+    #[error("{0}")]
+    Elsewhere(String),
+    /// The worker's agent has not registered the current boot of this host yet.
+    #[error("{0}")]
+    AgentBehind(String),
+    /// Another `run` on this host holds the name, or its orphaned processes do.
+    #[error("{0}")]
+    Held(String),
+    #[error(
+        "old connections of port {port} are still closing after {waited:?}, so no program can bind \
+         it; see --wait"
+    )]
+    PortClosing { port: u16, waited: Duration },
+    /// `code` is the exit code of a shell in this case.
+    #[error("cannot start {program}: {error}")]
+    NotStarted { program: String, error: io::Error, code: u8 },
+    #[error(
+        "{program} did not listen on ports {ports} within {within:?} and was stopped; see \
+         --start-timeout and --listens"
+    )]
+    NotListening { program: String, ports: String, within: Duration },
+    #[error(
+        "the lease could not be kept alive, or the allocation was not confirmed in time; the \
+         program does not run, because the cluster then reuses the ports of a worker without an \
+         agent"
+    )]
+    LeaseEnds,
+    #[error(
+        "the program was stopped because the cluster has reclaimed its allocation or its ports: {0}"
+    )]
+    Gone(String),
+    /// A caller has asked the program to end, with `portwarden stop`.
+    #[error("{0}")]
+    Requested(String),
+    /// The program was stopped, because a waiting request needs its ports or GPUs.
+    #[error("{0}")]
+    Preempted(String),
+    /// The request was still in the queue at the end of [`Job::wait`](super::Job::wait).
+    #[error("{0}")]
+    NotGranted(String),
+    #[error("{}", WaitError::Lost)]
+    PlaceLost,
+    #[error("cannot use this host: {0}")]
+    Host(#[from] io::Error),
+    /// A signal arrived while the program did not run.
+    #[error("cancelled by signal {} before the start of the program", .0.as_raw())]
+    Stopped(Signal),
+}
