@@ -1,4 +1,6 @@
 //! Claims: the ports and GPUs that an instance requests, and the workers it accepts.
+//!
+//! Commands, waiting requests and allocations also share the liveness handles and the granted GPUs here.
 
 use std::collections::BTreeSet;
 use std::iter::{once, repeat};
@@ -7,7 +9,6 @@ use std::sync::Arc;
 use bincode::{BorrowDecode, Encode};
 use portwarden_table::{self as table, LeaseId, Millis};
 
-use super::command::Liveness;
 use super::convert::{Checked, InvalidData, each, mirror_enum, optional, port};
 use super::worker::{Pairs, labels, pairs};
 use crate::codec::small_list::SmallList;
@@ -282,5 +283,66 @@ impl GpuRequest {
                 linked: linked.0,
             },
         }
+    }
+}
+
+#[derive(Debug, PartialEq, Encode, BorrowDecode)]
+pub struct Liveness<'a> {
+    boot_id: &'a str,
+    handle: Handle<'a>,
+}
+
+#[derive(Debug, PartialEq, Encode, BorrowDecode)]
+enum Handle<'a> {
+    Process { pid: u32, start_ticks: u64 },
+    Cgroup(&'a str),
+    Container(&'a str),
+}
+
+impl<'a> From<&'a table::Liveness> for Liveness<'a> {
+    fn from(table::Liveness { boot_id, handle }: &'a table::Liveness) -> Self {
+        let handle = match handle {
+            table::Handle::Process { pid, start_ticks } => {
+                Handle::Process { pid: *pid, start_ticks: *start_ticks }
+            }
+            table::Handle::Cgroup(path) => Handle::Cgroup(path),
+            table::Handle::Container(id) => Handle::Container(id),
+        };
+        Liveness { boot_id, handle }
+    }
+}
+
+impl Liveness<'_> {
+    pub(super) fn restore(self) -> Checked<table::Liveness> {
+        let Liveness { boot_id, handle } = self;
+        let handle = match handle {
+            Handle::Process { pid, start_ticks } => table::Handle::Process { pid, start_ticks },
+            Handle::Cgroup(path) => table::Handle::Cgroup(path.into()),
+            Handle::Container(id) => table::Handle::Container(id.into()),
+        };
+        let liveness = table::Liveness { boot_id: boot_id.into(), handle };
+        liveness.validate()?;
+        Ok(liveness)
+    }
+}
+
+#[derive(Debug, Encode, BorrowDecode)]
+pub(super) struct HeldGpu<'a> {
+    pub index: u32,
+    uuid: &'a str,
+    memory_bytes: u64,
+    exclusive: bool,
+}
+
+impl<'a> From<&'a table::HeldGpu> for HeldGpu<'a> {
+    fn from(table::HeldGpu { index, uuid, memory_bytes, exclusive }: &'a table::HeldGpu) -> Self {
+        HeldGpu { index: *index, uuid, memory_bytes: *memory_bytes, exclusive: *exclusive }
+    }
+}
+
+impl HeldGpu<'_> {
+    pub(super) fn restore(self) -> table::HeldGpu {
+        let HeldGpu { index, uuid, memory_bytes, exclusive } = self;
+        table::HeldGpu { index, uuid: uuid.into(), memory_bytes, exclusive }
     }
 }

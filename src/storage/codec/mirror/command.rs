@@ -7,7 +7,7 @@ use portwarden_identity::{Role, Scope};
 use portwarden_table::{self as table, LeaseId, Millis, Port, Revision, Token};
 
 use super::certificates::CertificateRecord;
-use super::claim::{Claim, restore_claims};
+use super::claim::{Claim, Liveness, restore_claims};
 use super::convert::{Checked, each, optional, port};
 use super::queue::{Quota, Terms};
 use super::worker::{Identity, WorkerPatch, WorkerPhase, WorkerSpec};
@@ -321,46 +321,6 @@ impl ReclaimReason<'_> {
                 reason: reason.into(),
             },
         }
-    }
-}
-
-#[derive(Debug, PartialEq, Encode, BorrowDecode)]
-pub struct Liveness<'a> {
-    boot_id: &'a str,
-    handle: Handle<'a>,
-}
-
-#[derive(Debug, PartialEq, Encode, BorrowDecode)]
-enum Handle<'a> {
-    Process { pid: u32, start_ticks: u64 },
-    Cgroup(&'a str),
-    Container(&'a str),
-}
-
-impl<'a> From<&'a table::Liveness> for Liveness<'a> {
-    fn from(table::Liveness { boot_id, handle }: &'a table::Liveness) -> Self {
-        let handle = match handle {
-            table::Handle::Process { pid, start_ticks } => {
-                Handle::Process { pid: *pid, start_ticks: *start_ticks }
-            }
-            table::Handle::Cgroup(path) => Handle::Cgroup(path),
-            table::Handle::Container(id) => Handle::Container(id),
-        };
-        Liveness { boot_id, handle }
-    }
-}
-
-impl Liveness<'_> {
-    pub(super) fn restore(self) -> Checked<table::Liveness> {
-        let Liveness { boot_id, handle } = self;
-        let handle = match handle {
-            Handle::Process { pid, start_ticks } => table::Handle::Process { pid, start_ticks },
-            Handle::Cgroup(path) => table::Handle::Cgroup(path.into()),
-            Handle::Container(id) => table::Handle::Container(id.into()),
-        };
-        let liveness = table::Liveness { boot_id: boot_id.into(), handle };
-        liveness.validate()?;
-        Ok(liveness)
     }
 }
 

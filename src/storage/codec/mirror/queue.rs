@@ -5,9 +5,8 @@ use std::sync::Arc;
 use bincode::{BorrowDecode, Encode};
 use portwarden_table::{self as table, LeaseId, Millis, Owner, Revision, WorkerName};
 
-use super::claim::{Claim, restore_claims};
+use super::claim::{Claim, HeldGpu, restore_claims};
 use super::convert::{Checked, each, mirror_enum};
-use super::snapshot::HeldGpu;
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub struct Terms {

@@ -8,8 +8,8 @@ use portwarden_planted::{self as planted, Bug};
 use portwarden_table::{self as table, LeaseId, Millis, Revision, Token};
 
 use super::certificates::CertificateRecord;
-use super::claim::Claim;
-use super::command::{Liveness, Principal, Sizing};
+use super::claim::{Claim, HeldGpu, Liveness};
+use super::command::{Principal, Sizing};
 use super::convert::{Checked, InvalidData, each, mirror_enum, optional};
 use super::log::Membership;
 use super::queue::QueueRecord;
@@ -321,14 +321,6 @@ struct HeldPort<'a> {
     name: Option<&'a str>,
     range: &'a str,
     number: u16,
-}
-
-#[derive(Debug, Encode, BorrowDecode)]
-pub(super) struct HeldGpu<'a> {
-    index: u32,
-    uuid: &'a str,
-    memory_bytes: u64,
-    exclusive: bool,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -732,18 +724,5 @@ impl HeldPort<'_> {
             return Err(InvalidData(why));
         }
         Ok(table::HeldPort { request, range: table::RangeName::parse(range)?, number })
-    }
-}
-
-impl<'a> From<&'a table::HeldGpu> for HeldGpu<'a> {
-    fn from(table::HeldGpu { index, uuid, memory_bytes, exclusive }: &'a table::HeldGpu) -> Self {
-        HeldGpu { index: *index, uuid, memory_bytes: *memory_bytes, exclusive: *exclusive }
-    }
-}
-
-impl HeldGpu<'_> {
-    pub(super) fn restore(self) -> table::HeldGpu {
-        let HeldGpu { index, uuid, memory_bytes, exclusive } = self;
-        table::HeldGpu { index, uuid: uuid.into(), memory_bytes, exclusive }
     }
 }
