@@ -47,7 +47,9 @@ use self::admission::{
     admit_member, admit_voter, bound_certificate, check_header, for_non_members, refuse_learner,
     refused,
 };
-use self::entries::{LeaderStream, read_append, wait_for_log_space, wait_for_removal, wire_answer};
+use self::entries::{
+    LeaderStream, check_entry_term, read_append, wait_for_log_space, wait_for_removal, wire_answer,
+};
 use self::routes::CallerLimit;
 pub use self::routes::{PeerRoutes, peer_service, peer_transport};
 use self::snapshot::receive;
@@ -57,7 +59,7 @@ use super::identity::Strictness;
 use super::peer_client::PeerNetwork;
 use super::shutdown_demands::ShutdownDemand;
 use super::state_machine::Raft;
-use super::types::{LogId, NodeId, Snapshot, Vote};
+use super::types::{NodeId, Snapshot, Vote};
 
 /// Holds this node's Raft once it runs. Clones share it.
 #[derive(Clone, Default)]
@@ -178,15 +180,6 @@ fn read_vote(
     match vote.leader_id.node_id == from {
         true => Ok(vote),
         false => Err(format!("node {from} has sent a vote for node {}", vote.leader_id.node_id)),
-    }
-}
-
-/// Checks that no entry of a leader is from a later term than the leader itself. A node with such an entry would
-/// refuse its vote to all others.
-fn check_entry_term(vote: &Vote, entry: &LogId) -> Result<(), Malformed> {
-    match entry.leader_id.term > vote.leader_id.term {
-        true => Err(format!("entry {entry} is from a later term than the leader, {vote}")),
-        false => Ok(()),
     }
 }
 

@@ -12,10 +12,9 @@ use portwarden_storage::LogStore;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::check_entry_term;
 use crate::convert::{Malformed, read_entry, read_log_id, wire_log_id, wire_vote};
 use crate::peer_client::PeerNetwork;
-use crate::types::{NodeId, TypeConfig, Vote};
+use crate::types::{LogId, NodeId, TypeConfig, Vote};
 
 /// How often an open stream of entries checks whether its sender was removed.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(300);
@@ -103,6 +102,15 @@ pub(super) fn wire_answer(
         Err(StreamAppendError::HigherVote(vote)) => AppendResult::HigherVote(wire_vote(&vote)),
     };
     proto::AppendResponse { result: Some(result), incarnation }
+}
+
+/// Checks that no entry of a leader is from a later term than the leader itself. A node with such an entry would
+/// refuse its vote to all others.
+pub(super) fn check_entry_term(vote: &Vote, entry: &LogId) -> Result<(), Malformed> {
+    match entry.leader_id.term > vote.leader_id.term {
+        true => Err(format!("entry {entry} is from a later term than the leader, {vote}")),
+        false => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -11,8 +11,6 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 use tracing::info;
 
-use super::malformed;
-
 /// Interval of the log messages about the progress of a snapshot.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -32,7 +30,9 @@ pub(super) async fn receive(
             Some(Part::Data(data)) => {
                 received += data.len() as u64;
                 if received > length {
-                    return Err(malformed(format!("more than the announced {length} bytes")));
+                    return Err(Status::invalid_argument(format!(
+                        "more than the announced {length} bytes"
+                    )));
                 }
                 incoming = on_disk(move || incoming.write(&data).map(|()| incoming)).await?;
                 if logged_at.elapsed() >= PROGRESS_LOG_INTERVAL {
@@ -42,7 +42,7 @@ pub(super) async fn receive(
             }
             Some(Part::End(proto::SnapshotEnd { crc32 })) => break crc32,
             Some(Part::Head(_)) | None => {
-                return Err(malformed("the snapshot ended before its last message".into()));
+                return Err(Status::invalid_argument("the snapshot ended before its last message"));
             }
         }
     };
@@ -54,7 +54,7 @@ pub(super) async fn receive(
     });
     match file.await? {
         file if *file.head() == announced => Ok(file),
-        _ => Err(malformed("the snapshot file does not match its announced head".into())),
+        _ => Err(Status::invalid_argument("the snapshot file does not match its announced head")),
     }
 }
 
