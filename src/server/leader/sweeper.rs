@@ -19,8 +19,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use metrics::counter;
+use portwarden_proto::v1;
 use portwarden_table::{
-    Actor, Applied, Command, Identity, Millis, Revision, WorkerName, WorkerPhase,
+    Actor, Applied, Command, Identity, Millis, Revision, State, Worker, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -69,6 +70,12 @@ fn describe(identity: Option<&Identity>) -> String {
 }
 
 impl Node {
+    /// Returns the usage of the GPUs of a worker in `state`. Only the leader has any.
+    pub fn usage(&self, state: &State, worker: &Worker) -> v1::WorkerUsage {
+        let last = self.inner.leader.sweeper.sweeps().measurement(&worker.name);
+        usage::of_worker(state, worker, last.as_deref(), self.worker_lost_after())
+    }
+
     /// Accepts a sample of an agent. Works only on the leader. The commands that follow from the sample are
     /// proposed in the background.
     pub async fn report(

@@ -12,7 +12,6 @@ use portwarden_table::{Gpu, GpuShare, InstanceName, Revision, State, Worker, Wor
 use tokio::time::Instant;
 
 use super::evidence::{GPU_OVERHEAD_BYTES, GpuUse, excess_memory};
-use crate::Node;
 use crate::leader::timer_queue::millis;
 
 /// A held GPU is marked as idle after this time without work. It exceeds the time to download and load most models.
@@ -24,14 +23,6 @@ pub(super) struct Measurement {
     /// The revision of the sample.
     pub revision: Revision,
     pub gpus: BTreeMap<u32, GpuUse>,
-}
-
-impl Node {
-    /// Returns the usage of the GPUs of a worker in `state`. Only the leader has any.
-    pub fn usage(&self, state: &State, worker: &Worker) -> v1::WorkerUsage {
-        let last = self.inner.leader.sweeper.sweeps().measurement(&worker.name);
-        of_worker(state, worker, last.as_deref(), self.worker_lost_after())
-    }
 }
 
 pub(super) fn of_worker(
