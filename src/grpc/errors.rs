@@ -75,6 +75,10 @@ pub fn refusal(refusal: Refusal) -> Status {
         Status::with_error_details(Code::FailedPrecondition, text.as_str(), details)
     };
     let not_found = |kind: &str, name: &str| not_found(kind, name, &text);
+    let already_exists = |kind: &str, name: &str| {
+        let details = ErrorDetails::with_resource_info(kind, name, "", text.as_str());
+        Status::with_error_details(Code::AlreadyExists, text.as_str(), details)
+    };
     match &refusal {
         Refusal::Invalid(error) => invalid(error.clone()),
         Refusal::NoWorker(name) => not_found("worker", name.as_str()),
@@ -167,20 +171,12 @@ pub fn refusal(refusal: Refusal) -> Status {
         Refusal::NameWaits { name, request, difference } => {
             let mut facts = request_facts(name, request);
             facts.insert("difference".into(), difference.to_string());
-            let details = ErrorDetails::with_error_info(Reason::NameTaken, DOMAIN, facts);
-            Status::with_error_details(Code::AlreadyExists, text, details)
+            with_facts(Code::AlreadyExists, text, Reason::NameTaken, facts)
         }
         Refusal::Overloaded => overloaded(RETRY_AFTER),
         Refusal::Denied { .. } => Status::permission_denied(text),
-        Refusal::AccessTokenTaken { name } => {
-            let details = ErrorDetails::with_resource_info("token", &**name, "", text.as_str());
-            Status::with_error_details(Code::AlreadyExists, text, details)
-        }
-        Refusal::MachineTaken(name) => {
-            let details =
-                ErrorDetails::with_resource_info("machine", name.as_str(), "", text.as_str());
-            Status::with_error_details(Code::AlreadyExists, text, details)
-        }
+        Refusal::AccessTokenTaken { name } => already_exists("token", name),
+        Refusal::MachineTaken(name) => already_exists("machine", name.as_str()),
         Refusal::Bootstrapped => precondition(Precondition::Bootstrapped, "cluster"),
         Refusal::NeedsFeatureLevel { .. } => precondition(Precondition::FeatureLevel, "cluster"),
         Refusal::LeaseFull { lease, limit } => {
@@ -262,8 +258,7 @@ fn departure_facts(departed: &Tombstone) -> HashMap<String, String> {
 
 /// `RESOURCE_EXHAUSTED` with reason `CAPACITY`: a retry succeeds only after something is released.
 fn capacity(text: String, facts: HashMap<String, String>) -> Status {
-    let details = ErrorDetails::with_error_info(Reason::Capacity, DOMAIN, facts);
-    Status::with_error_details(Code::ResourceExhausted, text, details)
+    with_facts(Code::ResourceExhausted, text, Reason::Capacity, facts)
 }
 
 /// Retry delay while ports close. An agent reports every few seconds, so a caller gets a port soon
@@ -380,9 +375,8 @@ pub fn call(error: CallError) -> Status {
             let who = leader.map_or("no leader is known".into(), |id| format!("node {id} leads"));
             let facts = leader.map(|id| ("leader".to_string(), id.to_string()));
             let facts: HashMap<_, _> = facts.into_iter().collect();
-            let details = ErrorDetails::with_error_info(Reason::NotLeader, DOMAIN, facts);
             let text = format!("this node is not the leader; {who}");
-            Status::with_error_details(Code::Unavailable, text, details)
+            with_facts(Code::Unavailable, text, Reason::NotLeader, facts)
         }
     }
 }
@@ -472,8 +466,7 @@ pub fn compacted(oldest: Revision) -> Status {
          there"
     );
     let facts = metadata([("oldest_revision", oldest.to_string())]);
-    let details = ErrorDetails::with_error_info(Reason::Compacted, DOMAIN, facts);
-    Status::with_error_details(Code::OutOfRange, text, details)
+    with_facts(Code::OutOfRange, text, Reason::Compacted, facts)
 }
 
 /// `OUT_OF_RANGE` with reason `AHEAD`.
@@ -484,8 +477,7 @@ pub fn ahead(from: Revision, now: Revision) -> Status {
         now.0 + 1
     );
     let facts = metadata([("revision", now.to_string())]);
-    let details = ErrorDetails::with_error_info(Reason::Ahead, DOMAIN, facts);
-    Status::with_error_details(Code::OutOfRange, text, details)
+    with_facts(Code::OutOfRange, text, Reason::Ahead, facts)
 }
 
 /// `ABORTED` with reason `SLOW_WATCHER`.
@@ -512,8 +504,12 @@ fn has_reason(status: &Status, reason: Reason) -> bool {
 
 /// A status whose only detail is an `ErrorInfo` with this reason.
 fn reasoned(code: Code, text: impl Into<String>, reason: Reason) -> Status {
-    let details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::new());
-    Status::with_error_details(code, text, details)
+    with_facts(code, text.into(), reason, HashMap::new())
+}
+
+/// Like [`reasoned`], with metadata in the `ErrorInfo`.
+fn with_facts(code: Code, text: String, reason: Reason, facts: HashMap<String, String>) -> Status {
+    Status::with_error_details(code, text, ErrorDetails::with_error_info(reason, DOMAIN, facts))
 }
 
 fn metadata<const N: usize>(pairs: [(&str, String); N]) -> HashMap<String, String> {

@@ -12,50 +12,76 @@ use tonic::Status;
 
 use super::api::Context;
 use super::errors;
-use super::services::method::{Listing as _, Method as _, Read as _, Write as _};
+use super::services::method::{Listing as _, Method as _, Read as _, Write as _, validated};
 use super::services::queue_order::Order;
 use super::services::{allocator, leases, queue, quotas, watch, workers};
 
+/// Defines [`Request`] and [`Response`]. The methods in `writes` name their [`Write`](super::services::method::Write).
 macro_rules! calls {
-    ($($name:ident: $request:ident => $response:ident,)*) => {
+    (
+        writes { $($write:ident: $request:ident => $response:ident, $method:ty;)* }
+        others { $($other:ident: $other_request:ident => $other_response:ident;)* }
+    ) => {
         /// A request of one of the unary methods.
         #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
         pub enum Request {
-            $($name(v1::$request),)*
+            $($write(v1::$request),)*
+            $($other(v1::$other_request),)*
         }
 
         /// The response to a request. A listing contains all its pages.
         #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
         pub enum Response {
-            $($name(v1::$response),)*
+            $($write(v1::$response),)*
+            $($other(v1::$other_response),)*
+        }
+
+        impl Request {
+            fn write_command(&self) -> Result<Option<Command>, Status> {
+                match self {
+                    $(Request::$write(request) => <$method>::command(request).map(Some),)*
+                    _ => Ok(None),
+                }
+            }
+
+            fn write_answer(&self, at: u64, outcome: Outcome, view: &State) -> Option<Response> {
+                match self {
+                    $(Request::$write(_) => <$method>::answer(at, outcome, view).map(Response::$write),)*
+                    _ => None,
+                }
+            }
         }
     };
 }
 
 calls! {
-    Allocate: AllocateRequest => AllocateResponse,
-    Confirm: ConfirmRequest => ConfirmResponse,
-    Attach: AttachRequest => AttachResponse,
-    Release: ReleaseRequest => ReleaseResponse,
-    Stop: StopRequest => StopResponse,
-    ReportConflict: ReportConflictRequest => ReportConflictResponse,
-    GrantLease: GrantRequest => GrantResponse,
-    RevokeLease: RevokeRequest => RevokeResponse,
-    Register: RegisterRequest => WorkerResponse,
-    Update: UpdateRequest => WorkerResponse,
-    SetPhase: SetPhaseRequest => WorkerResponse,
-    Remove: RemoveRequest => RemoveResponse,
-    Quarantine: QuarantineRequest => WorkerResponse,
-    LiftQuarantine: LiftQuarantineRequest => WorkerResponse,
-    Cancel: CancelRequest => CancelResponse,
-    SetQuota: SetQuotaRequest => SetQuotaResponse,
-    Await: AwaitRequest => AwaitResponse,
-    ListQueue: ListQueueRequest => ListQueueResponse,
-    Get: GetRequest => GetResponse,
-    List: ListRequest => ListResponse,
-    GetWorker: GetWorkerRequest => WorkerResponse,
-    GetLease: GetLeaseRequest => GetLeaseResponse,
-    KeepAlive: KeepAliveRequest => KeepAliveResponse,
+    writes {
+        Confirm: ConfirmRequest => ConfirmResponse, allocator::Confirm;
+        Attach: AttachRequest => AttachResponse, allocator::Attach;
+        Release: ReleaseRequest => ReleaseResponse, allocator::Release;
+        Stop: StopRequest => StopResponse, allocator::Stop;
+        ReportConflict: ReportConflictRequest => ReportConflictResponse, allocator::ReportConflict;
+        GrantLease: GrantRequest => GrantResponse, leases::Grant;
+        RevokeLease: RevokeRequest => RevokeResponse, leases::Revoke;
+        Register: RegisterRequest => WorkerResponse, workers::Register;
+        Update: UpdateRequest => WorkerResponse, workers::Update;
+        SetPhase: SetPhaseRequest => WorkerResponse, workers::SetPhase;
+        Remove: RemoveRequest => RemoveResponse, workers::Remove;
+        Quarantine: QuarantineRequest => WorkerResponse, workers::Quarantine;
+        LiftQuarantine: LiftQuarantineRequest => WorkerResponse, workers::LiftQuarantine;
+        Cancel: CancelRequest => CancelResponse, queue::Cancel;
+    }
+    others {
+        Allocate: AllocateRequest => AllocateResponse;
+        SetQuota: SetQuotaRequest => SetQuotaResponse;
+        Await: AwaitRequest => AwaitResponse;
+        ListQueue: ListQueueRequest => ListQueueResponse;
+        Get: GetRequest => GetResponse;
+        List: ListRequest => ListResponse;
+        GetWorker: GetWorkerRequest => WorkerResponse;
+        GetLease: GetLeaseRequest => GetLeaseResponse;
+        KeepAlive: KeepAliveRequest => KeepAliveResponse;
+    }
 }
 
 impl Request {
@@ -63,35 +89,14 @@ impl Request {
     /// server's default for the confirm deadline.
     pub fn command(&self, confirm_within: Millis) -> Result<Option<Command>, Status> {
         let command = match self {
-            Request::Allocate(r) => allocator::Allocate::parse(r)?.command(confirm_within),
-            Request::Confirm(r) => allocator::Confirm::command(r)?,
-            Request::Attach(r) => allocator::Attach::command(r)?,
-            Request::Release(r) => allocator::Release::command(r)?,
-            Request::Stop(r) => allocator::Stop::command(r)?,
-            Request::ReportConflict(r) => allocator::ReportConflict::command(r)?,
-            Request::GrantLease(r) => leases::Grant::command(r)?,
-            Request::RevokeLease(r) => leases::Revoke::command(r)?,
-            Request::Register(r) => workers::Register::command(r)?,
-            Request::Update(r) => workers::Update::command(r)?,
-            Request::SetPhase(r) => workers::SetPhase::command(r)?,
-            Request::Remove(r) => workers::Remove::command(r)?,
-            Request::Quarantine(r) => workers::Quarantine::command(r)?,
-            Request::LiftQuarantine(r) => workers::LiftQuarantine::command(r)?,
-            Request::Cancel(r) => queue::Cancel::command(r)?,
-            // Without the table, an owner without a prefix is always a Unix user.
+            Request::Allocate(r) => Some(allocator::Allocate::parse(r)?.command(confirm_within)),
+            // An empty table has no tokens, so an owner without a prefix always resolves to a Unix user.
             Request::SetQuota(r) => {
-                quotas::SetQuota::command(r, &State::default()).map_err(errors::invalid)?
+                Some(quotas::SetQuota::command(r, &State::default()).map_err(errors::invalid)?)
             }
-            Request::Await(_)
-            | Request::ListQueue(_)
-            | Request::Get(_)
-            | Request::List(_)
-            | Request::GetWorker(_)
-            | Request::GetLease(_)
-            | Request::KeepAlive(_) => return Ok(None),
+            _ => self.write_command()?,
         };
-        command.validate().map_err(errors::invalid)?;
-        Ok(Some(command))
+        command.map(validated).transpose()
     }
 
     /// Returns the response to a write, from the result of its command. `view` is the table after
@@ -103,49 +108,8 @@ impl Request {
             Request::Allocate(_) => {
                 allocator::Allocate::answer(at, outcome, view).map(Response::Allocate)
             }
-            Request::Confirm(_) => {
-                allocator::Confirm::answer(at, outcome, view).map(Response::Confirm)
-            }
-            Request::Attach(_) => {
-                allocator::Attach::answer(at, outcome, view).map(Response::Attach)
-            }
-            Request::Release(_) => {
-                allocator::Release::answer(at, outcome, view).map(Response::Release)
-            }
-            Request::Stop(_) => allocator::Stop::answer(at, outcome, view).map(Response::Stop),
-            Request::ReportConflict(_) => {
-                allocator::ReportConflict::answer(at, outcome, view).map(Response::ReportConflict)
-            }
-            Request::GrantLease(_) => {
-                leases::Grant::answer(at, outcome, view).map(Response::GrantLease)
-            }
-            Request::RevokeLease(_) => {
-                leases::Revoke::answer(at, outcome, view).map(Response::RevokeLease)
-            }
-            Request::Register(_) => {
-                workers::Register::answer(at, outcome, view).map(Response::Register)
-            }
-            Request::Update(_) => workers::Update::answer(at, outcome, view).map(Response::Update),
-            Request::SetPhase(_) => {
-                workers::SetPhase::answer(at, outcome, view).map(Response::SetPhase)
-            }
-            Request::Remove(_) => workers::Remove::answer(at, outcome, view).map(Response::Remove),
-            Request::Quarantine(_) => {
-                workers::Quarantine::answer(at, outcome, view).map(Response::Quarantine)
-            }
-            Request::LiftQuarantine(_) => {
-                workers::LiftQuarantine::answer(at, outcome, view).map(Response::LiftQuarantine)
-            }
-            Request::Cancel(_) => queue::Cancel::answer(at, outcome, view).map(Response::Cancel),
-            Request::SetQuota(_) => matches!(outcome, Outcome::QuotaSet)
-                .then_some(Response::SetQuota(v1::SetQuotaResponse { revision: at })),
-            Request::Await(_)
-            | Request::ListQueue(_)
-            | Request::Get(_)
-            | Request::List(_)
-            | Request::GetWorker(_)
-            | Request::GetLease(_)
-            | Request::KeepAlive(_) => None,
+            Request::SetQuota(_) => quotas::answer(at, outcome, view).map(Response::SetQuota),
+            _ => self.write_answer(at, outcome, view),
         };
         answer.ok_or_else(|| Status::internal("the outcome of another command"))
     }

@@ -20,7 +20,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::routing::get;
-use axum::serve::{ListenerExt as _, TapIo};
+use axum::serve::ListenerExt as _;
 use futures::future::LocalBoxFuture;
 use futures::{Stream, StreamExt as _};
 use metrics::gauge;
@@ -134,12 +134,23 @@ struct HttpListener {
     incoming: Pin<Box<dyn Stream<Item = io::Result<Connection>> + Send>>,
 }
 
-impl HttpListener {
-    fn over(listener: TcpListener, tls: Option<ServerTls>) -> TapIo<Self, fn(&mut Connection)> {
-        let incoming = Box::pin(tcp_incoming(listener, Kind::Http, tls));
-        // axum passes the `Addr` of a custom listener to the handlers only if the listener is a `TapIo`.
-        HttpListener { incoming }.tap_io(|_| {})
-    }
+/// Serves `app` on the HTTP listener until `stop` is set.
+fn serve_http(
+    listener: TcpListener,
+    tls: Option<ServerTls>,
+    app: axum::Router,
+    stop: watch::Receiver<bool>,
+) -> JoinHandle<()> {
+    let incoming = Box::pin(tcp_incoming(listener, Kind::Http, tls));
+    // axum passes the `Addr` of a custom listener to the handlers only if the listener is a `TapIo`.
+    let listener = HttpListener { incoming }.tap_io(|_| {});
+    let app = app.route("/healthz", get(|| async { "ok\n" })).layer(from_fn(count_http));
+    let app = app.into_make_service_with_connect_info::<connections::ConnectInfo>();
+    tokio::spawn(async move {
+        if let Err(e) = axum::serve(listener, app).with_graceful_shutdown(stopped(stop)).await {
+            error!("the HTTP listener failed: {e}");
+        }
+    })
 }
 
 impl axum::serve::Listener for HttpListener {
@@ -215,15 +226,8 @@ impl Server {
             }
             if let Some(listener) = http_listener {
                 let app = http(server.node.clone(), metrics, server_tls.clone());
-                let app = app.into_make_service_with_connect_info::<connections::ConnectInfo>();
-                let stopped = stopped(server.stop.subscribe());
-                let listener = HttpListener::over(listener, server_tls.filter(|_| !is_local));
-                let served = axum::serve(listener, app).with_graceful_shutdown(stopped);
-                server.tasks.push(tokio::spawn(async move {
-                    if let Err(e) = served.await {
-                        error!("the HTTP listener failed: {e}");
-                    }
-                }));
+                let tls = server_tls.filter(|_| !is_local);
+                server.tasks.push(serve_http(listener, tls, app, server.stop.subscribe()));
             }
             Ok(server)
         })
@@ -329,17 +333,10 @@ pub async fn find_cluster(
     let client_port = clients.local_addr().map_err(StartError::Listen)?.port();
     let peers = duplicate(peers).map_err(StartError::Listen)?;
     let (stop, stopping) = watch::channel(false);
-    let health = match http {
-        Some(listener) => {
-            let listener = duplicate(listener).map_err(StartError::Listen)?;
-            let listener = HttpListener::over(listener, tls.as_ref().map(|tls| tls.server.clone()));
-            let app = http_without_cluster();
-            let app = app.into_make_service_with_connect_info::<connections::ConnectInfo>();
-            let served = axum::serve(listener, app);
-            Some(tokio::spawn(served.with_graceful_shutdown(stopped(stopping)).into_future()))
-        }
-        None => None,
-    };
+    let http = http.as_ref().map(duplicate).transpose().map_err(StartError::Listen)?;
+    let server_tls = tls.as_ref().map(|tls| tls.server.clone());
+    let health =
+        http.map(|listener| serve_http(listener, server_tls, http_without_cluster(), stopping));
     let found = formation::find_cluster(config, seeds, peers, client_port, tls.clone()).await;
     let _ = stop.send(true);
     if let Some(health) = health {
@@ -380,10 +377,7 @@ async fn publish_readiness(node: Node, readiness: Readiness, stopped: impl Futur
 fn http_without_cluster() -> axum::Router {
     let not_ready =
         (StatusCode::SERVICE_UNAVAILABLE, "not ready: this node is in no cluster yet\n");
-    axum::Router::new()
-        .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(move || async move { not_ready }))
-        .layer(from_fn(count_http))
+    axum::Router::new().route("/readyz", get(move || async move { not_ready }))
 }
 
 fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::Router {
@@ -423,11 +417,7 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
         };
         async move { response }
     };
-    axum::Router::new()
-        .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(ready))
-        .route("/metrics", get(render))
-        .layer(from_fn(count_http))
+    axum::Router::new().route("/readyz", get(ready)).route("/metrics", get(render))
 }
 
 /// Counts the responses of the HTTP listener.

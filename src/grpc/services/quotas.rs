@@ -10,6 +10,7 @@ use portwarden_server::Node;
 use portwarden_table::{Command, Invalid, Outcome, Owner, Quota, State, limits};
 use tonic::Status;
 
+use super::convert::FindSpec;
 use super::freshness::Freshness;
 use super::method::{Encoded, Listing, Method, Reply, propose, validated};
 use super::pagination::Paged;
@@ -29,10 +30,15 @@ async fn set(
     resolve: impl FnOnce(&State) -> Result<Command, Invalid>,
 ) -> Result<Encoded<v1::SetQuotaResponse>, Failure> {
     let command = resolve(&node.read(context.deadline).await?).map_err(errors::invalid)?;
-    let answer = |revision, outcome, _: &_| {
-        matches!(outcome, Outcome::QuotaSet).then_some(v1::SetQuotaResponse { revision })
-    };
     Ok(Encoded::new(&propose(node, validated(command)?, context, answer).await?))
+}
+
+pub(crate) fn answer(
+    revision: u64,
+    outcome: Outcome,
+    _: &impl FindSpec,
+) -> Option<v1::SetQuotaResponse> {
+    matches!(outcome, Outcome::QuotaSet).then_some(v1::SetQuotaResponse { revision })
 }
 
 pub(crate) struct SetQuota;

@@ -17,11 +17,6 @@ use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
 
-fn worker_answer(revision: u64, outcome: Outcome) -> Option<v1::WorkerResponse> {
-    let Outcome::Worker(worker) = outcome else { return None };
-    Some(v1::WorkerResponse { worker: Some(convert::worker(&worker)), revision })
-}
-
 /// Defines a method that proposes one command and returns the worker after it.
 macro_rules! worker_write {
     ($name:ident, $request:ty, $method:expr, $command:expr) => {
@@ -41,8 +36,9 @@ macro_rules! worker_write {
                 revision: u64,
                 outcome: Outcome,
                 _: &impl FindSpec,
-            ) -> Option<v1::WorkerResponse> {
-                worker_answer(revision, outcome)
+            ) -> Option<Self::Response> {
+                let Outcome::Worker(worker) = outcome else { return None };
+                Some(v1::WorkerResponse { worker: Some(convert::worker(&worker)), revision })
             }
         }
     };
