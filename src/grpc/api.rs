@@ -38,11 +38,11 @@ pub(super) struct Inner {
     stop: watch::Sender<bool>,
 }
 
-/// Remembers when the node last had all access tokens of the leader.
+/// Records when this node last caught up with the access tokens of the leader.
 #[derive(Default)]
 pub(super) struct TokenCheck {
     pub confirmed_at: Mutex<Option<Instant>>,
-    /// Lets one call at a time ask the leader.
+    /// Only the call with this lock asks the leader. The calls that wait for the lock can use its result.
     pub turn: tokio::sync::Mutex<()>,
 }
 

@@ -36,7 +36,8 @@ use tracing::warn;
 use super::api::Api;
 use super::errors;
 
-/// How long ago the node may have asked the leader about revoked tokens.
+/// A call with an access token catches up with the leader if the node has not done so for this long. This limits how
+/// long a revoked token still works.
 const TOKEN_CHECK_TTL: Duration = Duration::from_millis(500);
 /// How often a stream checks whether its token or its certificate is still valid.
 const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(300);
@@ -179,7 +180,8 @@ impl Api {
         self.check_valid(identity)
     }
 
-    /// Checks that the credential still identifies this caller. A token can also have been created again with another role.
+    /// Checks that the credential still identifies this caller. It compares the whole identity, because an operator can
+    /// revoke a token and create it again with another role.
     pub(super) fn check_valid(&self, identity: &Identity) -> Result<(), Status> {
         let node = &self.inner.node;
         match (&identity.token, &identity.certificate) {
@@ -210,7 +212,7 @@ impl Api {
             return Ok(());
         }
         let began = Instant::now();
-        // Few calls get here. The box keeps the dispatcher out of the future of all others.
+        // The box keeps the large future of the dispatcher out of the future of every call, because few calls need it.
         Box::pin(self.reach_newest_revision(true, deadline)).await?;
         *guard(&check.confirmed_at) = Some(began);
         Ok(())

@@ -46,7 +46,8 @@ impl CallBudget {
         budget.start_call(is_urgent).map(Some).ok_or_else(overloaded)
     }
 
-    /// Counts a call that waits for an event, until the permits are dropped. Returns `None` if it must not wait.
+    /// Counts a long poll until the permits are dropped. Returns `None` if the budget for long polls is used up, and
+    /// the call must respond at once.
     pub fn hold_call(&self) -> Option<Option<[CallPermit<'_>; 3]>> {
         self.0.as_ref().map_or(Some(None), |budget| budget.hold_call().map(Some))
     }
@@ -148,7 +149,7 @@ impl LargeResponse {
 pub(super) struct RequestBody {
     body: Body,
     bytes: Option<RequestBytes>,
-    /// Starts when the body has to be waited for. Most requests arrive in one piece.
+    /// The timer starts only when the node first has to wait for data, because most requests arrive in one piece.
     time_limit: Option<Pin<Box<Sleep>>>,
 }
 

@@ -110,7 +110,8 @@ impl Api {
             authorize(&call.identity.caller, method)?;
             self.check_token(&call.identity, call.deadline).await?;
             let stream = start.await?;
-            // This node may have caught up with the leader only now.
+            // `start` catches up with the leader, so this node may have applied a revocation of the credential
+            // meanwhile.
             self.check_valid(&call.identity).map(|()| stream)
         });
         self.admit(method, false, call, run).await

@@ -79,8 +79,8 @@ impl Api {
         }
     }
 
-    /// Runs a request that has reached the presumed leader. The node that has identified the caller may not have received
-    /// the revocation of its certificate yet.
+    /// Runs a request on this node, which is presumed to lead. It checks the certificate of the caller again, because
+    /// the request may come from a follower that has not applied its revocation yet.
     pub(super) async fn run_as_leader(
         &self,
         run: &RunLocally<'_>,
@@ -110,7 +110,8 @@ impl Api {
                 let certificate = context.certificate.as_ref();
                 let sent =
                     node.forward(peer, method.path, request.clone(), caller, certificate, deadline);
-                // The box keeps a whole gRPC client out of the future of the calls that run here.
+                // The future of a gRPC client is large. The box keeps it out of the future of the calls that are not
+                // forwarded.
                 Attempt::forwarded(method, peer, Box::pin(sent).await)
             }
             Err(error) => Attempt::Done(Err(errors::call(error))),

@@ -4,7 +4,7 @@
 
 /// Maximum size of a request, as protobuf or as JSON.
 ///
-/// The largest valid request has two thirds of this size. The server does not read larger requests.
+/// The largest valid request has two thirds of this size. The server refuses a larger request without reading it.
 pub const REQUEST_MAX_BYTES: usize = 1 << 20;
 /// Maximum estimated memory of a decoded request.
 pub const DECODED_REQUEST_MAX_BYTES: usize = 16 << 20;

@@ -137,7 +137,8 @@ impl Router {
         let (api, path) = (&self.services.api, handler.method.path);
         let is_batch = path == methods::BATCH.info.path;
         let held = (path == methods::AWAIT.info.path).then(|| budget.hold_call()).flatten();
-        // The node finds out later whether a batch is urgent, and has its own limit for calls that are not.
+        // A batch is urgent if one of its commands is, but it is not parsed yet. So the budget of the caller treats
+        // every batch as urgent. The limit of the node applies after parsing, and can still refuse it.
         let is_urgent = handler.method.is_urgent() || is_batch;
         let _permit = if held.is_some() { None } else { budget.start_call(is_urgent)? };
         if handler.is_large || protocol == Protocol::Json && json::is_large(path, request.body()) {
@@ -159,7 +160,8 @@ impl Router {
             Protocol::Grpc => {
                 let max_bytes =
                     if is_batch { BATCH_RESPONSE_MAX_BYTES } else { RESPONSE_MAX_BYTES };
-                // Without the box, each future between here and the listener would copy that of the call.
+                // The future of the call is large. Without the box, each future between here and the listener would
+                // contain a copy of it.
                 let serve = service_fn(|request: tonic::Request<Bytes>| {
                     Box::pin(serve(request.into_inner())).map_ok(tonic::Response::new)
                 });

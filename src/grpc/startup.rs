@@ -182,7 +182,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Runs a call for a caller that this process vouches for, as if a peer had forwarded it. Works only on the leader.
+    /// Runs a call in the name of `caller` without authentication, as if a peer had forwarded it. It works only on the
+    /// leader.
     pub async fn call_as<Req: Message, Res: Message + Default>(
         &self,
         caller: &Arc<Principal>,

@@ -52,7 +52,7 @@ pub async fn watch(
         }
     });
     let mut has_ended = false;
-    // After an error, later changes would hide that some are missing.
+    // The stream ends at its first error. If it continued, the client would not notice that changes are missing.
     let events = events.take_while(move |events| ready(!replace(&mut has_ended, events.is_err())));
     let events = events.flat_map(|events: Result<Vec<Event>, Status>| {
         let events = events.unwrap_or_else(|status| vec![end(&status)]);

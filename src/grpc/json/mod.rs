@@ -107,7 +107,8 @@ fn is_json(headers: &HeaderMap) -> bool {
     kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case(JSON))
 }
 
-/// Returns true if the conversions of a call can take long. The caller can then have only a few such calls.
+/// Returns true if the request or the response can be large, so that converting it takes long. Such a call counts
+/// against the limit of its caller on large responses.
 pub(super) fn is_large(path: &str, body: &Body) -> bool {
     let has_many_parts = [methods::ALLOCATE.info.path, methods::BATCH.info.path].contains(&path);
     has_many_parts || !is_small(body)

@@ -349,7 +349,8 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
     let revision = view.revision.0;
     let mut answer = v1::ExplainResponse { allocations, refusal, claims: Vec::new(), revision };
     let mut budget_bytes = EXPLAINED_MAX_BYTES.saturating_sub(answer.encoded_len());
-    // The copy contains the allocations of the claims that are placed earlier.
+    // Each claim is placed on this copy after it is explained, so the later claims of a gang see its ports and GPUs as
+    // taken.
     let mut copy = view;
     let mut explained = BTreeMap::new();
     for i in table::placement_order(&copy, &simulation.claims) {
@@ -367,7 +368,8 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
     answer
 }
 
-/// A claim for the worker and the GPUs of an allocation, and for its ports unless they are too many to list.
+/// Returns a claim for exactly the worker, the GPUs and the ports of an allocation. If the ports are too many to list,
+/// it keeps the original requests for them.
 fn as_granted(held: &table::Allocation) -> Claim {
     let mut claim = Claim::clone(&held.claim);
     claim.placement = Placement::Worker(held.worker.clone());

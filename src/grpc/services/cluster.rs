@@ -107,7 +107,8 @@ impl Method for ListMembers {
     async fn run(services: &Services, endpoints_only: &bool, context: &Context) -> Reply<Self> {
         let report = match endpoints_only {
             true => services.node().membership(),
-            // A node that was removed, or cut off, still has the old members.
+            // The read confirms that this node still leads. A node that was removed or partitioned would return
+            // outdated members.
             false => {
                 services.node().read(context.deadline).await?;
                 services.node().status(context.deadline).await

@@ -290,7 +290,8 @@ fn gpu_in_use(gpu: &v1::GpuInUse) -> Result<GpuUse, Invalid> {
     let holders = parse_each("holders", &gpu.holders, |holder| {
         Ok((InstanceName::parse(&holder.name)?, holder.used_bytes))
     })?;
-    // A process chooses its own name, and must not be able to make the report or a quarantine invalid.
+    // A process chooses its own name. Its text is shortened and made printable, so that it cannot make the report or
+    // the reason of a quarantine invalid.
     let printable = |text: &str| {
         let kept = text.chars().take(FOREIGN_NAME_MAX_BYTES);
         kept.map(|c| if (' '..='~').contains(&c) { c } else { '?' }).collect()
@@ -351,7 +352,7 @@ fn check_advertise_address(address: &str) -> Result<(), Invalid> {
     if address.is_empty() { Ok(()) } else { check_host("advertise_address", address) }
 }
 
-/// The table has 0 for the default of 100 percent.
+/// The table stores the default of 100 percent as 0.
 fn parse_overcommit(percent: u32) -> u32 {
     if percent == 100 { 0 } else { percent }
 }

@@ -30,7 +30,8 @@ impl Filter {
             && self.matches_name_and_labels(&allocation.claim)
     }
 
-    /// Like [`Filter::matches`], for a claim that is not granted yet. It matches a worker only if it names it.
+    /// Like [`Filter::matches`], for a claim that is not granted yet. With a filter for a worker, the claim must name
+    /// that worker: a claim with a selector does not match.
     pub fn matches_claim(&self, claim: &Claim) -> bool {
         let is_named = |worker| matches!(&claim.placement, Placement::Worker(w) if w == worker);
         self.worker.as_ref().is_none_or(is_named) && self.matches_name_and_labels(claim)

@@ -136,8 +136,8 @@ impl Cache {
         Some(view)
     }
 
-    /// Shortens the time of a view after the last page. Another listing may still use the same
-    /// view.
+    /// Lets a view expire soon after the last page. It is not dropped at once, because the client may request this page
+    /// again, and another listing may use the same view.
     fn end(&mut self, revision: Revision, caller: Option<&str>) {
         let ended = self.position(revision, caller).and_then(|at| self.cached.remove(at));
         if let Some(CachedView { view, .. }) = ended {

@@ -36,7 +36,8 @@ fn hash(bytes: &[u8]) -> Result<TokenHash, Status> {
     })
 }
 
-/// Returns the role that the table stores for a token. The name tells a join token from a reader there.
+/// Returns the role that the table stores for a token. The table stores a join token as a reader, and recognises it by
+/// the prefix `join:` of its name.
 fn stored_role(token: &v1::AccessToken) -> Result<Role, (&'static str, String, &'static str)> {
     let name = || token.name.clone();
     match (Role::from_name(&token.role), token.name.starts_with(JOIN_TOKENS)) {
@@ -57,7 +58,7 @@ fn stored_role(token: &v1::AccessToken) -> Result<Role, (&'static str, String, &
 
 fn command(token: &v1::AccessToken, hash: TokenHash, bootstrap: bool) -> Result<Command, Status> {
     let invalid = |(field, value, limit): (&str, String, String)| {
-        // The scope has other names in the message.
+        // The field `names` of a scope is `name_prefix` in the request.
         let field = if field == "names" { "name_prefix" } else { field };
         errors::invalid(Invalid::new(field, value, limit).within("token"))
     };

@@ -34,7 +34,7 @@ use crate::errors::{self, Failure};
 
 /// Maximum number of records that a page examines, including those that its filter excludes.
 const EXAMINED_MAX: usize = 100_000;
-/// A record counts once more for each this many of its ports and labels.
+/// A record with many ports and labels takes longer to examine. Each eight of them count as one more record.
 const ITEMS_PER_RECORD: usize = 8;
 /// Maximum number of groups in a page of sums.
 const GROUPS_MAX: usize = 5_000;
@@ -48,7 +48,7 @@ struct Filter {
     port: Option<u32>,
     gpu: Option<u32>,
     name: Option<InstanceName>,
-    /// Any of them matches. Empty: all owners do.
+    /// A record matches if it has one of these owners, or if the list is empty.
     owners: Vec<String>,
     selector: Selector,
     with_gpus: bool,
@@ -62,7 +62,8 @@ impl Filter {
             let limit = format!("at most until_ms, which is {until_ms}");
             return Err(errors::invalid(Invalid::new("filter.since_ms", since_ms, limit)));
         }
-        // The current table cannot tell what a name meant in the past, so it means both a token and a Unix user.
+        // `alice` can be a token or a Unix user. The table cannot resolve the name, because the token may have been
+        // revoked since. So the filter matches both.
         let owners = match owner.strip_prefix("token:") {
             _ if owner.is_empty() => Vec::new(),
             Some(token) => vec![token.into()],
@@ -86,7 +87,7 @@ impl Filter {
         })
     }
 
-    /// Whether a time overlaps the period of the filter. `until_ms` 0 means that it has not ended.
+    /// Returns true if a period overlaps that of the filter. `until_ms` is 0 for a period that has not ended.
     fn overlaps(&self, from_ms: u64, until_ms: u64) -> bool {
         from_ms <= self.until_ms && (until_ms == 0 || until_ms >= self.since_ms)
     }
@@ -167,7 +168,7 @@ impl fmt::Display for Cursor {
 }
 
 /// The parts of a request that both methods have.
-pub(crate) struct Search {
+pub(crate) struct HistoryQuery {
     filter: Filter,
     freshness: Freshness,
     /// `None` for the first page.
@@ -181,13 +182,13 @@ struct PageEnd {
     revision: u64,
 }
 
-impl Search {
+impl HistoryQuery {
     fn parse(
         filter: Option<&v1::HistoryFilter>,
         read: Option<&v1::ReadOptions>,
         page_token: &str,
-    ) -> Result<Arc<Search>, Status> {
-        Ok(Arc::new(Search {
+    ) -> Result<Arc<HistoryQuery>, Status> {
+        Ok(Arc::new(HistoryQuery {
             filter: Filter::parse(&filter.cloned().unwrap_or_default())?,
             freshness: Freshness::parse(read)?,
             cursor: (!page_token.is_empty())
@@ -198,7 +199,7 @@ impl Search {
 
     /// Builds one page. `add` gets each matching record, and returns whether the page has room for more.
     async fn page<T: Default + Send + 'static>(
-        self: &Arc<Search>,
+        self: &Arc<HistoryQuery>,
         api: &Api,
         &Context { deadline, .. }: &Context,
         mut add: impl FnMut(&mut T, v1::HistoryRecord) -> bool + Send + 'static,
@@ -235,7 +236,7 @@ impl Search {
                 true => history.read(|reader| walk(Some(reader))),
                 false => walk(None).map_err(|error| error.to_string()),
             };
-            // The client tries another node.
+            // The store of this node has failed. After `NOT_READY`, the client retries at another node.
             let end = end.map_err(CallError::NotReady)?;
             Ok((page, end.ok_or_else(errors::page_expired)?))
         });
@@ -358,13 +359,16 @@ pub(crate) struct List;
 impl Method for List {
     type Request = v1::ListHistoryRequest;
     type Response = v1::ListHistoryResponse;
-    type Parsed = (Arc<Search>, usize);
+    type Parsed = (Arc<HistoryQuery>, usize);
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::HISTORY_LIST;
     const IS_LARGE: bool = true;
 
     fn parse(request: &Self::Request) -> Result<Self::Parsed, Status> {
-        let search =
-            Search::parse(request.filter.as_ref(), request.read.as_ref(), &request.page_token)?;
+        let search = HistoryQuery::parse(
+            request.filter.as_ref(),
+            request.read.as_ref(),
+            &request.page_token,
+        )?;
         Ok((search, page_size(request.page_size)?))
     }
 
@@ -394,7 +398,7 @@ pub(crate) struct Sum;
 impl Method for Sum {
     type Request = v1::SumHistoryRequest;
     type Response = v1::SumHistoryResponse;
-    type Parsed = (Arc<Search>, Group);
+    type Parsed = (Arc<HistoryQuery>, Group);
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::HISTORY_SUM;
     const IS_LARGE: bool = true;
 
@@ -403,7 +407,11 @@ impl Method for Sum {
             |_| errors::invalid(Invalid::new("by", request.by, "OWNER, WORKER or PROGRAM"));
         let by = Group::try_from(request.by).map_err(unknown)?;
         Ok((
-            Search::parse(request.filter.as_ref(), request.read.as_ref(), &request.page_token)?,
+            HistoryQuery::parse(
+                request.filter.as_ref(),
+                request.read.as_ref(),
+                &request.page_token,
+            )?,
             by,
         ))
     }
