@@ -56,8 +56,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 Examples:
   portwarden demo
   portwarden demo --replicas 20 --schedulers 8 -o json
-  portwarden demo --lifecycle
-  portwarden demo --queue
 
 The exit code is 1 if two instances get the same port.")]
 pub struct Args {
@@ -67,12 +65,6 @@ pub struct Args {
     /// Number of schedulers that place them at the same time, 1 to 64
     #[arg(long, default_value_t = 4)]
     schedulers: u32,
-    /// Show how ports are released after failures: killed instances, failed starts, conflicts, lost supervisors
-    #[arg(long, conflicts_with_all = ["replicas", "schedulers"])]
-    lifecycle: bool,
-    /// Show how three users share four GPUs: turns, priorities, reservations and preemption
-    #[arg(long, conflicts_with_all = ["replicas", "schedulers", "lifecycle"])]
-    queue: bool,
 }
 
 /// An allocation, as a scheduler received it.
@@ -94,12 +86,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     }
     // The demo causes elections and broken connections on purpose: logs about them would only confuse.
     log_to_stderr("off", LogFormat::Text)?;
-    if args.lifecycle {
-        return super::lifecycle::run(globals).await;
-    }
-    if args.queue {
-        return super::queue_demo::run(globals).await;
-    }
     let naive = naive(args.replicas, args.schedulers).await;
 
     let dir = tempfile::tempdir()?;

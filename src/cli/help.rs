@@ -24,11 +24,10 @@ pub struct Group {
 }
 
 impl Group {
-    /// Creates a group with the visible variants of the enum `T`.
+    /// Creates a group with the variants of the enum `T`.
     pub fn of<T: clap::Subcommand>(title: &'static str) -> Group {
         let parent = T::augment_subcommands(Command::new(title));
-        let visible = parent.get_subcommands().filter(|command| !command.is_hide_set());
-        Group { title, commands: visible.cloned().collect() }
+        Group { title, commands: parent.get_subcommands().cloned().collect() }
     }
 
     /// Returns `program` with only the commands of this group, under its title.

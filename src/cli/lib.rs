@@ -51,7 +51,6 @@ mod help;
 mod history;
 mod join_token;
 mod lease;
-mod lifecycle;
 mod list;
 mod logging;
 mod man;
@@ -61,11 +60,9 @@ mod parse;
 mod paths;
 mod question;
 mod queue;
-mod queue_demo;
 mod quota;
 mod recover;
 mod release;
-mod replica;
 mod report_conflict;
 mod resolve;
 mod run;
@@ -249,9 +246,6 @@ pub enum Trial {
     Dev(dev::Args),
     /// Measure the throughput and latency of a cluster
     Bench(bench::Args),
-    /// Listen on a port; `demo --lifecycle` runs this as its instances
-    #[command(hide = true)]
-    Replica(replica::Args),
 }
 
 /// Builds the tokio runtime of a client. Its one worker thread renews leases even while the main thread blocks, for
@@ -364,7 +358,6 @@ async fn run(cli: Cli) -> ExitCode {
             Trial::Demo(args) => demo::run(args, globals).await,
             Trial::Dev(args) => dev::run(args, globals).await,
             Trial::Bench(args) => bench::run(args, globals).await,
-            Trial::Replica(args) => replica::run(args).await,
         },
     };
     result.unwrap_or_else(|error| report(&error, format))

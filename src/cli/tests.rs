@@ -413,9 +413,9 @@ fn first_page_lists_every_command_in_its_group() {
     let (mut help, program) = (help_printer(), Cli::command());
     let (short, long) = (help("-h"), help("--help"));
     for command in program.get_subcommands() {
-        let (name, is_visible) = (command.get_name(), !command.is_hide_set());
-        assert_eq!(short.split([' ', ',', '\n']).any(|word| word == name), is_visible, "{name}");
-        assert_eq!(long.contains(&format!("\n  {name} ")), is_visible, "{name}");
+        let name = command.get_name();
+        assert!(short.split([' ', ',', '\n']).any(|word| word == name), "{name}");
+        assert!(long.contains(&format!("\n  {name} ")), "{name}");
     }
     for start in ["Every day:\n  up ", "For schedulers:\n  allocate", "To try it out:\n  demo"] {
         assert!(short.contains(start) && long.contains(start), "{start}");

@@ -586,19 +586,3 @@ fn exit_codes_identify_the_kind_of_error() {
     cluster.cli(&["status", "--timeout", "5s"]).ok();
     assert_eq!(cluster.cli(&["status", "--check", "--timeout", "5s"]).code(), 1);
 }
-
-/// `demo --lifecycle` causes five failures, and waits until the cluster has handled them. Afterwards
-/// nothing is allocated.
-#[test]
-#[ignore = "slow"]
-fn lifecycle_demo_leaves_no_allocations() {
-    let output = Command::new(BINARY)
-        .args(["demo", "--lifecycle", "-o", "json"])
-        .output()
-        .expect("the demo runs");
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(0), "{stderr}");
-    let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    assert_eq!(report["leaked"], 0);
-    assert_eq!(report["acts"].as_array().expect("acts").len(), 7);
-}

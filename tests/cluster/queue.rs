@@ -11,7 +11,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::spawned::Spawned;
-use crate::support::{BINARY, CliOutput, Cluster, run_cli, wait_for};
+use crate::support::{BINARY, CliOutput, Cluster, wait_for};
 use crate::tls::{self, Certificates};
 
 /// Appends the name and the GPUs of the job to the file `$0`, and waits for the end of the input.
@@ -178,12 +178,6 @@ fn request_above_the_quota_waits_until_it_is_raised() {
     site.cli("", "quota remove --default").ok();
     site.starts(2);
     jobs.into_iter().for_each(Job::finish);
-}
-
-#[test]
-fn demo_runs_every_job() {
-    let shown = run_cli("127.0.0.1:1", &["demo", "--queue", "-o", "json"]).ok();
-    assert_eq!(shown["steps"][0]["started"], serde_json::json!(["bob/urgent", "alice/small-1"]));
 }
 
 #[test]
