@@ -1,6 +1,6 @@
 //! `portwarden agent`: monitors the host of one worker, and reports its state to the cluster.
 //!
-//! This file turns the flags into an [`Agent`], and maps its errors to exit codes.
+//! This file turns the flags into an [`Agent`].
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,18 +9,16 @@ use std::time::Duration;
 
 use portwarden_agent::host::Linux;
 use portwarden_agent::host::gpus::Driver;
-use portwarden_agent::{Agent, AgentError, WorkerOptions};
+use portwarden_agent::{Agent, WorkerOptions};
+use portwarden_machine::agent::{INTERVAL, classify};
+use portwarden_machine::logging::Logging;
+use portwarden_machine::service::{notify_ready, stop_signals};
 use portwarden_table::WorkerName;
 
-use super::error::{CliError, usage};
+use super::error::usage;
 use super::globals::Globals;
-use super::logging::{LogFormat, log_to_stderr};
 use super::parse;
-use super::service::{notify_ready, stop_signals};
 use super::worker::SpecFlags;
-
-pub(super) const INTERVAL: Duration = Duration::from_secs(5);
-const LOG_LEVEL: &str = "info";
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -81,56 +79,32 @@ pub struct Args {
     /// Take over a worker that belongs to another machine; refused while the worker has allocations
     #[arg(long, help_heading = "Advanced")]
     take_over: bool,
-    /// Log level (error, warn, info, debug or trace) or filter [default: info]
-    #[arg(long, value_name = "LEVEL", help_heading = "Logging")]
-    log_level: Option<String>,
-    /// Format of the log lines [default: text]
-    #[arg(long, value_enum, value_name = "FORMAT", help_heading = "Logging")]
-    log_format: Option<LogFormat>,
+    #[command(flatten)]
+    logging: Logging,
     /// TOML file with settings; its keys are the names of these flags, which override it
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let (take_over, gpus_of_driver, no_gpus) = (args.take_over, args.gpus_of_driver, args.no_gpus);
     let driver = Driver::new(args.nvidia_library.map(PathBuf::into_os_string));
-    let log_level = args.log_level.as_deref().unwrap_or(LOG_LEVEL);
-    log_to_stderr(log_level, args.log_format.unwrap_or_default())?;
+    args.logging.start("info")?;
     let Some(worker) = args.worker else {
         return Err(usage("--worker is required (see portwarden agent --help)"));
     };
     let mut fields = args.spec.fields();
     if no_gpus {
-        args.spec.gpu.clear();
-        fields.retain(|field| field != "gpus");
+        // clap refuses --gpu beside this flag, so the worker gets an empty list.
         fields.push("gpus".into());
     }
     let options = WorkerOptions { spec: args.spec.spec()?, fields, gpus_of_driver, take_over };
     let host = Arc::new(Linux::new(Box::new(driver)));
     let interval = args.interval.unwrap_or(INTERVAL);
     let client = globals.agent_client()?;
-    let agent = Agent::new(client, host, worker, interval, options).map_err(to_cli_error)?;
+    let agent = Agent::new(client, host, worker, interval, options).map_err(classify)?;
     let stop = stop_signals(1)?;
     notify_ready();
-    agent.run(stop).await.map_err(to_cli_error)?;
+    agent.run(stop).await.map_err(classify)?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Chooses the exit code of an error.
-pub(super) fn to_cli_error(error: AgentError) -> anyhow::Error {
-    let text = error.to_string();
-    match error {
-        AgentError::Call(error) => error.into(),
-        AgentError::NoIdentity(_) => anyhow::anyhow!(text),
-        AgentError::NoSuchWorker { .. } | AgentError::Removed { .. } => {
-            CliError::NotFound(text).into()
-        }
-        AgentError::OtherMachine { worker, .. } => CliError::Conflict(format!(
-            "{text}; if that machine is gone, run `portwarden worker remove {worker} --force --reason …`, or start this \
-             agent with --take-over if the worker has no allocations"
-        ))
-        .into(),
-        AgentError::Taken { .. } => CliError::Conflict(text).into(),
-    }
 }

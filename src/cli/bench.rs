@@ -17,11 +17,11 @@ use indicatif::{ProgressBar, ProgressStyle};
 use portwarden_bench::load::{self, Report};
 pub use portwarden_bench::workload::Args;
 use portwarden_bench::workload::{Bench, leader_first};
+use portwarden_machine::service::stop_signals;
 use tokio::time::sleep;
 
 use super::globals::Globals;
 use super::output;
-use super::service::stop_signals;
 
 const WARM_UP: Duration = Duration::from_secs(1);
 

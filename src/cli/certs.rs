@@ -297,7 +297,7 @@ fn write_pair(
 }
 
 /// Writes a file, see [`write_file`].
-pub(super) fn write(path: &Path, text: &str, mode: u32, replace: bool) -> anyhow::Result<()> {
+fn write(path: &Path, text: &str, mode: u32, replace: bool) -> anyhow::Result<()> {
     let written = write_file(path, text, mode, replace);
     written.with_context(|| format!("cannot write {}", path.display()))
 }

@@ -20,7 +20,7 @@ use toml::{Spanned, Value};
 use super::error::usage;
 
 /// The flags that are not settings.
-const NOT_KEYS: [&str; 2] = ["config", "help"];
+const NOT_KEYS: [&str; 4] = ["config", "help", "install", "restore"];
 
 /// Returns the arguments that the file adds to a parsed command line. Without `--config`, there are none.
 pub fn arguments(mut program: Command, given: &ArgMatches) -> anyhow::Result<Vec<String>> {
@@ -52,12 +52,13 @@ pub fn parse<'a>(command: &'a Command, text: &str) -> Result<Vec<(&'a Arg, Strin
     let file: BTreeMap<Spanned<String>, Value> = toml::from_str(text).map_err(|e| e.to_string())?;
     let flags = command.get_arguments().filter_map(|arg| Some((arg.get_long()?, arg)));
     let flags: BTreeMap<_, _> = flags.filter(|(name, _)| !NOT_KEYS.contains(name)).collect();
+    let keys = flags.iter().filter(|(_, flag)| !flag.is_hide_set()).map(|(key, _)| key).join(", ");
     let mut settings: Vec<(&Arg, String)> = Vec::new();
     for (key, value) in file {
         let line = text.bytes().take(key.span().start).filter(|byte| *byte == b'\n').count() + 1;
         let key = key.into_inner();
         let bad = |why: String| format!("line {line}: {key}: {why}");
-        let unknown = || bad(format!("unknown key; the keys are {}", flags.keys().join(", ")));
+        let unknown = || bad(format!("unknown key; the keys are {keys}"));
         let flag = *flags.get(key.as_str()).ok_or_else(unknown)?;
         let values = match value {
             Value::Array(values) if matches!(flag.get_action(), ArgAction::Append) => values,
@@ -76,14 +77,11 @@ pub fn parse<'a>(command: &'a Command, text: &str) -> Result<Vec<(&'a Arg, Strin
     Ok(settings)
 }
 
-/// Translates one value. `None`: the value is `false`, for a flag that takes no value.
+/// Translates one value. `None`: the value is `false`, which is the default of every switch.
 fn to_argument(key: &str, flag: &Arg, value: &Value) -> Result<Option<String>, String> {
     let is_bool = flag.get_value_parser().type_id() == TypeId::of::<bool>();
     let text = match (value, is_bool) {
-        (Value::Boolean(on), true) if !flag.get_action().takes_values() => {
-            return Ok(on.then(|| format!("--{key}")));
-        }
-        (Value::Boolean(on), true) => on.to_string(),
+        (Value::Boolean(on), true) => return Ok(on.then(|| format!("--{key}"))),
         (_, true) => return Err(format!("{value} must be true or false")),
         (Value::String(text), false) => text.clone(),
         (Value::Integer(number), false) => number.to_string(),
@@ -91,8 +89,8 @@ fn to_argument(key: &str, flag: &Arg, value: &Value) -> Result<Option<String>, S
     };
     // clap checks the value again later, but its error would not name the file.
     let argument = format!("--{key}={text}");
-    let alone =
-        Arg::new("value").long(key.to_string()).value_parser(flag.get_value_parser().clone());
+    let alone = Arg::new("value").long(key.to_string()).value_delimiter(flag.get_value_delimiter());
+    let alone = alone.value_parser(flag.get_value_parser().clone());
     let checked =
         Command::new("").no_binary_name(true).arg(alone).try_get_matches_from([&argument]);
     let Err(error) = checked else { return Ok(Some(argument)) };

@@ -16,21 +16,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::anyhow;
+use clap::builder::RangedI64ValueParser;
 use itertools::Itertools as _;
 use portwarden_client::{Client, Options};
-use portwarden_grpc::startup::Server;
+use portwarden_machine::Settings;
+use portwarden_machine::dev::Cluster;
+use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1;
 use portwarden_runtime::guard;
-use portwarden_server::Lifecycle;
-use portwarden_server::NodeId;
 use serde_json::json;
 use tokio::sync::{Barrier, watch};
 use tokio::task::{JoinSet, yield_now};
 
-use super::embedded::{self, THREE_NODES};
-use super::error::usage;
 use super::globals::Globals;
-use super::logging::{LogFormat, log_to_stderr};
 use super::output::{self, Format, table};
 
 /// The schedulers of the demo place instances like the example does. The file is a link to it.
@@ -38,7 +36,7 @@ use super::output::{self, Format, table};
 #[path = "scheduler.rs"]
 mod scheduler;
 
-const NODES: usize = THREE_NODES.len();
+const NODES: u16 = 3;
 const WORKER: &str = "sealgpuhost4090";
 const MODEL: &str = "Qwen2.5-0.5B-Q4_K_M";
 const FIRST_PORT: u32 = 40_000;
@@ -60,11 +58,15 @@ Examples:
 The exit code is 1 if two instances get the same port.")]
 pub struct Args {
     /// Number of instances to place, 1 to 24; each uses 1 GiB of a GPU with 24 GiB
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 10, value_parser = up_to(REPLICAS_MAX))]
     replicas: u32,
     /// Number of schedulers that place them at the same time, 1 to 64
-    #[arg(long, default_value_t = 4)]
+    #[arg(long, default_value_t = 4, value_parser = up_to(SCHEDULERS_MAX))]
     schedulers: u32,
+}
+
+fn up_to(max: u32) -> RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(1..=i64::from(max))
 }
 
 /// An allocation, as a scheduler received it.
@@ -76,21 +78,11 @@ struct Placed {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
-    for (flag, value, max) in [
-        ("--replicas", args.replicas, REPLICAS_MAX),
-        ("--schedulers", args.schedulers, SCHEDULERS_MAX),
-    ] {
-        if value == 0 || value > max {
-            return Err(usage(format!("{flag}: {value} must be 1 to {max}")));
-        }
-    }
     // The demo causes elections and broken connections on purpose: logs about them would only confuse.
     log_to_stderr("off", LogFormat::Text)?;
     let naive = naive(args.replicas, args.schedulers).await;
-
-    let dir = tempfile::tempdir()?;
-    let servers = embedded::start(dir.path(), &THREE_NODES, &Lifecycle::default()).await?;
-    let outcome = place(&args, servers).await?;
+    let cluster = Cluster::start_temporary(Settings::default(), NODES).await?;
+    let outcome = place(&args, cluster).await?;
     report(&args, globals.output, outcome, naive)
 }
 
@@ -98,19 +90,19 @@ struct Outcome {
     placed: Vec<Placed>,
     /// All allocations at the end, from a linearizable read.
     table: Vec<v1::Allocation>,
-    /// Ids of the leaders that were killed.
-    killed: Vec<NodeId>,
+    /// The id of the leader that was killed.
+    killed: u64,
     /// The node id of each endpoint.
     nodes: BTreeMap<String, u64>,
 }
 
 /// Registers the worker, starts the schedulers, and kills the leader after half of the instances are placed.
-async fn place(args: &Args, mut servers: Vec<Server>) -> anyhow::Result<Outcome> {
-    let endpoints: Vec<_> = embedded::endpoints(&servers);
-    let nodes = servers.iter().map(|s| (s.endpoint().to_string(), s.node.id())).collect();
+async fn place(args: &Args, mut cluster: Cluster) -> anyhow::Result<Outcome> {
+    let endpoints = cluster.endpoints();
+    let nodes = endpoints.iter().cloned().zip(1..).collect();
     let client = |first: u32| {
         let mut endpoints = endpoints.clone();
-        endpoints.rotate_left(first as usize % NODES);
+        endpoints.rotate_left(first as usize % usize::from(NODES));
         Client::connect(endpoints, Options { timeout: CALL_TIMEOUT, ..Options::default() })
     };
     client(0)?.worker_register(WORKER, worker()).await?;
@@ -157,19 +149,17 @@ async fn place(args: &Args, mut servers: Vec<Server>) -> anyhow::Result<Outcome>
             Some(done) = schedulers.join_next() => placed.extend(done??),
         }
     }
-    let leader = embedded::leader(&servers).await?;
-    let victim = servers.swap_remove(leader);
-    let killed = vec![victim.node.id()];
+    let killed = cluster.leader().await?;
     let _ = kill.send(true);
-    victim.abort().await;
+    cluster.kill(killed).await;
 
     while let Some(done) = schedulers.join_next().await {
         placed.extend(done??);
     }
     placed.sort_by_key(|p| p.allocation.token);
     let table = client(0)?.list(v1::ListRequest::default()).await?.items;
-    for server in servers {
-        server.abort().await;
+    for id in 1..=NODES {
+        cluster.kill(id.into()).await;
     }
     Ok(Outcome { placed, table, killed, nodes })
 }
@@ -283,7 +273,7 @@ fn report(
                 "allocations": acked.map(output::Allocation).collect_vec(),
                 "unique_ports": unique.len(),
                 "conflicts": conflicts,
-                "leader_kills": outcome.killed.len(),
+                "leader_kills": 1,
                 "naive_conflicts": naive_conflicts,
             });
             writeln!(text, "{object:#}")?;
@@ -293,9 +283,7 @@ fn report(
                 text,
                 "{} replicas of {MODEL}, {} schedulers, {NODES} nodes; the leader (node {}) was \
                  killed half way\n",
-                args.replicas,
-                args.schedulers,
-                outcome.killed.iter().join(", ")
+                args.replicas, args.schedulers, outcome.killed
             )?;
             let rows = outcome.placed.iter().map(|p| {
                 let a = &p.allocation;
@@ -326,10 +314,9 @@ fn report(
             writeln!(text, "{}\n", table(&["PORT", "GIVEN BY", ""], rows))?;
             writeln!(
                 text,
-                "portwarden: {} unique ports for {} instances, {conflicts} conflicts, {} leader killed",
+                "portwarden: {} unique ports for {} instances, {conflicts} conflicts, 1 leader killed",
                 unique.len(),
                 args.replicas,
-                outcome.killed.len()
             )?;
             writeln!(text, "without portwarden: {naive_conflicts} of {} collide", args.replicas)?;
         }

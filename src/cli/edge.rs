@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use clap::{CommandFactory as _, Parser as _};
 
-use super::{Cli, allocate, config_file, parse, serve, worker};
+use super::{Cli, allocate, config_file, parse, worker};
 
 /// Parses a command line, split at white space.
 pub fn command_line(text: &str) -> bool {
@@ -12,7 +12,7 @@ pub fn command_line(text: &str) -> bool {
     Cli::try_parse_from(std::iter::once("portwarden").chain(words)).is_ok()
 }
 
-/// Parses a configuration file, as that of a node and as that of an agent.
+/// Parses a configuration file, as that of `serve`, of `up` and of `agent`.
 pub fn config(text: &str) -> bool {
     static PROGRAM: LazyLock<clap::Command> = LazyLock::new(|| {
         let mut program = Cli::command();
@@ -23,7 +23,7 @@ pub fn config(text: &str) -> bool {
         let command = PROGRAM.find_subcommand(name).expect("the subcommand exists");
         config_file::parse(command, text).is_ok()
     };
-    accepts("serve") | accepts("agent")
+    accepts("serve") | accepts("up") | accepts("agent")
 }
 
 /// Parses a file for `allocate -f` and for `worker apply -f`.
@@ -46,7 +46,7 @@ pub fn value(text: &str) -> usize {
         parse::label(text).is_ok(),
         parse::host_port(text).is_ok(),
         parse::gpu(text).is_ok(),
-        serve::parse_initial_cluster(text).is_ok(),
+        text.parse::<parse::InitialCluster>().is_ok(),
     ]
     .into_iter()
     .filter(|accepted| *accepted)

@@ -11,7 +11,8 @@
 //! With `-o json`, an error is one line of JSON instead, in the form that nodes use over HTTP (`docs/http.md`).
 //!
 //! Errors of the cluster arrive as [`ClientError`]. Their exit code follows from the gRPC status code and the
-//! reason in its details ([`Reason`]). All other errors that need a specific exit code are a [`CliError`].
+//! reason in its details ([`Reason`]). All other errors that need a specific exit code are a [`CliError`]
+//! or a [`MachineError`].
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -20,6 +21,7 @@ use std::process::ExitCode;
 
 use portwarden_client::{ClientError, Refused};
 use portwarden_grpc::error_json;
+use portwarden_machine::MachineError;
 use portwarden_proto::{DOMAIN, Precondition, Reason};
 use serde_json::Value;
 use tonic::{Code, Status};
@@ -125,7 +127,14 @@ pub(super) fn describe(error: &anyhow::Error) -> (u8, String) {
         return (client_exit_code(error), describe_call(error, None));
     }
     let Some(error) = error.downcast_ref::<CliError>() else {
-        return (FAILURE, format!("error: {error:#}\n"));
+        let code = match error.downcast_ref() {
+            Some(MachineError::Usage(_)) => USAGE,
+            Some(MachineError::NotFound(_)) => NOT_FOUND,
+            Some(MachineError::Conflict(_)) => CONFLICT,
+            Some(MachineError::TimedOut(_)) => UNAVAILABLE,
+            None => FAILURE,
+        };
+        return (code, format!("error: {error:#}\n"));
     };
     let code = match error {
         CliError::Call { error, repeat } => {

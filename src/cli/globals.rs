@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use clap::Args;
 use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME};
+use portwarden_machine::client_config::ClientConfig;
+use portwarden_machine::paths;
 use portwarden_net::host_of;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::client_config::ClientConfig;
 use super::error::usage;
 use super::output::Format;
-use super::{output, parse, paths};
+use super::{output, parse};
 
 pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7601";
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);

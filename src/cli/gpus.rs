@@ -12,6 +12,7 @@ use console::Term;
 use itertools::Itertools as _;
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_client::{Client, ClientError};
+use portwarden_machine::service::stop_signals;
 use portwarden_proto::v1;
 use portwarden_table::WorkerName;
 use serde::{Serialize, Serializer};
@@ -21,7 +22,6 @@ use super::error::CliError;
 use super::globals::Globals;
 use super::output::{self, Format};
 use super::run::own_worker;
-use super::service::stop_signals;
 use super::{parse, queue};
 
 /// Pause between two updates of `--watch`.

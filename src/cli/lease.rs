@@ -10,6 +10,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use itertools::Itertools as _;
 use portwarden_agent::host::boot_clock;
 use portwarden_client::{Client, Holding, Keeper, LeaseStatus};
+use portwarden_machine::service::stop_signals;
 use portwarden_proto::v1;
 use serde_json::json;
 use tokio::time::sleep;
@@ -17,7 +18,6 @@ use tokio::time::sleep;
 use super::error::CliError;
 use super::globals::Globals;
 use super::output::Format;
-use super::service::stop_signals;
 use super::{output, parse};
 
 #[derive(Debug, clap::Args)]

@@ -7,6 +7,7 @@
 //! - Results go to stdout, as a table or as JSON (`output.rs`). Logs, notes and errors go to stderr.
 //! - Flag values are parsed and checked in `parse.rs`, so that an error names the flag and its limit.
 //! - The file of `--config` is translated into flags in `config_file.rs`.
+//! - Subcommands that start nodes or touch their data leave this to the crate `machine`.
 //! - Errors become an exit code and a text with a hint in `error.rs`.
 //!
 //! Scripts can decide by the exit code whether to retry:
@@ -32,7 +33,6 @@ mod allocate;
 mod attach;
 mod bench;
 mod certs;
-mod client_config;
 mod completion;
 mod config_file;
 mod confirm;
@@ -41,7 +41,6 @@ pub mod dev;
 mod down;
 #[doc(hidden)]
 pub mod edge;
-mod embedded;
 mod error;
 mod explain;
 mod get;
@@ -52,12 +51,10 @@ mod history;
 mod join_token;
 mod lease;
 mod list;
-mod logging;
 mod man;
 mod member;
 mod output;
 mod parse;
-mod paths;
 mod question;
 mod queue;
 mod quota;
@@ -68,7 +65,7 @@ mod resolve;
 mod run;
 mod runtime;
 pub mod serve;
-mod service;
+mod settings;
 mod snapshot;
 mod status;
 mod stop;
@@ -160,7 +157,7 @@ fn groups() -> [Group; 4] {
 #[command(defer = true)]
 pub enum Everyday {
     /// Start portwarden on this machine: a node and an agent
-    Up(up::Args),
+    Up(Box<up::Args>),
     /// Run a program on ports and GPUs of its own
     Run(Box<run::Args>),
     /// Ask a program to end, and wait until it has
@@ -243,7 +240,7 @@ pub enum Trial {
     /// Show that concurrent schedulers never get the same port
     Demo(demo::Args),
     /// Run a whole cluster in one process
-    Dev(dev::Args),
+    Dev(Box<dev::Args>),
     /// Measure the throughput and latency of a cluster
     Bench(bench::Args),
 }
@@ -281,16 +278,24 @@ fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
     };
     let mut program = Cli::command();
     let given = program.try_get_matches_from_mut(&words);
-    let given =
+    let mut given =
         given.map_err(|error| print(run::with_tip(with_help(error, &words), &program, &words)))?;
-    let cli = Cli::from_arg_matches(&given).map_err(print)?;
-    let from_file = config_file::arguments(program, &given);
-    let from_file = from_file.map_err(|error| report(&error, cli.globals.output))?;
-    if from_file.is_empty() {
-        return Ok(cli);
+    let mut cli = Cli::from_arg_matches(&given).map_err(print)?;
+    let format = cli.globals.output;
+    let from_file =
+        config_file::arguments(program, &given).map_err(|error| report(&error, format))?;
+    if !from_file.is_empty() {
+        words.extend(from_file.iter().map(OsString::from));
+        given = Cli::command().try_get_matches_from(words).map_err(print)?;
+        cli = Cli::from_arg_matches(&given).map_err(print)?;
     }
-    words.extend(from_file.into_iter().map(OsString::from));
-    Cli::try_parse_from(words).map_err(print)
+    settings::check_refused(&given).map_err(|error| report(&error, format))?;
+    if let (Command::Everyday(Everyday::Up(up)), Some((_, given))) =
+        (&mut cli.command, given.subcommand())
+    {
+        (up.options.flags, up.options.file_flags) = (settings::chosen_flags(given), from_file);
+    }
+    Ok(cli)
 }
 
 /// Replaces clap's default help page, if that is what `error` holds, with the page of `help.rs`.
@@ -316,7 +321,7 @@ async fn run(cli: Cli) -> ExitCode {
     }
     let result = match command {
         Command::Everyday(command) => match command {
-            Everyday::Up(args) => up::run(args, globals).await,
+            Everyday::Up(args) => up::run(*args, globals).await,
             Everyday::Run(args) => run::run(*args, globals).await,
             Everyday::Stop(args) => stop::run(args, globals).await,
             Everyday::Adopt(args) => adopt::run(args, globals).await,
@@ -356,7 +361,7 @@ async fn run(cli: Cli) -> ExitCode {
         },
         Command::Trial(command) => match command {
             Trial::Demo(args) => demo::run(args, globals).await,
-            Trial::Dev(args) => dev::run(args, globals).await,
+            Trial::Dev(args) => dev::run(*args).await,
             Trial::Bench(args) => bench::run(args, globals).await,
         },
     };

@@ -1,67 +1,36 @@
-//! Parsers for the values of flags. Configuration files use the same syntax and the same parsers.
+//! Parsers for the values of flags. Configuration files use the same syntax and the same parsers. This module
+//! includes those of the settings of a node.
 //!
 //! An error is the end of a sentence that the caller begins, such as `invalid value '0' for '--port <PORT>':`. So it
 //! starts with "must be", and names the limits: `must be 1 to 65535`.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::ops::RangeInclusive;
-use std::str::FromStr;
 use std::time::Duration;
 
 use clap::builder::{RangedU64ValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use itertools::Itertools as _;
 use portwarden_client::TOKEN_PREFIX;
-use portwarden_grpc::check_host_port;
 use portwarden_identity::Role;
+pub use portwarden_machine::parse::*;
 pub use portwarden_proto::ms;
 use portwarden_proto::v1;
 use portwarden_table::{
-    InstanceName, Invalid, LabelKey, LabelValue, Link, Millis, Port, PortName, RangeName, Selector,
-    limits,
+    InstanceName, LabelKey, LabelValue, Link, Port, PortName, RangeName, Selector, limits,
 };
-use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::error::CliError;
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
-const LONG_DURATION_MIN: Duration = Duration::from_secs(1);
-const LONG_DURATION_MAX: Duration = Duration::from_secs(36_500 * 24 * 3600);
-
-fn limit(error: Invalid) -> String {
-    format!("must be {}", error.limit)
-}
-
-/// Checks a name of the given type, such as `InstanceName`, and returns it as text.
-pub fn name<T: FromStr<Err = Invalid>>(text: &str) -> Result<String, String> {
-    text.parse::<T>().map(|_| text.to_string()).map_err(limit)
-}
 
 pub fn selector(text: &str) -> Result<String, String> {
     Selector::parse(text).map(|_| text.to_string()).map_err(limit)
 }
 
-fn duration_in(limits: RangeInclusive<Duration>, text: &str) -> Option<Duration> {
-    humantime::parse_duration(text).ok().filter(|duration| limits.contains(duration))
-}
-
 pub fn timeout(text: &str) -> Result<Duration, String> {
     duration_in(Duration::from_millis(1)..=TIMEOUT_MAX, text)
         .ok_or_else(|| "must be 1ms to 24h, such as 500ms or 10s".into())
-}
-
-/// Parses a time to live, a deadline or an interval, from 1 s to 24 h.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).ok();
-    let duration = duration.filter(|duration| Millis::span("", ms(*duration)).is_ok());
-    duration.ok_or_else(|| "must be 1s to 24h, such as 30s, 5m or 1h 30m".into())
-}
-
-/// Parses a time from 1 s to 100 years, such as the time until an access token expires.
-pub fn long_duration(text: &str) -> Result<Duration, String> {
-    duration_in(LONG_DURATION_MIN..=LONG_DURATION_MAX, text)
-        .ok_or_else(|| "must be 1s to 36500d, such as 12h or 90d".into())
 }
 
 /// Parses a waiting time, from 0 s to 24 h.
@@ -74,20 +43,6 @@ pub fn priority(text: &str) -> Result<i32, String> {
     let most = limits::PRIORITY_MAX;
     let priority = text.parse().ok().filter(|priority| (-most..=most).contains(priority));
     priority.ok_or_else(|| format!("must be -{most} to {most}"))
-}
-
-/// Parses the number of voters that a cluster maintains automatically.
-pub fn voters(text: &str) -> Result<u32, String> {
-    let voters = text.parse().ok().filter(|voters| (1..=limits::VOTERS_MAX).contains(voters));
-    voters.filter(|voters| voters % 2 == 1).ok_or_else(|| "must be 1, 3, 5 or 7".into())
-}
-
-/// Parses the time until a spare replaces an unreachable voter. 0 means never.
-pub fn replace_after(text: &str) -> Result<Duration, String> {
-    match text {
-        "0" => Ok(Duration::ZERO),
-        text => duration(text).map_err(|why| why.replacen("must be", "must be 0, or", 1)),
-    }
 }
 
 /// A number without a unit means bytes, but is only accepted from this size on: see [`memory`].
@@ -115,12 +70,6 @@ fn memory_up_to(max: u64, shown: &str, text: &str) -> Result<u64, String> {
         Ok(size) if (1..=max).contains(&size.as_u64()) => Ok(size.as_u64()),
         _ => Err(wanted),
     }
-}
-
-/// Parses a size in bytes, such as `256MiB`. 0 is allowed.
-pub fn size(text: &str) -> Result<u64, String> {
-    let size = text.parse::<bytesize::ByteSize>();
-    size.map(|size| size.as_u64()).map_err(|_| "must be bytes, such as 256MiB or 1GB".into())
 }
 
 pub fn port(text: &str) -> Result<u32, String> {
@@ -257,41 +206,6 @@ pub fn labels<T: FromIterator<(String, String)>>(
     match given.iter().duplicates_by(|(key, _)| key).next() {
         Some((key, _)) => Err(CliError::Usage(format!("--label {key} is given twice"))),
         None => Ok(given.into_iter().collect()),
-    }
-}
-
-pub fn host_port(text: &str) -> Result<String, String> {
-    check_host_port("", text).map(|()| text.to_string()).map_err(limit)
-}
-
-/// Checks the origin of a web page, in the form that browsers send. They omit the default port.
-pub fn origin(text: &str) -> Result<(), String> {
-    let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    let is_host = |host: &str| {
-        let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || ".-_:[]".contains(c);
-        !host.is_empty() && host.chars().all(inner)
-    };
-    if !host.is_some_and(is_host) {
-        return Err("must be https://HOST[:PORT] or http://HOST[:PORT], in lower case".into());
-    }
-    let default = if text.starts_with("https:") { ":443" } else { ":80" };
-    match text.strip_suffix(default) {
-        Some(sent) => Err(format!("must be {sent}, because browsers omit the default port")),
-        None => Ok(()),
-    }
-}
-
-/// Parses a host in a certificate. TLS clients compare it with the host to which they connect.
-pub fn host(text: &str) -> Result<String, String> {
-    let host = ServerName::try_from(text).map(|host| host.to_str().into_owned());
-    host.map_err(|_| "must be a host name or an IP address, without a port".into())
-}
-
-/// Adds a port to a host. An IPv6 address gets brackets.
-pub fn with_port(host: &str, port: u16) -> String {
-    match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
     }
 }
 

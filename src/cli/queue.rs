@@ -6,6 +6,7 @@ use std::time::Duration;
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_agent::run::PlaceReport;
 use portwarden_client::{Client, ClientError, Keeper, WaitError};
+use portwarden_machine::service::stop_signals;
 use portwarden_proto::{Precondition, v1};
 use portwarden_table::WorkerName;
 use tokio::time::Instant;
@@ -15,7 +16,6 @@ use super::error::CliError;
 use super::globals::Globals;
 use super::output::{self, json_objects};
 use super::parse;
-use super::service::stop_signals;
 
 /// The exit code that a shell shows after Ctrl-C.
 const INTERRUPTED: u8 = 130;

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Filter, Follow};
+use portwarden_machine::service::stop_signals;
 use portwarden_proto::v1;
 use portwarden_table::{InstanceName, PortName, Revision};
 use serde::Serialize;
@@ -23,7 +24,6 @@ use self::template::Template;
 use super::error::CliError;
 use super::globals::Globals;
 use super::queue::{self, Named};
-use super::service::stop_signals;
 use super::{output, parse};
 
 /// Pause after a failed read.

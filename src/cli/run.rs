@@ -14,6 +14,8 @@ use clap::error::{ContextKind, ContextValue};
 use portwarden_agent::host::Linux;
 use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
+use portwarden_machine::agent::worker_of_host;
+use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_table::{InstanceName, WorkerName, limits};
 use tracing::info;
@@ -21,9 +23,8 @@ use tracing::info;
 use super::allocate::ClaimFlags;
 use super::error::{CliError, usage};
 use super::globals::Globals;
-use super::logging::{LogFormat, log_to_stderr};
 use super::queue::RankFlags;
-use super::{output, parse, up};
+use super::{output, parse};
 
 /// Time for a confirmation after `--start-timeout`, when `--confirm-within` is not given.
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
@@ -343,7 +344,7 @@ pub(super) fn own_worker(globals: &Globals) -> anyhow::Result<String> {
         return parse::name::<WorkerName>(&worker)
             .map_err(|why| usage(format!("PORTWARDEN_WORKER: {worker:?} {why}")));
     }
-    Ok(globals.config()?.worker.unwrap_or_else(up::worker_of_host))
+    Ok(globals.config()?.worker.unwrap_or_else(worker_of_host))
 }
 
 /// Chooses the exit code of a job that has failed or was interrupted. A requested stop is not reported as an error.

@@ -9,6 +9,7 @@ use futures::future::join;
 use portwarden_client::{ClientError, Refused, read_token};
 use portwarden_grpc::testing::TestNode;
 use portwarden_identity::{Principal, Role, Scope};
+use portwarden_machine::client_config::ClientConfig;
 use portwarden_net::tls::{ClientTls, ServerTls, TlsFiles};
 use portwarden_proto::{DOMAIN, Reason, v1};
 use serde_json::json;
@@ -18,7 +19,6 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use super::client_config::ClientConfig;
 use super::error::{CliError, describe, to_json};
 use super::globals::{DEFAULT_TIMEOUT, Globals};
 use super::output::Format;
@@ -223,7 +223,10 @@ fn from_config_file(line: &str, text: &str) -> Result<String, String> {
 fn flags_override_the_config_file() {
     let ranges = "range = [\"a=1-9\", \"b=10-19\"]\nworker = \"w\"";
     for (line, text, added) in [
-        ("serve", "id = 7\ninsecure = false\nca = \"f\"", "--ca=f --id=7 --insecure=false"),
+        ("serve", "id = 7\ninsecure = false\nca = \"f\"", "--ca=f --id=7"),
+        ("serve", "join = \"a:1,b:1\"\nexpect = 2", "--expect=2 --join=a:1,b:1"),
+        ("up --join a", "address = \"b\"\nquarantine = \"1m\"", "--address=b --quarantine=1m"),
+        ("dev", "nodes = 1\nquarantine = \"1m\"", "--nodes=1 --quarantine=1m"),
         ("--ca g serve --id 1", "id = 7\nca = \"f\"\nlow-space = \"8MiB\"", "--low-space=8MiB"),
         ("agent", ranges, "--range=a=1-9 --range=b=10-19 --worker=w"),
         ("agent --range c=20-29", ranges, "--worker=w"),
@@ -240,6 +243,8 @@ fn config_file_errors_name_the_file_the_key_the_value_and_the_limit() {
     for (line, text, says) in [
         ("serve", "id = 1\nidd = 7", "line 2: idd: unknown key; the keys are advertise, "),
         ("serve", "config = \"x\"", "config: unknown key"),
+        ("up", "install = true", "install: unknown key; the keys are address, allow-origin, "),
+        ("up", "quarantine = \"1ms\"", "quarantine: invalid value \"1ms\": must be 1s to 24h"),
         ("serve", "id = ", "TOML parse error at line 1"),
         ("serve", "id = \"x\"", "id: invalid value \"x\": invalid digit"),
         ("serve", "id = [1, 2]", "id: [1, 2] must be a string or an integer"),
@@ -258,6 +263,24 @@ fn config_file_errors_name_the_file_the_key_the_value_and_the_limit() {
     ] {
         let error = from_config_file(line, text).unwrap_err();
         assert!(error.contains("settings.toml: ") && error.contains(says), "{text}: {error}");
+    }
+}
+
+#[test]
+fn up_and_dev_take_every_setting_of_serve_or_refuse_it() {
+    let program = whole_program();
+    let flags = |name| program.find_subcommand(name).unwrap().get_arguments();
+    for name in ["up", "dev"] {
+        let mut refused = Vec::new();
+        for of_serve in flags("serve") {
+            let own = flags(name).find(|flag| flag.get_id() == of_serve.get_id()).unwrap();
+            assert_eq!(own.get_env(), of_serve.get_env(), "{name} {own}");
+            refused.extend(own.get_long().filter(|_| own.is_hide_set()));
+        }
+        refused.retain(|flag| *flag != "join" || name != "dev");
+        let expected =
+            "id initial-cluster expect advertise advertise-peer insecure bootstrap-token-file";
+        assert_eq!(refused.join(" "), expected, "{name}");
     }
 }
 
@@ -402,7 +425,8 @@ fn long_help_of_every_command_has_all_its_flags() {
         let words: Vec<_> = page.split([' ', ',', '[', '\n']).collect();
         let names = path.split_whitespace();
         let command = names.fold(&program, |parent, name| parent.find_subcommand(name).unwrap());
-        for flag in command.get_arguments().filter_map(clap::Arg::get_long) {
+        let visible = command.get_arguments().filter(|flag| !flag.is_hide_set());
+        for flag in visible.filter_map(clap::Arg::get_long) {
             assert!(words.contains(&&*format!("--{flag}")), "no --{flag} in\n{page}");
         }
     }
@@ -517,7 +541,8 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("up --port 1", "--port"),
         ("up --address a --join b --restore f", "--restore"),
         ("up --address 10.0.0.1:7601", "without a port"),
-        ("up --join 10.0.0.1 --join-token-file f", "--address"),
+        ("up --join a:1,b:1", "one HOST or HOST:PORT"),
+        ("demo --replicas 25", "1..=24"),
         ("join-token create --ttl 0s", "1s to 36500d"),
         ("down a", "a"),
         ("frobnicate", "frobnicate"),

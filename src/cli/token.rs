@@ -15,8 +15,8 @@ use anyhow::{anyhow, bail};
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_client::{Client, ClientError, Options, TOKEN_PREFIX};
 use portwarden_identity::Role;
+use portwarden_machine::paths::{self, BOOTSTRAP_SECRET};
 use portwarden_proto::v1;
-use portwarden_storage::BOOTSTRAP_SECRET;
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 use serde::Serialize;
@@ -29,7 +29,7 @@ use super::certs::ScopeFlags;
 use super::error::{CREATE_ADMIN, CliError, usage};
 use super::globals::Globals;
 use super::output::Format;
-use super::{output, parse, paths};
+use super::{output, parse};
 
 /// The name of the token that `token bootstrap` creates.
 const FIRST_TOKEN: &str = "admin";

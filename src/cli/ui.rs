@@ -21,6 +21,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::serve::ListenerExt as _;
 use portwarden_client::Client;
 use portwarden_grpc::error_response;
+use portwarden_machine::service::stop_signals;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tonic::Status;
@@ -28,7 +29,6 @@ use tonic::Status;
 use self::gateway::Gateway;
 use super::globals::Globals;
 use super::output;
-use super::service::stop_signals;
 use super::token::Secret;
 
 /// Without `--port`, the console takes the first free one of these. Each user of a machine has a console of its own.

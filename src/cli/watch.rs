@@ -8,13 +8,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use portwarden_client::{ClientError, Watch, WatchUpdate};
+use portwarden_machine::service::stop_signals;
 use portwarden_proto::v1;
 use portwarden_table::WorkerName;
 use serde::Serialize;
 
 use super::globals::Globals;
 use super::output::Format;
-use super::service::stop_signals;
 use super::{output, parse, queue};
 
 #[derive(Debug, clap::Args)]

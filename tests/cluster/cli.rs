@@ -402,9 +402,12 @@ fn serve_prefers_flags_to_environment_to_config_file() {
     let out = run(&public_address, &[], "");
     assert!(String::from_utf8_lossy(&out.stderr).contains("--advertise"));
 
-    for (bad, message) in
-        [("idd = 1\n", "idd"), ("id = \"x\"\n", "id"), ("id = \n", "TOML"), ("id = 0\n", "--id")]
-    {
+    for (bad, message) in [
+        ("idd = 1\n", "idd"),
+        ("id = \"x\"\n", "id"),
+        ("id = \n", "TOML"),
+        ("id = 0\n", "id: invalid value 0"),
+    ] {
         std::fs::write(&config, bad).expect("a file");
         let out = run(&["serve", "--config", &config, "--data-dir", "d"], &[], "");
         let stderr = String::from_utf8_lossy(&out.stderr);

@@ -12,11 +12,11 @@ use crate::up::{Host, first, join};
 const REFUSED: &str = "was revoked, or the cluster has no record of it";
 
 impl Host {
-    fn line(&self, line: &str) -> CliOutput {
+    pub fn line(&self, line: &str) -> CliOutput {
         self.cli(&line.split(' ').collect::<Vec<_>>())
     }
 
-    fn path(&self, name: &str) -> String {
+    pub fn path(&self, name: &str) -> String {
         self.files.dir().join(name).display().to_string()
     }
 
@@ -29,7 +29,7 @@ impl Host {
     }
 
     /// Runs a command that prints a list, and returns this field of each item.
-    fn column(&self, line: &str, field: &str) -> Vec<String> {
+    pub fn column(&self, line: &str, field: &str) -> Vec<String> {
         let list = self.line(&format!("{line} -o json")).ok();
         let text = |item: &Value| item[field].as_str().expect("a text").to_string();
         list.as_array().expect("a list").iter().map(text).collect()

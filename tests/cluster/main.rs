@@ -44,6 +44,7 @@ mod queue;
 mod refusals;
 mod resolve;
 mod run;
+mod settings;
 mod sizing;
 mod space;
 mod spawned;

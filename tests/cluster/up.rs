@@ -72,7 +72,7 @@ impl Host {
         (switch, hosts)
     }
 
-    fn command(&self, args: &[&str]) -> Command {
+    pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace.0, BINARY]).args(args);
         command.env_remove("PORTWARDEN_ONLY_ENDPOINTS");
@@ -97,7 +97,14 @@ impl Host {
     }
 
     pub fn up_with(&self, line: &str) -> Spawned {
-        let up = self.spawn(&line.split(' ').collect::<Vec<_>>());
+        self.up_with_variables(line, &[])
+    }
+
+    /// Like [`Host::up_with`], with these environment variables.
+    pub fn up_with_variables(&self, line: &str, variables: &[(&str, &str)]) -> Spawned {
+        let mut command = self.command(&line.split(' ').collect::<Vec<_>>());
+        command.envs(variables.iter().copied());
+        let up = Spawned::start(&self.files, line.into(), command);
         wait_for("the next steps", || up.stdout().contains("portwarden run web").then_some(()));
         up
     }

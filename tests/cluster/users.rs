@@ -397,3 +397,24 @@ fn installed_unit_starts_the_machine_with_its_settings() {
     });
     assert_eq!(voters, 1);
 }
+
+#[test]
+#[ignore = "needs root and ip"]
+fn installed_unit_has_the_flags_and_the_variables_and_reads_the_file() {
+    let machine = Machine::new(Host::new(), 2001);
+    let prepare = r#"mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl &&
+        printf '%s\n' 'data-dir = "data"' 'worker = "w1"' 'confirm-within = "1h"' >/var/up.toml"#;
+    machine.sh("root", prepare).ok();
+    let install = "cd /var && PORTWARDEN_QUARANTINE=1m portwarden up --install --config up.toml --low-space 0";
+    machine.sh("root", install).ok();
+
+    let unit = machine.sh("root", "cat /etc/systemd/system/portwarden-up.service").stdout();
+    let flags = "--data-dir=/var/data --config=/var/up.toml --quarantine=1m --low-space=0";
+    assert!(unit.contains(&format!("ExecStart=/run/bin/portwarden up {flags}\n")), "{unit}");
+    machine.sh("root", "sed -i s/1h/1s/ /var/up.toml").ok();
+    let _up = machine.up("root", flags);
+    machine.cli("alice", "allocate a --worker w1 --ports 1").ok();
+    wait_for("the end of the allocation", || {
+        (machine.cli("alice", "get a").code() == 3).then_some(())
+    });
+}

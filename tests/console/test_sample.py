@@ -1,4 +1,4 @@
-"""Opens every page with the fleet of `dev --sample`, which needs the ports 7601, 7701 and 7801."""
+"""Opens every page with the fleet of `dev --sample`."""
 
 from __future__ import annotations
 

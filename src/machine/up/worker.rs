@@ -14,7 +14,8 @@ use tonic::Code;
 use tracing::warn;
 
 use super::machine::Machine;
-use crate::join_token;
+use crate::join;
+use crate::up_toml::UpToml;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -46,11 +47,12 @@ async fn update(
     client: &Client,
     members: Vec<v1::Member>,
 ) -> anyhow::Result<()> {
-    let nodes = members.into_iter().map(|member| member.endpoint);
-    machine.keep_nodes(nodes.filter(|endpoint| !endpoint.is_empty()).collect())?;
+    // With the stored nodes, a later start does not need the machine of `--join`.
+    let nodes = members.into_iter().map(|member| member.endpoint).filter(|node| !node.is_empty());
+    UpToml::update(&machine.data_dir, |file| file.nodes = nodes.collect())?;
     let credentials = Credentials::new(&machine.data_dir);
     if credentials.are_due(machine.host()) {
-        let request = join_token::message(&machine.worker(), credentials.request(machine.host())?);
+        let request = join::message(&machine.worker(), credentials.request(machine.host())?);
         let v1::IssueCertificatesResponse { ca, node, client } =
             client.renew_certificates(request).await?;
         credentials.store(&MachineCertificates { ca, node, client })?;

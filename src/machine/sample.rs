@@ -6,22 +6,24 @@
 //! Each round lists the table and makes the changes that are due. So the next round repeats a request that has failed,
 //! and the sample reacts to the actions of the console.
 
+mod fleet;
+
 use std::time::Duration;
 
 use futures::future::join_all;
 use itertools::Itertools as _;
 use portwarden_client::{Client, Holding, Keeper};
-use portwarden_grpc::startup::Server;
 use portwarden_identity::Role;
 use portwarden_proto::methods::{self, Method};
 use portwarden_proto::v1;
-use portwarden_server::{Lifecycle, backdate_entries, entry_time, wall_clock};
+use portwarden_server::{backdate_entries, entry_time, wall_clock};
 use prost::Message;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use super::fleet::{CORDONED, JOBS, Job, LOST, WORKERS};
-use crate::embedded;
+use self::fleet::{CORDONED, JOBS, Job, LOST, WORKERS};
+use crate::dev::Cluster;
+use crate::settings::Settings;
 
 const PAST: Duration = Duration::from_secs(24 * 3600);
 /// The time between two rounds of the past. The sample repeats this list.
@@ -29,15 +31,15 @@ const PAST_STEPS_MINUTES: [u64; 5] = [35, 55, 25, 45, 40];
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 const LEASE_TTL: Duration = Duration::from_secs(600);
 
-/// Sets the time of the cluster to the beginning of the past, and returns the timeouts for its nodes. Call it before
-/// they start.
-pub fn prepare() -> Lifecycle {
+/// Sets the time of the cluster to the beginning of the past, and fills in the timeout that the sample needs. Call it
+/// before the nodes start.
+pub fn prepare(settings: &mut Settings) {
     backdate_entries(PAST);
-    Lifecycle { worker_lost_after: 5 * ROUND_INTERVAL, ..Lifecycle::default() }
+    settings.worker_lost_after.get_or_insert(5 * ROUND_INTERVAL);
 }
 
 pub struct Sample<'a> {
-    servers: &'a [Server],
+    cluster: &'a Cluster,
     client: Client,
     /// All requests wait on this lease.
     lease: Holding,
@@ -47,7 +49,7 @@ pub struct Sample<'a> {
 
 impl<'a> Sample<'a> {
     /// Registers the fleet, and plays its past.
-    pub async fn create(servers: &'a [Server], client: Client) -> anyhow::Result<Sample<'a>> {
+    pub async fn create(cluster: &'a Cluster, client: Client) -> anyhow::Result<Sample<'a>> {
         for (number, worker) in (1..).zip(&WORKERS) {
             client.worker_register(worker.name, worker.spec(number)).await?;
         }
@@ -56,7 +58,7 @@ impl<'a> Sample<'a> {
             client.quota_set(owner, v1::Quota { gpus: Some(gpus), ..Default::default() }).await?;
         }
         let lease = Keeper::start(client.clone()).grant(LEASE_TTL).await?;
-        let mut sample = Sample { servers, client, lease, submitted: [0; JOBS.len()] };
+        let mut sample = Sample { cluster, client, lease, submitted: [0; JOBS.len()] };
         let (mut ago, mut steps) = (PAST, PAST_STEPS_MINUTES.iter().cycle());
         while !ago.is_zero()
             && let Some(minutes) = steps.next()
@@ -153,7 +155,7 @@ impl<'a> Sample<'a> {
         method: Method<Req, Res>,
         request: Req,
     ) {
-        let sent = embedded::call_as(self.servers, (user, Role::Operator), method, request);
+        let sent = self.cluster.call_as((user, Role::Operator), method, request);
         if let Err(error) = sent.await {
             debug!(user, "a request of the sample has failed: {error:#}");
         }

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use itertools::Itertools as _;
+pub use portwarden_storage::BOOTSTRAP_SECRET;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
-use super::error::usage;
+use crate::error::usage;
 
 const SYSTEM_DATA: &str = "/var/lib/portwarden";
 const SYSTEM_CLIENT_CONFIG: &str = "/etc/portwarden/client.toml";

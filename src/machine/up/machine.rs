@@ -13,94 +13,34 @@ use itertools::Itertools as _;
 use portwarden_agent::host::Linux;
 use portwarden_agent::host::gpus::Driver;
 use portwarden_agent::{Agent, AgentError, WorkerOptions};
-use portwarden_client::{Client, Options};
+use portwarden_client::Client;
 use portwarden_grpc::startup::Server;
 use portwarden_net::host_of;
-use portwarden_net::tls::{ClientTls, MachineCertificates, TlsFiles};
-use portwarden_proto::v1;
-use portwarden_server::{BackupPlan, Credentials};
+use portwarden_net::tls::{ClientTls, MachineCertificates, NodeTls, TlsFiles};
+use portwarden_proto::{ms, v1};
+use portwarden_server::formation::Seeds;
+use portwarden_server::{ClusterStart, Credentials};
 use portwarden_storage::DataDir;
-use portwarden_table::Sizing;
-use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::{Args, worker_of_host};
-use crate::certs::write;
+use super::options::Options;
 use crate::client_config::ClientConfig;
-use crate::error::{CliError, usage};
-use crate::serve::{BACKUP_EVERY, BACKUP_KEEP, LOOPBACK, UP_PORTS, UpNode};
-use crate::{agent, join_token, parse};
+use crate::error::{conflict, usage};
+use crate::node::{self, Plan, resolve};
+use crate::parse::HostPort;
+use crate::settings::{LOOPBACK, PORTS, Settings};
+use crate::up_toml::UpToml;
+use crate::{agent, join};
 
 /// The ports that instances get. They lie below the kernel's ephemeral port range.
 const RANGE: (u32, u32) = (20_000, 23_999);
 
-/// The file in the data directory with the settings that later starts keep.
-const SETTINGS: &str = "up.toml";
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-struct Settings {
-    /// Without an address, the machine listens on loopback.
-    address: Option<String>,
-    /// The machine through which this one joins its cluster. `None`: this machine has bootstrapped the cluster.
-    join: Option<String>,
-    worker: Option<String>,
-    /// The cluster has not accepted the name of the worker yet, so a later start can have another one.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    is_name_tentative: bool,
-    backup_dir: Option<PathBuf>,
-    backup_every_ms: Option<u64>,
-    /// The endpoints of all nodes, on a machine that has no node itself.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    nodes: Vec<String>,
-}
-
-impl Settings {
-    /// Replaces the settings for backups with those that the flags have.
-    fn with_backup_flags(self, args: &Args) -> io::Result<Settings> {
-        let dir = args.backup_dir.as_deref().map(std::path::absolute).transpose()?;
-        let backup_every_ms = args.backup_every.map(parse::ms).or(self.backup_every_ms);
-        Ok(Settings { backup_dir: dir.or(self.backup_dir), backup_every_ms, ..self })
-    }
-
-    fn load(data_dir: &Path) -> anyhow::Result<Settings> {
-        let path = data_dir.join(SETTINGS);
-        let settings = match fs::read_to_string(&path) {
-            Ok(text) => toml::from_str(&text).map_err(|error| error.to_string()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Settings::default()),
-            Err(error) => Err(error.to_string()),
-        };
-        settings.map_err(|why| usage(format!("cannot use {}: {why}", path.display())))
-    }
-
-    /// Writes the file, unless it has these settings already.
-    fn store(&self, data_dir: &Path) -> anyhow::Result<()> {
-        if *self == Settings::load(data_dir)? {
-            return Ok(());
-        }
-        let text = toml::to_string(self).context("cannot encode the settings")?;
-        write(&data_dir.join(SETTINGS), &text, 0o644, true)
-    }
-}
-
-/// Fails if the process `pid`, which runs this machine, has other settings than the flags.
-pub fn check_unchanged(args: &Args, data_dir: &Path, pid: u32) -> anyhow::Result<()> {
-    let stored = Settings::load(data_dir)?;
-    let needs_start = args.needs_start() || stored.clone().with_backup_flags(args)? != stored;
-    let Settings { address, worker, .. } = stored;
-    let is_changed = |flag: &Option<String>, stored| flag.is_some() && *flag != stored;
-    if is_changed(&args.address, address) || is_changed(&args.worker, worker) || needs_start {
-        let text = format!(
-            "portwarden is already running with other settings (process {pid}): first run `portwarden down`"
-        );
-        return Err(CliError::Conflict(text).into());
-    }
-    Ok(())
-}
+/// The default of `--voters`.
+const VOTERS: u32 = 3;
 
 /// Fails for a directory that is shared for another purpose, such as `/tmp`, because `up` would lock its users out.
 fn check_dedicated(data_dir: &Path) -> anyhow::Result<()> {
-    let is_own = DataDir::owner(data_dir).is_ok() || data_dir.join(SETTINGS).exists();
+    let is_own = DataDir::owner(data_dir).is_ok() || UpToml::exists(data_dir);
     let is_shared = fs::metadata(data_dir).is_ok_and(|dir| dir.permissions().mode() & 0o077 != 0);
     let mut entries = fs::read_dir(data_dir).into_iter().flatten().flatten();
     match entries.find(|entry| entry.file_name() != "lost+found") {
@@ -114,24 +54,13 @@ fn check_dedicated(data_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Copies the settings and the credentials from the data directory of a machine to another one. Returns false if
-/// `portwarden up` has not created the directory.
-pub fn copy_settings(from: &Path, to: &Path) -> io::Result<bool> {
-    if !from.join(SETTINGS).exists() {
-        return Ok(false);
-    }
-    fs::copy(from.join(SETTINGS), to.join(SETTINGS))?;
-    Credentials::copy(from, to)?;
-    Ok(true)
-}
-
 /// Converts the error of this machine's agent. Some advice for `portwarden agent` does not apply to it.
 pub fn agent_error(error: AgentError) -> anyhow::Error {
     match error {
         AgentError::OtherMachine { .. } => {
-            CliError::Conflict(format!("{error}; pass another name with --worker")).into()
+            conflict(format!("{error}; pass another name with --worker"))
         }
-        _ => agent::to_cli_error(error),
+        _ => agent::classify(error),
     }
 }
 
@@ -143,33 +72,42 @@ pub enum Started {
 
 pub struct Machine {
     pub data_dir: PathBuf,
-    settings: Settings,
+    /// The settings of this start, with the defaults of `up`.
+    pub settings: Settings,
+    stored: UpToml,
     credentials: Credentials,
     /// The machine has no valid certificates of the cluster that it joins.
     needs_token: bool,
 }
 
 impl Machine {
-    /// Combines the flags with the settings of earlier starts.
-    pub fn new(args: &Args, data_dir: &Path) -> anyhow::Result<Machine> {
+    /// Combines the settings with those of earlier starts, and checks them. This changes no file.
+    pub fn new(settings: &Settings, options: &Options, data_dir: &Path) -> anyhow::Result<Machine> {
         // `client.toml` gets the paths of the certificates.
         let data_dir = std::path::absolute(data_dir)?;
         check_dedicated(&data_dir)?;
-        let (stored, has_cluster) = (Settings::load(&data_dir)?, DataDir::has_cluster(&data_dir));
+        let (stored, has_cluster) = (UpToml::load(&data_dir)?, DataDir::has_cluster(&data_dir));
         let shown = data_dir.display();
-        if has_cluster && stored.join.is_none() && args.join.is_some() {
-            return Err(CliError::Conflict(format!(
+        if has_cluster && stored.join.is_none() && options.join.is_some() {
+            return Err(conflict(format!(
                 "this machine has bootstrapped a cluster of its own, with its data in {shown}: to join another one, \
                  delete this directory with all allocations in it, or pass another --data-dir"
-            ))
-            .into());
+            )));
         }
         let credentials = Credentials::new(&data_dir);
         let has_expired = credentials.have_expired();
         let join =
-            args.join.clone().filter(|_| !has_cluster || has_expired).or(stored.join.clone());
-        let address = args.address.clone().or(stored.address.clone());
-        let worker = args.worker.clone().or(stored.worker.clone());
+            options.join.clone().filter(|_| !has_cluster || has_expired).or(stored.join.clone());
+        let address = options.address.clone().or(stored.address.clone());
+        let worker = options.worker.clone().or(stored.worker.clone());
+        if join.is_none() && options.join_token_file.is_some() {
+            return Err(usage("--join-token-file needs --join with a machine of the cluster"));
+        }
+        if options.join.is_some() && address.is_none() {
+            return Err(usage(
+                "--join needs --address, at which the other machines reach this one",
+            ));
+        }
         let owner = DataDir::owner(&data_dir).unwrap_or_default();
         if owner > 1 && join.is_none() {
             return Err(usage(format!(
@@ -183,33 +121,68 @@ impl Machine {
             && !is_name_tentative
             && stored.worker != worker
         {
-            return Err(CliError::Conflict(format!(
+            return Err(conflict(format!(
                 "--worker: this machine has the name {name}, which its cluster has recorded; another name needs an \
                  empty data directory"
-            ))
-            .into());
+            )));
         }
         let has_joined = credentials.has_certificates() && stored.join == join;
         let needs_token = join.is_some() && (!has_joined || has_expired);
-        let settings = Settings { address, join, worker, is_name_tentative, ..stored };
-        let settings = settings.with_backup_flags(args)?;
-        let machine = Machine { data_dir, settings, credentials, needs_token };
-        if let Some(file) = args.join_token_file.as_deref().filter(|_| has_cluster || !needs_token)
+        let stored = UpToml { address, join, worker, is_name_tentative, ..stored };
+        let mut machine =
+            Machine { data_dir, settings: settings.clone(), stored, credentials, needs_token };
+        machine.merge_settings()?;
+        // Invalid settings must neither reach `up.toml` nor a unit of systemd.
+        Plan::new(&machine.settings)?;
+        if let Some(file) =
+            options.join_token_file.as_deref().filter(|_| has_cluster || !needs_token)
         {
             machine.check_token(file)?;
         }
         Ok(machine)
     }
 
+    /// Takes the ports and the backups from the settings if they have them, and otherwise from an earlier start or from
+    /// the defaults. Afterwards the settings and `up.toml` both have the result.
+    fn merge_settings(&mut self) -> anyhow::Result<()> {
+        let (host, mut ports) = (self.host().to_string(), self.ports());
+        let Machine { data_dir, settings, stored, .. } = self;
+        let listeners = [
+            ("--listen", &mut settings.listen),
+            ("--listen-peer", &mut settings.listen_peer),
+            ("--listen-http", &mut settings.listen_http),
+        ];
+        for ((flag, address), port) in listeners.into_iter().zip(&mut ports) {
+            let own = HostPort::new(&host, address.as_ref().map_or(*port, |given| given.port));
+            // The certificate is only valid for this host, and on loopback the HTTP listener has no TLS.
+            if let Some(given) = address
+                && resolve(flag, given)? != resolve(flag, &own)?
+            {
+                return Err(usage(format!(
+                    "{flag}: {given} must be {own}, because `up` listens only on the host of --address"
+                )));
+            }
+            (*port, *address) = (own.port, Some(own));
+        }
+        stored.ports = Some(ports).filter(|ports| *ports != PORTS);
+        let backup_dir = settings.backup_dir.as_deref().map(std::path::absolute).transpose()?;
+        stored.backup_dir = backup_dir.or(stored.backup_dir.take());
+        stored.backup_every_ms = settings.backup_every.map(ms).or(stored.backup_every_ms);
+        settings.backup_dir = stored.backup_dir.clone().or(Some(data_dir.join("backups")));
+        settings.backup_every = stored.backup_every_ms.map(|ms| Duration::from_millis(ms.max(1)));
+        settings.data_dir = Some(data_dir.clone());
+        settings.voters.get_or_insert(VOTERS);
+        Ok(())
+    }
+
     /// Fails if this machine has joined another cluster than the one that has created the token.
     fn check_token(&self, file: &Path) -> anyhow::Result<()> {
-        if join_token::is_of_other_cluster(file, &self.credentials.of_node().ca) {
+        if join::is_of_other_cluster(file, &self.credentials.of_node().ca) {
             let shown = self.data_dir.display();
-            return Err(CliError::Conflict(format!(
+            return Err(conflict(format!(
                 "this machine belongs to another cluster than the one that has created the join token: to join that one, \
                  delete {shown}, or pass another --data-dir"
-            ))
-            .into());
+            )));
         }
         Ok(())
     }
@@ -217,31 +190,29 @@ impl Machine {
     /// Fails if this machine was in a cluster with others, according to `client.toml`, and has lost its data. It must
     /// not bootstrap a second cluster, because programs on this machine may still have allocations of the first one.
     pub fn check_earlier_cluster(&self, client_config: &Path) -> anyhow::Result<()> {
-        if self.settings.join.is_some() || DataDir::has_cluster(&self.data_dir) {
+        if self.stored.join.is_some() || DataDir::has_cluster(&self.data_dir) {
             return Ok(());
         }
-        let own = parse::with_port(self.host(), UP_PORTS[0]);
         let ClientConfig { socket, endpoints, key, .. } =
             ClientConfig::written_by_up(client_config).unwrap_or_default();
         let was_worker = socket.is_some() && key.is_none();
         let endpoints = if was_worker || endpoints.len() > 1 { endpoints } else { Vec::new() };
-        let Some(other) = endpoints.iter().find(|endpoint| **endpoint != own) else {
+        let Some(other) = endpoints.iter().find(|endpoint| host_of(endpoint) != self.host()) else {
             return Ok(());
         };
         let (data, config, other) =
-            (self.data_dir.display(), client_config.display(), host_of(other));
-        Err(CliError::Conflict(format!(
+            (self.data_dir.display(), client_config.display(), join::machine_at(other));
+        Err(conflict(format!(
             "{data} has no data, but this machine was in a cluster with {other}, according to {config}. To join it again, \
              create a token there with `portwarden join-token create`, and pass --address, --join {other} and \
              --join-token-file. If the whole cluster is lost, pass a backup with --restore. To bootstrap an empty \
              cluster, first delete {config}"
-        ))
-        .into())
+        )))
     }
 
     /// The address from `--address`, of this start or an earlier one.
     pub fn address(&self) -> Option<&str> {
-        self.settings.address.as_deref()
+        self.stored.address.as_deref()
     }
 
     /// The host name or IP address at which the node listens.
@@ -249,31 +220,65 @@ impl Machine {
         self.address().unwrap_or(LOOPBACK)
     }
 
+    /// The ports of the node: for clients, for other nodes, and for HTTP.
+    pub fn ports(&self) -> [u16; 3] {
+        self.stored.ports.unwrap_or(PORTS)
+    }
+
+    /// The addresses of the node, in the order of [`Machine::ports`].
+    pub fn addresses(&self) -> [String; 3] {
+        self.ports().map(|port| HostPort::new(self.host(), port).to_string())
+    }
+
     pub fn worker(&self) -> String {
-        self.settings.worker.clone().unwrap_or_else(worker_of_host)
+        self.stored.worker.clone().unwrap_or_else(agent::worker_of_host)
     }
 
     pub fn is_worker(&self) -> bool {
         self.credentials.is_worker()
     }
 
-    /// Starts the node, if this machine has one. `sizing` is for a new cluster. `None`: SIGTERM or SIGINT came before the
-    /// node had joined its cluster.
-    pub async fn start(
-        &self,
-        join_token_file: Option<&Path>,
-        sizing: Sizing,
-    ) -> anyhow::Result<Option<Started>> {
-        let data = self.open(join_token_file).await?;
+    /// Starts the node, if this machine has one. `None`: SIGTERM or SIGINT came before the node had joined its cluster.
+    pub async fn start(&self, options: &Options) -> anyhow::Result<Option<Started>> {
+        let data = self.open(options.join_token_file.as_deref()).await?;
+        let flags = options.node_flags();
+        if self.is_worker() && !flags.is_empty() {
+            warn!(?flags, "these settings have no effect, because this machine runs no node");
+        }
+        // A full disk must not stop the machine.
+        if let Err(error) = UpToml::update(&self.data_dir, |file| file.flags = flags) {
+            warn!("cannot record the settings of this start: {error:#}");
+        }
         if self.is_worker() {
             return Ok(Some(Started::Worker(data.into())));
         }
         data.close().await;
-        let tls = self.credentials.of_node();
-        let (host, join) = (self.host(), self.settings.join.as_deref());
-        let (data_dir, backups) = (&self.data_dir, self.backups());
-        let node = UpNode { data_dir, host, tls, join, sizing, backups, machine: self.worker() };
-        Ok(node.start().await?.map(Started::Node))
+        let plan = self.plan().await?;
+        let mut listeners = plan.listen().await?;
+        listeners.is_local = self.host() == LOOPBACK;
+        Ok(node::start(plan.config, listeners).await?.map(Started::Node))
+    }
+
+    /// Adds the id, the certificates and the membership of this machine to its settings.
+    async fn plan(&self) -> anyhow::Result<Plan> {
+        let mut plan = Plan::new(&self.settings)?;
+        plan.tls = Some(NodeTls::load(self.credentials.of_node())?);
+        let config = &mut plan.config;
+        [config.advertise, config.advertise_peer, _] = self.addresses();
+        config.machine = Some(self.worker());
+        config.initial_sizing = Some(self.settings.sizing(1)?);
+        let id = DataDir::owner(&self.data_dir).unwrap_or_default();
+        (config.id, config.entry) = if DataDir::has_cluster(&self.data_dir) {
+            (id, ClusterStart::Resume)
+        } else if self.stored.join.is_none() {
+            (1, ClusterStart::Create([(1, config.advertise_peer.clone())].into()))
+        } else {
+            // `--join` has the port for clients, so only the cluster has the port for other nodes. The node never
+            // bootstraps a cluster, because the seeds do not include its own address.
+            let addresses = [join::serving_member(&self.client()?).await?.peer_endpoint].into();
+            (id, ClusterStart::Find(Seeds { addresses, expected: 1 }))
+        };
+        Ok(plan)
     }
 
     /// Locks the data directory, and stores everything in it that a start without flags needs.
@@ -286,20 +291,11 @@ impl Machine {
         Ok(data)
     }
 
-    fn backups(&self) -> BackupPlan {
-        let Settings { backup_dir, backup_every_ms, .. } = &self.settings;
-        BackupPlan {
-            dir: backup_dir.clone().unwrap_or_else(|| self.data_dir.join("backups")),
-            every: backup_every_ms.map_or(BACKUP_EVERY, |ms| Duration::from_millis(ms.max(1))),
-            keep: BACKUP_KEEP,
-        }
-    }
-
     /// Gets certificates with the join token, unless this machine does not need it.
     ///
     /// A machine that is no member always tries the token, because its certificates may have been revoked or have expired.
     async fn redeem(&self, file: Option<&Path>) -> anyhow::Result<Option<MachineCertificates>> {
-        let (credentials, Some(member)) = (&self.credentials, &self.settings.join) else {
+        let (credentials, Some(member)) = (&self.credentials, &self.stored.join) else {
             return Ok(None);
         };
         if !self.needs_token && (file.is_none() || DataDir::has_cluster(&self.data_dir)) {
@@ -315,9 +311,8 @@ impl Machine {
                  of the cluster creates a token"
             ))
         })?;
-        match join_token::redeem(file, member, &self.worker(), credentials.request(self.host())?)
-            .await
-        {
+        let request = credentials.request(self.host())?;
+        match join::redeem(file, &join::endpoint(member), &self.worker(), request).await {
             Ok(issued) => {
                 credentials.discard();
                 Ok(Some(issued))
@@ -335,16 +330,14 @@ impl Machine {
     async fn prepare(&self, join_token_file: Option<&Path>) -> anyhow::Result<()> {
         let (host, worker, credentials) = (self.host(), self.worker(), &self.credentials);
         let issued = self.redeem(join_token_file).await?;
-        self.settings.store(&self.data_dir)?;
-        match (issued, &self.settings.join) {
+        UpToml::update(&self.data_dir, |file| *file = self.stored.clone())?;
+        match (issued, &self.stored.join) {
             (Some(issued), _) => credentials.store_first(&issued)?,
             (None, Some(_)) => {}
             (None, None) => credentials.create_ca()?,
         }
         credentials.renew(&worker, host)?;
-        if self.settings.join.is_some()
-            && !DataDir::has_cluster(&self.data_dir)
-            && !self.is_worker()
+        if self.stored.join.is_some() && !DataDir::has_cluster(&self.data_dir) && !self.is_worker()
         {
             self.register_worker().await?;
         }
@@ -354,7 +347,7 @@ impl Machine {
     /// Registers the worker before the node joins. If the cluster refused the worker later, the node would stay a member.
     async fn register_worker(&self) -> anyhow::Result<()> {
         // A node that cannot listen must not leave a worker behind either.
-        for address in UP_PORTS.map(|port| parse::with_port(self.host(), port)) {
+        for address in self.addresses() {
             let why = |error: io::Error| {
                 io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
             };
@@ -366,37 +359,32 @@ impl Machine {
 
     /// Whether the cluster had not accepted the name of the worker before this start.
     pub fn is_name_tentative(&self) -> bool {
-        self.settings.is_name_tentative
+        self.stored.is_name_tentative
     }
 
     /// Stores the name of the worker as final, so that it stays the same if the name of the host changes.
     pub fn keep_name(&self) -> anyhow::Result<()> {
-        let stored = Settings::load(&self.data_dir)?;
-        Settings { worker: Some(self.worker()), is_name_tentative: false, ..stored }
-            .store(&self.data_dir)
-    }
-
-    /// Stores the endpoints of the nodes, so that a later start does not need the machine of `--join`.
-    pub fn keep_nodes(&self, nodes: Vec<String>) -> anyhow::Result<()> {
-        Settings { nodes, ..Settings::load(&self.data_dir)? }.store(&self.data_dir)
+        UpToml::update(&self.data_dir, |file| {
+            file.worker = Some(self.worker());
+            file.is_name_tentative = false;
+        })
     }
 
     /// The endpoint of this machine's node, if it has one.
     fn own_endpoint(&self) -> Option<String> {
-        (!self.is_worker()).then(|| parse::with_port(self.host(), UP_PORTS[0]))
+        self.addresses().into_iter().next().filter(|_| !self.is_worker())
     }
 
     /// Creates a client for the node of this machine. While the node is a learner, it forwards no changes. So the client
     /// also has the machine through which this one has joined.
     pub fn client(&self) -> anyhow::Result<Client> {
         let tls = Some(self.client_tls()?);
-        let joined = self.settings.join.iter().map(|host| parse::with_port(host, UP_PORTS[0]));
+        let joined = self.stored.join.iter().map(|member| join::endpoint(member).to_string());
         // The socket follows this client, so a new machine begins at a node that accepts changes.
         let first = joined.clone().filter(|_| self.is_name_tentative());
-        let known =
-            first.chain(self.own_endpoint()).chain(joined).chain(self.settings.nodes.clone());
+        let known = first.chain(self.own_endpoint()).chain(joined).chain(self.stored.nodes.clone());
         let endpoints = known.unique().collect();
-        Ok(Client::connect(endpoints, Options { tls, ..Options::default() })?)
+        Ok(Client::connect(endpoints, portwarden_client::Options { tls, ..Default::default() })?)
     }
 
     /// Loads the certificate with which the agent and the socket of this machine connect.
@@ -409,7 +397,7 @@ impl Machine {
         let (first, last) = RANGE;
         let ranges = vec![v1::PortRange { name: "service".into(), first, last }];
         let spec = v1::WorkerSpec { address: self.host().into(), ranges, ..Default::default() };
-        let fields = self.settings.address.iter().map(|_| "address".into()).collect();
+        let fields = self.stored.address.iter().map(|_| "address".into()).collect();
         let options = WorkerOptions { spec, fields, ..WorkerOptions::default() };
         let host = Arc::new(Linux::new(Box::new(Driver::new(None))));
         Agent::new(client.clone(), host, self.worker(), agent::INTERVAL, options)
@@ -457,14 +445,64 @@ fn check_address(host: &str) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use clap::{Args as _, FromArgMatches as _};
+    use clap::Parser;
 
     use super::*;
+    use crate::up_toml;
 
-    fn machine(line: &str, data_dir: &Path) -> anyhow::Result<Machine> {
-        let command = Args::augment_args(clap::Command::new("up").no_binary_name(true));
-        let matches = command.try_get_matches_from(line.split_whitespace())?;
-        Machine::new(&Args::from_arg_matches(&matches)?, data_dir)
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        options: Options,
+        #[command(flatten)]
+        settings: Settings,
+    }
+
+    fn machine(flags: &str, data_dir: &Path) -> anyhow::Result<Machine> {
+        let line = Line::try_parse_from(format!("up {flags}").split_whitespace())?;
+        Machine::new(&line.settings, &line.options, data_dir)
+    }
+
+    #[tokio::test]
+    async fn later_starts_keep_the_ports_and_the_backups_but_no_timeouts() {
+        let dir = tempfile::tempdir().unwrap();
+        let flags =
+            "--listen 127.0.0.1:1 --listen-http 127.0.0.1:3 --backup-every 1m --quarantine 1s";
+        let first = machine(flags, dir.path()).unwrap();
+        first.prepare(None).await.unwrap();
+        assert_eq!(first.plan().await.unwrap().config.lifecycle.quarantine.as_secs(), 1);
+        let again = machine("--address 127.65.0.1", dir.path()).unwrap();
+        assert_eq!(again.addresses(), ["127.65.0.1:1", "127.65.0.1:7701", "127.65.0.1:3"]);
+        let config = again.plan().await.unwrap().config;
+        assert_eq!(config.backups.unwrap().every.as_secs(), 60);
+        assert_eq!(config.lifecycle, Default::default());
+    }
+
+    #[test]
+    fn file_of_version_0_2_0_is_read_and_stays_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = "address = \"127.65.0.2\"\njoin = \"127.65.0.1\"\nworker = \"w2\"\nbackup_dir = \"/b\"\n\
+                    backup_every_ms = 60000\n";
+        fs::write(dir.path().join(up_toml::FILE), text).unwrap();
+        let machine = machine("", dir.path()).unwrap();
+        assert_eq!((machine.ports(), &*machine.worker()), (PORTS, "w2"));
+        assert_eq!(machine.settings.backup_dir, Some("/b".into()));
+        assert_eq!(toml::to_string(&machine.stored).unwrap(), text);
+    }
+
+    #[test]
+    fn inconsistent_settings_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        for (flags, says) in [
+            ("--listen-http 0.0.0.0:9000", "--listen-http: 0.0.0.0:9000 must be 127.0.0.1:9000"),
+            ("--address 127.65.0.1 --listen 127.0.0.1:1", "must be 127.65.0.1:1"),
+            ("--join 10.0.0.1 --join-token-file f", "--join needs --address"),
+            ("--address 127.65.0.1 --join-token-file f", "--join-token-file needs --join"),
+            ("--backup-dir /dev/null", "is not a directory"),
+        ] {
+            let why = machine(flags, dir.path()).err().unwrap().to_string();
+            assert!(why.contains(says), "{why}");
+        }
     }
 
     #[tokio::test]
@@ -528,8 +566,11 @@ mod tests {
     #[tokio::test]
     async fn interrupted_join_needs_its_token_again() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(SETTINGS), "address = \"127.65.0.2\"\njoin = \"127.65.0.1\"\n")
-            .unwrap();
+        fs::write(
+            dir.path().join(up_toml::FILE),
+            "address = \"127.65.0.2\"\njoin = \"127.65.0.1\"\n",
+        )
+        .unwrap();
         let why = machine("", dir.path()).unwrap().prepare(None).await.unwrap_err().to_string();
         assert!(why.contains("--join-token-file are required"), "{why}");
     }

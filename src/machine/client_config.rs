@@ -14,8 +14,8 @@ use portwarden_runtime::write_file;
 use portwarden_table::WorkerName;
 use serde::{Deserialize, Serialize};
 
-use super::error::usage;
-use super::{parse, paths};
+use crate::error::usage;
+use crate::{parse, paths};
 
 const HEADER: &str = "\
 # `portwarden up` has written this file, and every portwarden command reads it.

@@ -1,13 +1,31 @@
 //! Sets up the log of the subcommands that keep running.
 
 use clap::ValueEnum;
+use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::error::usage;
+use crate::error::usage;
+
+// The flags of the log.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct Logging {
+    /// Log level (error, warn, info, debug or trace) or filter [default: info; of up and dev: warn]
+    #[arg(long, value_name = "LEVEL", help_heading = "Logging")]
+    pub log_level: Option<String>,
+    /// Format of the log lines
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t, help_heading = "Logging")]
+    pub log_format: LogFormat,
+}
+
+impl Logging {
+    pub fn start(&self, default_level: &str) -> anyhow::Result<()> {
+        log_to_stderr(self.log_level.as_deref().unwrap_or(default_level), self.log_format)
+    }
+}
 
 /// The format of the log lines on stderr.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
@@ -46,8 +64,6 @@ where
 ///
 /// Only the subcommands that keep running call this; the others log nothing.
 pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
-    const LEVELS: [&str; 12] =
-        ["off", "error", "warn", "info", "debug", "trace", "0", "1", "2", "3", "4", "5"];
     let bad = |why: &str| {
         usage(format!(
             "--log-level: {filter:?} must be error, warn, info, debug or trace, or a filter such as \
@@ -55,7 +71,7 @@ pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
         ))
     };
     // EnvFilter takes a misspelled level for the name of a target, and then logs nothing else.
-    let is_level = |word: &&str| LEVELS.contains(&word.to_ascii_lowercase().as_str());
+    let is_level = |word: &&str| word.parse::<LevelFilter>().is_ok();
     let is_filter = |word: &&str| word.contains('=') || word.contains("::");
     let words: Vec<_> = filter.split(',').map(str::trim).filter(|word| !word.is_empty()).collect();
     // A filter on the fields of a span, as in `[span{field=value}]`, may contain commas: it is not checked here.

@@ -1,0 +1,170 @@
+//! The preset `dev`: a whole cluster in this process, for `dev` and `demo`.
+//!
+//! The nodes are the same as those of `serve`: they use gRPC on loopback, and write their logs to disk. Node 1 has the
+//! ports of the settings, and each further node has the next ones.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures::future::{LocalBoxFuture, try_join_all};
+use portwarden_grpc::startup::Server;
+use portwarden_identity::{Principal, Role, Scope, user_name};
+use portwarden_proto::methods::Method;
+use portwarden_server::{ClusterStart, NodeConfig, NodeId};
+use portwarden_storage::DataDir;
+use prost::Message;
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
+
+use crate::error::usage;
+use crate::node::{self, Plan};
+use crate::parse::HostPort;
+use crate::settings::{LOOPBACK, PORTS, Settings};
+
+/// Time limit for the election of a leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+type Starting = LocalBoxFuture<'static, anyhow::Result<Cluster>>;
+
+pub struct Cluster {
+    servers: Vec<Server>,
+    /// The settings, with the data directory and the HTTP address that the preset has chosen.
+    pub settings: Settings,
+    /// Dropping this deletes the data of a temporary cluster.
+    _temporary: Option<TempDir>,
+}
+
+impl Cluster {
+    /// Starts a cluster that keeps its data and its ports, so that the next start continues with the same state.
+    /// Returns once it has a leader.
+    pub fn start(mut settings: Settings, nodes: u16) -> Starting {
+        settings.data_dir.get_or_insert("portwarden-dev".into());
+        settings.listen_http.get_or_insert(HostPort::new(LOOPBACK, PORTS[2]));
+        Box::pin(Cluster::start_nodes(settings, nodes, None))
+    }
+
+    /// Starts a cluster in a temporary directory. By default it uses free ports, so it can run beside any other.
+    pub fn start_temporary(mut settings: Settings, nodes: u16) -> Starting {
+        Box::pin(async move {
+            let dir = tempfile::tempdir()?;
+            settings.data_dir = Some(dir.path().into());
+            settings.listen.get_or_insert(HostPort::new(LOOPBACK, 0));
+            settings.listen_peer.get_or_insert(HostPort::new(LOOPBACK, 0));
+            Cluster::start_nodes(settings, nodes, Some(dir)).await
+        })
+    }
+
+    async fn start_nodes(
+        settings: Settings,
+        nodes: u16,
+        temporary: Option<TempDir>,
+    ) -> anyhow::Result<Cluster> {
+        // `PORTWARDEN_DATA_DIR` may be set for `up`.
+        if let Some(dir) = settings.data_dir.as_ref().filter(|dir| DataDir::owner(dir).is_ok()) {
+            let dir = dir.display();
+            return Err(usage(format!(
+                "--data-dir: {dir} has the data of `up` or `serve`; pass another one"
+            )));
+        }
+        let initial_sizing =
+            settings.has_sizing().then(|| settings.sizing(nodes.into())).transpose()?;
+        let (mut bound, mut members) = (Vec::new(), BTreeMap::new());
+        for id in 1..=nodes {
+            let plan = plan(&settings, id)?;
+            let listeners = plan.listen().await?;
+            members.insert(plan.config.id, listeners.peers.local_addr()?.to_string());
+            bound.push((plan.config, listeners));
+        }
+        let mut servers = Vec::new();
+        for (config, listeners) in bound {
+            let config = NodeConfig {
+                entry: ClusterStart::Create(members.clone()),
+                advertise_peer: members[&config.id].clone(),
+                advertise: listeners.clients.local_addr()?.to_string(),
+                initial_sizing,
+                ..config
+            };
+            servers.push(Server::start(config, listeners).await?);
+        }
+        try_join_all(servers.iter().map(Server::enter_cluster)).await?;
+        let cluster = Cluster { servers, settings, _temporary: temporary };
+        cluster.leader().await?;
+        Ok(cluster)
+    }
+
+    /// The addresses of the nodes for clients, in the order of their ids.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.servers.iter().map(|server| server.endpoint().to_string()).collect()
+    }
+
+    /// Waits until every node is ready and has a leader. Returns the id of the leader.
+    pub async fn leader(&self) -> anyhow::Result<NodeId> {
+        let (deadline, mut leader) = (Instant::now() + ELECTION_TIMEOUT, 0);
+        for Server { node, .. } in &self.servers {
+            leader = node.route(deadline).await?.unwrap_or(node.id());
+            while !node.is_ready() {
+                ensure!(
+                    Instant::now() < deadline,
+                    "no leader was elected within {ELECTION_TIMEOUT:?}"
+                );
+                sleep(Duration::from_millis(10)).await;
+            }
+        }
+        Ok(leader)
+    }
+
+    /// Stops a node immediately, as if its process were killed.
+    pub async fn kill(&mut self, id: NodeId) {
+        if let Some(index) = self.servers.iter().position(|server| server.node.id() == id) {
+            self.servers.remove(index).abort().await;
+        }
+    }
+
+    /// Runs the nodes until SIGTERM or SIGINT.
+    pub async fn until_stopped(self) -> anyhow::Result<()> {
+        node::until_stopped(self.servers, None).await
+    }
+
+    /// Passes a request to the leader as that of a Unix user, like the socket of `portwarden up`. The nodes have no
+    /// TLS, and so cannot identify users themselves.
+    pub(crate) async fn call_as<Req: Message, Res: Message + Default>(
+        &self,
+        (account, role): (&str, Role),
+        method: Method<Req, Res>,
+        request: Req,
+    ) -> anyhow::Result<Res> {
+        let user =
+            Principal { name: user_name(0, Some(account)).into(), role, scope: Scope::default() };
+        let id = self.leader().await?;
+        let leader = self.servers.iter().find(|server| server.node.id() == id);
+        Ok(leader
+            .context("the leader was killed")?
+            .call_as(&Arc::new(user), method, request)
+            .await?)
+    }
+}
+
+/// Returns the plan of one node, with its own directories and ports.
+fn plan(settings: &Settings, id: u16) -> anyhow::Result<Plan> {
+    let own = |dir: &Option<PathBuf>| dir.as_ref().map(|dir| dir.join(format!("node-{id}")));
+    let (data_dir, backup_dir) = (own(&settings.data_dir), own(&settings.backup_dir));
+    let mut plan = Plan::new(&Settings { data_dir, backup_dir, ..settings.clone() })?;
+    if let Some((flag, address)) = plan.public_address() {
+        return Err(usage(format!(
+            "{flag}: {address} must be a loopback address, because `dev` has no TLS"
+        )));
+    }
+    plan.config.id = id.into();
+    let addresses = [&mut plan.clients, &mut plan.peers].into_iter().chain(&mut plan.http);
+    // With port 0, the system chooses a free port for each node.
+    for address in addresses.filter(|address| address.port() != 0) {
+        let port = address.port().checked_add(id - 1);
+        address.set_port(
+            port.ok_or_else(|| usage(format!("{address} leaves no port for node {id}")))?,
+        );
+    }
+    Ok(plan)
+}

@@ -1,0 +1,24 @@
+//! The errors that have an exit code of their own.
+
+/// An error to which a user or a script can react. It travels inside an [`anyhow::Error`], like a `ClientError`.
+#[derive(Debug, thiserror::Error)]
+pub enum MachineError {
+    /// A setting or an input file is invalid.
+    #[error("{0}")]
+    Usage(String),
+    #[error("{0}")]
+    NotFound(String),
+    /// The state of the machine or of its cluster forbids the operation.
+    #[error("{0}")]
+    Conflict(String),
+    #[error("{0}")]
+    TimedOut(String),
+}
+
+pub fn usage(text: impl Into<String>) -> anyhow::Error {
+    MachineError::Usage(text.into()).into()
+}
+
+pub fn conflict(text: impl Into<String>) -> anyhow::Error {
+    MachineError::Conflict(text.into()).into()
+}

@@ -1,0 +1,165 @@
+//! Parsers for the values of settings.
+//!
+//! An error is the end of a sentence that the caller begins, such as `invalid value '4' for '--voters <N>':`. So it
+//! starts with "must be", and names the limits: `must be 1, 3, 5 or 7`.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_grpc::check_host_port;
+use portwarden_net::host_of;
+use portwarden_proto::ms;
+use portwarden_server::NodeId;
+use portwarden_table::{Invalid, Millis, limits};
+use tokio_rustls::rustls::pki_types::ServerName;
+
+/// Largest number of nodes that can create a cluster. More voters only add latency.
+pub(crate) const INITIAL_NODES_MAX: usize = 7;
+const LONG_DURATION_MIN: Duration = Duration::from_secs(1);
+const LONG_DURATION_MAX: Duration = Duration::from_secs(36_500 * 24 * 3600);
+
+pub fn limit(error: Invalid) -> String {
+    format!("must be {}", error.limit)
+}
+
+/// Checks a name of the given type, such as `InstanceName`, and returns it as text.
+pub fn name<T: FromStr<Err = Invalid>>(text: &str) -> Result<String, String> {
+    text.parse::<T>().map(|_| text.to_string()).map_err(limit)
+}
+
+pub fn duration_in(limits: RangeInclusive<Duration>, text: &str) -> Option<Duration> {
+    humantime::parse_duration(text).ok().filter(|duration| limits.contains(duration))
+}
+
+/// Parses a time to live, a deadline or an interval, from 1 s to 24 h.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).ok();
+    let duration = duration.filter(|duration| Millis::span("", ms(*duration)).is_ok());
+    duration.ok_or_else(|| "must be 1s to 24h, such as 30s, 5m or 1h 30m".into())
+}
+
+/// Parses a time from 1 s to 100 years, such as the time until an access token expires.
+pub fn long_duration(text: &str) -> Result<Duration, String> {
+    duration_in(LONG_DURATION_MIN..=LONG_DURATION_MAX, text)
+        .ok_or_else(|| "must be 1s to 36500d, such as 12h or 90d".into())
+}
+
+/// Parses the number of voters that a cluster maintains automatically.
+pub fn voters(text: &str) -> Result<u32, String> {
+    let voters = text.parse().ok().filter(|voters| (1..=limits::VOTERS_MAX).contains(voters));
+    voters.filter(|voters| voters % 2 == 1).ok_or_else(|| "must be 1, 3, 5 or 7".into())
+}
+
+/// Parses the time until a spare replaces an unreachable voter. 0 means never.
+pub fn replace_after(text: &str) -> Result<Duration, String> {
+    match text {
+        "0" => Ok(Duration::ZERO),
+        text => duration(text).map_err(|why| why.replacen("must be", "must be 0, or", 1)),
+    }
+}
+
+/// Parses a size in bytes, such as `256MiB`. 0 is allowed.
+pub fn size(text: &str) -> Result<u64, String> {
+    let size = text.parse::<bytesize::ByteSize>();
+    size.map(|size| size.as_u64()).map_err(|_| "must be bytes, such as 256MiB or 1GB".into())
+}
+
+pub fn host_port(text: &str) -> Result<String, String> {
+    check_host_port("", text).map(|()| text.to_string()).map_err(limit)
+}
+
+/// Checks the origin of a web page, in the form that browsers send. They omit the default port.
+pub fn origin(text: &str) -> Result<String, String> {
+    let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
+    let is_host = |host: &str| {
+        let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || ".-_:[]".contains(c);
+        !host.is_empty() && host.chars().all(inner)
+    };
+    if !host.is_some_and(is_host) {
+        return Err("must be https://HOST[:PORT] or http://HOST[:PORT], in lower case".into());
+    }
+    let default = if text.starts_with("https:") { ":443" } else { ":80" };
+    match text.strip_suffix(default) {
+        Some(sent) => Err(format!("must be {sent}, because browsers omit the default port")),
+        None => Ok(text.into()),
+    }
+}
+
+/// Parses a host in a certificate. TLS clients compare it with the host to which they connect.
+pub fn host(text: &str) -> Result<String, String> {
+    let host = ServerName::try_from(text).map(|host| host.to_str().into_owned());
+    host.map_err(|_| "must be a host name or an IP address, without a port".into())
+}
+
+/// The address of a node, whose host can be a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostPort {
+    pub host: String,
+    pub port: u16,
+}
+
+impl HostPort {
+    pub fn new(host: &str, port: u16) -> HostPort {
+        HostPort { host: host.into(), port }
+    }
+
+    /// The host as a URL has it: an IPv6 address gets brackets.
+    pub fn url_host(&self) -> String {
+        if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() }
+    }
+}
+
+impl FromStr for HostPort {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<HostPort, String> {
+        let text = host_port(text.trim())?;
+        let port = text.rsplit(':').next().and_then(|port| port.parse().ok());
+        Ok(HostPort::new(host_of(&text), port.ok_or("must end with a port")?))
+    }
+}
+
+impl fmt::Display for HostPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.url_host(), self.port)
+    }
+}
+
+/// The nodes that bootstrap a cluster, with their peer addresses: `1=HOST:PORT,2=HOST:PORT`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InitialCluster(pub BTreeMap<NodeId, String>);
+
+impl FromStr for InitialCluster {
+    type Err = String;
+
+    fn from_str(list: &str) -> Result<InitialCluster, String> {
+        let mut nodes = BTreeMap::new();
+        for part in list.split(',') {
+            let bad = |why: &str| format!("{part:?} {why}");
+            let (id, address) = part.split_once('=').ok_or_else(|| bad("must be ID=HOST:PORT"))?;
+            let id = id.trim().parse().ok().filter(|id| *id != 0);
+            let id = id.ok_or_else(|| bad("must begin with a node id, 1 or more"))?;
+            let address = host_port(address.trim()).map_err(|why| bad(&why))?;
+            if nodes.values().contains(&address) {
+                return Err(bad("has the address of another node"));
+            }
+            if nodes.insert(id, address).is_some() {
+                return Err(bad("has the id of another node"));
+            }
+        }
+        match nodes.len() {
+            ..=INITIAL_NODES_MAX => Ok(InitialCluster(nodes)),
+            count => Err(format!("{count} nodes given, at most {INITIAL_NODES_MAX} are allowed")),
+        }
+    }
+}
+
+impl fmt::Display for InitialCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().map(|(id, address)| format!("{id}={address}")).format(",").fmt(f)
+    }
+}

@@ -1,0 +1,195 @@
+//! Creates the data directory of the first node of a new cluster, from a backup or from a surviving node (decision 9).
+//!
+//! - The new cluster has its own id, so that nodes of the old one cannot connect to it.
+//! - Allocations that were made later are missing. So each worker is `UNVERIFIED`, and grants nothing until its agent
+//!   has reported or an operator has verified it.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use portwarden_raft::{Backup, NodeId, RestoreError, Table, restore, salvage};
+use portwarden_server::history::{recover_history, restore_history};
+use portwarden_server::wall_clock;
+use portwarden_storage::DataDir;
+use portwarden_table::{State, Worker, WorkerPhase};
+use serde::Serialize;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::error::{conflict, usage};
+use crate::parse::InitialCluster;
+use crate::up_toml::UpToml;
+
+/// Timeout of a connection to another member.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const HISTORY_MISSING: &str = "the new data directory has the table, but not all of the history";
+
+// The flags that describe the new cluster.
+#[derive(Debug, clap::Args)]
+pub struct NewCluster {
+    /// New data directory for the first node of the new cluster; it must be empty or not exist
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: PathBuf,
+    /// Id of the first node: the lowest id in --initial-cluster
+    #[arg(long)]
+    pub id: NodeId,
+    /// Nodes of the new cluster; ids and peer addresses, as in 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT
+    #[arg(long, value_name = "LIST")]
+    pub initial_cluster: InitialCluster,
+}
+
+/// The JSON of `snapshot restore` and `recover`.
+#[derive(Serialize)]
+pub struct Created {
+    pub cluster_id: String,
+    pub data_dir: PathBuf,
+    pub revision: u64,
+    pub workers: usize,
+    pub allocations: usize,
+}
+
+impl NewCluster {
+    /// Creates the cluster from a backup.
+    pub fn restore(&self, file: &Path) -> anyhow::Result<Created> {
+        let backup = read(file)?;
+        let created = self.create(&backup.state)?;
+        restore_history(&backup.file, &self.data_dir).context(HISTORY_MISSING)?;
+        Ok(created)
+    }
+
+    /// Creates the cluster from a surviving node. A machine of `up` keeps its settings and its certificates.
+    pub fn recover(&self, survivor: &Survivor) -> anyhow::Result<Created> {
+        let created = self.create(&survivor.table.state)?;
+        UpToml::copy_with_credentials(&survivor.dir, &self.data_dir)?;
+        recover_history(&survivor.dir, &self.data_dir).context(HISTORY_MISSING)?;
+        Ok(created)
+    }
+
+    /// Whether `portwarden up` starts the new data directory, and not `portwarden serve`.
+    pub fn is_of_up(&self) -> bool {
+        UpToml::exists(&self.data_dir)
+    }
+
+    fn create(&self, before: &State) -> anyhow::Result<Created> {
+        let NewCluster { data_dir, id, initial_cluster } = self;
+        if initial_cluster.0.keys().next() != Some(id) {
+            return Err(usage(format!(
+                "--id: {id} must be the lowest id in --initial-cluster {initial_cluster}. This node \
+                 creates the cluster; start the others with empty directories"
+            )));
+        }
+        let state = before.restored(wall_clock());
+        let revision = state.revision.0;
+        let cluster_id =
+            restore(state, data_dir, *id, &initial_cluster.0).map_err(|error| match error {
+                RestoreError::NotEmpty(_) => conflict(error.to_string()),
+                error => error.into(),
+            })?;
+        let (workers, allocations) = (before.worker_count(), before.allocation_count());
+        Ok(Created { cluster_id, data_dir: data_dir.clone(), revision, workers, allocations })
+    }
+}
+
+fn read(file: &Path) -> anyhow::Result<Backup> {
+    Backup::read(file).map_err(|error| usage(error.to_string()))
+}
+
+/// A stopped node of a cluster that has lost its quorum.
+pub struct Survivor {
+    dir: PathBuf,
+    pub id: NodeId,
+    /// The state after all entries of the log. The last entries may not be committed. They are applied anyway, because
+    /// some of them may have been acknowledged.
+    pub table: Table,
+}
+
+impl Survivor {
+    pub fn read(dir: PathBuf) -> anyhow::Result<Survivor> {
+        let id = DataDir::owner(&dir).map_err(|error| usage(error.to_string()))?;
+        let table = salvage(&DataDir::open(&dir, id)?)?;
+        Ok(Survivor { dir, id, table })
+    }
+
+    /// Fails if a majority of the old voters could still be alive, because starting them would lose nothing.
+    pub async fn check_quorum_is_lost(&self) -> anyhow::Result<()> {
+        let others = voters_maybe_alive(self.id, &self.table).await;
+        let voters = self.table.membership.voter_ids().count();
+        if !others.is_empty() && (others.len() + 1) * 2 > voters {
+            return Err(conflict(format!(
+                "a majority of the {voters} voters may be alive: {}. Start them and node {} with their own \
+                 directories: then nothing is lost. If they are gone permanently, use --force",
+                others.join(", "),
+                self.id
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Connects to the other voters, and returns a description of each that may be alive.
+///
+/// Only a refused connection proves that a node is down. A timeout may also mean that its host is unreachable
+/// from here.
+async fn voters_maybe_alive(survivor: NodeId, table: &Table) -> Vec<String> {
+    let membership = table.membership.membership();
+    let mut alive = Vec::new();
+    for id in membership.voter_ids().filter(|id| *id != survivor) {
+        let Some(member) = membership.get_node(&id) else { continue };
+        let state = match timeout(CONNECT_TIMEOUT, TcpStream::connect(&member.peer)).await {
+            Ok(Ok(_)) => "answers",
+            Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => continue,
+            Ok(Err(_)) | Err(_) => "does not refuse connections",
+        };
+        alive.push(format!("node {id} {state} at {}", member.peer));
+    }
+    alive
+}
+
+/// The JSON of `snapshot inspect` and `snapshot save`.
+#[derive(Debug, Serialize)]
+pub struct Summary {
+    pub cluster_id: String,
+    pub format: u8,
+    pub feature_level: u32,
+    pub revision: u64,
+    pub log_index: u64,
+    pub workers: u64,
+    pub unverified_workers: u64,
+    pub allocations: u64,
+    pub leases: u64,
+    pub members: Vec<Member>,
+    pub bytes: u64,
+    pub history_bytes: u64,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Member {
+    pub id: u64,
+    pub peer: String,
+}
+
+impl Summary {
+    /// Reads and checks a backup.
+    pub fn read(file: &Path) -> anyhow::Result<Summary> {
+        let backup = read(file)?;
+        let (head, state) = (backup.file.head(), &backup.state);
+        let members = head.membership.nodes.iter();
+        let unverified = |w: &&Arc<Worker>| w.phase == WorkerPhase::Unverified;
+        Ok(Summary {
+            cluster_id: backup.cluster_id().to_string(),
+            format: portwarden_storage::codec::VERSION,
+            feature_level: state.feature_level,
+            revision: state.revision.0,
+            log_index: head.last.map_or(0, |at| at.index),
+            workers: state.worker_count() as u64,
+            unverified_workers: state.workers_after(None).filter(unverified).count() as u64,
+            allocations: state.allocation_count() as u64,
+            leases: state.lease_count() as u64,
+            members: members.map(|(&id, node)| Member { id, peer: node.peer.clone() }).collect(),
+            bytes: backup.file.length_bytes(),
+            history_bytes: backup.file.history_bytes(),
+        })
+    }
+}

@@ -1,0 +1,111 @@
+//! `portwarden up --install`: lets systemd run the machine, now and after each boot.
+//!
+//! The command writes `up.toml` and gets the certificates itself, so that the user sees its errors. The unit then
+//! needs no join token. It gets the settings from flags and variables as flags, and reads the file of `--config` at
+//! each start.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use itertools::Itertools as _;
+use portwarden_runtime::write_file;
+use tokio::process::Command;
+use tracing::warn;
+
+use super::machine::Machine;
+use super::options::Options;
+use crate::error::{conflict, usage};
+use crate::paths;
+
+pub const NAME: &str = "portwarden-up.service";
+const UNIT: &str = include_str!("portwarden-up.service");
+/// The command in [`UNIT`].
+const PACKAGED_COMMAND: &str = "/usr/bin/portwarden up";
+const PACKAGED_UNITS: &str = "/lib/systemd/system";
+const LOCAL_UNITS: &str = "/etc/systemd/system";
+
+/// Fails if this process cannot install a unit.
+pub fn check_possible() -> anyhow::Result<()> {
+    if !paths::is_root() {
+        return Err(usage("--install needs root: use sudo"));
+    }
+    // sd_booted(3) makes the same check.
+    if !Path::new("/run/systemd/system").is_dir() {
+        return Err(conflict("--install: systemd does not run on this host"));
+    }
+    Ok(())
+}
+
+/// Writes the unit, and starts it.
+pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<()> {
+    machine.open(options.join_token_file.as_deref()).await?.close().await;
+    let program = std::env::current_exe()?;
+    warn_if_open_to_users(&program, "/usr/local/bin");
+    if let Some(config) = &machine.settings.config {
+        warn_if_open_to_users(&std::path::absolute(config)?, "/etc/portwarden");
+    }
+    let command = command_line(&program, options)?;
+    let local = Path::new(LOCAL_UNITS).join(NAME);
+    // A copy would hide later versions of the package's unit.
+    let is_packaged = command == PACKAGED_COMMAND && Path::new(PACKAGED_UNITS).join(NAME).exists();
+    if !is_packaged || local.exists() {
+        fs::create_dir_all(LOCAL_UNITS)?;
+        write_file(&local, &UNIT.replace(PACKAGED_COMMAND, &command), 0o644, true)
+            .with_context(|| format!("cannot write {}", local.display()))?;
+    }
+    systemctl(&["daemon-reload"]).await?;
+    systemctl(&["enable", "--now", NAME]).await
+}
+
+/// Warns if a file, or a directory above it, belongs to another user than root or is writable for all.
+fn warn_if_open_to_users(file: &Path, safe_dir: &str) {
+    let is_open = |entry: fs::Metadata| entry.uid() != 0 || entry.mode() & 0o002 != 0;
+    if let Some(open) = file.ancestors().find(|path| fs::metadata(path).is_ok_and(is_open)) {
+        let (file, open) = (file.display(), open.display());
+        warn!(
+            "the service uses {file} as root, but another user can change {open}; copy the file to {safe_dir}, and \
+             repeat this command with the copy"
+        );
+    }
+}
+
+/// Returns the command of the unit.
+///
+/// A flag would override later changes of the file of `--config`, so the settings of that file get none. A relative
+/// path in the file does, because it differs from its absolute form, and the unit has another working directory.
+fn command_line(program: &Path, options: &Options) -> anyhow::Result<String> {
+    let mut words = vec![program.display().to_string(), "up".into()];
+    words.extend(options.flags.iter().filter(|flag| !options.file_flags.contains(flag)).cloned());
+    if let Some(file) = &options.client_config {
+        words.push(format!("--client-config={}", std::path::absolute(file)?.display()));
+    }
+    Ok(words.iter().map(|word| quote(word)).join(" "))
+}
+
+/// Quotes a word of a command line as systemd.service(5) describes it.
+fn quote(word: &str) -> String {
+    match word.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.=".contains(c)) {
+        true => word.into(),
+        false => format!("{word:?}").replace('%', "%%").replace('$', "$$"),
+    }
+}
+
+async fn systemctl(args: &[&str]) -> anyhow::Result<()> {
+    let status = Command::new("systemctl").args(args).status().await;
+    let status = status.context("cannot run systemctl")?;
+    ensure!(status.success(), "`systemctl {}` failed; see `journalctl -u {NAME}`", args.join(" "));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_are_quoted_for_systemd() {
+        assert_eq!(quote("--data-dir=/srv/pw"), "--data-dir=/srv/pw");
+        assert_eq!(quote("/a b/100%/$x\"\n"), r#""/a b/100%%/$$x\"\n""#);
+    }
+}
