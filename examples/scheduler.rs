@@ -58,7 +58,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Allocates the ports and GPUs of one claim.
-pub async fn place(client: &Client, claim: v1::Claim) -> Result<v1::Allocation, ClientError> {
+async fn place(client: &Client, claim: v1::Claim) -> Result<v1::Allocation, ClientError> {
     let response = client.allocate(vec![claim]).await?;
     // A successful response has one allocation for each claim.
     Ok(response.allocations.into_iter().next().unwrap_or_default())

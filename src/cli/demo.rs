@@ -9,32 +9,26 @@
 //!
 //! The result is compared with the state of the cluster. The exit code is 1 if any port was granted twice.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt::Write as _;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::anyhow;
-use clap::builder::RangedI64ValueParser;
+use anyhow::{Context as _, ensure};
+use clap::builder::RangedU64ValueParser;
+use futures::future::{join, join_all, try_join_all};
 use itertools::Itertools as _;
 use portwarden_client::{Client, Options};
 use portwarden_machine::Settings;
 use portwarden_machine::dev::Cluster;
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1;
-use portwarden_runtime::guard;
 use serde_json::json;
-use tokio::sync::{Barrier, watch};
-use tokio::task::{JoinSet, yield_now};
+use tokio::task::yield_now;
 
 use super::globals::Globals;
-use super::output::{self, Format, table};
-
-/// The schedulers of the demo place instances like the example does. The file is a link to it.
-#[allow(dead_code)]
-#[path = "scheduler.rs"]
-mod scheduler;
+use super::output::{self, table};
 
 const NODES: u16 = 3;
 const WORKER: &str = "sealgpuhost4090";
@@ -44,8 +38,8 @@ const PORTS: u32 = 1024;
 const GPU_BYTES: u64 = 24 << 30;
 /// GPU memory of one replica.
 const REPLICA_BYTES: u64 = 1 << 30;
-const REPLICAS_MAX: u32 = (GPU_BYTES / REPLICA_BYTES) as u32;
-const SCHEDULERS_MAX: u32 = 64;
+const REPLICAS_MAX: u64 = GPU_BYTES / REPLICA_BYTES;
+const SCHEDULERS_MAX: u64 = 64;
 /// Long enough for the election of a new leader during a request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -59,31 +53,22 @@ The exit code is 1 if two instances get the same port.")]
 pub struct Args {
     /// Number of instances to place, 1 to 24; each uses 1 GiB of a GPU with 24 GiB
     #[arg(long, default_value_t = 10, value_parser = up_to(REPLICAS_MAX))]
-    replicas: u32,
+    replicas: usize,
     /// Number of schedulers that place them at the same time, 1 to 64
     #[arg(long, default_value_t = 4, value_parser = up_to(SCHEDULERS_MAX))]
-    schedulers: u32,
+    schedulers: usize,
 }
 
-fn up_to(max: u32) -> RangedI64ValueParser<u32> {
-    clap::value_parser!(u32).range(1..=i64::from(max))
+fn up_to(max: u64) -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(1..=max)
 }
 
 /// An allocation, as a scheduler received it.
 struct Placed {
-    scheduler: u32,
+    scheduler: usize,
     /// Endpoint of the node that sent the response.
     endpoint: String,
     allocation: v1::Allocation,
-}
-
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
-    // The demo causes elections and broken connections on purpose: logs about them would only confuse.
-    log_to_stderr("off", LogFormat::Text)?;
-    let naive = naive(args.replicas, args.schedulers).await;
-    let cluster = Cluster::start_temporary(Settings::default(), NODES).await?;
-    let outcome = place(&args, cluster).await?;
-    report(&args, globals.output, outcome, naive)
 }
 
 struct Outcome {
@@ -96,72 +81,54 @@ struct Outcome {
     nodes: BTreeMap<String, u64>,
 }
 
-/// Registers the worker, starts the schedulers, and kills the leader after half of the instances are placed.
-async fn place(args: &Args, mut cluster: Cluster) -> anyhow::Result<Outcome> {
-    let endpoints = cluster.endpoints();
-    let nodes = endpoints.iter().cloned().zip(1..).collect();
-    let client = |first: u32| {
-        let mut endpoints = endpoints.clone();
-        endpoints.rotate_left(first as usize % usize::from(NODES));
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    // The demo causes elections and broken connections on purpose: logs about them would only confuse.
+    log_to_stderr("off", LogFormat::Text)?;
+    let naive = naive(&args).await;
+    let outcome = place(&args).await?;
+    report(&args, globals, outcome, naive)
+}
+
+/// Starts the cluster and the schedulers, and kills the leader after half of the instances are placed.
+async fn place(args: &Args) -> anyhow::Result<Outcome> {
+    let mut cluster = Cluster::start_temporary(Settings::default(), NODES).await?;
+    let nodes = cluster.endpoints().into_iter().zip(1..).collect();
+    // Each scheduler begins at another node.
+    let connect = |scheduler: usize| {
+        let mut endpoints = cluster.endpoints();
+        endpoints.rotate_left(scheduler % usize::from(NODES));
         Client::connect(endpoints, Options { timeout: CALL_TIMEOUT, ..Options::default() })
     };
-    client(0)?.worker_register(WORKER, worker()).await?;
+    let clients: Vec<_> = (0..args.schedulers).map(connect).try_collect()?;
+    clients[0].worker_register(WORKER, worker()).await?;
 
-    let name = |i: u32| format!("qwen2.5-{:05x}", u64::from(i + 1) * 0x9e37 % 0xf_ffff);
-    let waiting: VecDeque<String> = (0..args.replicas).map(name).collect();
-    let waiting = Arc::new(Mutex::new(waiting));
-    // The second half is placed while the leader is being killed.
-    let half = args.replicas as usize / 2;
-    let (kill, killing) = watch::channel(false);
-    let (count, mut acknowledged) = watch::channel(0usize);
-    let count = Arc::new(count);
-    let mut schedulers = JoinSet::new();
-    for scheduler in 0..args.schedulers {
-        let client = client(scheduler)?;
-        let (waiting, count, mut killing) = (waiting.clone(), count.clone(), killing.clone());
-        schedulers.spawn(async move {
-            let mut placed = Vec::new();
-            loop {
-                let (name, left) = {
-                    let mut waiting = guard(&waiting);
-                    let Some(name) = waiting.pop_front() else {
-                        return Ok::<_, anyhow::Error>(placed);
-                    };
-                    (name, waiting.len())
-                };
-                if left < half {
-                    let _ = killing.wait_for(|kill| *kill).await;
-                }
-                let allocation = scheduler::place(&client, claim(&name)).await?;
-                count.send_modify(|count| *count += 1);
-                let endpoint = client.last_endpoint().to_string();
-                placed.push(Placed { scheduler, endpoint, allocation });
-            }
-        });
-    }
-
-    let first_half = args.replicas as usize - half;
-    let mut placed = Vec::new();
-    loop {
-        tokio::select! {
-            _ = acknowledged.wait_for(|count| *count >= first_half) => break,
-            // If a scheduler fails, the demo fails: the others would wait for the missing instances forever.
-            Some(done) = schedulers.join_next() => placed.extend(done??),
-        }
-    }
+    let half = args.replicas.div_ceil(2);
+    let mut placed = schedule(&clients, 0..half).await?;
     let killed = cluster.leader().await?;
-    let _ = kill.send(true);
-    cluster.kill(killed).await;
+    let ((), rest) = join(cluster.kill(killed), schedule(&clients, half..args.replicas)).await;
+    placed.extend(rest?);
+    placed.sort_by_key(|placed| placed.allocation.token);
 
-    while let Some(done) = schedulers.join_next().await {
-        placed.extend(done??);
-    }
-    placed.sort_by_key(|p| p.allocation.token);
-    let table = client(0)?.list(v1::ListRequest::default()).await?.items;
+    let table = clients[0].list(v1::ListRequest::default()).await?.items;
     for id in 1..=NODES {
         cluster.kill(id.into()).await;
     }
     Ok(Outcome { placed, table, killed, nodes })
+}
+
+/// Lets all schedulers place their share of these instances at the same time. Each scheduler has one client.
+async fn schedule(clients: &[Client], instances: Range<usize>) -> anyhow::Result<Vec<Placed>> {
+    let run_scheduler = async |(scheduler, client): (usize, &Client)| {
+        let mut placed = Vec::new();
+        for instance in instances.clone().filter(|i| i % clients.len() == scheduler) {
+            let mut granted = client.allocate(vec![claim(instance)]).await?.allocations;
+            let allocation = granted.pop().context("the response has no allocation")?;
+            placed.push(Placed { scheduler, endpoint: client.last_endpoint(), allocation });
+        }
+        anyhow::Ok(placed)
+    };
+    let placed = try_join_all(clients.iter().enumerate().map(run_scheduler)).await?;
+    Ok(placed.into_iter().flatten().collect())
 }
 
 fn worker() -> v1::WorkerSpec {
@@ -183,9 +150,9 @@ fn worker() -> v1::WorkerSpec {
     }
 }
 
-fn claim(name: &str) -> v1::Claim {
+fn claim(instance: usize) -> v1::Claim {
     v1::Claim {
-        name: name.into(),
+        name: format!("qwen2.5-{:05x}", (instance + 1) * 0x9e37 % 0xf_ffff),
         uid: uuid::Uuid::new_v4().to_string(),
         placement: Some(v1::claim::Placement::Worker(WORKER.into())),
         ports: vec![v1::PortRequest {
@@ -203,131 +170,81 @@ fn claim(name: &str) -> v1::Claim {
 }
 
 /// Places the instances without portwarden. Each scheduler reads the list of used ports, picks the first free port
-/// and adds it to the list. Other schedulers do the same between these steps. Returns pairs of scheduler and port.
-async fn naive(replicas: u32, schedulers: u32) -> Vec<(u32, u32)> {
-    let in_use: Arc<Mutex<Vec<(u32, u32)>>> = Arc::default();
-    let start = Arc::new(Barrier::new(schedulers as usize));
-    let tasks: Vec<_> = (0..schedulers)
-        .map(|scheduler| {
-            let (in_use, start) = (in_use.clone(), start.clone());
-            let mine = (0..replicas).filter(|i| i % schedulers == scheduler).count();
-            tokio::spawn(async move {
-                for round in 0..mine.max(1) {
-                    let read: BTreeSet<u32> = {
-                        let table = guard(&in_use);
-                        table.iter().map(|(_, port)| *port).collect()
-                    };
-                    if round == 0 {
-                        start.wait().await; // all schedulers have read the list now
-                    }
-                    yield_now().await;
-                    if round < mine
-                        && let Some(port) =
-                            (FIRST_PORT..FIRST_PORT + PORTS).find(|p| !read.contains(p))
-                    {
-                        let mut table = guard(&in_use);
-                        table.push((scheduler, port));
-                    }
-                }
-            })
-        })
-        .collect();
-    for task in tasks {
-        let _ = task.await;
-    }
-    guard(&in_use).clone()
+/// and adds it to the list. Other schedulers do the same between these steps. Returns the schedulers that have granted
+/// each port.
+async fn naive(args: &Args) -> BTreeMap<u32, Vec<usize>> {
+    let in_use = RefCell::new(BTreeMap::<u32, Vec<usize>>::new());
+    let run_scheduler = async |scheduler: usize| {
+        for _instance in (scheduler..args.replicas).step_by(args.schedulers) {
+            let port = in_use.borrow().keys().last().map_or(FIRST_PORT, |last| last + 1);
+            yield_now().await;
+            in_use.borrow_mut().entry(port).or_default().push(scheduler);
+            yield_now().await;
+        }
+    };
+    join_all((0..args.schedulers).map(run_scheduler)).await;
+    in_use.into_inner()
 }
 
-/// Counts the items that are equal to an earlier one.
-fn duplicates<T: Ord>(ports: impl Iterator<Item = T>) -> usize {
-    let mut seen = BTreeSet::new();
-    let mut count = 0;
-    for port in ports {
-        count += usize::from(!seen.insert(port));
-    }
-    count
+fn port(allocation: &v1::Allocation) -> u32 {
+    allocation.ports.first().map_or(0, |port| port.number)
+}
+
+fn scheduler_name(scheduler: &usize) -> String {
+    format!("scheduler-{}", scheduler + 1)
 }
 
 fn report(
-    args: &Args,
-    format: Format,
-    outcome: Outcome,
-    naive: Vec<(u32, u32)>,
+    &Args { replicas, schedulers }: &Args,
+    globals: Globals,
+    Outcome { placed, table: stored, killed, nodes }: Outcome,
+    naive: BTreeMap<u32, Vec<usize>>,
 ) -> anyhow::Result<ExitCode> {
-    let held = |a: &v1::Allocation| (a.worker.clone(), a.ports.first().map_or(0, |p| p.number));
-    let by_table: BTreeMap<_, _> = outcome.table.iter().map(|a| (a.name.clone(), a)).collect();
-    let acked = outcome.placed.iter().map(|p| &p.allocation);
     // The responses must contain no port twice, and must match the state of the cluster.
-    let lost = acked.clone().filter(|a| by_table.get(&a.name) != Some(a)).count();
-    let conflicts =
-        duplicates(acked.clone().map(held)) + duplicates(outcome.table.iter().map(held)) + lost;
-    let unique: BTreeSet<_> = acked.clone().map(held).collect();
-    let naive_conflicts = duplicates(naive.iter().map(|(_, port)| *port));
+    let granted = placed.iter().map(|placed| &placed.allocation);
+    let unique = granted.clone().map(port).unique().count();
+    let lost = granted.clone().filter(|allocation| !stored.contains(allocation)).count();
+    let stored_twice = stored.len() - stored.iter().map(port).unique().count();
+    let conflicts = (replicas - unique) + stored_twice + lost;
+    let naive_conflicts = replicas - naive.len();
 
-    let mut text = String::new();
-    match format {
-        Format::Json => {
-            let object = json!({
-                "replicas": args.replicas,
-                "schedulers": args.schedulers,
-                "allocations": acked.map(output::Allocation).collect_vec(),
-                "unique_ports": unique.len(),
-                "conflicts": conflicts,
-                "leader_kills": 1,
-                "naive_conflicts": naive_conflicts,
-            });
-            writeln!(text, "{object:#}")?;
-        }
-        Format::Table | Format::Wide | Format::Csv => {
-            writeln!(
-                text,
-                "{} replicas of {MODEL}, {} schedulers, {NODES} nodes; the leader (node {}) was \
-                 killed half way\n",
-                args.replicas, args.schedulers, outcome.killed
-            )?;
-            let rows = outcome.placed.iter().map(|p| {
-                let a = &p.allocation;
-                vec![
-                    a.name.clone(),
-                    a.worker.clone(),
-                    held(a).1.to_string(),
-                    "1 GiB".to_string(),
-                    a.token.to_string(),
-                    format!("scheduler-{}", p.scheduler + 1),
-                    outcome.nodes.get(&p.endpoint).map_or_else(String::new, u64::to_string),
-                ]
-            });
-            let head = ["INSTANCE", "WORKER", "PORT", "GPU MEMORY", "TOKEN", "SCHEDULER", "NODE"];
-            writeln!(text, "{}\n", table(&head, rows))?;
-
-            let mut by_port: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-            for (scheduler, port) in &naive {
-                by_port.entry(*port).or_default().push(*scheduler);
-            }
-            writeln!(text, "The same without portwarden (schedulers read, pick and write):")?;
-            let rows = by_port.iter().map(|(port, schedulers)| {
-                let who: Vec<_> =
-                    schedulers.iter().map(|s| format!("scheduler-{}", s + 1)).collect();
-                let verdict = if who.len() > 1 { "COLLISION" } else { "" };
-                vec![port.to_string(), who.join(", "), verdict.to_string()]
-            });
-            writeln!(text, "{}\n", table(&["PORT", "GIVEN BY", ""], rows))?;
-            writeln!(
-                text,
-                "portwarden: {} unique ports for {} instances, {conflicts} conflicts, 1 leader killed",
-                unique.len(),
-                args.replicas,
-            )?;
-            writeln!(text, "without portwarden: {naive_conflicts} of {} collide", args.replicas)?;
-        }
-    }
-    output::emit(&text)?;
-    match conflicts == 0 && unique.len() == args.replicas as usize {
-        true => Ok(ExitCode::SUCCESS),
-        false => Err(anyhow!(
-            "{conflicts} conflicts, {} unique ports for {} instances",
-            unique.len(),
-            args.replicas
-        )),
-    }
+    let json = json!({
+        "replicas": replicas,
+        "schedulers": schedulers,
+        "allocations": granted.map(output::Allocation).collect_vec(),
+        "unique_ports": unique,
+        "conflicts": conflicts,
+        "leader_kills": 1,
+        "naive_conflicts": naive_conflicts,
+    });
+    let rows = placed.iter().map(|Placed { scheduler, endpoint, allocation }| {
+        vec![
+            allocation.name.clone(),
+            allocation.worker.clone(),
+            port(allocation).to_string(),
+            "1 GiB".to_string(),
+            allocation.token.to_string(),
+            scheduler_name(scheduler),
+            nodes.get(endpoint).map_or_else(String::new, u64::to_string),
+        ]
+    });
+    let naive_rows = naive.iter().map(|(port, by)| {
+        let verdict = if by.len() > 1 { "COLLISION" } else { "" };
+        vec![port.to_string(), by.iter().map(scheduler_name).join(", "), verdict.to_string()]
+    });
+    let text = format!(
+        "{replicas} replicas of {MODEL}, {schedulers} schedulers, {NODES} nodes; the leader (node {killed}) was \
+         killed half way\n\n{}\n\n\
+         The same without portwarden (schedulers read, pick and write):\n{}\n\n\
+         portwarden: {unique} unique ports for {replicas} instances, {conflicts} conflicts, 1 leader killed\n\
+         without portwarden: {naive_conflicts} of {replicas} collide",
+        table(&["INSTANCE", "WORKER", "PORT", "GPU MEMORY", "TOKEN", "SCHEDULER", "NODE"], rows),
+        table(&["PORT", "GIVEN BY", ""], naive_rows),
+    );
+    output::print(globals.output, &json, || text)?;
+    ensure!(
+        conflicts == 0,
+        "{conflicts} conflicts, {unique} unique ports for {replicas} instances"
+    );
+    Ok(ExitCode::SUCCESS)
 }
