@@ -1,17 +1,27 @@
 //! The fence, which prevents a late copy of a request from creating a second allocation.
 //!
-//! A client that gets no response retries its request with the same uid. The retry may be granted and released while
-//! the network still delays the first copy. When that copy arrives, its client no longer waits for it, so a grant would
-//! hold ports without a user. The fence recognises such a copy in two ways:
+//! # Example
 //!
-//! - It stores the newest [`ENDED_UIDS_MAX`] pairs of name and uid whose allocations have ended. The table does
+//! A client that gets no response retries its request with the same uid. Meanwhile the network delays the first copy:
+//!
+//! ```text
+//! allocate job, uid u1 (the retry)       granted
+//! release job                            freed; the fence stores the pair (job, u1)
+//! allocate job, uid u1 (the first copy)  refused: no client waits for this grant, so nobody would release it
+//! allocate job, uid u2 (a new start)     granted
+//! ```
+//!
+//! `tests/scripts/examples` runs this example.
+//!
+//! # Rules
+//!
+//! - The fence stores the newest [`ENDED_UIDS_MAX`] pairs of name and uid whose allocations have ended. The table does
 //!   not grant these pairs again.
-//! - It stores the revision at which the newest evicted pair ended. Each claim contains a revision that its
-//!   client had seen when it chose the uid. If that revision is older than the eviction, the claim may be a
-//!   late copy of an evicted pair, and is refused.
+//! - It also stores the revision at which the newest evicted pair ended. Each request contains a revision that its
+//!   client had seen when it chose the uid. If `(job, u1)` ended at revision 900 and has been evicted, every request
+//!   with a revision below 900 is refused, because it may be that late copy.
 //!
-//! The second rule also refuses a uid that was chosen long ago and never used. The client then chooses another
-//! uid.
+//! The second rule also refuses a uid that was chosen long ago and never used. The client then chooses another uid.
 
 use imbl::{OrdSet, Vector};
 use sha2::{Digest as _, Sha256};

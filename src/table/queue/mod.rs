@@ -1,19 +1,43 @@
 //! The queue: requests that wait for ports and GPUs, and the quotas of their owners (decision 26).
 //!
-//! - The *shape* of a [`Request`] is what it asks for, with its priority. A *line* is the requests of one owner with one
-//!   shape, in order of arrival. Only the *head* of a line is ever placed.
-//! - The heads are ordered by [`Rank`]. A request cannot take what a head with an earlier rank has reserved.
-//! - A *front* is the first of the heads with the same shape and the same kind of [`Status`]. It has more rights than
-//!   the others, so if it does not fit, they do not either.
+//! # Example
 //!
-//! A command that may let a head proceed only adds a [`Visit`] to the agenda. The command `Dispatch` works through the
-//! agenda in the order of the ranks. So the work of a command does not depend on the length of the queue.
+//! Worker `w` has two GPUs. Allocation `a` holds GPU 0, and `b` holds GPU 1. Four requests of equal priority arrive at
+//! revisions 5 to 8. Requests with the same owner and the same *shape* (priority and resources) form a FIFO *line*, and
+//! only the *head* of each line can be granted:
+//!
+//! ```text
+//! owner  shape   line
+//! bob    2 GPUs  big (5)
+//! ann    1 GPU   ann1 (6), ann2 (7)
+//! cy     1 GPU   cy1 (8)
+//! ```
+//!
+//! The heads are served in the order of their [`Rank`]: `big`, `ann1`, `cy1`.
+//!
+//! ```text
+//! release a     big does not fit, and reserves GPUs 0 and 1. GPU 0 stays idle, although ann1 would fit.
+//! release b     big is granted.
+//! release big   ann1 is granted. That was ann's turn, so ann2 now ranks behind cy1, and cy1 is granted.
+//! ```
+//!
+//! `tests/scripts/examples` runs this example.
+//!
+//! # Rules
+//!
+//! - A request cannot take resources that a head with an earlier rank has reserved. So large requests do not starve.
+//! - Of the heads with the same shape, only the first one is tried. `cy1` needs the same resources as `ann1`, and must
+//!   respect at least the same reservations. So if `ann1` does not fit, `cy1` cannot fit.
+//! - A release does not search the queue. It only schedules a [`Visit`] of the heads that could use its worker, and the
+//!   command `Dispatch` runs the pending scans. So the cost of a command does not depend on the length of the queue.
+//!
+//! # Files
 //!
 //! | file | content |
 //! |---|---|
 //! | `request`, `owner` | the records |
 //! | `lines`, `index` | the waiting requests and their indexes |
-//! | `agenda` | the heads that are still to be examined |
+//! | `scans` | the heads that `Dispatch` has yet to examine |
 //! | `admission` | the arrival and departure of requests |
 //! | `dispatch` | the grant of a head |
 //! | `search` | the search for a place among reservations and holders |

@@ -6,8 +6,18 @@
 //!
 //! # Example
 //!
-//! An allocation was confirmed with the process id of its instance. The process ends, and three consecutive samples
-//! report that it is gone. The leader then proposes `Reclaim`, which frees the ports and GPUs.
+//! Allocation `job` holds port 40000, and was confirmed with process 77. Its lease has expired at revision 6, so it is
+//! `Lingering`. The leader receives these samples, each with the newest revision that the agent had seen:
+//!
+//! ```text
+//! revision  process 77  port 40000  result
+//! 5         alive       in use      nothing: the instance still runs
+//! 5         gone        closed      nothing: the sample is older than the last change of the allocation
+//! 6         gone        closed      1 of 3 samples
+//! 6         gone        closed      2 of 3 samples
+//! 6         gone        closed      `Reclaim` ends the allocation at revision 7; its port is closing
+//! 7                     closed      `LiftQuarantine` frees the port
+//! ```
 //!
 //! # Rules
 //!

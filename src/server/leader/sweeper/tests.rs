@@ -247,6 +247,40 @@ fn process(boot: &str) -> Option<Liveness> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn example_of_the_module_documentation() {
+    let mut s = Scene::new();
+    let number = s.allocate_port("job", false);
+    let held = s.held("job").clone();
+    s.confirm(&held, process("b"));
+    s.ok(make::grant_lease(10_000));
+    s.attach("job", Some(LeaseId(4)));
+    s.ok(Command::ExpireLease { id: LeaseId(4), under: LEADER });
+    assert_eq!((s.held("job").phase, s.state.revision), (Phase::Lingering, Revision(6)));
+
+    for (revision, is_alive, expected) in [
+        (5, true, None),
+        (5, false, None),
+        (6, false, None),
+        (6, false, None),
+        (6, false, Some("reclaim")),
+        (7, false, Some("lift_quarantine")),
+    ] {
+        tokio::time::advance(Duration::from_secs(1)).await;
+        s.sample.number += 1;
+        s.sample.revision = Revision(revision);
+        s.sample.handles.insert(held.name().clone(), (held.token, is_alive));
+        s.sample.in_use.clear();
+        if is_alive {
+            s.open(number, true);
+        }
+        let commands = s.evaluate().unwrap();
+        assert_eq!(Vec::from_iter(commands.iter().map(Command::kind)), expected.as_slice());
+        commands.into_iter().for_each(|command| drop(s.ok(command)));
+    }
+    assert_eq!(s.state.worker(&held.worker).unwrap().free_ports(), 10);
+}
+
+#[tokio::test(start_paused = true)]
 async fn confirmed_allocation_is_reclaimed_after_its_ports_stay_closed() {
     let mut s = Scene::new();
     let number = s.allocate_port("a", true);
