@@ -26,8 +26,8 @@ pub struct AccessToken {
 
 /// The names of join tokens begin with this.
 pub const JOIN_TOKENS: &str = "join:";
-/// The names of join tokens for machines without a node begin with this. They end with `/` and the name of a worker if
-/// the machine may take that one over.
+/// The names of join tokens for machines without a node begin with this. A name that ends with `/gpu1` also lets the
+/// machine take over the existing worker `gpu1`.
 pub const WORKER_JOIN_TOKENS: &str = "join:worker:";
 
 impl AccessToken {

@@ -87,9 +87,10 @@ pub struct Allocation {
     pub stop: Option<Arc<Stop>>,
     /// The owner towards whose quota the allocation counts: `granted_by`, or its team at the time of the request.
     pub owner: Owner,
-    /// Set if the allocation is preemptible. The revision identifies its gang, which tokens do not after a restore.
+    /// Set if the allocation is preemptible. The value is the revision of the grant, which identifies its gang. The
+    /// token cannot do that, because all allocations have the same token after a restore.
     pub preemptible: Option<Revision>,
-    /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer count on its end.
+    /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer reserve its resources.
     pub overdue: bool,
     /// The time that the request spent in the queue, for the history.
     pub waited: Millis,
@@ -97,7 +98,7 @@ pub struct Allocation {
     pub replaced: Box<[Replacement]>,
 }
 
-/// The end of the time in which an allocation held a port, or a block of contiguous ports.
+/// A port, or a block of contiguous ports, that an allocation held until a conflict replaced it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replacement {
     /// The index in [`Allocation::ports`] of the port, or of the first port of the block.
@@ -118,7 +119,7 @@ impl Allocation {
         self.stop.as_ref().is_some_and(|stop| stop.cause >= StopCause::Released)
     }
 
-    /// Whether the allocation is expected to end soon. The leader times this, and proposes `MarkOverdue`.
+    /// Whether the allocation is expected to end soon. If that takes too long, the leader proposes `MarkOverdue`.
     pub fn is_leaving(&self) -> bool {
         (self.stop.is_some() || self.phase == Phase::Lingering) && !self.overdue
     }

@@ -36,7 +36,7 @@ pub fn settle(state: &mut State, origin: &Origin) -> Vec<(Applied, Events)> {
 /// that grow the table. After [`WORK_PER_ENTRY_MAX`] units, every caller does. Commands that confirm or free resources
 /// are always applied.
 ///
-/// The queue has an account of its own, so it cannot cause a refusal of other work.
+/// The work of `Dispatch` is counted separately, so a busy queue does not use up the budget of the callers.
 #[derive(Debug, Default)]
 pub struct EntryBudget {
     total: u64,

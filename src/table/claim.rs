@@ -132,8 +132,8 @@ impl GpuRequest {
             && !(self.avoids(kind) && self.filter.models.is_empty())
     }
 
-    /// Whether the GPU is minor, and the request names neither its index nor an amount of memory. A request that names
-    /// the model gets such a GPU only if there is no other.
+    /// Whether this GPU is unsuitable by default: it is minor ([`GpuKind::is_minor`]), and the request names neither an
+    /// index nor an amount of memory. Such a request gets it only if it names the model, and no other GPU is free.
     pub(super) fn avoids(&self, kind: &GpuKind) -> bool {
         kind.is_minor
             && matches!(self.which, GpuChoice::Count(_, GpuShare::Exclusive))
@@ -290,7 +290,8 @@ impl Claim {
         self.adopt.as_deref().map_or(Ok(()), |handle| self.validate_adoption(handle))
     }
 
-    /// Checks that the claim leaves the cluster no choice, because its instance already runs.
+    /// Checks that the claim names its worker, ports and GPUs. Its instance already runs, so the cluster cannot choose
+    /// them.
     fn validate_adoption(&self, handle: &Liveness) -> Result<(), Invalid> {
         let missing = |field: String| Err(Invalid::new(field, "", "given in a claim that adopts"));
         if !matches!(self.placement, Placement::Worker(_)) {

@@ -17,7 +17,7 @@ use super::state::State;
 
 /// The amount of one whole GPU.
 const GPU: u64 = 1_000_000;
-/// More than a cluster at its limits can reach, and little enough that sums do not overflow.
+/// The cap on each amount. A cluster at its limits stays below it, and sums of capped amounts cannot overflow.
 const AMOUNT_MAX: u64 = 1 << 52;
 
 /// Amounts are in millionths of a GPU.
@@ -40,7 +40,8 @@ impl State {
         &self.demand
     }
 
-    /// The demand for a model, in millionths of the GPUs that the cluster has of it.
+    /// The demand for a model divided by the number of its GPUs. 1 000 000 means one recently granted GPU for each that
+    /// exists.
     pub(super) fn scarcity(&self, model: &str) -> u64 {
         let Some(demand) = self.demand.by_model.get(model) else { return 0 };
         self.indexes.gpu_models.get(model).map_or(0, |gpus| demand / gpus)

@@ -71,7 +71,7 @@ pub fn digest(state: &State) -> Digest {
     sink.each(workers.values(), |sink, w| sink.worker(w));
     sink.each(allocations.values(), |sink, a| sink.allocation(a));
     sink.each(leases.values(), |sink, lease| {
-        // The allocations contain their leases.
+        // `allocations` is derived: each allocation was hashed with its lease.
         let Lease { id, ttl, owner, allocations: _ } = &**lease;
         sink.number(id.0);
         sink.number(ttl.0);
@@ -223,7 +223,7 @@ impl Sink {
     }
 
     fn worker(&mut self, worker: &Worker) {
-        // The allocations contain the ports and GPUs that they hold.
+        // The ignored fields are derived from the allocations, or hashed below.
         let Worker {
             name,
             spec,

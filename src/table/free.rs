@@ -26,7 +26,7 @@ pub(super) enum Resource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     pub free: u64,
-    /// The free memory of all GPUs of the worker for the resources of one kind of GPU, and otherwise 0.
+    /// Breaks ties for `Idle` and `Shared`: the free memory of all GPUs of the worker. 0 for other resources.
     pub worker_bytes: u64,
 }
 

@@ -48,7 +48,7 @@ impl GpuFilter {
         Ok(())
     }
 
-    /// The length of all names. The work to compare them with a model is proportional to it.
+    /// The total length of the model names. Placement charges its budget in proportion to it.
     pub(super) fn model_bytes(&self) -> usize {
         self.models.iter().map(String::len).sum()
     }

@@ -6,7 +6,8 @@ use super::name::{InstanceName, Revision};
 use super::worker::Worker;
 
 impl Worker {
-    /// Marks these ports and GPUs, and the host memory of the claim, as held. After an error, the worker is half changed.
+    /// Marks these ports and GPUs, and the host memory of the claim, as held. After an error, the worker is partly
+    /// changed and must be discarded.
     pub(super) fn hold(
         &mut self,
         claim: &Claim,

@@ -46,8 +46,8 @@
 //!
 //! Revisions and tokens:
 //!
-//! - The revision never decreases. A command that changes the table raises it by one. Progress in the agenda
-//!   of the queue does not count as a change.
+//! - The revision never decreases. A command that changes the table raises it by one. A `Dispatch` that only advances
+//!   the scans of the queue does not count as a change.
 //! - The token of an allocation is the revision of its grant, so a pair of name and token identifies one grant.
 //! - A pair of name and uid whose allocation has ended is not granted again while the [`Fence`] stores it.
 //!

@@ -117,7 +117,7 @@ pub const WAITING_DEFAULT_MAX: u64 = 100_000;
 pub const LINES_MAX: usize = 256;
 /// Most reservations on one worker.
 pub const RESERVATIONS_MAX: u64 = 1024;
-/// Part of the workers that may have reservations, apart from the first of competing ones: one in this many, rounded up.
+/// Bounds the workers with reservations to one in this many, rounded up. The first of competing heads may exceed it.
 pub const RESERVED_WORKERS_DIVISOR: usize = 4;
 /// Most owners with a quota of their own.
 pub const QUOTAS_MAX: usize = 10_000;

@@ -70,7 +70,7 @@ pub struct Place {
     pub gpus: Vec<HeldGpu>,
 }
 
-/// The proof that a claim fits on a worker. It is valid until that worker changes.
+/// The result of a successful check that a claim fits on a worker. It is valid until that worker changes.
 pub(super) struct Fit {
     pub worker: WorkerName,
     ports: PortFit,
@@ -79,8 +79,9 @@ pub(super) struct Fit {
 
 enum PortFit {
     None,
-    /// The claim has one request for any ports, so the counts show that it fits. This common case copies nothing. The
-    /// values are the position of the pool in `Worker::pools`, and the number of ports.
+    /// The claim has one request for any ports, so comparing the number of free ports was enough. This common case
+    /// needs no copy of the worker. The values are the position of the pool in `Worker::pools`, and the number of
+    /// ports.
     Counted(usize, u32),
     /// The claim has taken its ports on this copy of the worker.
     Tried(Box<Worker>, Vec<HeldPort>),

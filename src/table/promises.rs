@@ -49,7 +49,7 @@ pub fn check_settled(state: &State) -> Checked {
             ensure!(!fits(available_to(state, head), &head.claims), "{name} waits, but fits");
             ensure!(!lacks_reservation(state, head), "{name} is first, but has no reservation");
             let preemptible = |held: &Allocation| held.preemptible.is_some() && !held.overdue;
-            // A head does not preempt if it only lacks ports that are closing.
+            // A head that lacks only closing ports waits for them, and does not preempt.
             let mut pools = state.workers_after(None).flat_map(|worker| &worker.pools);
             let could_preempt = !head.preemptible
                 && pools.all(|pool| pool.closing_count() == 0)

@@ -35,10 +35,10 @@ const REVISIONS_PER_MS: u64 = 1 << 10;
 const CLOCK_MARGIN: u64 = 1 << 32;
 
 impl Revision {
-    /// Whether a restore may lie between an earlier revision and this one. Without one, a cluster with 1000 changes per
-    /// second needs 25 days for this distance.
+    /// Whether the cluster may have been restored from a backup since the revision `earlier`. A restore makes the
+    /// revision jump; without one, a cluster with 1000 changes per second needs 25 days to advance as far.
     pub fn is_restored_since(self, earlier: Revision) -> bool {
-        // The backup can be older than `earlier`.
+        // The jump is measured from the backup, which can be older than `earlier`. So half of the margin counts.
         self.0.saturating_sub(earlier.0) >= CLOCK_MARGIN / 2
     }
 }

@@ -107,7 +107,7 @@ pub(super) struct Indexes {
     pub lingering: OrdSet<InstanceName>,
     /// The allocations that are expected to end soon.
     pub leaving: OrdSet<InstanceName>,
-    /// The allocations that were asked to end, and are overdue without lingering.
+    /// The overdue allocations that do not linger: they were asked to end, and their holders have not released them.
     pub overdue: OrdSet<InstanceName>,
     /// The preemptible allocations by gang.
     pub preemptible: OrdSet<(Revision, InstanceName)>,
@@ -115,7 +115,7 @@ pub(super) struct Indexes {
     pub preemptible_on: OrdMap<WorkerName, u64>,
     /// The sum of each owner's allocations that are not preemptible.
     pub usage: OrdMap<Owner, Usage>,
-    /// The sum of its other allocations.
+    /// The sum of each owner's preemptible allocations.
     pub preemptible_usage: OrdMap<Owner, Usage>,
     /// The names that have a tombstone, oldest first.
     pub tombstones_by_age: OrdSet<(Revision, InstanceName)>,
@@ -124,9 +124,8 @@ pub(super) struct Indexes {
 /// The highest value of `Indexes::stale_scopes`. To bring `by_free` up to date takes one to three microseconds
 /// for each scope, and the next command waits for it.
 pub(super) const STALE_SCOPES_MAX: usize = 8192;
-/// The index is brought up to date after this many immediate updates for each stale worker. This makes room in
-/// `stale` for workers that change often. If it does not help, it adds up to a quarter to the cost of the
-/// immediate updates.
+/// The index is refreshed after this many immediate updates for each stale worker. A refresh empties `stale`, so that
+/// workers which change often can be deferred again. At worst it adds a quarter to the cost of the immediate updates.
 const MOVED_AT_ONCE_PER_STALE: usize = 4;
 
 /// The workers that one index covers: all, or those with a specific label.
@@ -462,8 +461,8 @@ impl State {
 
     /// Brings the index of free capacity up to date if many workers had to be updated immediately.
     ///
-    /// Workers whose capacity has changed permanently, for example while a cluster fills up, stay in `stale` until the
-    /// index is refreshed. Once `stale` is full, workers that change often can only be updated immediately.
+    /// A worker stays in `stale` until the next refresh, even if it never changes again, as when a cluster fills up.
+    /// Such workers can fill `stale`, and then every change of another worker pays for an immediate update.
     pub(super) fn refresh_free_index_if_due(&mut self) {
         let Indexes { stale, immediate_moves, .. } = &self.indexes;
         if *immediate_moves > MOVED_AT_ONCE_PER_STALE * stale.len() {

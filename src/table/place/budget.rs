@@ -25,7 +25,7 @@ pub(crate) const COPY_STEPS: u64 = 5;
 pub(super) const INDEXING_STEPS: u64 = 30;
 
 /// The number of steps in one unit of work of [`EntryBudget`](crate::EntryBudget). A claim for ports that fits on the
-/// first worker takes fewer.
+/// first worker takes fewer steps, and so costs no unit.
 const STEPS_PER_UNIT: u64 = 16;
 
 /// The steps to compare one model with the names in a filter.
@@ -59,7 +59,8 @@ impl Budget {
         self.spent >= self.limit
     }
 
-    /// Whether a better result is worth more work. The second half of the budget is kept to find any result.
+    /// Whether less than half of the budget is spent. Only then does a search try to improve a result; the second half
+    /// is kept for finding any result at all.
     pub fn is_ample(&self) -> bool {
         self.spent < self.limit / 2
     }

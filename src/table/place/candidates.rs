@@ -48,14 +48,14 @@ pub(super) fn in_order<'a>(
     ordered(state, claim, selector, Order::Policy, budget)
 }
 
-/// The workers that a search for a claim needs.
+/// Selects which workers a search tries, and in which order.
 #[derive(Clone, Copy)]
 pub(crate) enum Order {
     /// Workers that may have enough free, in the order of the claim's policy.
     Policy,
     /// Workers with any free resource that the claim accepts, the emptiest first.
     MostFree,
-    /// Workers that may have enough if they were idle.
+    /// Workers that may have enough GPUs or ports in total, whether these are free or not.
     Installed,
 }
 
@@ -94,7 +94,8 @@ pub(super) fn ordered<'a>(
     tiers.into_iter().flat_map(move |tier| merged(state, &scopes, &tier, policy))
 }
 
-/// The number of ready workers that the selector may match, and these workers, the one with most free ports first.
+/// Returns the number of ready workers that the selector may match, and those workers in descending order of free
+/// ports.
 pub(super) fn all<'a>(
     state: &'a State,
     selector: &Selector,

@@ -65,7 +65,8 @@ impl Topology {
         set.iter().enumerate().map(|(i, gpu)| self.gain(*gpu, &set[..i])).sum()
     }
 
-    /// The value of the links between a GPU and the idle ones, which later claims lose if it is granted.
+    /// The value of the links between a GPU and the idle ones. If the GPU is granted, later claims cannot use these
+    /// links.
     pub fn loss(&self, gpu: usize, idle: &[usize]) -> i64 {
         let value = |other: &usize| match self.link(gpu, *other) {
             Link::Sys => 0,
@@ -75,7 +76,7 @@ impl Topology {
         idle.iter().map(value).sum()
     }
 
-    /// Returns the GPUs that NVLink connects to groups of at least `count` within `gpus`.
+    /// Returns those of `gpus` that are in a group of at least `count` which NVLink connects, directly or indirectly.
     pub fn linked(&self, gpus: &[usize], count: usize) -> Vec<usize> {
         let (mut rest, mut found) = (gpus.to_vec(), Vec::new());
         while let Some(first) = rest.pop() {
@@ -99,8 +100,8 @@ impl Topology {
         self.linked(set, set.len()).len() == set.len()
     }
 
-    /// Calls `visit` with sets of `count` of the `gpus`, among which is the best connected one. Sets of earlier GPUs
-    /// come first. A set is left out if an earlier one has a higher score and `visit` has returned true for it.
+    /// Calls `visit` with candidate sets of `count` of the `gpus`, in the order of `gpus`. `visit` returns whether it
+    /// accepts a set. Sets with a lower score than an accepted one may be skipped.
     pub fn visit_sets(
         &self,
         gpus: &[usize],

@@ -1,4 +1,5 @@
-//! Placement on changed copies of workers, with which the queue finds out where claims would fit.
+//! Placement on modified copies of workers. The queue uses it to find out where claims would fit, for example after
+//! some holders have ended.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -36,8 +37,9 @@ pub(crate) fn candidates_for<'a>(
     }
 }
 
-/// Chooses enough workers for a gang: for each claim, the first ones on whose view it fits alone, and as many as the gang
-/// has claims. The error is the position of a claim that has no such worker.
+/// Chooses the workers among which a gang is placed. For each claim of a gang of n, these are the first n workers on
+/// which it fits alone; the other claims can occupy at most n - 1 of them. `view` returns a worker as the search should
+/// see it. The error is the position of a claim that fits on no worker.
 pub(crate) fn suitable<'a>(
     state: &'a State,
     claims: &'a [Arc<Claim>],

@@ -143,8 +143,8 @@ impl Plan {
     }
 }
 
-/// Whether all claims are equal, and a worker has room for the same number of them however they are arranged. Then
-/// backtracking cannot help.
+/// Whether backtracking cannot help, because all claims are equal and the choice of GPUs does not matter. It matters
+/// for linked GPUs and for shares of several GPUs, where a bad choice leaves room for fewer claims.
 fn is_uniform(claims: &[Arc<Claim>]) -> bool {
     let has_choices = claims[0].gpus.as_ref().is_some_and(|gpus| {
         gpus.which.count() > 1 && (gpus.filter.linked || gpus.which.largest_share_bytes().is_some())
@@ -191,7 +191,8 @@ impl<'a> Backtracking<'a> {
             };
             search.members.push(Member { position, claim, workers });
         }
-        // `Offer::alternatives` does not tell GPUs apart by their indexes, so those claims stay first.
+        // Claims that name GPU indexes must stay first. `Offer::alternatives` treats equal GPUs as interchangeable, so
+        // it would not move an earlier claim away from a named GPU.
         search.members.sort_by_key(|member| (!names_gpus(member.claim), member.workers.len()));
         Ok(search)
     }
@@ -304,8 +305,9 @@ impl<'a> Backtracking<'a> {
         is_placed
     }
 
-    /// Returns a copy of the worker on which the members that have chosen it hold their resources, and their grants.
-    /// The claim `next` takes only its ports. `None` if ports are missing.
+    /// Returns a copy of the worker on which the members that have chosen it hold their resources, and the places of
+    /// these members. The claim `next` takes only its ports, because its GPUs are not chosen yet. `None` if ports are
+    /// missing.
     fn pack(
         &mut self,
         worker: &Worker,

@@ -6,7 +6,7 @@
 //! 1. The GPUs are of one model, and minor ones are used last ([`GpuRequest::avoids`]).
 //! 2. The set is as well connected as possible ([`super::connected`]).
 //! 3. `Binpack` prefers GPUs that are shared already, then the least scarce model.
-//! 4. Whole GPUs break as few links of other idle GPUs as possible.
+//! 4. Whole GPUs have as few links to the remaining idle GPUs as possible, so well connected sets stay free.
 //! 5. `Binpack` prefers the least free memory, and `Spread` the most. For shares this counts before the broken links.
 //! 6. Lower indexes come first.
 //!
@@ -35,7 +35,7 @@ pub(super) type GpuSet = Vec<usize>;
 /// The criteria 3 to 5 for one GPU. The lowest sum is the best.
 type Cost = [i64; 4];
 
-/// The ways in which the best set of a worker falls short. Another worker may have a better one.
+/// The drawbacks of the best set of GPUs on a worker. If there are any, the search also tries the next workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct Flaws {
     pub has_mixed_models: bool,
@@ -52,7 +52,8 @@ pub(super) struct Offer<'a> {
     topology: Topology,
     /// The GPUs that the request accepts, and that have room for it.
     usable: GpuSet,
-    /// The set is chosen within one of these parts of `usable`. There is at least one, and each is large enough.
+    /// The subsets of `usable` from which the GPUs may be chosen, normally one for each model. There is at least one,
+    /// and each is large enough for the request.
     groups: Vec<GpuSet>,
     pub flaws: Flaws,
 }
@@ -250,9 +251,9 @@ impl Offer<'_> {
         !self.request.filter.linked || self.topology.is_linked(set)
     }
 
-    /// The sets that leave other GPUs to the rest of a gang than `best` does, those of one model first. GPUs with the
-    /// same kind and free memory are interchangeable, unless `links_matter`. The list is incomplete if the budget is
-    /// spent.
+    /// The sets of GPUs that backtracking tries after `best`, those of one model first. GPUs with the same kind and
+    /// free memory are interchangeable, unless `links_matter`, so sets that differ only in such GPUs appear once. The
+    /// list is empty if the budget is spent.
     pub fn alternatives(
         &self,
         best: &[usize],

@@ -19,7 +19,8 @@ use crate::rules::change::{Change, check_room};
 use crate::rules::release::Authority;
 
 impl Change<'_> {
-    /// Finds the request that an earlier copy of this one has queued. Refuses names that another request has.
+    /// Finds the waiting request of which these claims are a retry. Refuses them if another waiting request has one of
+    /// their names.
     pub(crate) fn find_waiting(
         &self,
         claims: &[Arc<Claim>],
@@ -47,8 +48,12 @@ impl Change<'_> {
         Err(Refusal::NameWaits { name, request: request.clone(), difference })
     }
 
-    /// Whether claims that may wait have to: `Dispatch` has not reached earlier heads yet, their line exists, or they do
-    /// not fit. This is cheaper than a refusal, which counts its reasons.
+    /// Whether a new request that may wait must join the queue, without an attempt to grant it. This is so if:
+    ///
+    /// - `Dispatch` has yet to examine heads that rank before it, or
+    /// - its owner already has a waiting request of the same shape, or
+    /// - it does not fit. Finding that out here is cheaper than building a refusal, which counts the reasons of all
+    ///   workers.
     pub(crate) fn must_wait(&mut self, claims: &[Arc<Claim>], terms: Terms, to: &Grantee) -> bool {
         let queue = &self.state.queue;
         !queue.is_empty()
@@ -59,8 +64,8 @@ impl Change<'_> {
                 }))
     }
 
-    /// Refuses new claims on a worker whose resources `Dispatch` has still to offer to an earlier head. This happens only
-    /// after the queue has spent its budget in a log entry.
+    /// Refuses a new claim on a worker whose free resources an earlier head may still get from a pending scan. Scans
+    /// stay pending only after the queue has spent its budget in a log entry, so the refusal is transient.
     pub(crate) fn check_unpromised(
         &self,
         claim: &Claim,
@@ -76,7 +81,8 @@ impl Change<'_> {
         }
     }
 
-    /// Queues claims that cannot be granted now, unless they never can.
+    /// Queues claims that cannot be granted now. Refuses them if they would not fit an idle cluster, or the whole
+    /// quota.
     pub(crate) fn enqueue(
         &mut self,
         claims: &[Arc<Claim>],
@@ -133,7 +139,8 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Schedules a new head whose owner has a quota. If it is parked, the owner's later requests leave room for it.
+    /// Schedules a new head whose owner has a quota, even if it is not the first of its shape. `Dispatch` must mark it
+    /// if it is over quota, because only then do the owner's later requests leave a part of the quota for it.
     fn schedule_if_limited(&mut self, request: &Request) {
         let rank = request.rank();
         if self.state.is_limited(&request.owner) && self.state.queue.heads.contains(&rank) {
@@ -167,7 +174,8 @@ impl Change<'_> {
             if let Some(request) = request.cloned() {
                 self.dequeue(&request, Departure::Cancelled);
             } else if let Some(held) = self.state.allocation(name).filter(|a| is_meant(&a.claim)) {
-                // A client that cancels has not received the grant, unless the table shows otherwise.
+                // A client that cancels has normally not received the grant, so no instance runs. A confirmation, a
+                // replaced port or an earlier release shows that it has.
                 let authority = match held.confirmed || held.swaps > 0 || held.is_released() {
                     true => Authority::HolderMayRun(held.token),
                     false => Authority::Holder(held.token),

@@ -1,7 +1,8 @@
-//! The agenda: the heads that `Dispatch` has still to examine.
+//! The pending scans: the heads that `Dispatch` has yet to examine.
 //!
-//! A [`Visit`] stands for a list of heads, and has a cursor into it. `Dispatch` always continues the visit with the lowest
-//! cursor. So the heads are served in the order of their ranks, even if several workers become free at once.
+//! A [`Visit`] iterates over the heads that one change may concern, and its cursor is the rank at which it continues.
+//! `Dispatch` always advances the scan with the lowest cursor, as in a merge of sorted lists. So the heads are served
+//! in the order of their ranks, even if several workers become free at once.
 
 use imbl::{OrdMap, OrdSet};
 
@@ -15,16 +16,18 @@ use crate::rules::change::Change;
 use crate::state::State;
 use crate::worker::Worker;
 
-/// A reason to examine some heads.
+/// A list of heads to examine, named after the change that concerns them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Visit {
-    /// The worker has changed. This concerns its reservations, and the fronts that can use what it has free.
+    /// The worker or its allocations have changed. The scan covers the heads with reservations on it, and the first
+    /// head of each shape that can use its free resources.
     Offer(WorkerName),
-    /// A reservation on the worker has ended. Each front that accepts the worker may now fit, or be allowed to reserve.
+    /// A reservation on the worker has ended. The first head of each shape may now fit there, or be allowed to reserve.
     Unreserved(WorkerName),
-    /// The head that arrived at this revision has become a front, or may be within its quota.
+    /// The scan covers only the head that arrived at this revision. It has become the first of its shape, or its
+    /// owner's usage has changed.
     Head(Revision),
-    /// The heads of this owner that have reservations may exceed its quota.
+    /// The owner's usage has changed, so its heads with reservations may now exceed its quota.
     Owner(Owner),
     /// A quota has changed, which may concern each head.
     All,
@@ -37,7 +40,7 @@ pub(super) struct Agenda {
 }
 
 impl Agenda {
-    /// Adds a visit, or moves its cursor back to `from`.
+    /// Adds a scan. If it is already pending, its cursor moves back to `from`, but never forward.
     pub fn schedule(&mut self, visit: Visit, from: Rank) {
         match self.cursors.get(&visit) {
             Some(cursor) if *cursor <= from => return,
@@ -52,7 +55,7 @@ impl Agenda {
         self.schedule(Visit::Head(head.arrived), head);
     }
 
-    /// Removes the visit with the lowest cursor.
+    /// Removes the scan with the lowest cursor.
     pub fn pop(&mut self) -> Option<(Rank, Visit)> {
         let (cursor, visit) = self.by_cursor.remove_min()?;
         self.cursors.remove(&visit);
@@ -74,7 +77,7 @@ impl State {
         !self.queue.agenda.cursors.is_empty()
     }
 
-    /// The first head of a visit that is not before the cursor.
+    /// The next head of a scan: the first one at or after the cursor.
     pub(super) fn next_head(&self, visit: &Visit, cursor: Rank) -> Option<Rank> {
         let queue = &self.queue;
         let (name, with_gpus) = match visit {
@@ -92,7 +95,7 @@ impl State {
             .min()
     }
 
-    /// The first front from the cursor on that names the worker or has a selector.
+    /// The next head from the cursor on that is the first of its shape, and that names this worker or has a selector.
     fn next_front(&self, worker: &WorkerName, kind: Kind, cursor: Rank) -> Option<Rank> {
         let sites = [Some(worker.clone()), None].into_iter();
         sites.filter_map(|site| self.queue.fronts.first_from(&(kind, site), cursor)).min()
@@ -103,7 +106,7 @@ impl State {
             || self.indexes.preemptible_on.contains_key(&worker.name)
     }
 
-    /// Whether `Dispatch` has still to offer this kind of resource of the worker to a head before `rank`.
+    /// Whether a pending scan may still give this kind of resource of the worker to a head that ranks before `rank`.
     pub(super) fn is_promised(&self, worker: &WorkerName, kind: Kind, rank: Rank) -> bool {
         let visits = [Visit::Offer, Visit::Unreserved].map(|visit| visit(worker.clone()));
         let mut cursors = visits.iter().filter_map(|visit| self.queue.agenda.cursors.get(visit));
@@ -134,7 +137,7 @@ impl Change<'_> {
                     self.state.schedule_quota(&allocation.owner);
                 }
                 Event::Allocated(held) => self.state.schedule_quota(&held.owner),
-                // The replacement for a port may be a reserved one.
+                // After a port conflict, the allocation may have got a port that a head has reserved.
                 Event::Changed(held) if held.phase == Phase::Reserved && held.swaps > 0 => {
                     self.displace(&held.clone(), Rank::default());
                 }

@@ -1,4 +1,4 @@
-//! The command `Dispatch`, which serves the heads that are on the agenda.
+//! The command `Dispatch`, which runs the pending scans and serves their heads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::state::State;
 pub(super) const HEAD_WORK: u64 = 8;
 
 impl Change<'_> {
-    /// Works through the agenda until something has happened that users can see. So each grant has a revision, and
-    /// therefore a token, of its own.
+    /// Runs the pending scans until a head changes, which adds an event. Stopping there gives each grant a revision,
+    /// and therefore a fencing token, of its own.
     pub(crate) fn dispatch(&mut self) -> Outcome {
         while self.events.is_empty()
             && self.work < DISPATCH_WORK_MAX
@@ -45,14 +45,16 @@ impl Change<'_> {
         Outcome::Dispatched
     }
 
-    /// Takes the first step that applies to a head. The search for its place starts at the worker `offered`.
+    /// Takes the first of these steps that applies to a head: mark it as over quota, grant it, drop a reservation that
+    /// can no longer be met, preempt, or reserve. The search for its place starts at the worker `offered`.
     fn serve(&mut self, head: &Arc<Request>, offered: Option<&WorkerName>) {
         if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.rank()) {
             let limit = (!excess.is_beyond_quota()).then_some(excess.limit);
             return self.set_status(head, Status::Parked(limit));
         }
         if head.claims.iter().any(|claim| claim.has_selector()) {
-            // A head usually takes what a release has just freed. The index of free capacity is then correct again.
+            // Fast path: a head usually takes the resources that a release has just freed. The worker's entry in the
+            // index of free capacity is then correct again, without a refresh.
             let fit =
                 |state: &State, budget: &mut _| Search::of(state, head).fit_on(offered?, budget);
             if let Some(places) = self.with_budget(fit) {
@@ -66,7 +68,7 @@ impl Change<'_> {
         }
         let is_sound = |state: &State, budget: &mut _| state.is_sound(head, offered, budget);
         if matches!(head.status, Status::Parked(_)) || !self.with_budget(is_sound) {
-            // The head is served again if it is now a front.
+            // If the head is now the first of its shape, this change schedules it again, and it can then reserve.
             return self.set_status(head, Status::Waiting);
         }
         if !head.preemptible && !self.preempt(head) && head.reservation().is_none() {
@@ -96,10 +98,13 @@ impl Change<'_> {
         self.grant_places(&head.claims, places, &grantee);
     }
 
-    /// Moves back each later head of the owner that could have used the granted resources.
+    /// Ends the owner's turn after a grant: each of its heads that arrived later and could have used the granted
+    /// resources moves behind the heads of other owners.
     ///
-    /// So further shapes gain no turns, an owner that is busy on one model loses no turn on another, and the later requests
-    /// of an owner never push an earlier one back.
+    /// - All such lines of the owner move, so an owner gains no turns by varying the shapes of its requests.
+    /// - Other lines stay, so a grant of a T4 does not delay the owner's request for an A100.
+    /// - Heads that arrived before the granted request stay, so an owner's small jobs cannot starve its earlier large
+    ///   one.
     fn use_up_turns(&mut self, granted: &Request, places: &[Place]) {
         let (queue, now) = (&self.state.queue, self.revision);
         let sites = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
@@ -120,7 +125,7 @@ impl Change<'_> {
     }
 }
 
-/// Whether the cause of a visit can make a difference for the head.
+/// Whether the change that caused a scan can affect this head. This cheap check saves most searches.
 fn concerns(state: &State, visit: &Visit, head: &Request, budget: &mut Budget) -> bool {
     let Some(name) = visit.worker() else { return true };
     if head.reservation().is_some_and(|reservation| reservation.workers().contains(&name)) {

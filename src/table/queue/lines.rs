@@ -1,4 +1,4 @@
-//! The waiting requests and their indexes. Each change also schedules the heads that it may let proceed.
+//! The waiting requests and their indexes. If a change may let a head proceed, it also schedules a scan of that head.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ impl Kind {
     }
 }
 
-/// Only the requests and the agenda are stored. The other fields are derived from the requests.
+/// Snapshots contain only the requests and the pending scans. The other fields are derived from the requests.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Queue {
     /// All requests by their arrival.
@@ -46,9 +46,10 @@ pub(crate) struct Queue {
 
     pub(super) heads: OrdSet<Rank>,
     pub(super) heads_by_owner: Index<(Owner, Site), Revision>,
-    /// The heads that are not parked, by shape. The second key is `has_victims` of the reservation.
+    /// The heads that are within their quota, by shape. The second key separates heads without a reservation (`None`),
+    /// with one (`Some(false)`) and with victims (`Some(true)`), because their next steps differ.
     groups: Index<(Shape, Option<bool>), Rank>,
-    /// The first head of each group.
+    /// The first head of each entry of `groups`. If it does not fit, the later heads of its group cannot fit either.
     pub(super) fronts: Index<(Kind, Site), Rank>,
     pub(super) parked: Index<(Owner, Limit), Rank>,
     pub(super) reserved_by: Index<Owner, Rank>,
@@ -77,7 +78,7 @@ impl Queue {
         self.by_lease.values(lease).map(|arrived| self.get(arrived))
     }
 
-    /// The request for a value of an index.
+    /// The request that arrived at this revision. The revision must come from an index, so that the request exists.
     pub(super) fn get(&self, arrived: Revision) -> &Arc<Request> {
         &self.requests[&arrived].0
     }
@@ -96,7 +97,8 @@ impl Queue {
         }
     }
 
-    /// Removes a request. If it was the head, returns the next request of its line, which takes over with `turn`.
+    /// Removes a request. If it was the head, the next request of its line becomes the head, inherits `turn`, and is
+    /// returned.
     pub(super) fn remove(&mut self, arrived: Revision, turn: Revision) -> Option<Arc<Request>> {
         let (request, shape) = self.requests.remove(&arrived)?;
         self.index_request(&request, shape, false);
@@ -170,7 +172,7 @@ impl Queue {
         }
     }
 
-    /// Updates the group of a head, and schedules a head that becomes its front.
+    /// Adds a head to its group or removes it. If the group then has another first head, that one is scheduled.
     fn index_group(&mut self, head: &Request, group: (Shape, Option<bool>), is_present: bool) {
         let before = self.groups.first(&group);
         self.groups.set(group, head.rank(), is_present);
@@ -187,7 +189,7 @@ impl Queue {
     }
 }
 
-/// The different sites of some claims.
+/// The workers that the claims name, without duplicates.
 pub(super) fn sites(claims: &[Arc<Claim>]) -> SmallVec<[Site; 1]> {
     let mut sites: SmallVec<_> = claims.iter().map(|c| c.placement.worker().cloned()).collect();
     sites.sort();

@@ -33,7 +33,7 @@ impl Owner {
         }
     }
 
-    /// The owner that a caller is outside of a team.
+    /// The owner of a caller's requests, without regard to teams.
     pub fn of(caller: Option<&str>) -> Owner {
         caller.map_or(Owner::ANONYMOUS, |name| Owner(name.into()))
     }
@@ -42,7 +42,7 @@ impl Owner {
         &self.0
     }
 
-    /// The name for sentences. It does not tell a user from a token.
+    /// The name for messages, without the prefix `unix:`. A user and a token can therefore have the same one.
     pub fn short(&self) -> &str {
         self.0.strip_prefix(USER).unwrap_or(&self.0)
     }

@@ -1,7 +1,8 @@
 //! Preemption: preemptible allocations are asked to end, so that a head fits.
 //!
-//! The command that marks the victims also reserves their place, and this reservation is not lent. So a victim cannot
-//! return before the head has started. The head gets the resources only after the victims have ended.
+//! The command that marks the victims also reserves their place for the head. Unlike other reservations, this one is
+//! closed to preemptible requests, so a requeued victim cannot take its place back. The head gets the resources only
+//! after the victims have ended.
 
 use std::sync::Arc;
 
@@ -25,7 +26,8 @@ impl Change<'_> {
         if head.has_victims() || self.state.indexes.preemptible.is_empty() {
             return head.has_victims();
         }
-        // Allocations that are ending anyway are preferred.
+        // The first search considers only allocations that were already asked to end, so that no further job is stopped
+        // if these are enough.
         let found = [true, false].into_iter().find_map(|only_marked| {
             self.with_budget(|state, budget| find_victims(state, head, only_marked, budget))
         });
@@ -42,7 +44,8 @@ impl Change<'_> {
         true
     }
 
-    /// Records that an allocation should have ended by now. Waiting requests no longer count on its place.
+    /// Records that an allocation should have ended by now. Heads that have reserved its resources look for another
+    /// place.
     pub(crate) fn mark_overdue(
         &mut self,
         name: &InstanceName,
@@ -65,7 +68,8 @@ impl Change<'_> {
     }
 }
 
-/// Finds places for the head, and all members of the preemptible gangs that hold them.
+/// Finds places for the head, and the victims that hold them. If one member of a gang is a victim, all are. With
+/// `only_marked`, only allocations that were already asked to end are considered.
 fn find_victims(
     state: &State,
     head: &Request,
@@ -86,7 +90,8 @@ fn find_victims(
     }
     let has_all = with_victims.len() < PLACEMENT_CANDIDATES_MAX;
     let names = |claim, budget: &mut _| -> Names<'_> {
-        // Idle GPUs save victims. But without victims, a worker is only of use if the claim fits there already.
+        // The order of the workers keeps the victims few: first those where the claim may fit without any, then those
+        // with preemptible allocations and some free resources, then the others with preemptible allocations.
         let has_victims = |name: &&_| state.indexes.preemptible_on.contains_key(*name);
         let partly_free = candidates_for(state, claim, Order::MostFree, budget).filter(has_victims);
         let rest =

@@ -1,7 +1,9 @@
 //! Quotas, which limit what an owner holds and requests.
 //!
-//! An allocation counts until it has ended, unless it is preemptible. A request also leaves room for its owner's first
-//! parked and first reserving heads, so small jobs cannot keep the quota full and starve a large one.
+//! An allocation counts until it has ended, unless it is preemptible. A request must also leave enough quota for
+//! earlier heads of its owner: the first one that is over each limit, and the first one with a reservation. For
+//! example, with a quota of 4 GPUs, 1 held and a head that waits for 4, a later request for 1 GPU waits too. Otherwise
+//! small jobs could keep the quota in use and starve the large one.
 
 use std::fmt;
 use std::sync::Arc;
@@ -177,7 +179,8 @@ impl State {
         Limit::ALL.iter().any(|limit| quota.of(*limit).is_some())
     }
 
-    /// The reason why the quota does not allow claims with this rank now. A permanent reason takes precedence.
+    /// The reason why the quota does not allow claims with this rank now. If several limits are exceeded, one that the
+    /// claims exceed on their own is reported, because waiting cannot help then.
     pub(crate) fn excess(
         &self,
         owner: &Owner,
@@ -206,7 +209,8 @@ impl State {
         excesses.min_by_key(|excess| !excess.is_beyond_quota())
     }
 
-    /// The most that claims can get of a resource. A whole GPU counts with the largest size that its claim accepts.
+    /// The amount of a resource that the claims count against a quota. Before the grant the GPU is unknown, so a whole
+    /// GPU counts with the largest memory that its claim accepts.
     fn need(&self, claims: &[Arc<Claim>], limit: Limit) -> u64 {
         let need = |claim: &Arc<Claim>| match (limit, claim.gpus.as_ref().map(|gpus| &gpus.which)) {
             (Limit::Ports, _) => claim.port_count(),
@@ -234,8 +238,9 @@ impl State {
         accepted.map(|kind| kind.memory_bytes).max().unwrap_or(0)
     }
 
-    /// Schedules the heads whose standing may have changed with what their owner holds or has reserved. A parked head
-    /// that proceeds calls this again, for the next one.
+    /// Schedules the heads that may have become over quota, or within it, after a change of the owner's usage or
+    /// reservations. Of the heads that are over a limit, only the first is scheduled: if it proceeds, this is called
+    /// again.
     pub(super) fn schedule_quota(&mut self, owner: &Owner) {
         if !self.is_limited(owner) {
             return;

@@ -22,11 +22,13 @@ pub enum WaitReason {
     /// The owner has an earlier request with the same shape.
     Behind(Arc<Request>),
     Quota(Excess),
-    /// The request has reserved these resources, or would. It also starts if others become free.
+    /// The request waits for these busy resources, which it has reserved or would reserve. It starts earlier if it fits
+    /// elsewhere.
     Resources(Vec<Busy>),
-    /// The resources that the request needs are reserved for this one.
+    /// The resources that the request needs are reserved for this other request.
     Reserved(Arc<Request>),
-    /// The workers or GPUs that could serve the request are quarantined, were removed, or are not ready like this one.
+    /// The workers or GPUs that could serve the request are quarantined, removed or not ready. The value is an example
+    /// of a worker that is not ready.
     Unavailable(Option<Arc<Worker>>),
     /// The request fits, and `Dispatch` has not reached it yet.
     Turn,

@@ -22,7 +22,7 @@ pub struct Terms {
     pub wait: Option<LeaseId>,
 }
 
-/// A gang of claims that waits. Its names are taken.
+/// A gang of claims that waits in the queue. No other request or allocation can use their names meanwhile.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     pub claims: Vec<Arc<Claim>>,
@@ -39,7 +39,8 @@ pub struct Request {
     pub arrived: Revision,
     /// The leader's wall clock at that time, for display only.
     pub requested_at: Millis,
-    /// The revision of its arrival, or of a later grant to its owner that has used up the turn.
+    /// The revision by which the request is ordered among those of equal priority. It is `arrived` at first. A
+    /// competing grant to the same owner sets it to the revision of that grant, which lets other owners go first.
     pub turn: Revision,
     pub status: Status,
 }
@@ -48,16 +49,18 @@ pub struct Request {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Status {
     Waiting,
-    /// The request waits until its owner holds less. Without a limit, it exceeds the whole quota.
+    /// The request waits until its owner holds less of this resource. `None`: the request alone exceeds the quota,
+    /// which was lowered after its arrival.
     Parked(Option<Limit>),
     Reserved(Arc<Reservation>),
 }
 
-/// The place of a request in the order. The lowest rank goes first, and the default is before all others.
+/// The position of a request in the order of the queue. The fields are compared from top to bottom, and the lowest rank
+/// goes first. The default value is before all requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Rank {
     pub preemptible: bool,
-    /// The distance from the highest priority.
+    /// `PRIORITY_MAX` minus the priority, so that a higher priority sorts first.
     pub tier: u32,
     pub turn: Revision,
     pub arrived: Revision,
@@ -107,7 +110,8 @@ impl Request {
         }
     }
 
-    /// The leases towards whose limits the request counts: for each claim the waiting lease, and its own if that differs.
+    /// The leases whose limit of allocations the request counts against. Each claim counts once on the waiting lease,
+    /// and once on its own lease if that is another one.
     pub(super) fn leases(&self) -> impl Iterator<Item = LeaseId> {
         let own = |claim: &Claim| claim.lease.filter(|own| *own != self.lease);
         self.claims.iter().flat_map(move |claim| std::iter::once(self.lease).chain(own(claim)))

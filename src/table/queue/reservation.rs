@@ -1,8 +1,11 @@
 //! Reservations, which keep resources for a head until its whole gang fits.
 //!
-//! A head reserves when a later request could otherwise take something that it can use. So a backlog of single GPUs on a
-//! full fleet needs no reservations. A reservation overlaps those of earlier heads only if there is no other place, and an
-//! earlier head ignores it. So two gangs never hold half each.
+//! A head reserves only if a later request could otherwise take a resource that it can use. For example, a head that
+//! needs two GPUs reserves when the first one becomes free. A head that needs one GPU just takes it, and never
+//! reserves.
+//!
+//! A reservation overlaps those of earlier heads only if there is no other place. A head ignores the reservations of
+//! later heads, so two gangs cannot deadlock with half of the GPUs each.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,12 +33,13 @@ use crate::worker::{Worker, WorkerPhase};
 pub struct Reservation {
     /// In the order of the claims.
     pub places: Vec<Place>,
-    /// The holders were asked to end. Preemptible requests cannot use such a reservation.
+    /// The current holders were preempted for this head. Other reservations lend their idle resources to preemptible
+    /// requests, and this one does not.
     pub has_victims: bool,
 }
 
 impl Reservation {
-    /// The different workers.
+    /// The workers of the places, without duplicates.
     pub fn workers(&self) -> SmallVec<[&WorkerName; 1]> {
         self.places.iter().map(|place| &place.worker).sorted().dedup().collect()
     }
@@ -61,7 +65,7 @@ impl Request {
 }
 
 impl Worker {
-    /// Takes as much of a reserved place as is free. This is only for copies.
+    /// Marks the free part of a reserved place as held, so that a placement cannot use it. Call this only on a copy.
     pub(super) fn withhold(&mut self, claim: &Claim, place: &Place) {
         for port in &place.ports {
             self.pool_of_mut(port.number).map(|pool| pool.take(port.number, &claim.name));
@@ -97,7 +101,8 @@ impl Worker {
 }
 
 impl State {
-    /// Whether the head competes for a part of these places. A claim with GPUs competes for ports only if it names them.
+    /// Whether the head could use a GPU or port of these places, and so competes for them. A claim with GPUs competes
+    /// only for ports that it requests by number.
     pub(super) fn can_use(&self, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
         places.iter().cartesian_product(&head.claims).any(|(place, claim)| {
             budget.spend(LOOKUP_STEPS);
@@ -115,7 +120,8 @@ impl State {
         })
     }
 
-    /// Whether the part of the head's reservation that is on this worker can still become free.
+    /// Whether the head's reservation on this worker can still be met once the holders have ended. It cannot if, for
+    /// example, the worker was cordoned or a reserved GPU was quarantined.
     pub(super) fn is_sound(
         &self,
         head: &Request,
@@ -143,7 +149,8 @@ impl State {
         ranks.map(|rank| self.queue.get(rank.arrived))
     }
 
-    /// Whether the workers with reservations are a small enough part of the fleet, with `more` of them.
+    /// Whether `more` further workers may get reservations. The bound is a quarter of all workers, rounded up, because
+    /// reserved resources stay idle.
     fn is_within_bound(&self, more: usize) -> bool {
         self.queue.reserved_workers.len() + more
             <= self.worker_count().div_ceil(RESERVED_WORKERS_DIVISOR)
@@ -196,8 +203,9 @@ impl Change<'_> {
         self.displace_lower_priorities(head);
     }
 
-    /// Ends competing reservations of lower priorities, the last one first, while the bound is exceeded. They may have
-    /// been made when their heads were the first.
+    /// Ends competing reservations of lower priorities, the last in the order first, until the reserved workers are
+    /// within the bound again. The first head may always reserve, so each arrival of a higher priority would otherwise
+    /// add one.
     fn displace_lower_priorities(&mut self, head: &Request) {
         if self.state.is_within_bound(0) {
             return;
@@ -215,8 +223,8 @@ impl Change<'_> {
         }
     }
 
-    /// Ends the reservations after `rank` that have a GPU or port of this allocation. Their heads keep their ranks, and
-    /// reserve again.
+    /// Ends the reservations that overlap with a new allocation, if their heads rank after `rank`. These heads keep
+    /// their ranks, and reserve again.
     pub(crate) fn displace(&mut self, held: &Allocation, rank: Rank) {
         let overlaps = |(claim, place): (&Arc<Claim>, &Place)| {
             let numbers: BTreeSet<_> = place.ports.iter().map(|port| port.number).collect();
@@ -234,10 +242,11 @@ impl Change<'_> {
     }
 }
 
-/// Finds the places for a reservation, and the later heads of the same owner that lose theirs for it.
+/// Finds the places for a reservation. Also returns the later heads of the same owner that compete for these places,
+/// and must give up their reservations.
 ///
-/// If an earlier head has reserved something that this one can use, the bound on reserved workers applies. If that head has
-/// the same owner, this one reserves nothing.
+/// The first of several competing heads may always reserve. The others may reserve only within the bound on reserved
+/// workers, and only if no competing head of their own owner has reserved before them.
 fn find(
     state: &State,
     head: &Request,
@@ -261,7 +270,8 @@ fn find(
         Some(Search { rank, ..search }.clear(names, |held| !held.overdue, budget)?.places)
     };
     let places = clear(rank, budget).or_else(|| {
-        // The head also needs what earlier ones have reserved. It gets that after them.
+        // No place avoids the reservations of earlier heads. So this one overlaps them, and the head is served after
+        // them. That is only worthwhile if it protects a resource that is free now.
         clear(Rank::default(), budget).filter(|places| search.has_part_of(places, budget))
     })?;
     let workers: BTreeSet<_> = places.iter().map(|place| &place.worker).collect();

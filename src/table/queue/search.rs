@@ -1,7 +1,7 @@
 //! The search for the place of a request: one that is free now, or one that will be free when some holders have ended.
 //!
-//! The search runs the ordinary placement on copies of a few workers. On a copy, the reservations of earlier heads count
-//! as held, and the holders that the request may wait for have ended.
+//! The search runs the ordinary placement on copies of a few workers. On a copy, the resources that earlier heads have
+//! reserved are marked as held, and the allocations that the request may wait for are removed.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -23,7 +23,8 @@ use crate::shortage::Shortage;
 use crate::state::State;
 use crate::worker::{Worker, WorkerPhase};
 
-/// The index of free capacity must be up to date if a claim has a selector.
+/// A search for the places of some claims, which respects the reservations of all heads before `rank`. If a claim has a
+/// selector, the index of free capacity must be up to date.
 #[derive(Clone, Copy)]
 pub(crate) struct Search<'a> {
     pub state: &'a State,
@@ -44,7 +45,8 @@ impl<'a> Search<'a> {
         Search { state, claims: &request.claims, rank: request.rank() }
     }
 
-    /// The heads whose reservations on this worker the request must respect.
+    /// The earlier heads whose reservations on this worker the request must respect. A preemptible request respects
+    /// only reservations with victims.
     pub(super) fn ahead_on(
         self,
         worker: &WorkerName,
@@ -58,8 +60,8 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Finds such a head that has reserved a kind of resource that the claim takes. A head that keeps a GPU idle is
-    /// preferred, and then an earlier one.
+    /// Finds an earlier head that has reserved, on this worker, a kind of resource that the claim needs. Refusals name
+    /// this head, so one that keeps a GPU idle is preferred.
     pub fn rival_on(self, worker: &WorkerName, claim: &Claim) -> Option<&'a Arc<Request>> {
         let rivals = self.ahead_on(worker).filter(|head| {
             head.reserved_on(worker).any(|(other, _)| {
@@ -75,7 +77,7 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// The worker as the request finds it.
+    /// The worker as this request sees it: the resources that earlier heads have reserved are marked as held.
     pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
         let mut view = Cow::Borrowed(worker);
         for head in self.ahead_on(&worker.name) {
@@ -87,7 +89,8 @@ impl<'a> Search<'a> {
         view
     }
 
-    /// Whether the request can take a part of what the claim competes for.
+    /// Whether the worker has a free and unreserved GPU that the claim accepts, or a port if the claim has no GPUs. The
+    /// whole claim need not fit.
     pub(super) fn has_something_for(
         self,
         claim: &Claim,
@@ -132,7 +135,7 @@ impl<'a> Search<'a> {
         place_among(self.state, views, self.claims, budget).ok()
     }
 
-    /// Finds the place that [`Search::fit`] finds for a single claim that fits on the first worker. This does not read the
+    /// A fast path of [`Search::fit`] for a single claim, which tries only this worker. It does not need an up-to-date
     /// index of free capacity.
     pub(super) fn fit_on(self, first: &WorkerName, budget: &mut Budget) -> Option<Vec<Place>> {
         let ([claim], worker) = (self.claims, self.state.worker(first)?) else { return None };
@@ -149,10 +152,11 @@ impl<'a> Search<'a> {
         Box::new(most_free.chain(candidates_for(self.state, claim, Order::Installed, budget)))
     }
 
-    /// Finds places among the workers in `names`, for which as few holders as possible have to end.
+    /// Finds places among the workers in `names`, and a minimal set of holders that must end to free them.
     ///
-    /// First all holders that `may_end` are removed. Then they are put back one after the other, unless the claims
-    /// would no longer fit. The last worker and the oldest holder come first, and a preemptible gang counts as one holder.
+    /// The search first removes all holders that `may_end` from copies of the workers. It then puts them back one by
+    /// one, and keeps each one if the claims still fit. It begins with the least preferred worker and the oldest
+    /// holder, so these are the most likely to be spared. A preemptible gang counts as one holder.
     pub(super) fn clear(
         self,
         names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,
@@ -194,8 +198,8 @@ impl<'a> Search<'a> {
         Some(found)
     }
 
-    /// Returns a copy of the worker without the holders that may end and may be in the way, and these holders, oldest
-    /// first.
+    /// Returns a copy of the worker without the holders that `may_end`, and these holders, oldest first. If the worker
+    /// has enough ports and host memory, only the holders of GPUs are removed.
     fn without_holders(
         self,
         worker: &'a Worker,
@@ -227,14 +231,15 @@ impl<'a> Search<'a> {
         place_among(self.state, views, self.claims, budget).ok()
     }
 
-    /// Whether those of the places that are on this worker are free for the request.
+    /// Whether the places on this worker are free, and not reserved by an earlier head.
     fn has(self, worker: &Worker, places: &[Place], budget: &mut Budget) -> bool {
         let mut view = self.view(worker, budget);
         let mut here = self.claims.iter().zip(places).filter(|(_, at)| at.worker == worker.name);
         here.all(|(claim, place)| view.to_mut().hold(claim, &place.ports, &place.gpus).is_ok())
     }
 
-    /// Refuses claims that would not fit even if all workers were ready and idle. An inconclusive search refuses nothing.
+    /// Refuses claims that would not fit even if all workers were ready and idle. If the search runs out of budget, the
+    /// claims are accepted.
     pub(super) fn check_possible(self, budget: &mut Budget) -> Result<(), Refusal> {
         let Search { state, claims, .. } = self;
         let names = |claim: &'a Claim, budget: &mut Budget| -> Names<'a> {
@@ -260,7 +265,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The worker that best shows why a claim fits on none.
+    /// Chooses a worker for the message of a refusal: the named one, or else the matching one with the most GPUs.
     fn example_for(self, claim: &Claim) -> Option<&'a Worker> {
         let worker = match claim.placement.worker() {
             Some(name) => self.state.worker(name),
@@ -290,7 +295,8 @@ pub(super) fn could_serve(
     claim.placement.accepts(worker) && place_among(state, vec![empty], alone, budget).is_ok()
 }
 
-/// Groups the members of each preemptible gang, at the position of the first. Other holders stay alone.
+/// Groups the holders by preemptible gang, in the order of each gang's first member. Any other holder is a group of
+/// one.
 fn gangs(holders: Vec<&Arc<Allocation>>) -> Vec<Vec<&Arc<Allocation>>> {
     let (mut gangs, mut positions) = (Vec::<Vec<_>>::new(), OrdMap::new());
     for held in holders {

@@ -23,7 +23,7 @@ pub enum QueueRecord {
         team: Owner,
     },
     Request(Arc<Request>),
-    /// A visit with its cursor.
+    /// A pending scan with its cursor.
     Visit(Visit, Rank),
 }
 

@@ -166,7 +166,8 @@ impl State {
         self.feature_level >= OWNERS_LEVEL && caller.is_limited_to_own()
     }
 
-    /// Returns true if the caller is limited to one worker, and the allocation or waiting request with this name is not.
+    /// Returns true if the caller is limited to one worker, and the allocation with this name is on another one, or the
+    /// waiting request could be placed on another one.
     fn is_elsewhere(&self, caller: &Principal, name: &InstanceName) -> bool {
         let is_in_scope = |worker: &WorkerName| caller.scope.has_worker(worker.as_str());
         let waits_elsewhere = |request: &Arc<Request>| {
@@ -177,7 +178,8 @@ impl State {
                 || self.request(name).is_some_and(waits_elsewhere))
     }
 
-    /// Returns true unless the creator of an allocation or request prevents the caller from changing it.
+    /// Whether the caller may change an allocation or request that `creator` has made. Only Unix users without the role
+    /// of an operator are limited to their own.
     pub(crate) fn may_change(&self, caller: &Principal, creator: Option<&Arc<str>>) -> bool {
         !self.limits_to_own(caller) || creator == Some(&caller.name)
     }

@@ -11,8 +11,9 @@
 //! - A GPU may be quarantined. The quarantine stays until the agent's samples show that its cause is gone, because
 //!   the cause may be a fault and not this instance.
 //!
-//! The table cannot check the handle, so the claim may be false. An adoption therefore never takes anything from another
-//! allocation. And only an operator can adopt on a cordoned or draining worker, or a GPU that an operator has quarantined.
+//! The table cannot check the handle, so a caller could adopt an instance that does not exist. An adoption therefore
+//! never takes anything from another allocation. And only an operator can adopt on a cordoned or draining worker, or a
+//! GPU that an operator has quarantined.
 
 use std::sync::Arc;
 
@@ -69,7 +70,8 @@ impl Change<'_> {
     }
 }
 
-/// Returns a copy of the worker on which an ordinary placement grants everything that the claim may adopt.
+/// Returns a copy of the worker without the obstacles that an adoption may ignore: its phase, quarantines and closing
+/// ports. The ordinary placement can then grant the claim.
 fn opened_for(claim: &Claim, before: &Worker, is_operator: bool) -> Worker {
     let mut worker = before.clone();
     // A cordon or a drain of a lost or unverified worker is only in `phase_before`.

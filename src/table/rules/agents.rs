@@ -61,7 +61,8 @@ impl Change<'_> {
         Ok(spec)
     }
 
-    /// Returns the label keys that begin to belong to the operators if the worker gets this spec.
+    /// Returns the label keys that an operator sets for the first time with this spec. Agents can then no longer set
+    /// them.
     pub(super) fn new_operator_labels(
         &self,
         name: &WorkerName,

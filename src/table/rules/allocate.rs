@@ -19,7 +19,7 @@ use crate::queue::{Owner, Rank, Search, Terms};
 use crate::refusal::Refusal;
 use crate::worker::Worker;
 
-/// The sender of a request, and its place among the waiting ones.
+/// The sender of a request, and the rank that the request has or would have in the queue.
 pub(crate) struct Grantee {
     pub owner: Owner,
     pub by: Option<Arc<str>>,
@@ -34,7 +34,7 @@ pub(crate) struct Grantee {
 #[allow(clippy::large_enum_variant)] // one exists at a time, and most are plans
 enum Decision {
     Plan(Plan),
-    /// The plan had reserved resources, so the claims get these places instead.
+    /// The ordinary plan might take resources that a waiting request has reserved. These places avoid them.
     Detour(Vec<Place>),
 }
 
@@ -49,8 +49,9 @@ impl Change<'_> {
     ) -> Result<Outcome, Refusal> {
         let adoption = claims.first().filter(|claim| claim.adopt.is_some());
         if adoption.is_some() {
-            // A running instance may be older than the fence, for example after a restore. The check comes first, so
-            // that a holder can tell an allocation that has ended from one that the table never had.
+            // The uid of a running instance may be arbitrarily old, for example after a restore, so its age is not
+            // checked. Ended uids are refused before anything else, so that a holder can tell an allocation that has
+            // ended from one that the table never had.
             self.check_uids(claims, Revision(0))?;
         }
         if let Some(repeated) = self.find_repeated(claims)? {
@@ -71,7 +72,7 @@ impl Change<'_> {
         self.check_uids(claims, known)?;
         self.check_allocation_room(claims.len())?;
         self.check_max_priority(&to.owner, terms.priority)?;
-        // The index is derived, so its update is no change of the table.
+        // The index is derived data, so a request that is refused later may still update it.
         if claims.iter().any(|claim| claim.has_selector()) {
             self.state.refresh_free_index();
         }
@@ -94,7 +95,7 @@ impl Change<'_> {
         Ok(Outcome::Allocated { allocations, repeated: false })
     }
 
-    /// Waiting claims count too, so their grant cannot fail.
+    /// Checks the limit on allocations. Waiting claims count too, so that their later grant cannot exceed it.
     pub(super) fn check_allocation_room(&self, more: usize) -> Result<(), Refusal> {
         let have = self.state.allocation_count() + self.state.queue.claim_count();
         check_room("allocations", have, more, ALLOCATIONS_MAX)
@@ -135,7 +136,8 @@ impl Change<'_> {
     /// Places the claims without regard to the queue, and checks their leases.
     fn plan(&self, claims: &[Arc<Claim>], budget: &mut Budget) -> Result<Plan, Refusal> {
         let plan = Plan::new(self.state, claims, budget);
-        // The refusal of the earliest claim is returned.
+        // If a claim does not fit, only the leases up to that claim are checked. So the error is that of the earliest
+        // claim.
         let checked = plan.as_ref().map_or_else(|refused| refused.0 + 1, |_| claims.len());
         for (i, claim) in claims[..checked].iter().enumerate() {
             if claim.lease.is_some() {

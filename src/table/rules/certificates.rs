@@ -2,7 +2,8 @@
 //!
 //! - The first records are those of all members, in one command. From then on, the cluster accepts no other
 //!   certificate, so it never loses its last record.
-//! - Each later record needs a join token. It ends with this token, unless its machine has joined by then.
+//! - Each later record needs a join token. If the token is revoked before the machine has joined, the record is deleted
+//!   too.
 //! - A revocation also ends the join token of the certificates, with which their machine could get new ones.
 //! - A machine that joins as a worker gets the rights for that worker. So it can take over an existing worker only
 //!   if no agent reports for it, and if its token names the worker. After a restore, all machines can join again.
@@ -56,7 +57,8 @@ impl Change<'_> {
             }
             (_, true) => {}
         }
-        // A node's machine is an admin, and can have the name of the machine that it replaces.
+        // The name is checked only for machines without a node. A machine with a node is an admin anyway, and may reuse
+        // the name of the machine that it replaces.
         let token = record.join_token.as_deref().unwrap_or_default();
         match record.machine.as_ref().filter(|_| record.node.is_none()) {
             Some(name) if self.is_taken(name, token) => Err(Refusal::MachineTaken(name.clone())),
@@ -113,7 +115,8 @@ impl Change<'_> {
         let issued = self.state.certificates.find(RecordKey::JoinToken(token.clone()));
         let unused: Vec<_> = issued.filter(|record| !has_joined(record)).cloned().collect();
         for record in unused {
-            // The last record stays.
+            // The refusal to revoke the last record is ignored. Without records, the cluster would accept every
+            // certificate.
             let _ = self.revoke_certificates(&record.name);
         }
     }

@@ -276,7 +276,8 @@ impl Change<'_> {
         });
         self.state.drop_allocation(held.name());
         self.state.fence.record(name, &held.claim.uid, self.revision);
-        // A forced release stays on record, whatever has ended the allocation after it.
+        // If an operator has forced the release, the tombstone says so, even if the agent's evidence ends the
+        // allocation later.
         let (recorded, by) = match held.stop.as_deref() {
             Some(Stop { cause: StopCause::Forced, reason, by, .. }) => {
                 (ReleaseReason::Forced { reason: reason.clone() }, by.clone())
