@@ -1,6 +1,7 @@
 //! Answers the leader's inquiries about instances that callers want to adopt (decision 22).
 //!
-//! A finding has only facts. The agent neither knows the caller, nor decides whether the adoption is granted.
+//! An *inquiry* names a process or container, and the ports and GPUs that it supposedly uses. The *finding* states
+//! whether it is alive, which of them it uses, and which users own it. The leader then decides about the adoption.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -35,8 +36,8 @@ pub fn answer(
     Ok(inquiries.into_iter().map(answer).collect())
 }
 
-/// Returns the handle if its instance is alive. A process gets its pid on this host: in a PID namespace of their own,
-/// users can choose the pid of a process, and so name the process group of another user.
+/// Returns the handle if its instance is alive. The pid of a process is translated to the host's PID namespace. In a
+/// namespace of their own, users can choose any pid, and could otherwise name the process group of another user.
 fn living(handle: &Handle, wanted: &SampleRequest, seen: &Seen) -> Option<Handle> {
     if let Handle::Process(named) = handle {
         let pid = seen.processes.iter().find(|process| !process.dead && process.is(named))?.pid;
@@ -63,7 +64,8 @@ fn find(
             continue;
         }
         own.extend(pids.iter().copied().filter(belongs));
-        // An agent without privileges sees no process at the sockets of other users.
+        // The port counts as the instance's if one of its processes has the socket, or if no process is visible: an
+        // agent without privileges cannot see the owners of other users' sockets.
         match pids.first().filter(|_| !pids.iter().any(belongs)) {
             None if !finding.ports.contains(&port) => finding.ports.push(port),
             Some(pid) if socket.state == State::Listening => {
@@ -80,17 +82,18 @@ fn find(
         if processes.keys().any(belongs) {
             finding.gpus.push(*index);
         }
-        // A smaller process, such as a desktop, is no conflict.
+        // Only the largest process on a whole GPU must belong to the instance. A smaller one, such as a desktop, is no
+        // conflict.
         let largest = processes.iter().max_by_key(|(pid, bytes)| (**bytes, belongs(pid)));
         if let Some((pid, _)) = largest.filter(|(pid, _)| *exclusive && !belongs(pid)) {
             finding.conflict = format!("process {pid} uses GPU {index}");
         }
     }
     let owners = match handle {
-        // Its descendants may have other users, for example below `sudo`.
+        // Only the user of the process itself counts. Its descendants may run as other users, for example below `sudo`.
         Handle::Process(process) => [process.pid].into(),
         Handle::Cgroup(_) => own,
-        // The user of a container is not the one who has started it.
+        // The user inside a container does not show who has started it, so no user is reported.
         Handle::Container(_) => BTreeSet::new(),
     };
     let users: BTreeSet<_> = owners.into_iter().map(user_of).collect::<Option<_>>()?;

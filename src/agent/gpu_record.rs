@@ -78,7 +78,7 @@ fn gpu_in_use<'a>(
     }
 }
 
-/// A node refuses a report with a longer reason.
+/// Truncates the reason of a fault, because a node refuses a report with a longer one.
 fn shortened(mut reason: String) -> String {
     reason.truncate(reason.floor_char_boundary(REASON_MAX_BYTES));
     reason
@@ -97,7 +97,8 @@ fn fault(look: &Look, index: u32, uuid: &str) -> Option<String> {
     if let Some(why) = look.failed.get(&index) {
         return Some(format!("the driver reports: {why}"));
     }
-    // It may be one of those that have not answered yet, or one that no driver lists.
+    // A missing GPU proves no fault if it may be among the pending ones, or if an operator has described it without a
+    // UUID.
     if uuid.is_empty() || !look.pending.is_empty() {
         return None;
     }

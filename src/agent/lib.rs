@@ -2,7 +2,7 @@
 //!
 //! There is one agent for each worker. It works in three steps:
 //!
-//! 1. It registers the worker, or adopts the existing record of it ([`register`]).
+//! 1. It registers the worker, or reuses its existing record ([`register`]).
 //! 2. It follows the worker's record and allocations through a watch ([`worker_view`]).
 //! 3. Once an interval it samples the host and reports the sample to the cluster ([`sample`]): ports in use, whether
 //!    the holders of allocations are alive, and the state and usage of the GPUs. It also answers the leader's inquiries
@@ -99,7 +99,7 @@ pub struct Agent {
     gpu_driver_failure: RepeatedWarning,
     gpu_update_failure: RepeatedWarning,
     link_update_failure: RepeatedWarning,
-    /// The links of the driver when the record last had them.
+    /// The links that the driver showed when they were last written to the record.
     recorded_links: Vec<v1::GpuLink>,
     unreadable_processes: RepeatedWarning,
     /// Number of consecutive samples in which a process could not be read.
@@ -146,7 +146,7 @@ impl Agent {
         })
     }
 
-    /// Only registers or adopts the worker, in one attempt. Fails if another agent reports for it.
+    /// Registers the worker in one attempt, without reporting. Fails if another agent reports for it.
     pub async fn register(mut self) -> Result<(), AgentError> {
         register::check_owner(&self.client, &self.worker, &self.identity).await?;
         self.find_gpus().await;
@@ -213,7 +213,7 @@ impl Agent {
             }
             match self.inquiries.is_empty() {
                 true => sleep_until(started + self.interval).await,
-                // A caller waits for the findings.
+                // A caller's adoption waits for the findings, so the next report follows as soon as possible.
                 false => sleep(REPORT_INTERVAL_MIN).await,
             }
         }
@@ -351,7 +351,8 @@ impl Agent {
         }
     }
 
-    /// Returns nothing if the host cannot be sampled. The leader then repeats its inquiries.
+    /// Answers the inquiries of the last response. If the host cannot be sampled, there are no findings, and the leader
+    /// repeats its inquiries.
     async fn answer_inquiries(&mut self, view: &WorkerView) -> Vec<v1::Finding> {
         if self.inquiries.is_empty() {
             return Vec::new();
@@ -363,8 +364,8 @@ impl Agent {
         found.ok().and_then(Result::ok).unwrap_or_default()
     }
 
-    /// Writes the links that the driver shows to the worker's record, if they have changed or the record has none. So
-    /// links that an operator has declared stay until then, and also if the driver shows none.
+    /// Writes the links that the driver shows to the worker's record, if the driver's links have changed or the record
+    /// has none. So links that an operator has declared stay as long as the driver's do not change.
     async fn follow_links(&mut self, view: &WorkerView, look: &Look, timeout: Duration) {
         let Some(record) = view.worker.as_ref().and_then(|worker| worker.spec.as_ref()) else {
             return;
@@ -443,7 +444,8 @@ impl Agent {
     /// Handles a report that was refused because the worker's record has a different identity:
     ///
     /// - If another agent took the worker over, this agent exits.
-    /// - If the record has no identity, an operator registered the worker again, and this agent adopts it.
+    /// - If the record has no identity, an operator registered the worker again, and this agent writes its identity to
+    ///   it.
     async fn handle_identity_change(&mut self, refused: ClientError) -> Result<(), AgentError> {
         let record = match self.client.worker_get(&self.worker, None).await {
             Ok(answer) => answer.worker.unwrap_or_default(),

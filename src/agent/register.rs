@@ -1,14 +1,14 @@
-//! Registers the worker of an agent, or adopts its existing record.
+//! Registers the worker of an agent, or reuses its existing record.
 //!
 //! - If the cluster has no such worker, the agent registers it with the settings from its flags and the identity of
 //!   this host.
-//! - If the worker exists, the agent adopts it: it writes its identity to the record, and changes only the fields
-//!   that its flags name.
+//! - If the worker exists, the agent writes its identity to the record, and changes only the fields that its flags
+//!   name.
 //!
-//! After a reboot the agent adopts its worker again, because the boot is a part of the identity. It writes the new
+//! After a reboot the agent updates the record again, because the boot is a part of the identity. It writes the new
 //! identity first, and the other fields in a second request. The cluster can refuse the second request, for example
-//! because an allocation holds a port outside the new ranges. The agent then continues nevertheless, since its
-//! reports are needed to free that port.
+//! because an allocation holds a port outside the new ranges. The agent then continues nevertheless, since its reports
+//! are needed to free that port.
 //!
 //! Two agents must not alternate on one record. While the agent of another boot or network namespace reports, the
 //! cluster refuses a new identity, and this agent waits. It does not touch the record of another machine, unless it
@@ -58,8 +58,8 @@ pub async fn find(client: &Client, name: &str) -> Result<Option<v1::Worker>, Cli
     }
 }
 
-/// Fails with [`AgentError::OtherMachine`] if the worker belongs to another machine, or if another agent reports for it at
-/// the moment. Then both machines have the same id, because one is a clone, or a container on the other.
+/// Fails with [`AgentError::OtherMachine`] if the worker belongs to another machine, or if another agent reports for it
+/// at the moment. In the second case, two hosts share a machine id: one is a clone of the other, or a container on it.
 pub(super) async fn check_owner(
     client: &Client,
     name: &str,
@@ -75,7 +75,7 @@ pub(super) async fn check_owner(
     }
 }
 
-/// Registers or adopts the worker in one attempt. The caller retries.
+/// Registers the worker or updates its record, in one attempt. The caller retries.
 pub async fn attempt(
     client: &Client,
     name: &str,

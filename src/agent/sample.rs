@@ -170,7 +170,8 @@ pub fn report(
 
 /// Whether processes that the process of a handle may have started are still running. `None` if that is unknown.
 fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<bool> {
-    // After a restore, a process on its GPUs may be a later holder that the backup lacks.
+    // While the worker is unverified after a restore, a process on the allocation's GPUs may belong to a later
+    // allocation that the backup lacks. So it does not count as an orphan.
     let is_verified =
         view.worker.as_ref().is_some_and(|it| it.phase() != v1::WorkerPhase::Unverified);
     let is_found = seen.instances.iter().any(|instance| is_instance(instance, held))

@@ -119,7 +119,8 @@ impl Node {
             return Err(CertifyError::NoRecords);
         }
         let worker = token.name.starts_with(WORKER_JOIN_TOKENS).then(|| machine.to_string());
-        // Only the records of the certificates keep a machine from taking over the worker of another one.
+        // Below that level the table has no records of certificates, so nothing would keep a new machine from taking
+        // over the worker of another one.
         let (needed, held) = (MACHINES_LEVEL, state.feature_level);
         if worker.is_some() && held < needed {
             return Err(NotChanged::from(Refusal::NeedsFeatureLevel { needed, held }).into());
@@ -152,7 +153,8 @@ impl Node {
         Ok(certificates)
     }
 
-    /// Handles the request of a member. `name` is the name in its certificate, which the membership binds to it.
+    /// Signs new certificates for a member that renews its own. They keep `name`, the name in its current certificate.
+    /// A voter also gets the key of the CA.
     pub(super) async fn handle_certify(
         &self,
         request: peer::CertifyRequest,

@@ -87,7 +87,7 @@ impl Node {
             let batches = history.into_iter().flat_map(|last| source.batches(last));
             raft::write_backup(&written, batches, &mut writer).and_then(|()| writer.flush())
         });
-        // After an error, the reader must get it. A stream that just ended would look like a complete backup.
+        // A write error must reach the reader. A stream that simply ended would look like a complete backup.
         tokio::spawn(async move {
             let written = writing.await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
             if let Err(error) = written {
@@ -143,7 +143,8 @@ pub(super) async fn run(node: Node, plan: BackupPlan) {
     while node.runs() {
         every.tick().await;
         let table: Arc<Table> = node.table();
-        // The first backup must not be an empty or an old table, and the next one only a whole interval later.
+        // A starting node may still have an empty or outdated table. It checks again soon, because the regular interval
+        // would delay its first backup by a whole period.
         let is_complete = node.has_recovered() && table.applied.is_some();
         let Some(cluster) = node.inner.cluster.get().filter(|_| is_complete).map(String::from)
         else {

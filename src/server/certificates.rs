@@ -1,8 +1,8 @@
 //! Decides whether this node accepts the certificate of a caller.
 //!
 //! Every request needs this check, and the table is locked while an entry is applied. So the node keeps a copy of the
-//! table's [`Certificates`], which it replaces only when they change. The copy decides for accepted certificates, and
-//! the table for all others.
+//! table's [`Certificates`], which it replaces only when they change. A certificate that the copy accepts needs no
+//! further check. Any other one is looked up in the table, because the copy may be missing.
 //!
 //! A cluster of `portwarden up` has no records for a moment after it was bootstrapped, restored or raised to feature
 //! level 4. Until the leader has recorded the members, it accepts only their names.
@@ -57,7 +57,8 @@ impl ApplyObserver for CertificateCache {
             matches!(event, CertificatesRecorded(_) | CertificatesRevoked(_) | FeatureLevel(_))
         };
         if events.iter().any(is_relevant) {
-            // A request that has seen this revision must not find the old copy.
+            // The copy is dropped before the new table becomes visible. Otherwise it could accept a certificate whose
+            // revocation has been acknowledged.
             *self.0.copy.write().unwrap_or_else(PoisonError::into_inner) = None;
             self.0.is_outdated.store(true, Ordering::Relaxed);
         }
@@ -89,7 +90,8 @@ impl Node {
         is_accepted && (!lacks_records || self.is_name_of_member(&certificate.name))
     }
 
-    /// Like [`Node::accepts`], on the leader. A node that has just been restarted or elected first applies its log.
+    /// Like [`Node::accepts`], on the leader. Before a refusal, and after a restart or an election, the node makes a
+    /// linearizable read, because its table may be behind.
     pub async fn confirm_certificate(
         &self,
         certificate: &CertificateId,
@@ -98,14 +100,14 @@ impl Node {
         if self.has_applied_earlier_terms() && self.accepts(certificate) {
             return Ok(true);
         }
-        // Few calls get here. The box keeps the read out of the future of all others.
+        // Few calls get here. Boxing the read keeps the future of this function small for all other calls.
         Box::pin(self.read_urgently(deadline)).await?;
         Ok(self.accepts(certificate))
     }
 
     fn is_name_of_member(&self, name: &str) -> bool {
         let members = self.inner.metrics().membership_config;
-        // The membership gets the name of this node a moment after the node begins to use TLS.
+        // The node also accepts its own name, which reaches the membership only a moment after it has begun to use TLS.
         self.inner.tls.get().is_some_and(|own| *own.name() == *name)
             || members.nodes().any(|(_, member)| member.certificate == name)
     }

@@ -65,7 +65,8 @@ pub(super) async fn run(node: Node, log: LogStore) {
         let from = now.max(at_start.last_log_index).unwrap_or(0);
         let taken = metrics.last_applied.map_or(0, |at| at.index).saturating_sub(from);
         since = if appended - since >= span {
-            // Count whole spans only. Otherwise the delay of this check would synchronise the members again.
+            // The next span starts where this one should have ended, and not at the time of this check. Otherwise the
+            // delays of the checks would add up, and the members would lose their offsets.
             appended - (appended - since - span) % every_bytes
         } else if !requested && entries > 0 && taken >= every_entries - entries {
             appended

@@ -241,7 +241,8 @@ impl Credentials {
     }
 
     async fn check(&self, node: &Node, host: &str) -> Result<()> {
-        // Without the old certificate, only the other voters know the name of this machine.
+        // A machine with the key of the CA signs its own certificates. It takes their name from the old certificate; if
+        // that file is lost, it must ask the other voters.
         if self.has_ca_key() && self.has_certificates() {
             return self.renew("", host);
         }
@@ -254,7 +255,7 @@ impl Credentials {
         let Some(key) = ca_key else { return Ok(()) };
         let file = self.ca.join("ca.key");
         write(&file, &key, 0o600)?;
-        // Another voter must not be able to replace the CA.
+        // The key is deleted unless it matches the CA's certificate, so another voter cannot replace the CA.
         Authority::load(&self.ca).inspect_err(|_| drop(fs::remove_file(&file)))?;
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Wakes the calls that wait for a request when it leaves the queue.
+//! Wakes the long polls (`Await`) of a waiting request when the request leaves the queue.
 //!
 //! A watch would show the same, but its events are sent in batches, up to 10 ms later. Here a departure wakes only the
 //! calls for that request, as soon as readers can see it.
@@ -20,7 +20,7 @@ pub(crate) struct Departures(Arc<Mutex<Listeners>>);
 struct Listeners {
     /// The key is the arrival of a request. Its entry stays until the request has left the queue.
     waiting: BTreeMap<Revision, Sender<()>>,
-    /// The requests that have left, but that readers still see.
+    /// The senders of requests that have left the queue. They are dropped once readers can see that change.
     left: Vec<Sender<()>>,
 }
 

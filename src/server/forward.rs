@@ -91,7 +91,8 @@ fn forwarded(
 /// Identifies a call: the node and the session of the process that sent it, and its number there.
 type Call = (NodeId, String, u64);
 
-/// `header` was checked, so a node can only name its own calls.
+/// Builds the id of a call. The peer server has verified the sender in `header`, so a node cannot abandon the calls of
+/// another one.
 fn identify(header: Option<&peer::Header>, call: u64) -> Call {
     let (node, session) =
         header.map_or((0, ""), |header| (header.from, header.from_session.as_str()));

@@ -218,7 +218,8 @@ impl Node {
         let find = |table: &raft::Table| table.state.access_tokens().with_hash(token).cloned();
         let found = self.inner.view.with_table(find)?;
         let valid = found.expires_at.is_none_or(|expires_at| wall_clock() < expires_at);
-        // An older version could create a token with the name of a Unix user.
+        // A token with the name of a Unix user would get that user's rights, so it is refused. Older versions could
+        // create one.
         (valid && !found.principal.is_user()).then(|| found.caller())
     }
 

@@ -422,8 +422,8 @@ async fn pack(raft: Raft, mut in_flight: InFlight, mut lanes: Lanes) {
         let idle = in_flight.count() == 0;
         // Commands that arrive during this wait join the same entry.
         let Some(slot) = in_flight.slot().await else { return };
-        // After an idle period, the waiting commands may come from the clients that `batch_delay` expects. Do not
-        // count them twice.
+        // If no entry was in flight, the waiting commands may come from the clients that `batch_delay` expects. They
+        // must not be counted both as waiting and as expected.
         let already_waiting = if idle { 0 } else { in_flight.waiting() };
         if several_callers {
             // Several clients are active: let those that are ready to run add their commands first.
@@ -511,7 +511,8 @@ impl Entry {
         while self.has_room() && self.commands.len() < commands {
             let Ok(Some(group)) = timeout_at(until, lanes.next()).await else { break };
             self.add(group);
-            // A timer may fire a millisecond late, and some entries take no longer than that.
+            // Late commands do not count as arrived. The timer may fire a millisecond late, which can be as long as a
+            // whole entry takes.
             if Instant::now() > until {
                 break;
             }

@@ -321,7 +321,7 @@ impl Tally {
                 self.count(Counted::Preempted);
             }
             Event::Overdue(_) => self.count(Counted::Overdue),
-            // The allocation has just started to linger. Its next change ends that.
+            // Any later change replaces `last_change`, so this counts each start of lingering once.
             Event::Changed(allocation) => {
                 let change = allocation.last_change.as_ref().map(|change| &change.kind);
                 if let Some(ChangeKind::Lingered { cause }) = change {

@@ -39,7 +39,7 @@ use tokio::time::sleep;
 pub const HISTORY_MAX_EVENTS: usize = 100_000;
 /// Maximum number of events that wait for one watcher.
 pub const LAG_MAX_EVENTS: usize = 50_000;
-/// An event with this much data counts as two events.
+/// An event counts as one more for each this many bytes of its data.
 const EVENT_BYTES: usize = 256;
 /// An estimate of the memory that a version of a worker does not share with the previous one.
 const WORKER_VERSION_BYTES: usize = 1024;
@@ -209,7 +209,7 @@ fn weight(event: &Event, command: &Command) -> usize {
             request.claims.iter().map(|claim| claim.data_bytes()).sum()
         }
         (Event::Worker(worker), _) => {
-            // The versions of a worker share their ports, unless a new spec has other ranges.
+            // The versions of a worker share the memory for their ports. Only a new spec can make the table copy it.
             let has_new_spec =
                 matches!(command, Command::RegisterWorker { .. } | Command::UpdateWorker { .. });
             WORKER_VERSION_BYTES + if has_new_spec { worker.data_bytes() } else { 0 }

@@ -121,8 +121,8 @@ impl Child {
         self.exit_status.map(exit_code)
     }
 
-    /// The status of a program that has died of a signal which the supervisor has not received, as after a crash or
-    /// from the OOM killer. Like a shell, this omits SIGINT and SIGPIPE.
+    /// Returns the exit status if the program was killed by a signal that the supervisor did not forward, as after a
+    /// crash or by the OOM killer. Like a shell, this does not report SIGINT and SIGPIPE.
     pub fn unexpected_death(&self) -> Option<ExitStatus> {
         let received = self.termination.map(|(received, _)| received.signal.as_raw());
         let signal = self.exit_status?.signal()?;
@@ -169,7 +169,7 @@ impl Child {
 
     fn reap(&mut self) {
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
-            // A frozen process reports its stop here, too.
+            // A process that `freeze` has stopped with ptrace is reported here too, but has not ended.
             if pid == self.pid && !status.stopped() {
                 self.exit_status.get_or_insert(ExitStatus::from_raw(status.as_raw()));
             }
@@ -182,10 +182,11 @@ impl Child {
         waitid(WaitId::Pid(self.pid), options).ok().flatten()
     }
 
-    /// The signal with which job control has stopped the program.
+    /// The signal with which job control has stopped the program, in which case the supervisor must stop too.
     ///
-    /// SIGSTOP counts only as a reaction to Ctrl-Z, as in `top`, or for a shell that has taken over the terminal.
-    /// Otherwise its sender continues the program by its pid, and a stopped supervisor would stay stopped.
+    /// SIGSTOP counts only if the program stops itself after Ctrl-Z, as `top` does, or if it is a shell that owns the
+    /// terminal. Any other sender of SIGSTOP later continues only the program, so the supervisor would stay stopped
+    /// forever.
     pub fn suspended_by(&self) -> Option<Signal> {
         let signal = Signal::from_named_raw(self.stop_status()?.stopping_signal()?)?;
         let is_job_control =
@@ -193,8 +194,8 @@ impl Child {
         (self.has_terminal && is_job_control).then_some(signal)
     }
 
-    /// Stops this process, and returns when it continues. `fg` gives the terminal to the group of this process, so a
-    /// shell that had taken it over gets it back here.
+    /// Stops this process, and returns when it continues. If the program owned the terminal, as an interactive shell
+    /// does, it gets it back here, because `fg` gives the terminal to the group of this process.
     pub fn stop_supervisor(&self, signal: Signal) {
         let had_terminal = is_foreground(self.pid);
         signals::raise_with_default_action(signal);
@@ -289,8 +290,9 @@ impl Child {
         }
     }
 
-    /// Whether a process is the program or was started by it. The supervisor also adopts the orphans of the program's
-    /// siblings, which differ in their environment.
+    /// Whether a process is the program or was started by it. Children that the supervisor had before the program, such
+    /// as a `tee` of the shell, and their orphans are below it too. Only the program's processes have the allocation in
+    /// their environment.
     pub fn has_started(&self, pid: u32, all: &Processes) -> bool {
         all.is_below(pid, std::process::id())
             && (!self.has_siblings

@@ -400,7 +400,8 @@ impl Rule {
                     self.matches(vec![first..=last]);
                 }
             }
-            // Flags, a count, 15 ports, a mark at each that begins a range, and whether it is inverted.
+            // The layout of `xt_multiport_v1`: flags, a count, 15 ports, 15 marks for ports that begin a range, and an
+            // invert flag.
             b"multiport" => {
                 let (Some(1 | 2), Some(count), Some(0)) = (info.first(), info.get(1), info.get(47))
                 else {
@@ -419,7 +420,7 @@ impl Rule {
                 self.matches(ports);
             }
             b"DNAT" => {
-                // Revision 0 has the size of the range first.
+                // Revision 0 of the DNAT target has a further 4 bytes, the number of ranges, before the address.
                 let is_old = attribute(data, 2).and_then(be32) == Some(0);
                 let at = if is_old { 8 } else { 4 };
                 let length = if self.chain.family == FAMILY_IPV4 { 4 } else { 16 };
@@ -448,7 +449,8 @@ fn read_elements(table: &Chain, set: &[u8]) -> io::Result<Vec<Element>> {
 
 fn parse_elements(answers: &[Vec<u8>]) -> Vec<Element> {
     let mut elements = Vec::new();
-    // In a set with ranges, an element marks the key after the end of each.
+    // A set with ranges stores each range as two elements: its first key, and a flagged element with the key after its
+    // last.
     let mut ends = BTreeSet::new();
     let lists = answers.iter().filter_map(|answer| attribute(answer, 3));
     for (_, element) in lists.flat_map(attributes) {
@@ -474,7 +476,7 @@ fn parse_elements(answers: &[Vec<u8>]) -> Vec<Element> {
     elements
 }
 
-/// The number before this one, in big-endian bytes. Keys are padded at their end, which stays as it is.
+/// Subtracts one from the big-endian port in the first two bytes of a key. The padding after it stays as it is.
 fn before(key: &[u8]) -> Vec<u8> {
     let mut key = key.to_vec();
     if let Some(port) = be16(&key) {

@@ -263,7 +263,8 @@ impl Gpus for Nvidia {
             open.since.elapsed() >= lasts
         });
         if open.is_none() {
-            // Opening may always take longer than a sample waits, so a late result counts.
+            // Opening the library may take longer than a sample waits, every time. So a call that an earlier sample has
+            // started is not repeated, and its result is used.
             if !opening.is_started() {
                 let library = self.library.clone();
                 opening.start(move || {
@@ -360,7 +361,7 @@ fn seen(nvml: &Nvml, index: u32) -> Result<Vec<GpuSeen>, NvmlError> {
                 let seen = seen_one(&device, slice_index(index, slice))?;
                 slices.push(GpuSeen { slice_of: Some(parent.clone()), ..seen });
             }
-            // Fewer slices were made than there can be.
+            // `mig_device_count` is the maximum number of slices, and this one does not exist.
             Err(NvmlError::NotFound | NvmlError::InvalidArg) => {}
             Err(error) => return Err(error),
         }

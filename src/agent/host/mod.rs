@@ -83,8 +83,9 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// Finds a process on a whole GPU of an allocation that is younger than the process of its handle. It may be a daemon
-    /// that has left the session and cleared its environment.
+    /// Finds a process that may be an orphan of the allocation's instance: it runs on a GPU that only this allocation
+    /// holds, and was started after the process of the handle. This finds daemons that have left the session and
+    /// cleared their environment.
     pub(crate) fn orphan_on_gpus(&self, held: &v1::Allocation) -> Option<u32> {
         let root = process_of(held.handle()?)?;
         let look = self.gpus.as_ref()?;

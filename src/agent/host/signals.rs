@@ -108,7 +108,8 @@ fn handled() -> impl Iterator<Item = Signal> {
 }
 
 fn encode(info: &libc::siginfo_t) -> [u8; 6] {
-    // After a hangup, the kernel signals only the leader of the session.
+    // SIGHUP from the kernel does not count as coming from the terminal: after a hangup, only the leader of the session
+    // gets it, so it must be forwarded.
     let from_terminal =
         info.si_code == libc::SI_KERNEL && !matches!(info.si_signo, libc::SIGHUP | libc::SIGALRM);
     // SAFETY: the kernel initializes the whole structure. The field is 0 if no process has sent the signal.

@@ -349,8 +349,8 @@ async fn find_again(
     Ok(found.filter(|found| is_same_allocation(held, found)))
 }
 
-/// The token does not identify an allocation, because a restore changes it. The uid alone does not either, because another
-/// caller can use it in a restored cluster.
+/// Whether two records describe the same allocation. The token cannot tell, because a restore changes it. The uid alone
+/// cannot either, because another caller can use it in a restored cluster.
 pub fn is_same_allocation(a: &v1::Allocation, b: &v1::Allocation) -> bool {
     (&a.name, &a.uid, &a.granted_by) == (&b.name, &b.uid, &b.granted_by)
 }

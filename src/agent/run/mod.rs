@@ -153,7 +153,7 @@ async fn release(hold: Hold, exit_code: Option<u8>, signals: &mut Signals) -> Op
     if let Ok(reason) = timeout(RELEASE_TIMEOUT_MIN, &mut released).await {
         return reason;
     }
-    // Supervisors and users may send the signal more than once; ignore the earlier ones.
+    // Only a new signal cancels the release. Earlier ones are discarded, because they were meant to stop the program.
     signals.last_termination();
     tokio::select! {
         reason = released => reason,

@@ -139,7 +139,7 @@ impl Monitor {
         let request = v1::AllocateRequest { claims, preemptible, ..Default::default() };
         let error = match self.client.submit(request).await {
             Ok(mut granted) => {
-                // The new cluster may know this client under another name.
+                // After a restore, this client may have a new certificate, and so another name as a caller.
                 self.held.granted_by = granted.allocations.pop().unwrap_or_default().granted_by;
                 warn!("the cluster had lost the allocation, as after a restore; claimed it again");
                 return Ok(());
@@ -181,10 +181,11 @@ impl Monitor {
         self.held.liveness.clone().filter(is_contained).map_or_else(own_handle, Ok)
     }
 
-    /// Whether another allocation is an older one of the same owner, whose instance certainly runs on this host. So
-    /// nobody can end the program by taking its name or its resources after a restore.
+    /// Whether the program must give way to the allocation `name`, which has its name, a port or a GPU. It must only if
+    /// that allocation is older, has the same owner, and certainly runs on this host. So another caller cannot end the
+    /// program by taking its resources after a restore.
     ///
-    /// A cgroup proves nothing, because the program may run in that of its predecessor.
+    /// A cgroup handle does not prove that the other instance runs, because this program may be in the same cgroup.
     async fn must_yield_to(&self, name: &str) -> bool {
         let found = self.client.get(name, None).await.ok().and_then(|answer| answer.allocation);
         let precedes = |found: &v1::Allocation| {
@@ -227,8 +228,8 @@ pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<Stop
     })
 }
 
-/// The handle of this process. It stands for the program, which may still be starting or belong to another user. The
-/// next confirmation replaces it.
+/// The handle of `run` itself. An adoption uses it in place of the program's, because the program may still be
+/// starting, or run as another user. The next confirmation replaces it.
 fn own_handle() -> std::io::Result<v1::Liveness> {
     Ok(v1::Liveness { boot_id: boot_id()?, handle: Some(Handle::Process(own_process()?)) })
 }

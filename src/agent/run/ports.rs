@@ -84,7 +84,7 @@ pub async fn prepare(
         if probed.in_use.is_some() {
             return Ok(probed);
         }
-        // A port that was replaced before is granted again only if the range has no better one.
+        // A port is replaced only once. If the cluster has granted it again, the range has no better one.
         let has_retries = replaced.len() < job.retries as usize;
         for port in probed.closing.keys().copied().filter(|port| !replaced.contains(port)) {
             if has_retries && has_replacement(client, &job.claim, held, port).await {

@@ -21,7 +21,8 @@ use crate::host::{
     sees_other_users, start_ticks,
 };
 
-/// The end of a uid whose program descends from its `run`. A container does not.
+/// The suffix of a uid whose program is a descendant of its `run`. It is missing for a container, which is a child of
+/// its engine.
 const DESCENDS: &str = ":child";
 
 /// The process of a `run`. Pids and start times identify a process only on one boot and in one PID

@@ -96,8 +96,8 @@ impl ReadinessCheck {
         });
         let is_repeated = std::mem::replace(&mut self.previous, stage) == stage;
         Ok(match stage {
-            // An engine opens the ports of a container before either shows whose they are. If a port is taken, the
-            // engine fails.
+            // A container engine opens a published port before the listener can be traced to the container. So it is
+            // not reported as a conflict; if the port really is taken, the engine fails by itself.
             Stage::Foreign { port, pid } if child.is_contained() => {
                 debug!(port, pid, "the listener is not known to work for the container");
                 Stage::Waiting

@@ -100,7 +100,8 @@ impl<'a> Supervisor<'a> {
         let (client, held) = (hold.client(), hold.held.clone());
         let lost = hold.wait_until_lost();
         let probed = tokio::select! {
-            // Free ports need no wait, and so no watch.
+            // The probe is polled first. If the ports are free, it is ready at once, and the watch in `lost` is never
+            // started.
             biased;
             probed = ports::prepare(&client, self.job, &held, &self.replaced) => probed?,
             signal = self.signals.next_termination() => return Err(RunError::Stopped(signal)),
@@ -125,7 +126,8 @@ impl<'a> Supervisor<'a> {
         self.end_all(&mut child, hold, was_ready).await;
         self.exit_code = child.process().exit_code();
         if self.processes_left {
-            // They have another user, as below `sudo`, or wait for a device. They keep the allocation after `run`.
+            // The remaining processes run as another user, as below `sudo`, or wait for a device. The oldest becomes
+            // the handle, so the allocation stays after `run` has exited.
             let oldest = child.process().oldest_process();
             replace_handle(&child, hold, oldest, HANDLE_TIMEOUT).await;
         }
@@ -237,7 +239,8 @@ impl<'a> Supervisor<'a> {
         let lost = loop {
             let lost = hold.wait_until_lost();
             let event = tokio::select! {
-                // A program that has finished must not count as preempted, and run again.
+                // The end of the program is checked first. Otherwise a program that has finished could count as
+                // preempted, and be requeued.
                 biased;
                 event = self.next_event(child) => event,
                 lost = confirm_and_keep(hold, liveness.clone()) => break lost,
@@ -313,8 +316,9 @@ impl<'a> Supervisor<'a> {
 
     /// Ends all remaining processes of the program, with SIGTERM and after the grace period with SIGKILL.
     ///
-    /// The agent cannot relate an orphan with another environment to the program. So if the processes take a while,
-    /// `run` itself becomes the handle of a program that `was_ready`: it is the parent of all orphans.
+    /// If the program `was_ready` and its processes are slow to end, `run` makes itself the liveness handle. Otherwise
+    /// the agent could report the instance as gone, because it does not recognise an orphan that has changed its
+    /// environment.
     async fn end_all(&mut self, child: &mut Running, hold: &mut Hold, was_ready: bool) {
         let had_ended = child.has_ended();
         if had_ended && self.wait_until_all_ended(child, hold, ORPHAN_DELAY).await {
@@ -356,7 +360,7 @@ impl<'a> Supervisor<'a> {
     ) -> bool {
         let began = Instant::now();
         loop {
-            // Each renewal of the lease moves its limit.
+            // The time is computed again in each round, because a renewal of the lease extends it.
             let left = at_most.saturating_sub(began.elapsed()).min(hold.time_until_kill());
             tokio::select! {
                 biased;
@@ -408,7 +412,8 @@ async fn confirm_and_keep(hold: &mut Hold, liveness: Option<v1::Liveness>) -> St
     hold.keep(liveness).await
 }
 
-/// Names a possible cause of a failed start. It is no proof, so the program is not started again.
+/// Logs that closing connections may have caused a failed start. That is only a guess, so the program is not started
+/// again.
 fn warn_of_closing_ports(closing: BTreeSet<&u16>, unused: &[u16]) {
     if let Some(port) = unused.iter().find(|port| closing.contains(port)) {
         warn!(

@@ -12,7 +12,7 @@ use tracing::{debug, info};
 
 use super::{Job, RunError, SUMMARY_TARGET, hold};
 
-/// Longest time between two lines about a place that has changed.
+/// Longest delay of the line that shows a changed position in the queue.
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// Timeout of each call with which a request leaves the queue. Otherwise it leaves when its lease expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -15,9 +15,9 @@
 //! There are never two clusters, because a cluster is bootstrapped only with the consent of every data directory in its
 //! proposal, and each directory accepts at most one proposal. Suppose that two proposals for the same addresses both
 //! become clusters. Then they have no directory in common, and at each address one directory was lost before the other
-//! one was created, because an address leads to one node at a time. It is the same proposal that has the lost directory
-//! at every address. Otherwise, the proposal `P` would have the older directory at an address A, and `Q` the older one
-//! at B:
+//! one was created, because an address leads to one node at a time. One of the two proposals has the older, lost
+//! directory at every address. Otherwise, the proposal `P` would have the older directory at an address A, and `Q` the
+//! older one at B:
 //!
 //! 1. The older directory at B accepts `Q`, so the newer one at A exists already.
 //! 2. The older directory at B is lost, and the newer one is created.
@@ -152,7 +152,8 @@ struct Search<'a> {
     data: &'a DataDir,
     client_port: u16,
     network: PeerNetwork,
-    /// Sends the request to join. A leader may have given this node an id before, and recognises it.
+    /// Sends the request to join. Unlike `network`, it sends the id that an earlier attempt may have stored, so the
+    /// leader recognises the node.
     joining: PeerNetwork,
     /// The state that the other nodes see.
     shown: WaitingNode,

@@ -37,7 +37,7 @@ impl WaitingNode {
         }
     }
 
-    /// The caller can be sure that this node has not started the call.
+    /// Refuses a call with `FAILED_PRECONDITION`, which tells the caller that the call was not executed.
     fn refuse<T>(&self) -> Reply<T> {
         Err(Status::failed_precondition(self.not_a_member()))
     }
@@ -47,7 +47,8 @@ impl WaitingNode {
 impl Peer for WaitingNode {
     async fn probe(&self, request: Request<peer::ProbeRequest>) -> Reply<peer::ProbeResponse> {
         let asked_for = request.into_inner().header.unwrap_or_default().to_incarnation;
-        // A member must not take this node for the one that has lost its data.
+        // The probe is meant for an earlier data directory at this address. A response would make that member seem
+        // alive.
         if !asked_for.is_empty() && asked_for != self.incarnation {
             return self.refuse();
         }

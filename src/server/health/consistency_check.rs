@@ -105,7 +105,7 @@ async fn round(node: &Node, before: Option<CommandAt>) -> Result<Duration, Strin
 /// those that differ.
 async fn collect_digests(node: &Node, own: Taken, wait: Duration, extra_wait: Duration) -> Taken {
     let mut deadline = Instant::now() + wait;
-    // Keep each digest: its node may be unreachable when the last one arrives.
+    // The digests are kept across rounds of probes, because a node that has responded may be unreachable later.
     let mut votes = BTreeMap::from([(node.id(), own)]);
     loop {
         let membership = node.inner.metrics().membership_config;

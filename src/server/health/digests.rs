@@ -23,8 +23,8 @@ pub const DISAGREES_EXIT: i32 = 70;
 
 /// Longest wait for the marker file before the process exits. The disk may not respond.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Minimum time for which a node reports that it differed. The comparisons that it replays at the start agree at
-/// once, and prove little.
+/// Minimum time after a restart for which a node reports that its table differed. It first replays old comparisons,
+/// whose agreement proves little and must not clear the alert.
 const MARKER_TTL: Duration = Duration::from_secs(600);
 /// Name of the marker file in the data directory. It contains the reason why the last process exited.
 const MARKER_FILE: &str = "differed";

@@ -16,7 +16,7 @@
 //!
 //! A single member must not be able to stop this node with a false response. So the node trusts a leader only if a
 //! majority of the other voters is in the same term, and no member is in a later one. In a cluster of three, both other
-//! nodes must therefore respond. If a member reports that it leads and has an entry that this node lacks, but too few
+//! nodes must therefore respond. If a member reports that it leads and that this node has lost an entry, but too few
 //! others respond, then neither starting nor exiting is safe. So the node waits, and asks again.
 
 use std::collections::BTreeSet;
@@ -32,7 +32,7 @@ use crate::{Node, NodeId, StartError};
 
 /// Maximum number of attempts. The node retries if a member did not respond in time and no leader was found.
 const ATTEMPTS: u32 = 4;
-/// Pause while a single member reports that this node lacks an entry.
+/// Pause between two probes while a member reports a lost entry, and too few others confirm that it leads.
 const UNCONFIRMED_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member that has responded, and its response.

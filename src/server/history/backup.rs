@@ -34,7 +34,7 @@ pub fn restore_history(backup: &SnapshotFile, data_dir: &Path) -> io::Result<()>
         return Ok(());
     }
     let store = Store::open(&data_dir.join(FILE)).map_err(io::Error::other)?;
-    // The node applies its own limits at its first write.
+    // All records are kept here. The node applies its own retention at its first write.
     let unlimited = Retention { bytes: u64::MAX, ..Retention::default() };
     let restored = backup.read_history(|block| {
         let (span, records) = parse_batch(peer::HistoryBatch::decode(block)?)?;

@@ -35,7 +35,8 @@ pub(crate) async fn copy_missing(node: Node) {
                 Ok(_) => history.repaired.store(count, Ordering::Relaxed),
                 Err(why) => {
                     debug!(why, "cannot copy the history yet");
-                    // While the store is unusable, each change of the table can be a loss.
+                    // While the store is unusable, each change of the table can signal a loss. The pause prevents a
+                    // busy loop.
                     sleep(FIRST_RETRY_DELAY).await;
                 }
             }

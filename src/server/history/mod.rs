@@ -59,13 +59,13 @@ pub struct History {
     error: Mutex<Option<String>>,
     /// Wakes the writer, which then waits for more changes.
     changed: Notify,
-    /// Ends that wait.
+    /// Makes the writer write at once, without waiting for more changes.
     urgent: Notify,
     /// The last revision that the writer has written or failed to write.
     attempted: watch::Sender<Option<u64>>,
     /// Counts the events after which the store may lack revisions.
     losses: watch::Sender<u64>,
-    /// The value of `losses` before the last round in which the copier has asked all voters.
+    /// The value of `losses` at the start of the copier's last complete round. If `losses` is higher, a round is due.
     repaired: AtomicU64,
 }
 
@@ -87,7 +87,8 @@ impl History {
         }
     }
 
-    /// Deletes the file, if there is one. In an empty data directory, it would have the revisions of another cluster.
+    /// Deletes the store, if there is one. A store beside an empty log is left over from another cluster, whose
+    /// revisions mean something else.
     pub(crate) fn discard(&self) {
         let _ = std::fs::remove_file(&self.path);
     }

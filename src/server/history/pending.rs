@@ -1,6 +1,7 @@
 //! The queue between `apply` and the writer. It always has all ended allocations of one range of revisions.
 //!
-//! An overflow drops the oldest revisions. After a restart, the store usually has those already.
+//! An overflow drops the oldest revisions. If it happens during the replay of the log after a restart, the store
+//! usually has those already.
 
 use std::collections::VecDeque;
 use std::mem;

@@ -36,10 +36,11 @@ pub(crate) fn name_of<'a>(certificates: &'a Certificates, member: &'a Member) ->
     machine.map_or(&member.certificate, WorkerName::as_str)
 }
 
-/// Corrects an error that promises "nothing was changed", for a removal whose earlier steps may have succeeded.
+/// Turns an error that promises "nothing was changed" into "outcome unknown", because earlier steps of the removal may
+/// have succeeded.
 fn interrupted(error: NotChanged) -> NotChanged {
     match error {
-        // The next leader continues the removal.
+        // `NotLeader` stays, because it makes the request go to the next leader, which continues the removal.
         NotChanged::Call(CallError::NotLeader { .. } | CallError::Unknown(_)) => error,
         NotChanged::Call(_) => {
             CallError::Unknown("the removal was interrupted; repeat it to finish it".into()).into()

@@ -125,7 +125,8 @@ impl Node {
         let membership_view = self.membership_view();
         let certificate = &member.certificate;
         let has_same = |(other, held): &(NodeId, &Member)| {
-            // A node that has lost its data directory has the address and the certificate of its former member.
+            // The same certificate at the same address is allowed: the node has lost its data directory, and replaces
+            // its former member.
             let is_elsewhere = held.peer != member.peer;
             let has_same = !certificate.is_empty() && held.certificate == *certificate;
             *other != id && has_same && is_elsewhere
@@ -137,7 +138,8 @@ impl Node {
             // The node itself may report a new client address after a restart. An operator may not change it.
             let by_operator = member.incarnation.is_empty();
             let is_unbound = held.certificate.is_empty() || certificate.is_empty();
-            // `handle_join` has checked the move.
+            // A member can change its peer address only itself, with the same data directory. `handle_join` has checked
+            // that.
             let may_move = !by_operator && member.incarnation == held.incarnation;
             for (what, held, given, may_change) in [
                 ("peer address", &held.peer, &member.peer, may_move),
@@ -481,7 +483,8 @@ impl Node {
             Ok(_) => return Ok(()),
             Err(error) => error,
         };
-        // The first of two steps may be done.
+        // A change of the voters takes two log entries. If the membership has changed, the first one may have been
+        // written.
         if self.membership_view().at() != membership_view.at() {
             return Err(CallError::Unknown(format!("the change has started: {error}")).into());
         }
@@ -538,7 +541,7 @@ impl Node {
             let limit = format!("an address has more than {ADDRESS_MAX_BYTES} bytes");
             return Err(Status::invalid_argument(limit));
         }
-        // The addresses reach terminals and configuration files.
+        // The addresses are printed in terminals and written to configuration files, so control characters are refused.
         if let Some(address) =
             [&peer, &client].into_iter().find(|a| !a.bytes().all(|byte| byte.is_ascii_graphic()))
         {
@@ -575,7 +578,8 @@ impl Node {
             );
             return Err(Status::failed_precondition(why));
         }
-        // A node can only be bound to its own certificate if it runs at the address that it names.
+        // The member is bound to the certificate at the address that it names. That must be the certificate of the
+        // request, or a node could join as another one.
         if !certificate.is_empty() {
             let shown = self.inner.network.certificate_of(id, &peer).await;
             let shown = shown.map_err(|why| not_now(&why))?;
@@ -625,7 +629,7 @@ impl Node {
         let used = table.state.members().map(|(id, _)| id).chain(members.keys().copied());
         let used: BTreeSet<_> = used.collect();
         let next = used.last().map_or(1, |last| last.saturating_add(1));
-        // An operator may have used the highest id.
+        // The search wraps around, because an operator may have given a member the id `NodeId::MAX`.
         (next..=NodeId::MAX).chain(1..next).find(|id| !used.contains(id)).unwrap_or(next)
     }
 
@@ -694,7 +698,7 @@ fn remove_shared_certificates(
 ) -> BTreeSet<String> {
     let newest = members.iter().map(|(id, member)| outdated.get(id).unwrap_or(member));
     let named = newest.filter(|member| !member.certificate.is_empty());
-    // A node that has lost its data directory has the address and the certificate of its former member.
+    // Members with the same address do not count as sharing: one has lost its data directory, and replaces the other.
     let places = named.map(|member| (&member.certificate, &member.peer)).unique();
     let shared: BTreeSet<_> = places.map(|(name, _)| name.clone()).duplicates().collect();
     outdated.retain(|id, member| {

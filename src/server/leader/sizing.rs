@@ -238,7 +238,8 @@ impl Node {
             self.inner.cluster.get().is_some_and(|cluster| cluster == agreed.cluster_id())
         });
         let entry = &self.inner.config.entry;
-        // `portwarden up` may have stopped before it could propose the size.
+        // A single voter counts as having bootstrapped the cluster: `portwarden up` may have been restarted before it
+        // could propose the size.
         let is_alone = self.membership_view().is_only_voter();
         let has_bootstrapped = is_agreed || is_alone || matches!(entry, ClusterStart::Create(_));
         let command = Command::SetSizing { sizing, initial: true };

@@ -214,7 +214,7 @@ struct GpuStreak {
 #[derive(Debug, Clone, Copy)]
 struct Streak {
     version: Revision,
-    /// A port was seen in use before. Another rule applies then, so a change starts the count again.
+    /// Whether one of its ports was ever seen in use. That selects another rule, so the count restarts when it changes.
     was_open: bool,
     samples: u32,
     since: Instant,
@@ -249,7 +249,9 @@ fn end_evidence(
                 let gone = *token == held.token && !alive;
                 return gone.then(|| (Proof::Samples(GONE_SAMPLES), format!("{liveness} is gone")));
             }
-            // An agent in a new container cannot see the processes of the old one. Their PID namespace has ended.
+            // Without a result for the handle, only these two cases use the rules below. An agent in a new container
+            // can never see the processes of the old one, and a released allocation must end even if the agent cannot
+            // see its handle.
             None if namespace_ended => {}
             None if held.is_released() => {}
             None => return None,
@@ -260,10 +262,12 @@ fn end_evidence(
     let processes = |gpu: &HeldGpu| sample.gpus.get(&gpu.index).map(|seen| seen.processes);
     let idle = held.gpus.iter().all(|gpu| processes(gpu) == Some(0));
     let busy = held.gpus.iter().any(|gpu| processes(gpu) > Some(0));
-    // A process on a GPU that only this allocation holds. A model may load for longer than its confirm deadline.
+    // A process on a GPU that only this allocation holds must be its instance, even if the ports are closed: a model
+    // may load for longer than the confirm deadline.
     let uses_own_gpu = held.gpus.iter().any(|gpu| gpu.exclusive && processes(gpu) > Some(0));
     let vacant = || held.gpus.iter().map(|gpu| is_vacant(held, gpu, sample));
-    // Without a driver, no sample will ever show more than the closed ports.
+    // A GPU without data counts as vacant unless the driver may still respond. On a host without a driver, the closed
+    // ports are the only evidence that will ever come.
     if held.is_released() && closed && vacant().all(|vacant| vacant.unwrap_or(!sample.gpus_pending))
     {
         let reason = "it was released, and its ports and GPUs are no longer in use";
@@ -279,10 +283,12 @@ fn end_evidence(
         };
     }
     let gone = held.liveness.is_some() || (closed && !busy);
-    // An expired lease gives a confirmed allocation a newer version, but its instance is as old as before. An
-    // unconfirmed start may have begun after the boot.
+    // The revision by which the instance had started. For a confirmed allocation that is the holder's last change,
+    // because the expiry of its lease raises the version without a new start. An unconfirmed instance may start at any
+    // time.
     let last_start = if held.confirmed { held.holder_version() } else { held.version };
-    // The leader may detect a boot after the confirmation. A handle of this boot proves that the instance is newer.
+    // The leader may learn of a reboot only after a new instance was confirmed. A handle of the current boot proves
+    // that the instance was started after the reboot.
     let names_this_boot = held.liveness.as_deref().is_some_and(|l| of_this_boot(&l));
     let before_boot = last_start < worker.booted && !names_this_boot;
     if gone && before_boot {
@@ -337,12 +343,13 @@ fn is_vacant(held: &Allocation, gpu: &HeldGpu, sample: &Sample) -> Option<bool> 
     Some(match gpu.exclusive {
         // An agent in a container may see the memory of a process, but not the process.
         true => seen.processes == 0 && seen.used_bytes <= GPU_OVERHEAD_BYTES,
-        // Without a process that belongs to no handle, all of them belong to the other holders.
+        // On a shared GPU, `seen.pid` is a process that matches no holder's handle. If there is none, and this
+        // allocation has no handle, all processes belong to other holders.
         false => seen.processes == 0 || (held.liveness.is_none() && seen.pid == 0),
     })
 }
 
-/// Whether a confirmed allocation is a zombie if the agent never sees its ports in use.
+/// Whether a confirmed allocation is reclaimed if the agent never sees its ports in use.
 ///
 /// A lease shows that the holder is alive. A claim that was granted as `bound` has never reported that its instance
 /// listens, so it has no deadline unless it sets one.
@@ -387,7 +394,8 @@ impl WorkerHistory {
         let since = self.at.map(|at| now.duration_since(at));
         let silent = since.is_none_or(|since| since > lifecycle.worker_lost_after);
         let restarted = sample.run != self.run;
-        // An agent without a run id is an older build. It gives way to one that has an id.
+        // Samples of a replaced agent process are ignored while its successor reports. An agent without a run id is an
+        // older build, and counts as replaced.
         let is_former = sample.run.is_empty() || self.former_runs.contains(&sample.run);
         if restarted && is_former && !silent && !self.run.is_empty() {
             return Err("another agent reports for this worker: stop one of them");
@@ -456,7 +464,8 @@ impl WorkerHistory {
             }
             None => false,
         };
-        // A later instance may use the ports and GPUs of one that has ended.
+        // An allocation whose process has ended also prevents the verification: an instance that the backup lacks may
+        // be using its ports and GPUs.
         let has_ended = self.gone.keys().any(|name| sample.handles.contains_key(name));
         let nothing_else = commands.is_empty()
             && !has_ended
@@ -514,7 +523,7 @@ impl WorkerHistory {
     /// GPUs that cannot be used, and quarantined GPUs that work again.
     fn count_gpus(&mut self, context: SampleContext<'_>) -> Vec<Command> {
         let SampleContext { worker, sample, under, .. } = context;
-        // The agent may have looked for the GPUs of an earlier registration.
+        // The worker has changed since the sample, so the GPU indexes in the sample may mean other GPUs now.
         if sample.revision < worker.version {
             return Vec::new();
         }
