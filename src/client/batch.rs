@@ -202,8 +202,8 @@ impl Batcher {
                     {
                         again.push((pending, expired.status.message().into()));
                     }
-                    // No time is left for another attempt. The reported reason is the overload,
-                    // also for a command that was not sent again after it.
+                    // No time is left for another attempt. If the node has reported an overload in this round or an
+                    // earlier one, that is the error, even if the last attempt was never sent.
                     Err(AttemptError::NotDone { why, pause: asked })
                         if (was_overloaded || asked.is_some())
                             && !self.client.has_time(asked.unwrap_or_default(), deadline) =>
@@ -465,7 +465,7 @@ struct Batch {
     /// The number of commands of each job, and the sender for their outcomes.
     jobs: Vec<(usize, oneshot::Sender<Vec<Outcome>>)>,
     size: Size,
-    /// The end of the longest possible attempt. A later deadline of a job counts as this time.
+    /// The time at which an attempt that starts now would time out. A later deadline of a job is capped to it.
     overdue: Instant,
     /// The earliest deadline of the jobs, which ends the request.
     earliest: Instant,
@@ -561,7 +561,8 @@ async fn send_batches(client: Client, mut queue: Queue) {
             biased;
             Some(Sent { first, rotation: used, jobs, is_served }) = in_flight.next() => {
                 answered = jobs;
-                // Once the rotation has moved on, the other requests to that endpoint do not count.
+                // Only the first failure at an endpoint moves the rotation. Later results from that endpoint must not
+                // move it again.
                 if Arc::ptr_eq(&first, rotation.endpoint()) {
                     rotation = used;
                     if is_served {

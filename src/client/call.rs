@@ -291,9 +291,9 @@ async fn call_endpoint<T>(
     })
 }
 
-/// Returns true if the other side has sent this status, and not the HTTP library of this side.
+/// Returns true if the node has sent this status. Otherwise tonic has created it locally, for a failed connection.
 fn is_from_node(status: &Status) -> bool {
-    // The library creates this status at the end of the time limit.
+    // tonic returns `CANCELLED` without a cause when the timeout of the request expires.
     let is_timeout = status.code() == Code::Cancelled;
     causes(status).next().is_none() && !is_timeout
 }
@@ -320,8 +320,9 @@ fn resolve_refusal(
     let is_final = is_final || refused.uid_expired_at().is_some();
     let is_inconclusive = match effect {
         Effect::Idempotent => !is_final,
-        // A missing name and a wrong token are final. Any other refusal may be the result of the
-        // earlier attempt, or may no longer apply when that attempt arrives.
+        // Two refusals are conclusive, because they would have stopped the earlier attempt too: the allocation does not
+        // exist, or has another token. Any other refusal may be the result of the earlier attempt, or may no longer
+        // apply when that attempt arrives.
         Effect::Fenced => {
             let missing = refused.details.resource_info();
             let is_permanent = missing.is_some_and(|missing| missing.resource_type == "allocation")

@@ -59,7 +59,8 @@ impl Client {
                 Ok(Some(Ok(found))) => return Ok(found),
                 Ok(Some(Err((name, why)))) => drop(errors.insert(name, why)),
                 Ok(None) => break,
-                // The silent endpoint may be a name with several addresses.
+                // No endpoint has responded in time. One may be a DNS name whose first address hangs, so its other
+                // addresses are tried too.
                 Err(_) => asked.extend(addresses.take()),
             }
         }
@@ -86,7 +87,8 @@ impl Client {
                 }
                 OTHER_CLUSTER.into()
             }
-            // The node refuses this request. The one of the caller will show the reason.
+            // The node has responded, if only with a refusal, so it is alive. The caller's own request will return the
+            // reason.
             Err(_) if cluster_id.is_none() && endpoint.answered().is_some() => return Ok(endpoint),
             Ok(_) => OTHER_CLUSTER.into(),
             Err(AttemptError::Refused(refused)) => refused.status.message().into(),

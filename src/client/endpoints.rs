@@ -129,7 +129,7 @@ impl Endpoints {
         guard(&self.current).preferred.clone_from(endpoint);
     }
 
-    /// Returns true if the client has a choice: several endpoints, or others that it can find.
+    /// Returns true if the client can switch to another endpoint: several are configured, or it can discover members.
     pub fn has_choice(&self) -> bool {
         self.connect.is_some() || self.configured.len() > 1
     }

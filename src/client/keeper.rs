@@ -381,9 +381,9 @@ struct Sent {
     /// Its current endpoint is the one of the request.
     rotation: EndpointRotation,
     ids: Vec<u64>,
-    /// Send time by the keeper's clock, which counts the leases.
+    /// The time at which the request was sent, by the keeper's clock. The renewed TTLs count from it.
     sent: Duration,
-    /// The node used up its time.
+    /// The request took more than half of its timeout. If it failed, the next one gets a longer timeout.
     is_overdue: bool,
     response: Result<v1::KeepAliveResponse, AttemptError>,
 }
@@ -481,7 +481,8 @@ impl KeeperTask {
                 }
                 Err(error) => Err(error),
             };
-            // A node without a result returns an error shortly before the time limit.
+            // A node that cannot renew the leases returns an error shortly before the timeout, so the threshold must be
+            // lower.
             let is_overdue = began.elapsed() > time_limit / 2;
             Some(Sent { rotation, ids: request.ids, sent, is_overdue, response })
         }));

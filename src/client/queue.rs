@@ -17,7 +17,8 @@ impl Client {
     ) -> Result<v1::AwaitResponse, ClientError> {
         let request = |wait_ms| v1::AwaitRequest { claims: claims.to_vec(), wait_ms };
         if !wait.is_zero() {
-            // An ordinary call would take the silence of the node for a failure, and probe it several times a second.
+            // The long poll bypasses `call`, which would mistake the silence of the node for a failure, and probe it
+            // several times a second.
             let mut rotation = self.rotation();
             let held = request(portwarden_proto::ms(wait));
             let time_limit = wait.saturating_add(self.shared.attempt_timeout);

@@ -90,8 +90,8 @@ impl EndpointRotation {
         self.errors.values().join("; ")
     }
 
-    /// Moves to an endpoint that answers, unless the current one is known to answer. Also stores the
-    /// member list from its response.
+    /// Moves to an endpoint that responds to a probe, unless the current one has responded before. The response also
+    /// updates the member list.
     ///
     /// Returns [`AttemptError::NotDone`] if no endpoint of this round answers before the deadline.
     pub async fn find(&mut self, effect: Effect, deadline: Instant) -> Result<(), AttemptError> {
@@ -109,7 +109,8 @@ impl EndpointRotation {
             }
         }
         let untried = self.next_endpoints(self.untried() as usize);
-        // A live node may already have failed in this round. Silent ones must not delay its next attempt for long.
+        // Later in a round, the probes get less time. A node that failed earlier in the round may only have been busy,
+        // and silent endpoints must not delay its retry for long.
         let find_until = match self.in_round {
             0 => deadline,
             _ => deadline.min(Instant::now() + PROBE_TIMEOUT),
@@ -146,7 +147,8 @@ impl EndpointRotation {
 
     /// Whether a request with this effect can go to the current endpoint without a check.
     fn needs_no_check(&self, effect: Effect) -> bool {
-        // A socket has no alternative. So the check only prevents an unknown outcome, which is harmless for these.
+        // A client of a Unix socket has no other endpoint, so a probe could only prevent an unknown outcome. That is
+        // harmless for reads, and for leases that expire unused.
         if self.list.is_socket() && matches!(effect, Effect::Read | Effect::Expiring) {
             return true;
         }
@@ -224,10 +226,10 @@ impl EndpointRotation {
         self.streamed();
     }
 
-    /// Like [`EndpointRotation::answered`], but keeps the preferred endpoint. A learner serves watches, and refuses the
-    /// changes that other calls of this client make.
+    /// Like [`EndpointRotation::answered`], but does not make the endpoint the preferred one. It may be a learner,
+    /// which serves watches but would refuse the writes of this client.
     pub fn streamed(&mut self) {
-        // The cluster exists. If it stops, a watch waits for it.
+        // The cluster has responded, so it exists. If it stops later, this rotation retries instead of failing fast.
         self.client.fails_fast = false;
         (self.rounds, self.in_round) = (0, 0);
         self.errors.clear();

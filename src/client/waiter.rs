@@ -132,7 +132,8 @@ impl Waiter {
         }
     }
 
-    /// A time of the keeper's clock that is certainly before the grant. The confirm deadline counts from a later one.
+    /// A time of the keeper's clock at which the request was not granted yet. The confirm deadline counts from the
+    /// grant, so a deadline that is computed from this time is never too late.
     pub fn not_granted_at(&self) -> Duration {
         self.not_granted_at
     }
@@ -186,7 +187,8 @@ impl Waiter {
             return Ok(Some(self.grant(response.allocations)));
         };
         (self.stage, self.has_waited) = (Stage::Queued(Duration::ZERO), true);
-        // Only `Await` returns the place. If it fails, the next step repeats it.
+        // The response of `Allocate` lacks the position in the queue, so `Await` fetches it. If that fails, the next
+        // step tries again.
         Ok(self.poll(Duration::ZERO).await.unwrap_or(Some(Progress::Waiting(waiting))))
     }
 
@@ -254,7 +256,7 @@ impl Waiter {
         self.request.claims.iter().map(v1::ClaimId::from).collect()
     }
 
-    /// Returns the calls that remove everything of this waiter from the cluster.
+    /// Returns a future that cancels the request, unless its grant was returned, and revokes the waiter's own lease.
     fn withdrawal(&mut self) -> impl Future<Output = Result<(), ClientError>> + use<> {
         let is_open = !matches!(replace(&mut self.stage, Stage::New), Stage::New | Stage::Granted);
         let (client, claims, lease) = (self.client.clone(), self.claim_ids(), self.lease.take());

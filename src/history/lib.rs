@@ -8,8 +8,8 @@
 //! - A revision outside of all segments is in a [`Gap`].
 //! - A write ignores the revisions that a segment already has, so it is idempotent.
 //! - Each segment has its own [index], so a write changes only a few pages of the file.
-//! - [`Retention`] deletes the oldest segments. An empty segment from revision 0 on takes their place, so that nobody
-//!   writes these revisions again.
+//! - [`Retention`] deletes the oldest segments. An empty segment from revision 0 on takes their place, so that these
+//!   revisions do not count as missing and are not copied again.
 //!
 //! All functions block on the disk.
 
@@ -103,7 +103,7 @@ impl Segment {
         (last, from_ms, until_ms, self.granted_ms, self.bytes, self.is_sealed)
     }
 
-    /// Whether it takes the place of the segments that were deleted.
+    /// Whether this is the empty segment that stands for all deleted ones.
     fn is_tombstone(&self) -> bool {
         self.span.first == 0
     }

@@ -42,7 +42,7 @@ impl Query {
     };
 }
 
-/// The time of revisions whose records the store does not have.
+/// A period for which the store lacks the records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
     /// 0: from the beginning.
@@ -115,7 +115,7 @@ impl Reader {
             let found = Posting::all(row.value()).filter(|posting| posting.matches(query));
             keys.extend(found.map(Posting::key).filter(|key| query.keys.contains(key)));
         }
-        // An allocation can get a port back that it had lost.
+        // A record has two postings for one port if the allocation lost that port in a conflict and later got it back.
         keys.dedup();
         Ok(keys)
     }

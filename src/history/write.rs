@@ -90,7 +90,8 @@ impl Writer<'_> {
         segment.span.last = span.last;
         segment.span.until_ms = segment.span.until_ms.max(span.until_ms);
         if !postings.is_empty() {
-            // The size has grown since the last row, so it keeps the rows in order.
+            // The size of the segment serves as the number of the row. It grows with each write, so the rows stay in
+            // order.
             self.index.insert((segment.span.first, OPEN, segment.bytes as u32), &*postings)?;
         }
         self.put(segment)
@@ -117,7 +118,8 @@ impl Writer<'_> {
             }
             self.seal(open, &[])?;
         }
-        // A part of a span has the start time of the whole. A gap before the segment would then end too early.
+        // The span may be the later part of a larger one, and still have the start time of the whole. The segment must
+        // not begin before the previous one ends, or a gap between them would be reported as too short.
         let from_ms = before.map_or(0, |before| before.span.until_ms).max(span.from_ms);
         Ok(Segment::empty(Span { from_ms, until_ms: span.from_ms, ..span }))
     }

@@ -51,7 +51,7 @@ pub const LARGE_PER_CALLER_MAX: usize = 16;
 pub const WATCHES_PER_CONNECTION_MAX: usize = 64;
 /// Maximum number of watches and other streams of one caller.
 pub const WATCHES_PER_CALLER_MAX: usize = 1_024;
-/// Maximum number of held calls on one connection: half of the streams that it can have.
+/// Maximum number of held calls (long polls of `Await`) on one connection: half of the streams that it can have.
 pub const HELD_PER_CONNECTION_MAX: usize = 512;
 /// Maximum number of held calls of one caller.
 pub const HELD_PER_CALLER_MAX: usize = 4_096;
@@ -175,7 +175,8 @@ impl ConnectionBudget {
         CallPermit::acquire(&self.caller().calls, CALLS_PER_CALLER_MAX + urgent)
     }
 
-    /// Starts a call that waits for an event, instead of an ordinary one. Returns `None` if there are too many.
+    /// Starts a long poll, which counts against its own limits and not those of ordinary calls. Returns `None` if there
+    /// are too many.
     pub fn hold_call(&self) -> Option<[CallPermit<'_>; 3]> {
         Some([
             CallPermit::acquire(&self.held_calls, HELD_PER_CONNECTION_MAX)?,
@@ -347,7 +348,8 @@ impl Unsent {
         let largest = open.max_by_key(|connection| {
             (connection.caller.unsent_bytes.load(Relaxed), connection.bytes)
         });
-        // There is such a connection, because the bytes of the closing ones do not count.
+        // `bytes` counts only connections that are not closing, so one exists. Otherwise the reset ends the loop of the
+        // caller.
         let Some(largest) = largest else {
             self.bytes = 0;
             return;

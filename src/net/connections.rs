@@ -7,7 +7,7 @@
 //!    slot of the oldest handshake.
 //! 2. Then it gets a slot of its kind. If there is none, the oldest connection that has not
 //!    [proven](ConnectInfo::set_proven) itself is closed for it. If all have, the new connection is closed, and the
-//!    client tries another node. A caller keeps at most half of the slots: its further connections can be closed.
+//!    client tries another node. Only the connections of a caller up to half of the slots are protected in this way.
 //! 3. A connection that sends nothing is closed after some time. A client without a certificate must show a valid access
 //!    token within 10 s.
 //!
@@ -143,7 +143,7 @@ fn limited_incoming(
     let limits = Arc::new(Limits::new(max, handshakes, kind, tls));
     accept(listener, kind)
         .map(move |tcp| admit(limits.clone(), tcp))
-        // Besides the handshakes, another connection can wait for a slot.
+        // The extra connection can wait for a slot, and so evict the oldest handshake.
         .buffer_unordered(handshakes + 1)
         .filter_map(ready)
 }
@@ -383,10 +383,11 @@ pub struct ConnectInfo {
 }
 
 impl ConnectInfo {
-    /// Records that a request of this connection was identified, or did not need it. From then on, the connection keeps
-    /// its slot, unless its caller has more than half of the slots. On the HTTP listener, it can still be evicted.
+    /// Records that a request of this connection was authenticated, or did not need to be. From then on, the connection
+    /// cannot be evicted, unless its caller has more than half of the slots or it is on the HTTP listener.
     ///
-    /// A machine can invent users. So all users of a machine count as one caller, unless the machine is an admin.
+    /// Root on a worker's machine can create any number of users, and would get a budget for each. So all users of a
+    /// machine count as one caller, unless the machine is an admin.
     pub fn set_proven(&self, caller: &Caller) {
         match (&self.user, self.caller.principal()) {
             (Some(user), Some(machine)) if machine.role != Role::Admin => {
@@ -426,7 +427,8 @@ pub struct Connection {
 
 impl Connection {
     fn new(socket: Socket, caller: Caller, open: OpenConnection) -> Connection {
-        // Health checks need no credential, and new connections can evict theirs.
+        // The HTTP listener has no deadline for authentication: health checks need no credential, and their connections
+        // can always be evicted.
         let is_anonymous = caller == Caller::Anonymous && open.kind != Kind::Http;
         let limit = if is_anonymous { AUTHENTICATION_TIMEOUT } else { PREFACE_TIMEOUT };
         let until = Instant::now() + limit;
@@ -456,7 +458,8 @@ impl Connection {
         self.info.open.kind == Kind::Http
     }
 
-    /// Sets the limit for a connection that is in use. Only the HTTP listener needs one.
+    /// Replaces the initial timeout once the connection is in use. The HTTP listener gets an idle timeout, and the
+    /// others need none.
     fn extend_limit(&mut self) {
         if !self.is_http() {
             self.idle_limit = None;
@@ -479,7 +482,7 @@ impl Connection {
         }
     }
 
-    /// Returns true if the connection had to prove itself, and has done so.
+    /// Lifts the deadline for authentication if the connection has authenticated since. Returns whether it did.
     fn takes_proof(&mut self) -> bool {
         let is_proven = self.info.open.is_proven.load(Ordering::Relaxed);
         if self.prove_until.is_none() || !is_proven {
@@ -531,7 +534,8 @@ impl AsyncRead for Connection {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let (this, filled) = (&mut *self, buf.filled().len());
-        // A client that sends without a pause never gets to `poll_limits`.
+        // The deadline is also checked here, because `poll_limits` only runs when a read is pending. A client that
+        // sends without a pause would escape it.
         if this.prove_until.is_some_and(|until| Instant::now() >= until) && !this.takes_proof() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }

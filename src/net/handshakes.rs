@@ -100,7 +100,8 @@ impl Handshakes {
         }
     }
 
-    /// Counts a new handshake for its source. Returns `None` if it would wait, and its source is stalling others.
+    /// Counts a new handshake for its source address. Returns `None` if no slot is free, and the source is beyond its
+    /// share and has a handshake that is stalling.
     fn admit(&self, source: IpAddr) -> Option<Running<'_>> {
         let (now, mut running) = (Instant::now(), guard(&self.running));
         let mut earlier = running.iter().filter(|(from, ..)| *from == source).peekable();
@@ -120,7 +121,8 @@ impl Handshakes {
         let running = self.admit(source_of(tcp.peer_addr()?.ip())).ok_or_else(stalling)?;
         let _slot = self.enter().await;
         let handshake = async {
-            // A new socket counts as readable until the first attempt to read from it.
+            // `peek` really waits for the first byte. A check for readability would not, because a new socket counts as
+            // readable until the first read.
             let mut first = [0];
             tokio::select! {
                 biased;
@@ -145,7 +147,7 @@ impl Handshakes {
         }
         self.newcomers.add_permits(1);
         let slot = self.free.acquire().await.expect("the semaphore is never closed");
-        // If a handshake has finished meanwhile, no other one is evicted.
+        // If the slot came from a handshake that finished normally, the request for an eviction is withdrawn.
         if let Ok(unused) = self.newcomers.try_acquire() {
             unused.forget();
         }

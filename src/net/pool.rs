@@ -56,7 +56,8 @@ impl Pool {
         let mut slots = guard(&self.slots);
         let has_evicted = slots.open >= self.max;
         if has_evicted {
-            // Without this limit, connections could open faster than the evicted ones close.
+            // Evicted connections take a moment to close. This bounds how far the number of open ones can exceed the
+            // maximum meanwhile.
             if slots.open >= self.max + (self.max / 16).max(1) {
                 return None;
             }

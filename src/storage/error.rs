@@ -93,7 +93,8 @@ impl StoreError {
     pub(super) fn sled(path: &Path, what: &'static str) -> impl FnOnce(sled::Error) -> StoreError {
         let path = path.to_path_buf();
         move |error| match error {
-            // sled also uses I/O errors without an error number, for damage that it finds in its files.
+            // Only an I/O error with an error number comes from the disk. sled reports damage in its files as an I/O
+            // error without one.
             sled::Error::Io(source) if source.raw_os_error().is_some() => {
                 StoreError::Io { path, what, source }
             }

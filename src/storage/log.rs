@@ -633,8 +633,8 @@ struct Round {
     appended: Vec<Done>,
     /// Completion of votes and truncations.
     changed: Vec<tokio::sync::oneshot::Sender<()>>,
-    /// A snapshot has replaced the whole log. The new purged position must be flushed at once, because
-    /// no later entry implies that the snapshot must exist.
+    /// A snapshot has replaced the whole log. The new purged position is flushed at once, because no appended entry
+    /// will show after a crash that the log continues after this snapshot.
     replaced: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Makes sure that the snapshots and the log together always contain the complete history.
+//! Makes sure that the snapshots and the log together always contain every committed entry.
 //!
 //! The log store and the snapshot store of a data directory share one [`Coverage`]. Both report their
 //! state to it, and it enforces these rules:

@@ -87,7 +87,8 @@ impl Authority {
         let mut params = params(principal, hosts)?;
         limit(&mut params, now, lifetime);
         let certificate = params.signed_by(key, &self.issuer)?;
-        // Nodes would refuse an invalid certificate.
+        // The certificate is parsed as a node would parse it, so that an invalid name or scope fails here and not at
+        // its first use.
         principal_of(certificate.der())?;
         Ok(certificate)
     }
