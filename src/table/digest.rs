@@ -24,7 +24,7 @@ use super::gpu_filter::GpuFilter;
 use super::name::Labels;
 use super::place::Place;
 use super::ports::{PastPortState, Pool, Quarantine};
-use super::queue::{QueueRecord, Quota, Rank, Request, Reservation, Shape, Status, Terms, Visit};
+use super::queue::{QueueRecord, Quota, Rank, Request, Reservation, Scan, Shape, Status, Terms};
 use super::sizing::Sizing;
 use super::state::State;
 use super::worker::{GpuSpec, Identity, RangeSpec, Worker, WorkerSpec};
@@ -448,17 +448,18 @@ impl Sink {
                 ["member", member.as_str(), team.as_str()].iter().for_each(|text| self.text(text));
             }
             QueueRecord::Request(request) => self.request(request),
-            QueueRecord::Visit(visit, Rank { preemptible, tier, turn, arrived }) => {
-                let (kind, subject) = match visit {
-                    Visit::Offer(worker) => ("offer", worker.to_string()),
-                    Visit::Unreserved(worker) => ("unreserved", worker.to_string()),
-                    Visit::Head(arrived) => ("head", arrived.to_string()),
-                    Visit::Owner(owner) => ("owner", owner.to_string()),
-                    Visit::All => ("all", String::new()),
+            QueueRecord::Scan(scan, Rank { preemptible, priority_gap, turn, arrived }) => {
+                let (kind, subject) = match scan {
+                    Scan::WorkerChanged(worker) => ("offer", worker.to_string()),
+                    Scan::ReservationEnded(worker) => ("unreserved", worker.to_string()),
+                    Scan::Head(arrived) => ("head", arrived.to_string()),
+                    Scan::Owner(owner) => ("owner", owner.to_string()),
+                    Scan::All => ("all", String::new()),
                 };
                 self.text(kind);
                 self.text(&subject);
-                for number in [u64::from(*preemptible), u64::from(*tier), turn.0, arrived.0] {
+                for number in [u64::from(*preemptible), u64::from(*priority_gap), turn.0, arrived.0]
+                {
                     self.number(number);
                 }
             }
@@ -490,7 +491,7 @@ impl Sink {
         }
         match status {
             Status::Waiting => self.text("waiting"),
-            Status::Parked(limit) => self.text(limit.map_or("parked", |limit| limit.name())),
+            Status::OverQuota(limit) => self.text(limit.map_or("parked", |limit| limit.name())),
             Status::Reserved(reservation) => {
                 let Reservation { places, has_victims } = &**reservation;
                 self.text(if *has_victims { "preempting" } else { "reserved" });

@@ -116,8 +116,8 @@ pub use outcome::{Applied, Event, Events, Outcome};
 pub use place::{Explanation, Place, explain, placement_order};
 pub use ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 pub use queue::{
-    Busy, Departure, Excess, Limit, Owner, QueueRecord, Quota, Rank, Request, Reservation, Status,
-    Terms, Usage, Visit, WaitReason,
+    Busy, Departure, Excess, Limit, Owner, QueueRecord, Quota, Rank, Request, Reservation, Scan,
+    Status, Terms, Usage, WaitReason,
 };
 pub use refusal::Refusal;
 pub use restore::RESTORE_GAP;

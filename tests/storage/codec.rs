@@ -271,7 +271,7 @@ fn snapshot_keeps_the_queue_and_the_quotas() {
     ];
     let mut state = samples::state_at_level(4, &commands);
     let statuses: Vec<_> = state.requests().map(|request| &request.status).collect();
-    assert!(matches!(statuses[..], [Status::Reserved(_), Status::Parked(_)]), "{statuses:?}");
+    assert!(matches!(statuses[..], [Status::Reserved(_), Status::OverQuota(_)]), "{statuses:?}");
     assert!(state.needs_dispatch());
     assert_snapshot_matches("queue", &state);
 

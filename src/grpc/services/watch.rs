@@ -119,7 +119,7 @@ pub(crate) fn watch_event(
         Event::RequestChanged(request) => {
             let status = match request.status {
                 table::Status::Waiting => "waiting",
-                table::Status::Parked(_) => "over quota",
+                table::Status::OverQuota(_) => "over quota",
                 table::Status::Reserved(_) => "reserved",
             };
             of_request("queue_changed", request, status)

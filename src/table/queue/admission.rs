@@ -5,7 +5,7 @@ use std::sync::Arc;
 use portwarden_planted::{self as planted, Bug};
 
 use super::dispatch::HEAD_WORK;
-use super::lines::{Kind, sites};
+use super::lines::{ResourceKind, named_workers};
 use super::request::{Departure, Request, Shape, Status, Terms};
 use super::search::Search;
 use crate::claim::Claim;
@@ -57,7 +57,7 @@ impl Change<'_> {
     pub(crate) fn must_wait(&mut self, claims: &[Arc<Claim>], terms: Terms, to: &Grantee) -> bool {
         let queue = &self.state.queue;
         !queue.is_empty()
-            && (queue.agenda.lowest_cursor().is_some_and(|cursor| cursor < to.rank)
+            && (queue.scans.lowest_cursor().is_some_and(|cursor| cursor < to.rank)
                 || queue.head_of_line(shape(claims, terms), &to.owner).is_some()
                 || self.with_budget(|state, budget| {
                     Search { state, claims, rank: to.rank }.fit(None, budget).is_none()
@@ -72,7 +72,10 @@ impl Change<'_> {
         worker: &WorkerName,
         to: &Grantee,
     ) -> Result<(), Refusal> {
-        let takes = [(Kind::Gpus, claim.gpus.is_some()), (Kind::Ports, !claim.ports.is_empty())];
+        let takes = [
+            (ResourceKind::Gpus, claim.gpus.is_some()),
+            (ResourceKind::Ports, !claim.ports.is_empty()),
+        ];
         let is_promised =
             |(kind, is_taken)| is_taken && self.state.is_promised(worker, kind, to.rank);
         match self.state.needs_dispatch() && takes.into_iter().any(is_promised) {
@@ -130,9 +133,9 @@ impl Change<'_> {
             return full("waiting requests", most);
         }
         let is_full =
-            |site| queue.heads_by_owner.values((owner.clone(), site)).count() >= LINES_MAX;
+            |named| queue.heads_by_owner.values((owner.clone(), named)).count() >= LINES_MAX;
         if queue.head_of_line(shape, owner).is_none()
-            && sites(&request.claims).into_iter().any(is_full)
+            && named_workers(&request.claims).into_iter().any(is_full)
         {
             return full("different waiting requests for these workers", LINES_MAX as u64);
         }
@@ -144,7 +147,7 @@ impl Change<'_> {
     fn schedule_if_limited(&mut self, request: &Request) {
         let rank = request.rank();
         if self.state.is_limited(&request.owner) && self.state.queue.heads.contains(&rank) {
-            self.state.queue.agenda.schedule_head(rank);
+            self.state.queue.scans.schedule_head(rank);
         }
     }
 

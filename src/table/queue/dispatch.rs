@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use portwarden_planted::{self as planted, Bug};
 
-use super::agenda::Visit;
 use super::request::{Departure, Request, Status};
+use super::scans::Scan;
 use super::search::Search;
 use crate::limits::DISPATCH_WORK_MAX;
 use crate::name::{Millis, WorkerName};
@@ -25,49 +25,49 @@ impl Change<'_> {
     pub(crate) fn dispatch(&mut self) -> Outcome {
         while self.events.is_empty()
             && self.work < DISPATCH_WORK_MAX
-            && let Some((cursor, visit)) = self.state.queue.agenda.pop()
+            && let Some((cursor, scan)) = self.state.queue.scans.pop()
         {
             self.work += 1;
-            let Some(rank) = self.state.next_head(&visit, cursor) else { continue };
-            let agenda = &mut self.state.queue.agenda;
-            if agenda.lowest_cursor().is_some_and(|other| other < rank) {
-                agenda.schedule(visit, rank);
+            let Some(rank) = self.state.next_head(&scan, cursor) else { continue };
+            let scans = &mut self.state.queue.scans;
+            if scans.lowest_cursor().is_some_and(|other| other < rank) {
+                scans.schedule(scan, rank);
                 continue;
             }
-            if !matches!(visit, Visit::Head(_)) {
-                agenda.schedule(visit.clone(), rank.successor());
+            if !matches!(scan, Scan::Head(_)) {
+                scans.schedule(scan.clone(), rank.successor());
             }
             let head = self.state.queue.get(rank.arrived).clone();
-            if self.with_budget(|state, budget| concerns(state, &visit, &head, budget)) {
-                self.serve(&head, visit.worker());
+            if self.with_budget(|state, budget| concerns(state, &scan, &head, budget)) {
+                self.serve(&head, scan.worker());
             }
         }
         Outcome::Dispatched
     }
 
     /// Takes the first of these steps that applies to a head: mark it as over quota, grant it, drop a reservation that
-    /// can no longer be met, preempt, or reserve. The search for its place starts at the worker `offered`.
-    fn serve(&mut self, head: &Arc<Request>, offered: Option<&WorkerName>) {
+    /// can no longer be met, preempt, or reserve. The search for its place starts at the worker `changed`.
+    fn serve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
         if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.rank()) {
             let limit = (!excess.is_beyond_quota()).then_some(excess.limit);
-            return self.set_status(head, Status::Parked(limit));
+            return self.set_status(head, Status::OverQuota(limit));
         }
         if head.claims.iter().any(|claim| claim.has_selector()) {
             // Fast path: a head usually takes the resources that a release has just freed. The worker's entry in the
             // index of free capacity is then correct again, without a refresh.
             let fit =
-                |state: &State, budget: &mut _| Search::of(state, head).fit_on(offered?, budget);
+                |state: &State, budget: &mut _| Search::of(state, head).fit_on(changed?, budget);
             if let Some(places) = self.with_budget(fit) {
                 return self.grant(head, places);
             }
             self.state.refresh_free_index();
         }
-        let fit = |state: &State, budget: &mut _| Search::of(state, head).fit(offered, budget);
+        let fit = |state: &State, budget: &mut _| Search::of(state, head).fit(changed, budget);
         if let Some(places) = self.with_budget(fit) {
             return self.grant(head, places);
         }
-        let is_sound = |state: &State, budget: &mut _| state.is_sound(head, offered, budget);
-        if matches!(head.status, Status::Parked(_)) || !self.with_budget(is_sound) {
+        let can_be_met = |state: &State, budget: &mut _| state.can_be_met(head, changed, budget);
+        if matches!(head.status, Status::OverQuota(_)) || !self.with_budget(can_be_met) {
             // If the head is now the first of its shape, this change schedules it again, and it can then reserve.
             return self.set_status(head, Status::Waiting);
         }
@@ -107,9 +107,9 @@ impl Change<'_> {
     ///   one.
     fn use_up_turns(&mut self, granted: &Request, places: &[Place]) {
         let (queue, now) = (&self.state.queue, self.revision);
-        let sites = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
-        let heads =
-            sites.flat_map(|site| queue.heads_by_owner.values((granted.owner.clone(), site)));
+        let named_workers = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
+        let heads = named_workers
+            .flat_map(|named| queue.heads_by_owner.values((granted.owner.clone(), named)));
         let later: BTreeSet<_> = heads.filter(|arrived| *arrived > granted.arrived).collect();
         for arrived in later {
             let head = self.state.queue.get(arrived).clone();
@@ -126,25 +126,26 @@ impl Change<'_> {
 }
 
 /// Whether the change that caused a scan can affect this head. This cheap check saves most searches.
-fn concerns(state: &State, visit: &Visit, head: &Request, budget: &mut Budget) -> bool {
-    let Some(name) = visit.worker() else { return true };
+fn concerns(state: &State, scan: &Scan, head: &Request, budget: &mut Budget) -> bool {
+    let Some(name) = scan.worker() else { return true };
     if head.reservation().is_some_and(|reservation| reservation.workers().contains(&name)) {
         return true;
     }
     let Some(worker) = state.worker(name) else { return false };
     let mut accepting = head.claims.iter().filter(|claim| claim.placement.accepts(worker));
-    if matches!(visit, Visit::Unreserved(_)) || state.indexes.preemptible_on.contains_key(name) {
+    if matches!(scan, Scan::ReservationEnded(_)) || state.indexes.preemptible_on.contains_key(name)
+    {
         return accepting.next().is_some();
     }
     let search = Search::of(state, head);
     accepting.any(|claim| search.has_something_for(claim, worker, budget))
 }
 
-impl Visit {
+impl Scan {
     fn worker(&self) -> Option<&WorkerName> {
         match self {
-            Visit::Offer(worker) | Visit::Unreserved(worker) => Some(worker),
-            Visit::Head(_) | Visit::Owner(_) | Visit::All => None,
+            Scan::WorkerChanged(worker) | Scan::ReservationEnded(worker) => Some(worker),
+            Scan::Head(_) | Scan::Owner(_) | Scan::All => None,
         }
     }
 }

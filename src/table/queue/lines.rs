@@ -5,28 +5,28 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use smallvec::SmallVec;
 
-use super::agenda::{Agenda, Visit};
 use super::index::Index;
 use super::owner::Owner;
 use super::quota::Limit;
 use super::request::{Rank, Request, Shape, Status};
+use super::scans::{PendingScans, Scan};
 use crate::claim::Claim;
 use crate::name::{InstanceName, LeaseId, Revision, WorkerName};
 use crate::state::{State, count_down};
 
 /// The worker that a claim names. `None` stands for all claims with selectors.
-pub(super) type Site = Option<WorkerName>;
+pub(super) type NamedWorker = Option<WorkerName>;
 
 /// The resource for which a claim competes. The ports and the host memory of a claim with GPUs are rarely scarce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum ResourceKind {
     Gpus,
     Ports,
 }
 
-impl Kind {
-    fn of(claim: &Claim) -> Kind {
-        if claim.gpus.is_some() { Kind::Gpus } else { Kind::Ports }
+impl ResourceKind {
+    fn of(claim: &Claim) -> ResourceKind {
+        if claim.gpus.is_some() { ResourceKind::Gpus } else { ResourceKind::Ports }
     }
 }
 
@@ -35,7 +35,7 @@ impl Kind {
 pub(crate) struct Queue {
     /// All requests by their arrival.
     pub(super) requests: OrdMap<Revision, (Arc<Request>, Shape)>,
-    pub(super) agenda: Agenda,
+    pub(super) scans: PendingScans,
 
     /// The request of each claim.
     names: OrdMap<InstanceName, Revision>,
@@ -45,13 +45,13 @@ pub(crate) struct Queue {
     pub(super) count_by_owner: OrdMap<Owner, u64>,
 
     pub(super) heads: OrdSet<Rank>,
-    pub(super) heads_by_owner: Index<(Owner, Site), Revision>,
+    pub(super) heads_by_owner: Index<(Owner, NamedWorker), Revision>,
     /// The heads that are within their quota, by shape. The second key separates heads without a reservation (`None`),
     /// with one (`Some(false)`) and with victims (`Some(true)`), because their next steps differ.
     groups: Index<(Shape, Option<bool>), Rank>,
     /// The first head of each entry of `groups`. If it does not fit, the later heads of its group cannot fit either.
-    pub(super) fronts: Index<(Kind, Site), Rank>,
-    pub(super) parked: Index<(Owner, Limit), Rank>,
+    pub(super) first_of_shape: Index<(ResourceKind, NamedWorker), Rank>,
+    pub(super) over_quota: Index<(Owner, Limit), Rank>,
     pub(super) reserved_by: Index<Owner, Rank>,
     pub(super) reserved_on: Index<WorkerName, Rank>,
     /// The number of reservations on each worker that has any.
@@ -149,14 +149,14 @@ impl Queue {
             true => self.heads.insert(rank),
             false => self.heads.remove(&rank),
         };
-        for site in sites(&head.claims) {
-            self.heads_by_owner.set((owner.clone(), site), head.arrived, is_present);
+        for named in named_workers(&head.claims) {
+            self.heads_by_owner.set((owner.clone(), named), head.arrived, is_present);
         }
         match &head.status {
             Status::Waiting => self.index_group(head, (shape, None), is_present),
-            Status::Parked(None) => {}
-            Status::Parked(Some(limit)) => {
-                self.parked.set((owner.clone(), *limit), rank, is_present);
+            Status::OverQuota(None) => {}
+            Status::OverQuota(Some(limit)) => {
+                self.over_quota.set((owner.clone(), *limit), rank, is_present);
             }
             Status::Reserved(reservation) => {
                 self.index_group(head, (shape, Some(reservation.has_victims)), is_present);
@@ -165,7 +165,8 @@ impl Queue {
                     self.reserved_on.set(worker.clone(), rank, is_present);
                     count(&mut self.reserved_workers, worker, is_present);
                     if !is_present {
-                        self.agenda.schedule(Visit::Unreserved(worker.clone()), Rank::default());
+                        self.scans
+                            .schedule(Scan::ReservationEnded(worker.clone()), Rank::default());
                     }
                 }
             }
@@ -181,20 +182,21 @@ impl Queue {
             return;
         }
         for claim in &head.claims {
-            let key = (Kind::of(claim), claim.placement.worker().cloned());
-            before.into_iter().for_each(|front| self.fronts.set(key.clone(), front, false));
-            after.into_iter().for_each(|front| self.fronts.set(key.clone(), front, true));
+            let key = (ResourceKind::of(claim), claim.placement.worker().cloned());
+            before.into_iter().for_each(|first| self.first_of_shape.set(key.clone(), first, false));
+            after.into_iter().for_each(|first| self.first_of_shape.set(key.clone(), first, true));
         }
-        after.into_iter().for_each(|front| self.agenda.schedule_head(front));
+        after.into_iter().for_each(|first| self.scans.schedule_head(first));
     }
 }
 
 /// The workers that the claims name, without duplicates.
-pub(super) fn sites(claims: &[Arc<Claim>]) -> SmallVec<[Site; 1]> {
-    let mut sites: SmallVec<_> = claims.iter().map(|c| c.placement.worker().cloned()).collect();
-    sites.sort();
-    sites.dedup();
-    sites
+pub(super) fn named_workers(claims: &[Arc<Claim>]) -> SmallVec<[NamedWorker; 1]> {
+    let mut named_workers: SmallVec<_> =
+        claims.iter().map(|c| c.placement.worker().cloned()).collect();
+    named_workers.sort();
+    named_workers.dedup();
+    named_workers
 }
 
 fn count<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K, is_added: bool) {

@@ -28,7 +28,7 @@
 //! - A request cannot take resources that a head with an earlier rank has reserved. So large requests do not starve.
 //! - Of the heads with the same shape, only the first one is tried. `cy1` needs the same resources as `ann1`, and must
 //!   respect at least the same reservations. So if `ann1` does not fit, `cy1` cannot fit.
-//! - A release does not search the queue. It only schedules a [`Visit`] of the heads that could use its worker, and the
+//! - A release does not search the queue. It only schedules a [`Scan`] of the heads that could use its worker, and the
 //!   command `Dispatch` runs the pending scans. So the cost of a command does not depend on the length of the queue.
 //!
 //! # Files
@@ -46,7 +46,6 @@
 //! | `snapshot` | the stored form, and its invariants |
 
 mod admission;
-mod agenda;
 mod dispatch;
 mod index;
 mod lines;
@@ -56,11 +55,11 @@ mod quota;
 mod reason;
 mod request;
 mod reservation;
+mod scans;
 mod search;
 mod snapshot;
 
 pub(crate) use self::admission::{check_cancelled, check_terms};
-pub use self::agenda::Visit;
 pub(crate) use self::lines::Queue;
 pub use self::owner::Owner;
 pub(crate) use self::owner::check_team;
@@ -70,6 +69,7 @@ pub use self::reason::{Busy, WaitReason};
 pub(crate) use self::request::Shape;
 pub use self::request::{Departure, Rank, Request, Status, Terms};
 pub use self::reservation::Reservation;
+pub use self::scans::Scan;
 pub(crate) use self::search::Search;
 pub use self::snapshot::QueueRecord;
 pub(crate) use self::snapshot::check_queue;

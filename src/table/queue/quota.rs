@@ -12,9 +12,9 @@ use imbl::OrdMap;
 use portwarden_planted::{self as planted, Bug};
 
 use super::admission::check_priority;
-use super::agenda::Visit;
 use super::owner::Owner;
 use super::request::Rank;
+use super::scans::Scan;
 use crate::allocation::Allocation;
 use crate::claim::{Claim, GpuChoice, GpuShare};
 use crate::limits::{GPU_KINDS_MAX, QUEUE_MAX, QUOTAS_MAX};
@@ -191,8 +191,8 @@ impl State {
             return None;
         }
         let (quota, usage, queue) = (self.quota_of(owner), self.usage_of(owner), &self.queue);
-        let parked = Limit::ALL.map(|limit| queue.parked.first(&(owner.clone(), limit)));
-        let ahead = parked.into_iter().chain([queue.reserved_by.first(owner)]).flatten();
+        let over_quota = Limit::ALL.map(|limit| queue.over_quota.first(&(owner.clone(), limit)));
+        let ahead = over_quota.into_iter().chain([queue.reserved_by.first(owner)]).flatten();
         let ahead = ahead.filter(|head| *head < rank).map(|head| queue.get(head.arrived));
         let excesses = Limit::ALL.into_iter().filter_map(|limit| {
             let (allowed, held, wanted) =
@@ -246,12 +246,12 @@ impl State {
             return;
         }
         for limit in Limit::ALL {
-            if let Some(head) = self.queue.parked.first(&(owner.clone(), limit)) {
-                self.queue.agenda.schedule_head(head);
+            if let Some(head) = self.queue.over_quota.first(&(owner.clone(), limit)) {
+                self.queue.scans.schedule_head(head);
             }
         }
         if let Some(first) = self.queue.reserved_by.first(owner) {
-            self.queue.agenda.schedule(Visit::Owner(owner.clone()), first);
+            self.queue.scans.schedule(Scan::Owner(owner.clone()), first);
         }
     }
 }

@@ -53,11 +53,11 @@ impl State {
         // For each owner and priority: the rank of its oldest request, and the number of its requests so far.
         let mut owners = BTreeMap::new();
         let keyed = self.requests().map(|request| {
-            let rank @ Rank { preemptible, tier, .. } = request.rank();
+            let rank @ Rank { preemptible, priority_gap, .. } = request.rank();
             let (first, round) =
-                owners.entry((preemptible, tier, &request.owner)).or_insert((rank, 0));
+                owners.entry((preemptible, priority_gap, &request.owner)).or_insert((rank, 0));
             *round += 1;
-            ((preemptible, tier, *round, *first), request)
+            ((preemptible, priority_gap, *round, *first), request)
         });
         keyed.sorted_by_key(|(key, _)| *key).map(|(_, request)| request.clone()).collect()
     }

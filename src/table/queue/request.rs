@@ -51,7 +51,7 @@ pub enum Status {
     Waiting,
     /// The request waits until its owner holds less of this resource. `None`: the request alone exceeds the quota,
     /// which was lowered after its arrival.
-    Parked(Option<Limit>),
+    OverQuota(Option<Limit>),
     Reserved(Arc<Reservation>),
 }
 
@@ -61,7 +61,7 @@ pub enum Status {
 pub struct Rank {
     pub preemptible: bool,
     /// `PRIORITY_MAX` minus the priority, so that a higher priority sorts first.
-    pub tier: u32,
+    pub priority_gap: u32,
     pub turn: Revision,
     pub arrived: Revision,
 }
@@ -70,8 +70,8 @@ impl Rank {
     /// The rank of a request that arrives at this revision.
     pub(crate) fn new(terms: Terms, arrived: Revision) -> Rank {
         let priority = if planted::is(Bug::PriorityIgnored) { 0 } else { terms.priority };
-        let tier = PRIORITY_MAX.abs_diff(priority);
-        Rank { preemptible: terms.preemptible, tier, turn: arrived, arrived }
+        let priority_gap = PRIORITY_MAX.abs_diff(priority);
+        Rank { preemptible: terms.preemptible, priority_gap, turn: arrived, arrived }
     }
 
     /// The lowest rank after this one.
@@ -106,7 +106,7 @@ impl Request {
     pub fn reservation(&self) -> Option<&Reservation> {
         match &self.status {
             Status::Reserved(reservation) => Some(reservation),
-            Status::Waiting | Status::Parked(_) => None,
+            Status::Waiting | Status::OverQuota(_) => None,
         }
     }
 

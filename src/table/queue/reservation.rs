@@ -14,7 +14,7 @@ use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 use smallvec::SmallVec;
 
-use super::lines::sites;
+use super::lines::named_workers;
 use super::quota::Usage;
 use super::request::{Rank, Request, Status};
 use super::search::{Search, could_serve};
@@ -122,7 +122,7 @@ impl State {
 
     /// Whether the head's reservation on this worker can still be met once the holders have ended. It cannot if, for
     /// example, the worker was cordoned or a reserved GPU was quarantined.
-    pub(super) fn is_sound(
+    pub(super) fn can_be_met(
         &self,
         head: &Request,
         worker: Option<&WorkerName>,
@@ -142,7 +142,7 @@ impl State {
         head: &Request,
     ) -> impl Iterator<Item = &'a Arc<Request>> + use<'a> {
         let index = &self.queue.reserved_on;
-        let ranks = sites(&head.claims).into_iter().flat_map(move |site| match site {
+        let ranks = named_workers(&head.claims).into_iter().flat_map(move |named| match named {
             Some(worker) => itertools::Either::Left(index.values(worker)),
             None => itertools::Either::Right(index.all().take(PLACEMENT_CANDIDATES_MAX)),
         });

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::admission::check_terms;
-use super::agenda::{Agenda, Visit};
 use super::lines::Queue;
 use super::owner::{Owner, check_team};
 use super::quota::Quota;
 use super::request::{Rank, Request, Status};
+use super::scans::{PendingScans, Scan};
 use crate::digest::shape;
 use crate::levels::QUEUE_LEVEL;
 use crate::limits::{LEASE_ALLOCATIONS_MAX, QUEUE_MAX, QUOTAS_MAX, TEAM_MEMBERS_MAX};
@@ -24,7 +24,7 @@ pub enum QueueRecord {
     },
     Request(Arc<Request>),
     /// A pending scan with its cursor.
-    Visit(Visit, Rank),
+    Scan(Scan, Rank),
 }
 
 impl State {
@@ -34,16 +34,16 @@ impl State {
         let own = self.quotas().map(|(owner, quota)| (Some(owner.clone()), *quota));
         let quotas = default.map(|quota| (None, quota)).into_iter().chain(own);
         let members = self.teams().map(|(member, team)| (member.clone(), team.clone()));
-        let visits = self.queue.agenda.visits();
+        let scans = self.queue.scans.iter();
         (quotas.map(|(owner, quota)| QueueRecord::Quota(owner, quota)))
             .chain(members.map(|(member, team)| QueueRecord::Member { member, team }))
             .chain(self.requests().cloned().map(QueueRecord::Request))
-            .chain(visits.map(|(visit, cursor)| QueueRecord::Visit(visit.clone(), *cursor)))
+            .chain(scans.map(|(scan, cursor)| QueueRecord::Scan(scan.clone(), *cursor)))
     }
 
     /// Adds the records of a snapshot to a table without a queue. They must be as [`State::queue_records`] lists them.
     pub(crate) fn restore_queue(&mut self, records: &[QueueRecord]) -> Result<(), String> {
-        let mut agenda = Agenda::default();
+        let mut scans = PendingScans::default();
         for record in records.iter().cloned() {
             match record {
                 QueueRecord::Quota(None, quota) => self.quotas.default = quota,
@@ -54,10 +54,10 @@ impl State {
                     drop(self.quotas.teams.insert(member, team))
                 }
                 QueueRecord::Request(request) => self.queue.restore(request)?,
-                QueueRecord::Visit(visit, cursor) => agenda.schedule(visit, cursor),
+                QueueRecord::Scan(scan, cursor) => scans.schedule(scan, cursor),
             }
         }
-        self.queue.agenda = agenda;
+        self.queue.scans = scans;
         match self.queue_records().eq(records.iter().cloned()) {
             true => Ok(()),
             false => Err("the records of the queue are repeated or out of order".into()),
@@ -117,19 +117,19 @@ pub(crate) fn check_queue(state: &State) -> Result<(), String> {
         check_request(state, request)
             .map_err(|what| format!("request {}: {what}", request.name()))?;
     }
-    rebuilt.agenda = queue.agenda.clone();
+    rebuilt.scans = queue.scans.clone();
     if rebuilt != *queue {
         return Err("the indexes of the queue do not match its requests".into());
     }
-    let is_for_head = |(visit, _): (&Visit, _)| match visit {
-        Visit::Head(arrived) => {
+    let is_for_head = |(scan, _): (&Scan, _)| match scan {
+        Scan::Head(arrived) => {
             queue.requests.get(arrived).is_none_or(|(head, _)| queue.heads.contains(&head.rank()))
         }
         _ => true,
     };
-    match queue.agenda.visits().all(is_for_head) {
+    match queue.scans.iter().all(is_for_head) {
         true => Ok(()),
-        false => Err("the agenda has a request that is not the head of its line".into()),
+        false => Err("a scan names a request that is not the head of its line".into()),
     }
 }
 

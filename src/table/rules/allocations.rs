@@ -59,7 +59,7 @@ impl Change<'_> {
             ..Allocation::clone(&held)
         });
         if held.overdue {
-            self.state.schedule_offer(&held.worker);
+            self.state.schedule_worker_scan(&held.worker);
         }
         Ok(Outcome::Confirmed(confirmed))
     }

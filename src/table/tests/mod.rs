@@ -44,7 +44,7 @@ use crate::make::*;
 /// - all invariants and the promises of the queue hold,
 /// - a refused command has changed nothing,
 /// - a change of the table comes with an event, another digest, and a revision that is higher by one,
-/// - a command without a change has none of them. `Dispatch` may advance the agenda of the queue without an event.
+/// - a command without a change has none of them. `Dispatch` may advance the scans of the queue without an event.
 #[derive(Default)]
 struct Table {
     state: State,
@@ -237,7 +237,7 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
 fn status(request: &Request) -> &'static str {
     match &request.status {
         Status::Waiting => "waiting",
-        Status::Parked(_) => "parked",
+        Status::OverQuota(_) => "over quota",
         Status::Reserved(reservation) if reservation.has_victims => "preempting",
         Status::Reserved(_) => "reserved",
     }

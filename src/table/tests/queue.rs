@@ -208,7 +208,7 @@ fn damaged_queue_is_rejected() {
         |second| second.claims = job("j0", 1).map(Arc::new).into(),
         |second| second.lease = LeaseId(99),
         |second| second.arrived.0 -= 1,
-        |second| second.status = Status::Parked(None),
+        |second| second.status = Status::OverQuota(None),
     ];
     for (i, damage) in damages.into_iter().enumerate() {
         let mut parts = Parts::of(&state);

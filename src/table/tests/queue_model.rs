@@ -23,7 +23,7 @@ const RESULTS: [&str; 11] = [
     "cancelled",
     "stopped",
     "lease_ended",
-    "parked",
+    "over quota",
     "reserved",
     "preempting",
     "overdue",

@@ -57,7 +57,7 @@ pub enum QueueRecord<'a> {
     Quota(Quota<'a>),
     Member { member: &'a str, team: &'a str },
     Request(Request<'a>),
-    Visit { visit: Visit<'a>, preemptible: bool, tier: u32, turn: u64, arrived: u64 },
+    Scan { scan: Scan<'a>, preemptible: bool, priority_gap: u32, turn: u64, arrived: u64 },
 }
 
 impl<'a> From<&'a table::QueueRecord> for QueueRecord<'a> {
@@ -70,9 +70,13 @@ impl<'a> From<&'a table::QueueRecord> for QueueRecord<'a> {
                 QueueRecord::Member { member: member.as_str(), team: team.as_str() }
             }
             table::QueueRecord::Request(request) => QueueRecord::Request((&**request).into()),
-            table::QueueRecord::Visit(visit, table::Rank { preemptible, tier, turn, arrived }) => {
-                let (preemptible, tier, turn, arrived) = (*preemptible, *tier, turn.0, arrived.0);
-                QueueRecord::Visit { visit: visit.into(), preemptible, tier, turn, arrived }
+            table::QueueRecord::Scan(
+                scan,
+                table::Rank { preemptible, priority_gap, turn, arrived },
+            ) => {
+                let (preemptible, priority_gap, turn, arrived) =
+                    (*preemptible, *priority_gap, turn.0, arrived.0);
+                QueueRecord::Scan { scan: scan.into(), preemptible, priority_gap, turn, arrived }
             }
         }
     }
@@ -92,44 +96,46 @@ impl QueueRecord<'_> {
             QueueRecord::Request(request) => {
                 table::QueueRecord::Request(Arc::new(request.restore()?))
             }
-            QueueRecord::Visit { visit, preemptible, tier, turn, arrived } => {
+            QueueRecord::Scan { scan, preemptible, priority_gap, turn, arrived } => {
                 let (turn, arrived) = (Revision(turn), Revision(arrived));
-                let cursor = table::Rank { preemptible, tier, turn, arrived };
-                table::QueueRecord::Visit(visit.restore()?, cursor)
+                let cursor = table::Rank { preemptible, priority_gap, turn, arrived };
+                table::QueueRecord::Scan(scan.restore()?, cursor)
             }
         })
     }
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-pub enum Visit<'a> {
-    Offer(&'a str),
-    Unreserved(&'a str),
+pub enum Scan<'a> {
+    WorkerChanged(&'a str),
+    ReservationEnded(&'a str),
     Head(u64),
     Owner(&'a str),
     All,
 }
 
-impl<'a> From<&'a table::Visit> for Visit<'a> {
-    fn from(visit: &'a table::Visit) -> Self {
-        match visit {
-            table::Visit::Offer(worker) => Visit::Offer(worker.as_str()),
-            table::Visit::Unreserved(worker) => Visit::Unreserved(worker.as_str()),
-            table::Visit::Head(arrived) => Visit::Head(arrived.0),
-            table::Visit::Owner(owner) => Visit::Owner(owner.as_str()),
-            table::Visit::All => Visit::All,
+impl<'a> From<&'a table::Scan> for Scan<'a> {
+    fn from(scan: &'a table::Scan) -> Self {
+        match scan {
+            table::Scan::WorkerChanged(worker) => Scan::WorkerChanged(worker.as_str()),
+            table::Scan::ReservationEnded(worker) => Scan::ReservationEnded(worker.as_str()),
+            table::Scan::Head(arrived) => Scan::Head(arrived.0),
+            table::Scan::Owner(owner) => Scan::Owner(owner.as_str()),
+            table::Scan::All => Scan::All,
         }
     }
 }
 
-impl Visit<'_> {
-    fn restore(self) -> Checked<table::Visit> {
+impl Scan<'_> {
+    fn restore(self) -> Checked<table::Scan> {
         Ok(match self {
-            Visit::Offer(worker) => table::Visit::Offer(WorkerName::parse(worker)?),
-            Visit::Unreserved(worker) => table::Visit::Unreserved(WorkerName::parse(worker)?),
-            Visit::Head(arrived) => table::Visit::Head(Revision(arrived)),
-            Visit::Owner(owner) => table::Visit::Owner(Owner::parse(owner)?),
-            Visit::All => table::Visit::All,
+            Scan::WorkerChanged(worker) => table::Scan::WorkerChanged(WorkerName::parse(worker)?),
+            Scan::ReservationEnded(worker) => {
+                table::Scan::ReservationEnded(WorkerName::parse(worker)?)
+            }
+            Scan::Head(arrived) => table::Scan::Head(Revision(arrived)),
+            Scan::Owner(owner) => table::Scan::Owner(Owner::parse(owner)?),
+            Scan::All => table::Scan::All,
         })
     }
 }
@@ -152,7 +158,7 @@ pub struct Request<'a> {
 #[derive(Debug, Encode, BorrowDecode)]
 enum Status<'a> {
     Waiting,
-    Parked(Option<Limit>),
+    OverQuota(Option<Limit>),
     Reserved { places: Vec<Place<'a>>, has_victims: bool },
 }
 
@@ -181,7 +187,7 @@ impl<'a> From<&'a table::Request> for Request<'a> {
             turn: request.turn.0,
             status: match &request.status {
                 table::Status::Waiting => Status::Waiting,
-                table::Status::Parked(limit) => Status::Parked(limit.map(Limit::from)),
+                table::Status::OverQuota(limit) => Status::OverQuota(limit.map(Limit::from)),
                 table::Status::Reserved(reservation) => Status::Reserved {
                     places: reservation.places.iter().map(Place::from).collect(),
                     has_victims: reservation.has_victims,
@@ -206,7 +212,7 @@ impl Request<'_> {
             turn: Revision(self.turn),
             status: match self.status {
                 Status::Waiting => table::Status::Waiting,
-                Status::Parked(limit) => table::Status::Parked(limit.map(Limit::into)),
+                Status::OverQuota(limit) => table::Status::OverQuota(limit.map(Limit::into)),
                 Status::Reserved { places, has_victims } => {
                     let places = each(places, Place::restore)?;
                     table::Status::Reserved(Arc::new(table::Reservation { places, has_victims }))

@@ -1,12 +1,12 @@
 //! The pending scans: the heads that `Dispatch` has yet to examine.
 //!
-//! A [`Visit`] iterates over the heads that one change may concern, and its cursor is the rank at which it continues.
+//! A [`Scan`] iterates over the heads that one change may concern, and its cursor is the rank at which it continues.
 //! `Dispatch` always advances the scan with the lowest cursor, as in a merge of sorted lists. So the heads are served
 //! in the order of their ranks, even if several workers become free at once.
 
 use imbl::{OrdMap, OrdSet};
 
-use super::lines::Kind;
+use super::lines::ResourceKind;
 use super::owner::Owner;
 use super::request::Rank;
 use crate::allocation::Phase;
@@ -18,12 +18,12 @@ use crate::worker::Worker;
 
 /// A list of heads to examine, named after the change that concerns them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Visit {
+pub enum Scan {
     /// The worker or its allocations have changed. The scan covers the heads with reservations on it, and the first
     /// head of each shape that can use its free resources.
-    Offer(WorkerName),
+    WorkerChanged(WorkerName),
     /// A reservation on the worker has ended. The first head of each shape may now fit there, or be allowed to reserve.
-    Unreserved(WorkerName),
+    ReservationEnded(WorkerName),
     /// The scan covers only the head that arrived at this revision. It has become the first of its shape, or its
     /// owner's usage has changed.
     Head(Revision),
@@ -34,39 +34,39 @@ pub enum Visit {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Agenda {
-    cursors: OrdMap<Visit, Rank>,
-    by_cursor: OrdSet<(Rank, Visit)>,
+pub(super) struct PendingScans {
+    cursors: OrdMap<Scan, Rank>,
+    by_cursor: OrdSet<(Rank, Scan)>,
 }
 
-impl Agenda {
+impl PendingScans {
     /// Adds a scan. If it is already pending, its cursor moves back to `from`, but never forward.
-    pub fn schedule(&mut self, visit: Visit, from: Rank) {
-        match self.cursors.get(&visit) {
+    pub fn schedule(&mut self, scan: Scan, from: Rank) {
+        match self.cursors.get(&scan) {
             Some(cursor) if *cursor <= from => return,
-            Some(cursor) => drop(self.by_cursor.remove(&(*cursor, visit.clone()))),
+            Some(cursor) => drop(self.by_cursor.remove(&(*cursor, scan.clone()))),
             None => {}
         }
-        self.cursors.insert(visit.clone(), from);
-        self.by_cursor.insert((from, visit));
+        self.cursors.insert(scan.clone(), from);
+        self.by_cursor.insert((from, scan));
     }
 
     pub fn schedule_head(&mut self, head: Rank) {
-        self.schedule(Visit::Head(head.arrived), head);
+        self.schedule(Scan::Head(head.arrived), head);
     }
 
     /// Removes the scan with the lowest cursor.
-    pub fn pop(&mut self) -> Option<(Rank, Visit)> {
-        let (cursor, visit) = self.by_cursor.remove_min()?;
-        self.cursors.remove(&visit);
-        Some((cursor, visit))
+    pub fn pop(&mut self) -> Option<(Rank, Scan)> {
+        let (cursor, scan) = self.by_cursor.remove_min()?;
+        self.cursors.remove(&scan);
+        Some((cursor, scan))
     }
 
     pub fn lowest_cursor(&self) -> Option<Rank> {
         self.by_cursor.get_min().map(|(cursor, _)| *cursor)
     }
 
-    pub fn visits(&self) -> impl ExactSizeIterator<Item = (&Visit, &Rank)> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&Scan, &Rank)> {
         self.cursors.iter()
     }
 }
@@ -74,21 +74,24 @@ impl Agenda {
 impl State {
     /// Whether [`Command::Dispatch`](crate::Command) has work to do.
     pub fn needs_dispatch(&self) -> bool {
-        !self.queue.agenda.cursors.is_empty()
+        !self.queue.scans.cursors.is_empty()
     }
 
     /// The next head of a scan: the first one at or after the cursor.
-    pub(super) fn next_head(&self, visit: &Visit, cursor: Rank) -> Option<Rank> {
+    pub(super) fn next_head(&self, scan: &Scan, cursor: Rank) -> Option<Rank> {
         let queue = &self.queue;
-        let (name, with_gpus) = match visit {
-            Visit::Head(arrived) => return Some(queue.requests.get(arrived)?.0.rank()),
-            Visit::Owner(owner) => return queue.reserved_by.first_from(owner, cursor),
-            Visit::All => return queue.heads.get_next(&cursor).copied(),
-            Visit::Unreserved(name) => (name, true),
-            Visit::Offer(name) => (name, self.worker(name).is_some_and(|w| self.offers_gpus(w))),
+        let (name, with_gpus) = match scan {
+            Scan::Head(arrived) => return Some(queue.requests.get(arrived)?.0.rank()),
+            Scan::Owner(owner) => return queue.reserved_by.first_from(owner, cursor),
+            Scan::All => return queue.heads.get_next(&cursor).copied(),
+            Scan::ReservationEnded(name) => (name, true),
+            Scan::WorkerChanged(name) => {
+                (name, self.worker(name).is_some_and(|w| self.offers_gpus(w)))
+            }
         };
-        let for_gpus = with_gpus.then(|| self.next_front(name, Kind::Gpus, cursor)).flatten();
-        let for_ports = self.next_front(name, Kind::Ports, cursor);
+        let for_gpus =
+            with_gpus.then(|| self.next_first_of_shape(name, ResourceKind::Gpus, cursor)).flatten();
+        let for_ports = self.next_first_of_shape(name, ResourceKind::Ports, cursor);
         [for_gpus, for_ports, queue.reserved_on.first_from(name, cursor)]
             .into_iter()
             .flatten()
@@ -96,9 +99,16 @@ impl State {
     }
 
     /// The next head from the cursor on that is the first of its shape, and that names this worker or has a selector.
-    fn next_front(&self, worker: &WorkerName, kind: Kind, cursor: Rank) -> Option<Rank> {
-        let sites = [Some(worker.clone()), None].into_iter();
-        sites.filter_map(|site| self.queue.fronts.first_from(&(kind, site), cursor)).min()
+    fn next_first_of_shape(
+        &self,
+        worker: &WorkerName,
+        kind: ResourceKind,
+        cursor: Rank,
+    ) -> Option<Rank> {
+        let named_workers = [Some(worker.clone()), None].into_iter();
+        named_workers
+            .filter_map(|named| self.queue.first_of_shape.first_from(&(kind, named), cursor))
+            .min()
     }
 
     fn offers_gpus(&self, worker: &Worker) -> bool {
@@ -107,33 +117,35 @@ impl State {
     }
 
     /// Whether a pending scan may still give this kind of resource of the worker to a head that ranks before `rank`.
-    pub(super) fn is_promised(&self, worker: &WorkerName, kind: Kind, rank: Rank) -> bool {
-        let visits = [Visit::Offer, Visit::Unreserved].map(|visit| visit(worker.clone()));
-        let mut cursors = visits.iter().filter_map(|visit| self.queue.agenda.cursors.get(visit));
-        cursors.any(|cursor| self.next_front(worker, kind, *cursor).is_some_and(|head| head < rank))
+    pub(super) fn is_promised(&self, worker: &WorkerName, kind: ResourceKind, rank: Rank) -> bool {
+        let scans = [Scan::WorkerChanged, Scan::ReservationEnded].map(|scan| scan(worker.clone()));
+        let mut cursors = scans.iter().filter_map(|scan| self.queue.scans.cursors.get(scan));
+        cursors.any(|cursor| {
+            self.next_first_of_shape(worker, kind, *cursor).is_some_and(|head| head < rank)
+        })
     }
 
-    pub(crate) fn schedule_offer(&mut self, worker: &WorkerName) {
-        let visit = Visit::Offer(worker.clone());
-        if let Some(first) = self.next_head(&visit, Rank::default()) {
-            self.queue.agenda.schedule(visit, first);
+    pub(crate) fn schedule_worker_scan(&mut self, worker: &WorkerName) {
+        let scan = Scan::WorkerChanged(worker.clone());
+        if let Some(first) = self.next_head(&scan, Rank::default()) {
+            self.queue.scans.schedule(scan, first);
         }
     }
 }
 
 impl Change<'_> {
-    /// Schedules the heads that the events of the command concern. Every change of a worker, an allocation or a quota has
-    /// an event, so the rules of other commands need not consider the queue.
+    /// Schedules the heads that the events of the command concern. Every change of a worker, an allocation or a quota
+    /// has an event, so the rules of other commands need not consider the queue.
     pub(crate) fn schedule_for_events(&mut self) {
         if self.state.queue.is_empty() {
             return;
         }
         for at in 0..self.events.len() {
             match &self.events[at] {
-                Event::Worker(worker) => self.state.schedule_offer(&worker.name),
-                Event::WorkerRemoved(name) => self.state.schedule_offer(name),
+                Event::Worker(worker) => self.state.schedule_worker_scan(&worker.name),
+                Event::WorkerRemoved(name) => self.state.schedule_worker_scan(name),
                 Event::Released { allocation, .. } => {
-                    self.state.schedule_offer(&allocation.worker);
+                    self.state.schedule_worker_scan(&allocation.worker);
                     self.state.schedule_quota(&allocation.owner);
                 }
                 Event::Allocated(held) => self.state.schedule_quota(&held.owner),
@@ -141,7 +153,7 @@ impl Change<'_> {
                 Event::Changed(held) if held.phase == Phase::Reserved && held.swaps > 0 => {
                     self.displace(&held.clone(), Rank::default());
                 }
-                Event::Quota(_) => self.state.queue.agenda.schedule(Visit::All, Rank::default()),
+                Event::Quota(_) => self.state.queue.scans.schedule(Scan::All, Rank::default()),
                 _ => {}
             }
         }
