@@ -141,7 +141,7 @@ pub(super) fn place(state: &State, claim: &Claim, budget: &mut Budget) -> Result
     };
     let names = candidates::in_order(state, claim, selector, budget);
     let mut names = portwarden_planted::in_hash_order(names);
-    let mut search = Search::new(state, claim, selector);
+    let mut search = WorkerSearch::new(state, claim, selector);
     let Some(mut best) = search.next_match(&mut names, budget) else {
         return Err(search.refusal(budget));
     };
@@ -176,7 +176,7 @@ fn on_worker<'a>(
 
 /// Checks workers one by one, and counts for each missing resource how many workers lack it. If no worker fits,
 /// the counts become part of the refusal.
-struct Search<'a> {
+struct WorkerSearch<'a> {
     state: &'a State,
     claim: &'a Claim,
     selector: &'a Selector,
@@ -188,9 +188,9 @@ struct Search<'a> {
     ended_by: Option<SearchLimit>,
 }
 
-impl<'a> Search<'a> {
+impl<'a> WorkerSearch<'a> {
     fn new(state: &'a State, claim: &'a Claim, selector: &'a Selector) -> Self {
-        Search {
+        WorkerSearch {
             state,
             claim,
             selector,

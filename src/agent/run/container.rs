@@ -48,7 +48,7 @@ pub enum ContainerSource {
 
 /// Finds the container of one start of the program.
 #[derive(Clone)]
-struct Search {
+struct ContainerLookup {
     how: ContainerSource,
     /// The command line of the container engine.
     engine: OsString,
@@ -57,7 +57,7 @@ struct Search {
     _dir: Arc<TempDir>,
 }
 
-impl Search {
+impl ContainerLookup {
     /// Returns `None` while the container does not exist.
     fn find(&self) -> Option<Handle> {
         match &self.how {
@@ -93,7 +93,7 @@ fn engine(program: &OsStr) -> OsString {
 pub struct Running {
     child: Child,
     host: Arc<dyn Host>,
-    search: Option<Search>,
+    lookup: Option<ContainerLookup>,
     found: Option<Handle>,
     /// The program has ended, but its container is still running.
     container_outlives: bool,
@@ -113,9 +113,9 @@ impl Running {
         let cidfile = dir.as_ref().map(|dir| dir.path().join("cid"));
         let program = program(cidfile.as_deref());
         let engine = engine(&program.path);
-        let search = match (how, dir, cidfile) {
+        let lookup = match (how, dir, cidfile) {
             (Some(how), Some(dir), Some(cidfile)) => {
-                Some(Search { how, engine, cidfile, _dir: Arc::new(dir) })
+                Some(ContainerLookup { how, engine, cidfile, _dir: Arc::new(dir) })
             }
             _ => None,
         };
@@ -123,7 +123,7 @@ impl Running {
         Ok(Running {
             child,
             host,
-            search,
+            lookup,
             found: None,
             container_outlives: false,
             termination_signal: None,
@@ -132,14 +132,14 @@ impl Running {
 
     /// Whether the job names a container.
     pub fn is_contained(&self) -> bool {
-        self.search.is_some()
+        self.lookup.is_some()
     }
 
     /// Returns the container if the job names one and it exists. The search is repeated with each call until it has
     /// succeeded.
     pub async fn find(&mut self) -> Option<Handle> {
-        if let (None, Some(search)) = (&self.found, self.search.clone()) {
-            self.found = spawn_blocking(move || search.find()).await.ok().flatten();
+        if let (None, Some(lookup)) = (&self.found, self.lookup.clone()) {
+            self.found = spawn_blocking(move || lookup.find()).await.ok().flatten();
         }
         self.found.clone()
     }

@@ -85,12 +85,12 @@ pub fn find_cluster(
             // A node takes part in Raft only after all nodes have accepted the proposal.
             Some(_) if has_taken_part => begin(&data),
             _ => {
-                let search = Search::new(&config, seeds, &data, client_port, tls.clone());
+                let finder = ClusterFinder::new(&config, seeds, &data, client_port, tls.clone());
                 let (stop, stopped) = oneshot::channel::<()>();
-                let server = tokio::spawn(serve(search.shown.clone(), listener, tls, stopped));
-                let found = search.run().await;
-                search.network.close();
-                search.joining.close();
+                let server = tokio::spawn(serve(finder.shown.clone(), listener, tls, stopped));
+                let found = finder.run().await;
+                finder.network.close();
+                finder.joining.close();
                 let _ = stop.send(());
                 let _ = timeout(STOP_TIMEOUT, server).await;
                 found
@@ -146,7 +146,7 @@ async fn serve(
     }
 }
 
-struct Search<'a> {
+struct ClusterFinder<'a> {
     config: &'a NodeConfig,
     seeds: &'a Seeds,
     data: &'a DataDir,
@@ -159,14 +159,14 @@ struct Search<'a> {
     shown: WaitingNode,
 }
 
-impl<'a> Search<'a> {
+impl<'a> ClusterFinder<'a> {
     fn new(
         config: &'a NodeConfig,
         seeds: &'a Seeds,
         data: &'a DataDir,
         client_port: u16,
         tls: Option<NodeTls>,
-    ) -> Search<'a> {
+    ) -> ClusterFinder<'a> {
         let local = LocalIdentity {
             node_id: 0,
             incarnation: data.incarnation().into(),
@@ -185,7 +185,7 @@ impl<'a> Search<'a> {
         let connect =
             |local| PeerNetwork::over(local, ClusterCell::default(), Dial::tcp(tls.clone()));
         let (network, joining) = (connect(local), connect(joining));
-        Search { config, seeds, data, client_port, network, joining, shown }
+        ClusterFinder { config, seeds, data, client_port, network, joining, shown }
     }
 
     async fn run(&self) -> Result<Found, StartError> {

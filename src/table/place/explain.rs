@@ -15,7 +15,7 @@ use crate::limits::{
     EXPLAINED_WORKERS_MAX, GPU_KINDS_MAX, PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX,
 };
 use crate::name::{Revision, WorkerName};
-use crate::queue::{Rank, Search, Terms};
+use crate::queue::{QueueSearch, Rank, Terms};
 use crate::shortage::{KINDS_SHOWN, rounded_size};
 use crate::state::State;
 use crate::worker::{Worker, WorkerPhase};
@@ -59,7 +59,7 @@ type Verdict = (WorkerName, Result<(), String>);
 
 fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
     let rank = Rank::new(Terms::default(), Revision(state.revision.0 + 1));
-    let search = Search { state, claims: &[], rank };
+    let search = QueueSearch { state, claims: &[], rank };
     let check = |worker: &Worker| {
         let fit = |on: &Worker| fits(state, on, claim, &mut Budget::new(state)).map(drop);
         let verdict = match (fit(worker), search.rival_on(&worker.name, claim)) {

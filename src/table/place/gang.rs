@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use super::budget::{Budget, WORKER_STEPS};
 use super::gpus::{self, GpuSet};
 use super::ports::take_all_ports;
-use super::{Fit, Place, Search, candidates, check_memory, finish_grant, on_worker, place};
+use super::{Fit, Place, WorkerSearch, candidates, check_memory, finish_grant, on_worker, place};
 use crate::claim::{Claim, GpuChoice, GpuShare, Placement, Policy, Ports};
 use crate::gpu_filter::GpuFilter;
 use crate::levels::PLACEMENT_LEVEL;
@@ -205,7 +205,7 @@ impl<'a> Backtracking<'a> {
             Placement::Select { selector, .. } => selector,
         };
         let mut names = candidates::in_order(self.state, claim, selector, self.budget);
-        let mut search = Search::new(self.state, claim, selector);
+        let mut search = WorkerSearch::new(self.state, claim, selector);
         let matches = std::iter::from_fn(|| search.next_match(&mut names, self.budget));
         let workers = matches.take(most).map(|found| found.worker).collect_vec();
         self.ended_by = self.ended_by.or(search.ended_by);

@@ -7,7 +7,7 @@ use portwarden_planted::{self as planted, Bug};
 use super::dispatch::HEAD_WORK;
 use super::lines::{ResourceKind, named_workers};
 use super::request::{Departure, Request, Shape, Status, Terms};
-use super::search::Search;
+use super::search::QueueSearch;
 use crate::claim::Claim;
 use crate::digest::shape;
 use crate::limits::{CLAIMS_MAX, LINES_MAX, PRIORITY_MAX, QUEUE_MAX, WAITING_DEFAULT_MAX};
@@ -60,7 +60,7 @@ impl Change<'_> {
             && (queue.scans.lowest_cursor().is_some_and(|cursor| cursor < to.rank)
                 || queue.head_of_line(shape(claims, terms), &to.owner).is_some()
                 || self.with_budget(|state, budget| {
-                    Search { state, claims, rank: to.rank }.fit(None, budget).is_none()
+                    QueueSearch { state, claims, rank: to.rank }.fit(None, budget).is_none()
                 }))
     }
 
@@ -110,7 +110,7 @@ impl Change<'_> {
         for (i, id) in leases.iter().enumerate() {
             self.check_lease(Some(*id), leases[..i].iter().filter(|other| *other == id).count())?;
         }
-        self.with_budget(|state, budget| Search::of(state, &request).check_possible(budget))?;
+        self.with_budget(|state, budget| QueueSearch::of(state, &request).check_possible(budget))?;
         let excess = self.state.excess(&request.owner, claims, request.rank());
         if let Some(excess) = excess.filter(|excess| excess.is_beyond_quota()) {
             return Err(Refusal::OverQuota(excess));

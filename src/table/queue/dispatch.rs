@@ -7,7 +7,7 @@ use portwarden_planted::{self as planted, Bug};
 
 use super::request::{Departure, Request, Status};
 use super::scans::Scan;
-use super::search::Search;
+use super::search::QueueSearch;
 use crate::limits::DISPATCH_WORK_MAX;
 use crate::name::{Millis, WorkerName};
 use crate::outcome::{Event, Outcome};
@@ -55,14 +55,15 @@ impl Change<'_> {
         if head.claims.iter().any(|claim| claim.has_selector()) {
             // Fast path: a head usually takes the resources that a release has just freed. The worker's entry in the
             // index of free capacity is then correct again, without a refresh.
-            let fit =
-                |state: &State, budget: &mut _| Search::of(state, head).fit_on(changed?, budget);
+            let fit = |state: &State, budget: &mut _| {
+                QueueSearch::of(state, head).fit_on(changed?, budget)
+            };
             if let Some(places) = self.with_budget(fit) {
                 return self.grant(head, places);
             }
             self.state.refresh_free_index();
         }
-        let fit = |state: &State, budget: &mut _| Search::of(state, head).fit(changed, budget);
+        let fit = |state: &State, budget: &mut _| QueueSearch::of(state, head).fit(changed, budget);
         if let Some(places) = self.with_budget(fit) {
             return self.grant(head, places);
         }
@@ -137,7 +138,7 @@ fn concerns(state: &State, scan: &Scan, head: &Request, budget: &mut Budget) -> 
     {
         return accepting.next().is_some();
     }
-    let search = Search::of(state, head);
+    let search = QueueSearch::of(state, head);
     accepting.any(|claim| search.has_something_for(claim, worker, budget))
 }
 

@@ -70,6 +70,6 @@ pub(crate) use self::request::Shape;
 pub use self::request::{Departure, Rank, Request, Status, Terms};
 pub use self::reservation::Reservation;
 pub use self::scans::Scan;
-pub(crate) use self::search::Search;
+pub(crate) use self::search::QueueSearch;
 pub use self::snapshot::QueueRecord;
 pub(crate) use self::snapshot::check_queue;

@@ -10,7 +10,7 @@ use itertools::Itertools as _;
 
 use super::request::{Rank, Request, Status};
 use super::reservation::Reservation;
-use super::search::{Clearance, Search};
+use super::search::{Clearance, QueueSearch};
 use crate::allocation::{Allocation, StopCause};
 use crate::limits::{PLACEMENT_CANDIDATES_MAX, REASON_MAX_BYTES};
 use crate::name::{InstanceName, Token};
@@ -103,7 +103,8 @@ fn find_victims(
                 .chain(rest.filter(has_victims)),
         )
     };
-    let Clearance { places, holders } = Search::of(state, head).clear(names, may_end, budget)?;
+    let Clearance { places, holders } =
+        QueueSearch::of(state, head).clear(names, may_end, budget)?;
     let gangs = holders.iter().filter_map(|held| held.preemptible).dedup();
     let victims = gangs.flat_map(|gang| state.preemptible_gang(gang)).cloned().collect_vec();
     (!victims.is_empty() && state.has_room_for(&places)).then_some((places, victims))

@@ -7,7 +7,7 @@ use itertools::Itertools as _;
 
 use super::quota::Excess;
 use super::request::{Rank, Request};
-use super::search::{Search, could_serve};
+use super::search::{QueueSearch, could_serve};
 use crate::allocation::{Allocation, HeldGpu};
 use crate::claim::Claim;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
@@ -77,9 +77,9 @@ impl State {
             return WaitReason::Behind(head.clone());
         }
         self.refresh_free_index();
-        let search = Search::of(self, &request);
+        let search = QueueSearch::of(self, &request);
         let own = request.reservation().map(|reservation| reservation.places.clone());
-        let unhindered = Search { rank: Rank::default(), ..search };
+        let unhindered = QueueSearch { rank: Rank::default(), ..search };
         let (places, is_own) = match own.or_else(|| possible_places(search)) {
             Some(places) => (places, true),
             None => match possible_places(unhindered) {
@@ -118,7 +118,7 @@ impl State {
         workers.find(|worker| could_serve(self, worker, claim, budget)).cloned()
     }
 
-    fn busy(&self, search: Search<'_>, claim: &Arc<Claim>, place: &Place) -> Option<Busy> {
+    fn busy(&self, search: QueueSearch<'_>, claim: &Arc<Claim>, place: &Place) -> Option<Busy> {
         let worker = self.worker(&place.worker)?;
         let lacks = |gpu: &Gpu, wanted: &HeldGpu| !gpu.fits(wanted.share());
         let is_missing =
@@ -159,7 +159,7 @@ impl State {
 }
 
 /// The places that the request would reserve. It counts on overdue holders only if there is no other place.
-fn possible_places(search: Search<'_>) -> Option<Vec<Place>> {
+fn possible_places(search: QueueSearch<'_>) -> Option<Vec<Place>> {
     [false, true].into_iter().find_map(|with_overdue| {
         let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
         let may_end = |held: &Allocation| with_overdue || !held.overdue;

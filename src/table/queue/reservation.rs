@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use super::lines::named_workers;
 use super::quota::Usage;
 use super::request::{Rank, Request, Status};
-use super::search::{Search, could_serve};
+use super::search::{QueueSearch, could_serve};
 use crate::allocation::{Allocation, HeldGpu};
 use crate::claim::{Claim, GpuShare, Ports};
 use crate::limits::{PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR};
@@ -252,7 +252,7 @@ fn find(
     head: &Request,
     budget: &mut Budget,
 ) -> Option<(Vec<Place>, Vec<Arc<Request>>)> {
-    let (search, rank) = (Search::of(state, head), head.rank());
+    let (search, rank) = (QueueSearch::of(state, head), head.rank());
     if !head.claims.iter().any(|claim| could_lose(search, claim, budget)) {
         return None;
     }
@@ -267,7 +267,7 @@ fn find(
     }
     let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
     let clear = |rank, budget: &mut _| {
-        Some(Search { rank, ..search }.clear(names, |held| !held.overdue, budget)?.places)
+        Some(QueueSearch { rank, ..search }.clear(names, |held| !held.overdue, budget)?.places)
     };
     let places = clear(rank, budget).or_else(|| {
         // No place avoids the reservations of earlier heads. So this one overlaps them, and the head is served after
@@ -284,7 +284,7 @@ fn find(
 }
 
 /// Whether a later request could now take something that the claim competes for.
-fn could_lose(search: Search<'_>, claim: &Claim, budget: &mut Budget) -> bool {
+fn could_lose(search: QueueSearch<'_>, claim: &Claim, budget: &mut Budget) -> bool {
     let names = candidates_for(search.state, claim, Order::MostFree, budget);
     let mut workers = names.take(PLACEMENT_CANDIDATES_MAX).filter_map(|w| search.state.worker(w));
     claim.names_ports()

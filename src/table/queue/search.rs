@@ -26,7 +26,7 @@ use crate::worker::{Worker, WorkerPhase};
 /// A search for the places of some claims, which respects the reservations of all heads before `rank`. If a claim has a
 /// selector, the index of free capacity must be up to date.
 #[derive(Clone, Copy)]
-pub(crate) struct Search<'a> {
+pub(crate) struct QueueSearch<'a> {
     pub state: &'a State,
     pub claims: &'a [Arc<Claim>],
     pub rank: Rank,
@@ -40,9 +40,9 @@ pub(super) struct Clearance<'a> {
 
 type Copies = OrdMap<WorkerName, Arc<Worker>>;
 
-impl<'a> Search<'a> {
+impl<'a> QueueSearch<'a> {
     pub(super) fn of(state: &'a State, request: &'a Request) -> Self {
-        Search { state, claims: &request.claims, rank: request.rank() }
+        QueueSearch { state, claims: &request.claims, rank: request.rank() }
     }
 
     /// The earlier heads whose reservations on this worker the request must respect. A preemptible request respects
@@ -51,7 +51,7 @@ impl<'a> Search<'a> {
         self,
         worker: &WorkerName,
     ) -> impl Iterator<Item = &'a Arc<Request>> + use<'a> {
-        let Search { state, rank, .. } = self;
+        let QueueSearch { state, rank, .. } = self;
         let ahead = state.queue.reserved_on.values(worker.clone()).take_while(move |r| *r < rank);
         ahead.map(|head| state.queue.get(head.arrived)).filter(move |head| {
             let lends = head.reservation().is_some_and(|reservation| !reservation.has_victims);
@@ -135,8 +135,8 @@ impl<'a> Search<'a> {
         place_among(self.state, views, self.claims, budget).ok()
     }
 
-    /// A fast path of [`Search::fit`] for a single claim, which tries only this worker. It does not need an up-to-date
-    /// index of free capacity.
+    /// A fast path of [`QueueSearch::fit`] for a single claim, which tries only this worker. It does not need an
+    /// up-to-date index of free capacity.
     pub(super) fn fit_on(self, first: &WorkerName, budget: &mut Budget) -> Option<Vec<Place>> {
         let ([claim], worker) = (self.claims, self.state.worker(first)?) else { return None };
         if worker.phase != WorkerPhase::Ready || !claim.placement.accepts(worker) {
@@ -241,7 +241,7 @@ impl<'a> Search<'a> {
     /// Refuses claims that would not fit even if all workers were ready and idle. If the search runs out of budget, the
     /// claims are accepted.
     pub(super) fn check_possible(self, budget: &mut Budget) -> Result<(), Refusal> {
-        let Search { state, claims, .. } = self;
+        let QueueSearch { state, claims, .. } = self;
         let names = |claim: &'a Claim, budget: &mut Budget| -> Names<'a> {
             let ready = candidates_for(state, claim, Order::Installed, budget);
             Box::new(ready.chain(&state.indexes.not_ready))

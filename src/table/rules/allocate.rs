@@ -15,7 +15,7 @@ use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
 use crate::name::{Invalid, Millis, Revision, Token, check_count};
 use crate::outcome::{Event, Outcome};
 use crate::place::{Budget, Place, Plan};
-use crate::queue::{Owner, Rank, Search, Terms};
+use crate::queue::{Owner, QueueSearch, Rank, Terms};
 use crate::refusal::Refusal;
 use crate::worker::Worker;
 
@@ -115,7 +115,7 @@ impl Change<'_> {
         if self.state.queue.is_empty() {
             return Ok(Decision::Plan(plan));
         }
-        let search = Search { state: self.state, claims, rank: to.rank };
+        let search = QueueSearch { state: self.state, claims, rank: to.rank };
         let rival =
             plan.workers().find_map(|(i, worker)| Some((i, search.rival_on(worker, &claims[i])?)));
         let Some((i, rival)) = rival else {

@@ -55,7 +55,7 @@ pub fn check(history: &History) -> (Vec<String>, String) {
         return (Vec::new(), note.into());
     }
     let facts = Facts::new(history);
-    Search { facts: &facts, tries: 0, furthest: (0, String::new()) }.run()
+    OrderSearch { facts: &facts, tries: 0, furthest: (0, String::new()) }.run()
 }
 
 /// The state of the replay after some revision. The search clones it where several causes are possible, and
@@ -88,14 +88,14 @@ enum Cause {
 }
 
 /// The depth-first search for an order that explains the history.
-struct Search<'a> {
+struct OrderSearch<'a> {
     facts: &'a Facts<'a>,
     tries: u64,
     /// The highest revision that the search could not explain, and the reasons. The report shows them.
     furthest: (u64, String),
 }
 
-impl Search<'_> {
+impl OrderSearch<'_> {
     /// Replays the whole history, and returns the violations with a note.
     fn run(mut self) -> (Vec<String>, String) {
         let mut branch = Branch {
