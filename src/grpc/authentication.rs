@@ -44,16 +44,16 @@ const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The caller of a request, and the access token or the certificate that has identified it.
 #[derive(Debug, Clone)]
-pub(super) struct Identity {
+pub(super) struct Authenticated {
     pub caller: Caller,
     token: Option<TokenHash>,
     pub certificate: Option<CertificateId>,
 }
 
-impl Identity {
+impl Authenticated {
     /// The identity of all callers of a listener without TLS.
-    pub const UNCHECKED: Identity =
-        Identity { caller: Caller::Unchecked, token: None, certificate: None };
+    pub const UNCHECKED: Authenticated =
+        Authenticated { caller: Caller::Unchecked, token: None, certificate: None };
 }
 
 /// Returns the SHA-256 of the access token in a request, if it has one.
@@ -73,12 +73,12 @@ impl Api {
         certificate: Option<&CertificateId>,
         headers: &HeaderMap,
         deadline: Deadline,
-    ) -> Result<Identity, Status> {
+    ) -> Result<Authenticated, Status> {
         match (shown, token_of(headers)) {
-            (Caller::Unchecked, _) => Ok(Identity::UNCHECKED),
+            (Caller::Unchecked, _) => Ok(Authenticated::UNCHECKED),
             (_, Some(token)) => {
                 let caller = Caller::Known(self.find_token(&token, deadline).await?);
-                Ok(Identity { caller, token: Some(token), certificate: None })
+                Ok(Authenticated { caller, token: Some(token), certificate: None })
             }
             (Caller::Anonymous, None) if self.is_local() => self.admit_anonymous(deadline).await,
             (Caller::Anonymous, None) => Err(Status::unauthenticated(
@@ -91,7 +91,7 @@ impl Api {
                     None => certified.clone(),
                 };
                 let (caller, certificate) = (Caller::Known(caller), certificate.cloned());
-                let identity = Identity { caller, token: None, certificate };
+                let identity = Authenticated { caller, token: None, certificate };
                 if self.check_valid(&identity).is_err() {
                     self.confirm_tokens(Instant::now(), deadline).await?;
                     self.check_valid(&identity)?;
@@ -117,7 +117,7 @@ impl Api {
 
     /// Admits a client that has used `portwarden up` without an identity before an upgrade, until the feature level is
     /// raised.
-    async fn admit_anonymous(&self, deadline: Deadline) -> Result<Identity, Status> {
+    async fn admit_anonymous(&self, deadline: Deadline) -> Result<Authenticated, Status> {
         static WARNING: Once = Once::new();
         if self.has_owners(deadline).await? {
             return Err(Status::unauthenticated(
@@ -131,7 +131,7 @@ impl Api {
                  the socket, and then run `portwarden member set-feature-level {OWNERS_LEVEL}`"
             );
         });
-        Ok(Identity::UNCHECKED)
+        Ok(Authenticated::UNCHECKED)
     }
 
     /// Makes a user a reader while the table does not protect the allocations of others. A node that admits anonymous
@@ -168,7 +168,7 @@ impl Api {
     /// Checks the token of a caller against a copy of the table that is at most [`TOKEN_CHECK_TTL`] behind the leader's.
     pub(super) async fn check_token(
         &self,
-        identity: &Identity,
+        identity: &Authenticated,
         deadline: Deadline,
     ) -> Result<(), Status> {
         let Some(token) = identity.token else { return Ok(()) };
@@ -182,7 +182,7 @@ impl Api {
 
     /// Checks that the credential still identifies this caller. It compares the whole identity, because an operator can
     /// revoke a token and create it again with another role.
-    pub(super) fn check_valid(&self, identity: &Identity) -> Result<(), Status> {
+    pub(super) fn check_valid(&self, identity: &Authenticated) -> Result<(), Status> {
         let node = &self.inner.node;
         match (&identity.token, &identity.certificate) {
             (Some(token), _)
@@ -220,7 +220,7 @@ impl Api {
 
     /// Waits until a stream must end although its client still reads it, and returns the reason: this node stops, or
     /// the credential of the client has expired or was revoked.
-    pub(super) async fn wait_for_stream_end(self, identity: Identity) -> Status {
+    pub(super) async fn wait_for_stream_end(self, identity: Authenticated) -> Status {
         let refused = async {
             loop {
                 match self.check_valid(&identity) {

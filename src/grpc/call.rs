@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 use tracing::Instrument as _;
 
 use super::api::{Api, Context, Inner};
-use super::authentication::Identity;
+use super::authentication::Authenticated;
 use super::bodies::LargeResponse;
 use super::errors;
 use super::handler::Handler;
@@ -36,7 +36,7 @@ const REQUEST_ID_MAX_BYTES: usize = 128;
 
 /// The properties of a call that its connection and its headers determine.
 pub(super) struct Call {
-    pub identity: Identity,
+    pub identity: Authenticated,
     /// The address of the client, for the log.
     pub address: Option<SocketAddr>,
     /// The header `x-request-id`.

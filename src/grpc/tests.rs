@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
 use super::api::{Api, Context};
-use super::authentication::Identity;
+use super::authentication::Authenticated;
 use super::call::Call;
 use super::dispatch::Attempt;
 use super::errors::{self, Failure};
@@ -407,7 +407,7 @@ pub(super) async fn call<Req: Message, Res: Message + Default>(
 ) -> Result<Res, Status> {
     let arrived = Instant::now();
     let call = Call {
-        identity: Identity::UNCHECKED,
+        identity: Authenticated::UNCHECKED,
         address: None,
         request_id: None,
         arrived,
@@ -972,7 +972,8 @@ async fn backup_ends_with_an_error_if_the_node_stops() {
     let api = services().await.api;
     let read = async || {
         let chunks =
-            cluster::start_backup(&api, Identity::UNCHECKED, false, Instant::now() + TIMEOUT).await;
+            cluster::start_backup(&api, Authenticated::UNCHECKED, false, Instant::now() + TIMEOUT)
+                .await;
         chunks.unwrap().try_collect::<Vec<_>>().await
     };
     let whole = read().await.unwrap();

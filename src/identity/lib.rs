@@ -1,4 +1,4 @@
-//! The identities of callers ([`Principal`]) and of machines ([`Identity`]).
+//! The identities of callers ([`Principal`]) and of machines ([`WorkerIdentity`]).
 //!
 //! The table stores them and the API transmits them. They have a crate of their own so that the table does not depend
 //! on gRPC, and the client does not depend on the table.
@@ -9,6 +9,6 @@ mod principal;
 mod user;
 
 pub use certificate::{CertificateId, KeyFingerprint};
-pub use machine::Identity;
+pub use machine::WorkerIdentity;
 pub use principal::{InvalidPrincipal, PRINCIPAL_TEXT_MAX_BYTES, Principal, Role, Scope};
 pub use user::user_name;

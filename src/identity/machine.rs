@@ -8,7 +8,7 @@ use std::fmt;
 /// used after a reboot, to recognise the same machine. It is not reliable: a container often has none, and a
 /// cloned machine has the id of the original.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Identity {
+pub struct WorkerIdentity {
     pub machine_id: String,
     pub boot_id: String,
     /// The inode number of the network namespace. After a namespace has ended, the kernel may use its number
@@ -19,24 +19,24 @@ pub struct Identity {
     pub cookie: u64,
 }
 
-impl Identity {
+impl WorkerIdentity {
     /// Whether both identities mean the same network namespace. If one of them has no cookie, the inode numbers
     /// decide.
-    pub fn is_same_namespace(&self, other: &Identity) -> bool {
+    pub fn is_same_namespace(&self, other: &WorkerIdentity) -> bool {
         self.boot_id == other.boot_id
             && self.namespace == other.namespace
             && (self.cookie == 0 || other.cookie == 0 || self.cookie == other.cookie)
     }
 
     /// Whether both identities seem to be of the same machine.
-    pub fn is_same_machine(&self, other: &Identity) -> bool {
+    pub fn is_same_machine(&self, other: &WorkerIdentity) -> bool {
         self.boot_id == other.boot_id || self.machine_id == other.machine_id
     }
 }
 
-impl fmt::Display for Identity {
+impl fmt::Display for WorkerIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Identity { machine_id, boot_id, namespace, cookie: _ } = self;
+        let WorkerIdentity { machine_id, boot_id, namespace, cookie: _ } = self;
         write!(f, "network namespace {namespace} of boot {boot_id} of machine {machine_id}")
     }
 }

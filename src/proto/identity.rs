@@ -1,6 +1,6 @@
 //! Converts between the identities of `portwarden_identity` and their messages.
 
-use portwarden_identity::{CertificateId, Identity, Principal, Role, Scope};
+use portwarden_identity::{CertificateId, Principal, Role, Scope, WorkerIdentity};
 
 use crate::{peer, v1};
 
@@ -42,28 +42,28 @@ impl From<&peer::Certificate> for CertificateId {
     }
 }
 
-impl From<&v1::Identity> for Identity {
+impl From<&v1::Identity> for WorkerIdentity {
     fn from(identity: &v1::Identity) -> Self {
         let v1::Identity { machine_id, boot_id, namespace, cookie } = identity.clone();
-        Identity { machine_id, boot_id, namespace, cookie }
+        WorkerIdentity { machine_id, boot_id, namespace, cookie }
     }
 }
 
-impl From<&Identity> for v1::Identity {
-    fn from(identity: &Identity) -> Self {
-        let Identity { machine_id, boot_id, namespace, cookie } = identity.clone();
+impl From<&WorkerIdentity> for v1::Identity {
+    fn from(identity: &WorkerIdentity) -> Self {
+        let WorkerIdentity { machine_id, boot_id, namespace, cookie } = identity.clone();
         v1::Identity { machine_id, boot_id, namespace, cookie }
     }
 }
 
 impl v1::Identity {
-    /// See [`Identity::is_same_namespace`].
+    /// See [`WorkerIdentity::is_same_namespace`].
     pub fn is_same_namespace(&self, other: &v1::Identity) -> bool {
-        Identity::from(self).is_same_namespace(&other.into())
+        WorkerIdentity::from(self).is_same_namespace(&other.into())
     }
 
-    /// See [`Identity::is_same_machine`].
+    /// See [`WorkerIdentity::is_same_machine`].
     pub fn is_same_machine(&self, other: &v1::Identity) -> bool {
-        Identity::from(self).is_same_machine(&other.into())
+        WorkerIdentity::from(self).is_same_machine(&other.into())
     }
 }

@@ -43,7 +43,7 @@ const FIRST_LINE: &str = "portwarden data directory, format ";
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    identity: Mutex<Identity>,
+    identity: Mutex<IdentityFile>,
     proposal: Mutex<Option<Proposal>>,
     incarnation: String,
     session: String,
@@ -64,7 +64,7 @@ struct Opened {
 
 /// The content of the identity file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Identity {
+struct IdentityFile {
     node_id: u64,
     incarnation: String,
     cluster_id: Option<String>,
@@ -76,7 +76,7 @@ impl DataDir {
     pub fn has_cluster(path: &Path) -> bool {
         let file = path.join(IDENTITY);
         let text = fs::read_to_string(&file);
-        let identity = text.ok().and_then(|text| Identity::parse(&file, &text).ok());
+        let identity = text.ok().and_then(|text| IdentityFile::parse(&file, &text).ok());
         identity.is_some_and(|identity| identity.cluster_id.is_some())
     }
 
@@ -107,7 +107,7 @@ impl DataDir {
         let lock = Arc::new(DirLock::new(lock(&path.join(LOCK))?));
         let file = path.join(IDENTITY);
         let identity = match fs::read_to_string(&file) {
-            Ok(text) => Identity::parse(&file, &text)?,
+            Ok(text) => IdentityFile::parse(&file, &text)?,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 return Err(StoreError::damaged(&file, "it is not an identity file"));
             }
@@ -118,7 +118,7 @@ impl DataDir {
         };
         let identity = match identity.node_id {
             0 if node_id != 0 => {
-                let identity = Identity { node_id, ..identity };
+                let identity = IdentityFile { node_id, ..identity };
                 identity.write(path)?;
                 identity
             }
@@ -158,7 +158,7 @@ impl DataDir {
     pub fn owner(path: &Path) -> Result<u64, StoreError> {
         let file = path.join(IDENTITY);
         let text = fs::read_to_string(&file).map_err(StoreError::io(&file, "cannot be read"))?;
-        Ok(Identity::parse(&file, &text)?.node_id)
+        Ok(IdentityFile::parse(&file, &text)?.node_id)
     }
 
     /// Returns the process that has the directory open, if it runs on this host and this process may look at it.
@@ -224,7 +224,7 @@ impl DataDir {
                 Err(StoreError::Misuse { path: self.path.clone(), what })
             }
             None => {
-                let new = Identity { cluster_id: Some(id.into()), ..identity.clone() };
+                let new = IdentityFile { cluster_id: Some(id.into()), ..identity.clone() };
                 new.write(&self.path)?;
                 *identity = new;
                 Ok(())
@@ -329,7 +329,7 @@ fn take_lock(path: &Path) -> Result<File, StoreError> {
 }
 
 /// Creates the identity of a new directory. Fails if the directory has been used before.
-fn create_identity(path: &Path, node_id: u64) -> Result<Identity, StoreError> {
+fn create_identity(path: &Path, node_id: u64) -> Result<IdentityFile, StoreError> {
     for part in ["log", "snapshots", proposal::FILE] {
         if path.join(part).exists() {
             let what = format!("it contains {part} but no identity file");
@@ -337,15 +337,15 @@ fn create_identity(path: &Path, node_id: u64) -> Result<Identity, StoreError> {
         }
     }
     let incarnation = uuid::Uuid::new_v4().to_string();
-    let identity = Identity { node_id, incarnation, cluster_id: None };
+    let identity = IdentityFile { node_id, incarnation, cluster_id: None };
     identity.write(path)?;
     Ok(identity)
 }
 
-impl Identity {
+impl IdentityFile {
     /// Returns the content of the file.
     fn text(&self) -> String {
-        let Identity { node_id, incarnation, cluster_id } = self;
+        let IdentityFile { node_id, incarnation, cluster_id } = self;
         let mut text = format!("{FIRST_LINE}{FORMAT}\nnode {node_id}\nincarnation {incarnation}\n");
         if let Some(cluster) = cluster_id {
             text.push_str(&format!("cluster {cluster}\n"));
@@ -354,7 +354,7 @@ impl Identity {
         text
     }
 
-    fn parse(file: &Path, text: &str) -> Result<Identity, StoreError> {
+    fn parse(file: &Path, text: &str) -> Result<IdentityFile, StoreError> {
         let damaged = || StoreError::damaged(file, "it is not an identity file");
         let mut lines = text.lines();
         let format = lines.next().and_then(|line| line.strip_prefix(FIRST_LINE));
@@ -369,7 +369,7 @@ impl Identity {
             let value = lines.next().and_then(|line| line.strip_prefix(name)?.strip_prefix(' '));
             value.filter(|v| !v.is_empty()).map(String::from)
         };
-        let identity = Identity {
+        let identity = IdentityFile {
             node_id: field("node").and_then(|id| id.parse().ok()).ok_or_else(damaged)?,
             incarnation: field("incarnation").ok_or_else(damaged)?,
             cluster_id: field("cluster"),
@@ -503,7 +503,7 @@ mod tests {
         let fixture = "portwarden data directory, format 2\nnode 7\nincarnation a-b\ncluster c-d\n\
                        crc32 72f57b6d\n";
         let path = Path::new("identity");
-        let identity = Identity::parse(path, fixture).unwrap();
+        let identity = IdentityFile::parse(path, fixture).unwrap();
         assert_eq!(identity.text(), fixture);
         assert_eq!((identity.node_id, identity.cluster_id.as_deref()), (7, Some("c-d")));
         for wrong in [
@@ -515,13 +515,13 @@ mod tests {
             &fixture.replace("c-d", "c-e"),
             &format_1.replace("format 1", "format 2"),
         ] {
-            let error = Identity::parse(path, wrong).unwrap_err().to_string();
+            let error = IdentityFile::parse(path, wrong).unwrap_err().to_string();
             assert!(error.contains("not an identity file"), "{error}");
         }
         let newer = fixture.replace("format 2", "format 3");
-        let error = Identity::parse(path, &newer).unwrap_err().to_string();
+        let error = IdentityFile::parse(path, &newer).unwrap_err().to_string();
         assert!(error.contains("format version 3, this build reads 2"), "{error}");
-        let error = Identity::parse(path, format_1).unwrap_err().to_string();
+        let error = IdentityFile::parse(path, format_1).unwrap_err().to_string();
         assert!(error.contains("format version 1, which was never released"), "{error}");
     }
 }

@@ -27,7 +27,7 @@ use super::ports::{PastPortState, Pool, Quarantine};
 use super::queue::{QueueRecord, Quota, Rank, Request, Reservation, Scan, Shape, Status, Terms};
 use super::sizing::Sizing;
 use super::state::State;
-use super::worker::{GpuSpec, Identity, RangeSpec, Worker, WorkerSpec};
+use super::worker::{GpuSpec, RangeSpec, Worker, WorkerIdentity, WorkerSpec};
 
 /// A SHA-256 digest. Equal tables have equal digests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -306,7 +306,7 @@ impl Sink {
         self.number(u64::from(*gpu_overcommit_percent));
         self.number(*memory_bytes);
         self.optional(identity.as_ref(), |sink, identity| {
-            let Identity { machine_id, boot_id, namespace, cookie } = identity;
+            let WorkerIdentity { machine_id, boot_id, namespace, cookie } = identity;
             sink.text(machine_id);
             sink.text(boot_id);
             sink.number(*namespace);

@@ -88,8 +88,8 @@ pub fn models(list: &str) -> GpuFilter {
 }
 
 /// The identity of network namespace 7 of machine `m` during this boot.
-pub fn booted(boot: &str) -> Identity {
-    Identity { machine_id: "m".into(), boot_id: boot.into(), namespace: 7, cookie: 0 }
+pub fn booted(boot: &str) -> WorkerIdentity {
+    WorkerIdentity { machine_id: "m".into(), boot_id: boot.into(), namespace: 7, cookie: 0 }
 }
 
 pub fn register(name: &str, spec: WorkerSpec) -> Command {
@@ -101,7 +101,7 @@ pub fn update(name: &str, patch: WorkerPatch) -> Command {
 }
 
 /// Registers the identity of an agent, as the agent does after a reboot.
-pub fn reboot(name: &str, identity: Identity) -> Command {
+pub fn reboot(name: &str, identity: WorkerIdentity) -> Command {
     update(name, WorkerPatch { identity: Some(identity), ..WorkerPatch::default() })
 }
 
@@ -321,7 +321,7 @@ pub fn reclaim_unconfirmed(held: &Allocation) -> Command {
 
 /// The evidence of an agent that an instance has ended. `seen` is the table revision that the agent had when it took
 /// its sample.
-pub fn gone(identity: Identity, seen: Revision) -> ReclaimReason {
+pub fn gone(identity: WorkerIdentity, seen: Revision) -> ReclaimReason {
     ReclaimReason::Gone { identity, seen, reason: "its ports are closed".into() }
 }
 

@@ -8,7 +8,7 @@ use super::name::{InstanceName, Invalid, Leader, LeaseId, Port, Revision, Token,
 use super::ports::PortUnavailable;
 use super::queue::{Excess, Owner, Request};
 use super::shortage::{SearchLimit, Shortage, describe_taken, number_of};
-use super::worker::{Identity, RangeSpec, WorkerPhase};
+use super::worker::{RangeSpec, WorkerIdentity, WorkerPhase};
 
 /// The reason why a command was refused. A refused command changes nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,7 +57,7 @@ pub enum Refusal {
         "worker {worker} is {held}, and its agent still reports; another boot or namespace can take the \
          worker over once that agent has been silent for --worker-lost-after"
     )]
-    AgentReports { worker: WorkerName, held: Identity },
+    AgentReports { worker: WorkerName, held: WorkerIdentity },
     #[error("{what} {value} belongs to worker {owner}")]
     IdentityTaken { what: &'static str, value: String, owner: WorkerName },
     #[error("range {}={}-{} overlaps with ports {}-{} of worker {}, which has the same address {address}; choose other ports, or remove that worker if it is the same host",

@@ -25,7 +25,7 @@ use super::limits::TOMBSTONES_MAX;
 use super::name::{InstanceName, LabelKey, LabelValue, LeaseId, Revision, WorkerName};
 use super::queue::{Owner, Queue, Quotas, Usage};
 use super::sizing::Sizing;
-use super::worker::{Identity, RangeSpec, Specs, Worker, WorkerPhase, WorkerSpec};
+use super::worker::{RangeSpec, Specs, Worker, WorkerIdentity, WorkerPhase, WorkerSpec};
 
 /// The data that all replicas agree on, and the indexes derived from it.
 ///
@@ -756,7 +756,10 @@ fn sites_with<'a>(address: &str, worker: &'a Worker) -> impl Iterator<Item = Sit
     })
 }
 
-pub(super) fn namespace_key(identity: &Identity, owner: &WorkerName) -> (String, u64, WorkerName) {
+pub(super) fn namespace_key(
+    identity: &WorkerIdentity,
+    owner: &WorkerName,
+) -> (String, u64, WorkerName) {
     (identity.boot_id.clone(), identity.namespace, owner.clone())
 }
 

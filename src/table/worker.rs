@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::OrdMap;
-pub use portwarden_identity::Identity;
+pub use portwarden_identity::WorkerIdentity;
 use smallvec::SmallVec;
 
 use super::claim::GpuShare;
@@ -75,7 +75,7 @@ pub struct WorkerSpec {
     /// Host memory that claims can reserve.
     pub memory_bytes: u64,
     /// The network namespace in which the agent runs. `None` for a worker without an agent.
-    pub identity: Option<Identity>,
+    pub identity: Option<WorkerIdentity>,
 }
 
 /// A named range of managed ports. It includes both ends.
@@ -164,7 +164,7 @@ impl WorkerSpec {
                 return Err(Invalid::new(field("memory_bytes"), gpu.memory_bytes, limit));
             }
         }
-        if let Some(Identity { machine_id, boot_id, .. }) = &self.identity {
+        if let Some(WorkerIdentity { machine_id, boot_id, .. }) = &self.identity {
             for (field, id) in [("identity.machine_id", machine_id), ("identity.boot_id", boot_id)]
             {
                 check_text(field, id, ADDRESS_MAX_BYTES)?;
@@ -210,7 +210,7 @@ pub struct WorkerPatch {
     pub gpu_links: Option<GpuLinks>,
     pub gpu_overcommit_percent: Option<u32>,
     pub memory_bytes: Option<u64>,
-    pub identity: Option<Identity>,
+    pub identity: Option<WorkerIdentity>,
 }
 
 impl WorkerPatch {

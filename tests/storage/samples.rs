@@ -49,10 +49,10 @@ pub fn register(name: &str, gpus: u32) -> Command {
     }
 }
 
-fn identity(name: &str) -> Identity {
+fn identity(name: &str) -> WorkerIdentity {
     let (machine_id, boot_id) = (format!("machine-{name}"), "boot".into());
     let cookie = name.bytes().fold(1, |sum, byte| 31 * sum + u64::from(byte));
-    Identity { machine_id, boot_id, namespace: 4026531840, cookie }
+    WorkerIdentity { machine_id, boot_id, namespace: 4026531840, cookie }
 }
 
 /// Registers a worker without an agent.
@@ -269,7 +269,7 @@ fn lifecycle() -> Vec<Command> {
         lift("w2", 40006, leader, 43),
         phase("w2", WorkerPhase::Lost, leader),
         Command::VerifyWorker { name: worker("w1"), by: leader },
-        moved("w1", Identity { boot_id: "boot-2".into(), ..identity("w1") }),
+        moved("w1", WorkerIdentity { boot_id: "boot-2".into(), ..identity("w1") }),
         register_unwatched("w5"),
         one("p", "w5"),
         Command::RemoveWorker { name: worker("w5"), force: Some("it burned".into()) },
@@ -283,9 +283,9 @@ fn lifecycle() -> Vec<Command> {
         Command::Release { name: instance("q"), authority: Authority::HolderSawClosed(Token(60)) },
         // Since feature level 2, the identity of a worker can change only while the worker is lost.
         phase("w1", WorkerPhase::Lost, leader),
-        moved("w1", Identity { boot_id: "boot-2".into(), cookie: 4098, ..identity("w1") }),
+        moved("w1", WorkerIdentity { boot_id: "boot-2".into(), cookie: 4098, ..identity("w1") }),
         phase("w1", WorkerPhase::Lost, leader),
-        moved("w1", Identity { boot_id: "boot-2".into(), cookie: 4099, ..identity("w1") }),
+        moved("w1", WorkerIdentity { boot_id: "boot-2".into(), cookie: 4099, ..identity("w1") }),
         access_token("admin", 1),
         access_token("old", 2),
         Command::RevokeAccessToken { name: "old".into() },
@@ -299,7 +299,7 @@ fn access_token(name: &str, hash: u8) -> Command {
     Command::CreateAccessToken { principal, hash, expires_at, bootstrap: hash[0] == 1 }
 }
 
-fn moved(name: &str, identity: Identity) -> Command {
+fn moved(name: &str, identity: WorkerIdentity) -> Command {
     let patch = WorkerPatch { identity: Some(identity), ..WorkerPatch::default() };
     Command::UpdateWorker { name: worker(name), patch }
 }

@@ -16,7 +16,7 @@ use super::method::{Encoded, Method, Reply};
 use super::state::Services;
 use crate::address::check_host_port;
 use crate::api::{Api, Context};
-use crate::authentication::Identity;
+use crate::authentication::Authenticated;
 use crate::call::Call;
 use crate::errors::{self, Failure};
 
@@ -288,7 +288,7 @@ pub(crate) async fn serve_backup(
 /// Starts a backup that contains every change that was acknowledged before the call.
 pub(crate) async fn start_backup(
     api: &Api,
-    identity: Identity,
+    identity: Authenticated,
     with_history: bool,
     deadline: Deadline,
 ) -> Result<Chunks, tonic::Status> {

@@ -16,10 +16,10 @@ use portwarden_server::history::stop_message;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
 use portwarden_table::{
     Allocation, Claim, Gpu, GpuChoice, GpuFilter, GpuLinks, GpuRequest, GpuShare, GpuSpec, Handle,
-    HeldGpu, HeldPort, Identity, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease,
-    LeaseId, Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports,
-    RangeName, RangeSpec, Revision, Selector, Source, Specs, State, Token, Uid, Worker, WorkerName,
-    WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
+    HeldGpu, HeldPort, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId,
+    Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports,
+    RangeName, RangeSpec, Revision, Selector, Source, Specs, State, Token, Uid, Worker,
+    WorkerIdentity, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
 };
 use tonic::Status;
 
@@ -340,7 +340,7 @@ fn parse_spec(spec: &v1::WorkerSpec) -> Result<WorkerSpec, Invalid> {
         gpu_links: parse_gpu_links(&spec.gpu_links)?,
         gpu_overcommit_percent: parse_overcommit(spec.gpu_overcommit_percent),
         memory_bytes: spec.memory_bytes,
-        identity: spec.identity.as_ref().map(Identity::from),
+        identity: spec.identity.as_ref().map(WorkerIdentity::from),
     };
     parsed.validate()?;
     check_host("address", &parsed.address)?;

@@ -32,7 +32,7 @@ use super::convert::{FindSpec, sees_token};
 use super::filter::Filter;
 use super::{convert, queue};
 use crate::api::Api;
-use crate::authentication::Identity;
+use crate::authentication::Authenticated;
 use crate::call::Call;
 use crate::errors;
 use crate::handler::{decode, encode};
@@ -173,7 +173,7 @@ pub(crate) fn watch_event(
 struct Watcher {
     api: Api,
     filter: Arc<Filter>,
-    identity: Identity,
+    identity: Authenticated,
     subscription: Subscription,
     /// First requested revision.
     from: Revision,
@@ -379,7 +379,7 @@ pub(crate) async fn send_progress_until_stop(api: Api) {
 async fn start_watch(
     api: &Api,
     request: v1::WatchRequest,
-    identity: Identity,
+    identity: Authenticated,
     deadline: Deadline,
 ) -> Result<mpsc::Receiver<Result<Bytes, Status>>, Status> {
     let filter = Filter::parse(&request.worker, &request.selector, &request.name_prefix)?;

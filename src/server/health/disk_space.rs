@@ -176,7 +176,7 @@ pub fn grows(command: &Command, state: &State) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_table::{Identity, WorkerPatch};
+    use portwarden_table::{WorkerIdentity, WorkerPatch};
 
     use super::*;
 
@@ -187,7 +187,7 @@ mod tests {
             grows(&Command::UpdateWorker { name, patch }, &State::default())
         };
         let identity =
-            Identity { machine_id: "m".into(), boot_id: "b".into(), namespace: 1, cookie: 0 };
+            WorkerIdentity { machine_id: "m".into(), boot_id: "b".into(), namespace: 1, cookie: 0 };
         let booted = WorkerPatch { identity: Some(identity), ..WorkerPatch::default() };
         assert!(!patches(booted.clone()));
         assert!(patches(WorkerPatch { address: Some("h".into()), ..booted }));

@@ -21,7 +21,8 @@ use futures::future::join_all;
 use metrics::counter;
 use portwarden_proto::v1;
 use portwarden_table::{
-    Actor, Applied, Command, Identity, Millis, Revision, State, Worker, WorkerName, WorkerPhase,
+    Actor, Applied, Command, Millis, Revision, State, Worker, WorkerIdentity, WorkerName,
+    WorkerPhase,
 };
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -59,10 +60,10 @@ pub enum ReportError {
         describe(.held.as_ref()),
         describe(Some(.given))
     )]
-    OtherIdentity { worker: WorkerName, held: Option<Identity>, given: Identity },
+    OtherIdentity { worker: WorkerName, held: Option<WorkerIdentity>, given: WorkerIdentity },
 }
 
-fn describe(identity: Option<&Identity>) -> String {
+fn describe(identity: Option<&WorkerIdentity>) -> String {
     match identity {
         None => "a worker without an agent".into(),
         Some(identity) => identity.to_string(),

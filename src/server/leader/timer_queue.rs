@@ -419,7 +419,7 @@ impl ApplyObserver for Timers {
 mod tests {
     use portwarden_table::make::Ask as _;
     use portwarden_table::{
-        Claim, Identity, Origin, RangeSpec, WorkerPatch, WorkerSpec, apply, make,
+        Claim, Origin, RangeSpec, WorkerIdentity, WorkerPatch, WorkerSpec, apply, make,
     };
 
     use super::*;
@@ -564,7 +564,7 @@ mod tests {
 
     fn adopted(name: &WorkerName) -> Command {
         let identity =
-            Identity { machine_id: "m".into(), boot_id: "b".into(), namespace: 7, cookie: 0 };
+            WorkerIdentity { machine_id: "m".into(), boot_id: "b".into(), namespace: 7, cookie: 0 };
         let patch = WorkerPatch { identity: Some(identity), ..Default::default() };
         Command::UpdateWorker { name: name.clone(), patch }
     }

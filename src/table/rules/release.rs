@@ -14,7 +14,7 @@ use crate::name::{InstanceName, Revision, Token};
 use crate::outcome::{Event, Outcome};
 use crate::queue::Departure;
 use crate::refusal::Refusal;
-use crate::worker::{Identity, Worker, WorkerPhase};
+use crate::worker::{Worker, WorkerIdentity, WorkerPhase};
 
 /// The authority for a release.
 ///
@@ -69,7 +69,7 @@ pub enum ReclaimReason {
     Unconfirmed,
     /// The worker's agent has seen that the instance has ended. `identity` is the worker's identity at that time, and
     /// `seen` is the table revision that the agent had when it took its sample.
-    Gone { identity: Identity, seen: Revision, reason: String },
+    Gone { identity: WorkerIdentity, seen: Revision, reason: String },
 }
 
 impl Change<'_> {
@@ -213,7 +213,7 @@ impl Change<'_> {
         ground: &ReclaimReason,
     ) -> Option<&'static str> {
         let reserved = held.phase == Phase::Reserved;
-        let is_of_worker = |identity: &Identity| {
+        let is_of_worker = |identity: &WorkerIdentity| {
             worker.spec.identity.as_ref().is_some_and(|own| own.is_same_namespace(identity))
         };
         match ground {

@@ -336,9 +336,9 @@ fn certificates() -> Vec<Command> {
     vec![Command::RecordCertificates { records }, revoke("e1"), revoke("e1"), revoke("e2")]
 }
 
-fn golden_identity(boot: &str) -> Identity {
+fn golden_identity(boot: &str) -> WorkerIdentity {
     let (machine_id, boot_id) = ("m-1".into(), boot.into());
-    Identity { machine_id, boot_id, namespace: 4026531840, cookie: 0 }
+    WorkerIdentity { machine_id, boot_id, namespace: 4026531840, cookie: 0 }
 }
 
 /// The command with which the leader reclaims an allocation.

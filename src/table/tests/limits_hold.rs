@@ -99,7 +99,7 @@ fn worker_limits_are_enforced() {
     let identity = |machine: usize, boot: usize| {
         worker_with(|s| {
             let id = |n| "i".repeat(n);
-            s.identity = Some(Identity {
+            s.identity = Some(WorkerIdentity {
                 machine_id: id(machine),
                 boot_id: id(boot),
                 namespace: 1,

@@ -128,7 +128,7 @@ impl Table {
     }
 
     /// Marks the agent of a worker as lost. Then an agent with another identity registers, and reports.
-    fn change_agent(&mut self, name: &str, identity: Identity) {
+    fn change_agent(&mut self, name: &str, identity: WorkerIdentity) {
         self.ok(lose(name));
         self.ok(reboot(name, identity));
         self.ok(find(name));

@@ -433,7 +433,7 @@ impl Model {
     }
 
     /// True if evidence from this identity and revision proves that the instance has ended.
-    fn proves(&self, held: &Held, identity: &Identity, seen: u64) -> bool {
+    fn proves(&self, held: &Held, identity: &WorkerIdentity, seen: u64) -> bool {
         let host = &self.workers[&held.worker];
         held.phase != Phase::Reserved
             && host.phase != WorkerPhase::Lost
@@ -1017,7 +1017,7 @@ impl Host {
 }
 
 /// True if both identities are the same boot and network namespace. A missing cookie matches any.
-fn same_namespace(a: &Identity, b: &Identity) -> bool {
+fn same_namespace(a: &WorkerIdentity, b: &WorkerIdentity) -> bool {
     let cookies_differ = a.cookie != b.cookie && a.cookie != 0 && b.cookie != 0;
     (&a.boot_id, a.namespace) == (&b.boot_id, b.namespace) && !cookies_differ
 }

@@ -250,7 +250,7 @@ impl Op {
                 let (name, host) =
                     model.workers.iter().find(|(name, host)| away(host) && runs_on(name))?;
                 let present = host.spec.identity.clone()?;
-                reboot(name.as_str(), Identity { cookie: present.cookie + 1, ..present })
+                reboot(name.as_str(), WorkerIdentity { cookie: present.cookie + 1, ..present })
             }
             Op::ExpireBound => {
                 let id = in_phase(Phase::Bound).find_map(|held| held.lease)?;
@@ -265,7 +265,7 @@ impl Op {
                 evict(in_phase(Phase::Lingering).next()?.worker.as_str(), "burned")
             }
             Op::Boot(on, boot, cookie) => {
-                reboot(on, Identity { cookie: *cookie, ..identity(on, boot) })
+                reboot(on, WorkerIdentity { cookie: *cookie, ..identity(on, boot) })
             }
         })
     }
@@ -298,8 +298,8 @@ impl Target {
 }
 
 /// The identity of a machine. Different machines have different boot ids.
-fn identity(machine: &str, boot: &str) -> Identity {
-    Identity { machine_id: machine.into(), ..booted(&format!("{boot} of {machine}")) }
+fn identity(machine: &str, boot: &str) -> WorkerIdentity {
+    WorkerIdentity { machine_id: machine.into(), ..booted(&format!("{boot} of {machine}")) }
 }
 
 fn any_spec() -> impl Strategy<Value = WorkerSpec> {
@@ -338,7 +338,7 @@ fn any_spec() -> impl Strategy<Value = WorkerSpec> {
                 if zone {
                     s.labels = labels(&[("zone", "a")]);
                 }
-                s.identity = agent.map(|(machine, boot, namespace)| Identity {
+                s.identity = agent.map(|(machine, boot, namespace)| WorkerIdentity {
                     namespace,
                     ..identity(machine, boot)
                 });

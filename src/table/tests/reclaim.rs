@@ -3,8 +3,8 @@
 
 use super::*;
 
-fn identity(machine: &str, boot: &str, namespace: u64) -> Identity {
-    Identity { machine_id: machine.into(), boot_id: boot.into(), namespace, cookie: 0 }
+fn identity(machine: &str, boot: &str, namespace: u64) -> WorkerIdentity {
+    WorkerIdentity { machine_id: machine.into(), boot_id: boot.into(), namespace, cookie: 0 }
 }
 
 /// Reclaims an allocation on evidence that the agent of `w` has just sent.

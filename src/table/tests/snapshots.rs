@@ -17,7 +17,7 @@ fn busy() -> Table {
         with(spec(&[("s", 40000, 40009), ("r", 41000, 41003)], &[24, 24]), labelled),
     ));
     t.ok(register("x", with(spec(&[], &[8]), |s| s.gpus[0].uuid = "GPU-x".into())));
-    let elsewhere = Identity { namespace: 8, ..booted("b1") };
+    let elsewhere = WorkerIdentity { namespace: 8, ..booted("b1") };
     t.ok(register("y", with(spec(&[], &[]), |s| s.identity = Some(elsewhere))));
     let lease = t.lease();
     let a = t.grant(
@@ -241,7 +241,7 @@ fn different_tables_have_different_digests() {
         lose("w"),
         find("y"),
         phase("y", WorkerPhase::Cordoned),
-        reboot("w", Identity { cookie: 3, ..booted("b1") }),
+        reboot("w", WorkerIdentity { cookie: 3, ..booted("b1") }),
         evict("w", "gone"),
         allocate(&[claim("n", "w").count(1)]),
         allocate(&[claim("n", "w").count(1).on(lease)]),

@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn identity(boot: &str, namespace: u64) -> Option<Identity> {
-    Some(Identity { machine_id: "m".into(), boot_id: boot.into(), namespace, cookie: 0 })
+fn identity(boot: &str, namespace: u64) -> Option<WorkerIdentity> {
+    Some(WorkerIdentity { machine_id: "m".into(), boot_id: boot.into(), namespace, cookie: 0 })
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn first_agent_of_a_worker_does_not_count_as_a_reboot() {
 /// the first one reports.
 #[test]
 fn worker_gets_a_new_agent_only_after_the_old_one_is_lost() {
-    let other_namespace = Identity { namespace: 8, ..booted("b1") };
+    let other_namespace = WorkerIdentity { namespace: 8, ..booted("b1") };
     for identity in [booted("b2"), other_namespace] {
         let mut t = Table::with_agent(40003);
         t.bound(claim("a", "w").count(1));
@@ -294,10 +294,11 @@ fn restored_worker_accepts_a_new_boot() {
 
 #[test]
 fn identities_are_compared_by_boot_and_namespace() {
-    let without_machine_id = Identity { machine_id: "host:x".into(), ..booted("b1") };
-    let with_cookie = |cookie| Identity { cookie, ..booted("b1") };
+    let without_machine_id = WorkerIdentity { machine_id: "host:x".into(), ..booted("b1") };
+    let with_cookie = |cookie| WorkerIdentity { cookie, ..booted("b1") };
     let mut t = Table::with_agent(40003);
-    let same = |identity: &Identity| with(spec(&[], &[]), |s| s.identity = Some(identity.clone()));
+    let same =
+        |identity: &WorkerIdentity| with(spec(&[], &[]), |s| s.identity = Some(identity.clone()));
     for taken in [booted("b1"), without_machine_id.clone(), with_cookie(5)] {
         let refusal = t.refused(register("x", same(&taken)));
         assert!(matches!(refusal, Refusal::IdentityTaken { .. }), "{taken:?}: {refusal}");
@@ -317,7 +318,7 @@ fn gpu_without_a_uuid_belongs_to_one_worker_of_its_machine() {
     let on = |namespace: u64, uuid: &str| {
         with(spec(&[], &[24]), |s| {
             s.gpus[0].uuid = uuid.into();
-            s.identity = Some(Identity { namespace, ..booted("b1") });
+            s.identity = Some(WorkerIdentity { namespace, ..booted("b1") });
         })
     };
     let mut t = Table::default();
@@ -333,7 +334,7 @@ fn gpu_without_a_uuid_belongs_to_one_worker_of_its_machine() {
 
 #[test]
 fn worker_with_allocations_cannot_move_to_another_machine() {
-    let elsewhere = |boot: &str| Identity { machine_id: "m2".into(), ..booted(boot) };
+    let elsewhere = |boot: &str| WorkerIdentity { machine_id: "m2".into(), ..booted(boot) };
     let mut t = Table::with_agent(40003);
     t.grant(claim("a", "w").count(1));
     t.ok(lose("w"));
@@ -355,8 +356,8 @@ fn started_allocations_linger_after_their_namespace_has_ended() {
     let bound = t.bound(claim("bound", "w").count(1).on(lease));
     let unconfirmed = t.lingering(claim("unconfirmed", "w").count(1));
     t.grant(claim("starting", "w").count(1));
-    t.change_agent("w", Identity { cookie: 9, ..booted("b1") });
-    t.change_agent("w", Identity { cookie: 10, ..booted("b1") });
+    t.change_agent("w", WorkerIdentity { cookie: 9, ..booted("b1") });
+    t.change_agent("w", WorkerIdentity { cookie: 10, ..booted("b1") });
     assert_eq!(t.get("starting").phase, Phase::Reserved);
     assert!(t.names_on(lease).is_empty());
     for before in [bound, unconfirmed] {

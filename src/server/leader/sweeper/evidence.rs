@@ -65,8 +65,8 @@ use portwarden_proto::v1;
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
     Actor, Allocation, Cause, ChangeKind, Command, ENDING_LEVEL, Gpu, GpuShare, GpuSpec, HeldGpu,
-    Identity, InstanceName, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State,
-    SuspectGpu, Token, Worker, WorkerName, WorkerPhase,
+    InstanceName, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State,
+    SuspectGpu, Token, Worker, WorkerIdentity, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
@@ -101,7 +101,7 @@ pub(super) const COMMANDS_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sample {
     pub worker: WorkerName,
-    pub identity: Identity,
+    pub identity: WorkerIdentity,
     /// The revision that the agent had received before it looked.
     pub revision: Revision,
     /// A random id of the agent process. Empty if the agent is an older build that does not send one.

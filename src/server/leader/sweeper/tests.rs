@@ -29,8 +29,8 @@ struct Scene {
     done: Vec<&'static str>,
 }
 
-fn identity(boot: &str) -> Identity {
-    Identity { machine_id: "m".into(), boot_id: boot.into(), namespace: 7, cookie: 0 }
+fn identity(boot: &str) -> WorkerIdentity {
+    WorkerIdentity { machine_id: "m".into(), boot_id: boot.into(), namespace: 7, cookie: 0 }
 }
 
 fn port(number: u16) -> Port {
@@ -171,7 +171,7 @@ impl Scene {
     }
 
     /// The worker is lost, and then its agent comes back with another identity.
-    fn change_identity(&mut self, identity: Identity) {
+    fn change_identity(&mut self, identity: WorkerIdentity) {
         let name = self.sample.worker.clone();
         let is_now = |phase| {
             let by = Actor::Leader(LEADER);
@@ -528,7 +528,7 @@ async fn allocation_of_ended_namespace_is_reclaimed_once_unused() {
         s.confirm(&held, process("b"));
     }
     s.allocate_port("without-handle", true);
-    s.change_identity(Identity { cookie: 5, namespace: 8, ..identity("b") });
+    s.change_identity(WorkerIdentity { cookie: 5, namespace: 8, ..identity("b") });
     assert_eq!(s.held("seen").phase, Phase::Lingering);
     let seen = s.held("seen").clone();
     s.sample.handles.insert(seen.name().clone(), (seen.token, true));
@@ -639,7 +639,7 @@ async fn new_agent_keeps_existing_allocations() {
     spec.address = "h2".into();
     s.ok(Command::RegisterWorker { name: "w2".parse().unwrap(), spec });
     s.sample.worker = "w2".parse().unwrap();
-    s.sample.identity = Identity { namespace: 8, ..identity("b") };
+    s.sample.identity = WorkerIdentity { namespace: 8, ..identity("b") };
     let ports = vec![PortRequest { name: None, range: None, ports: Ports::Count(1) }];
     let claim = Claim {
         placement: Placement::Worker("w2".parse().unwrap()),

@@ -10,7 +10,7 @@ use super::certificates::CertificateRecord;
 use super::claim::{Claim, Liveness, restore_claims};
 use super::convert::{Checked, each, optional, port};
 use super::queue::{Quota, Terms};
-use super::worker::{Identity, WorkerPatch, WorkerPhase, WorkerSpec};
+use super::worker::{WorkerIdentity, WorkerPatch, WorkerPhase, WorkerSpec};
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub enum Command<'a> {
@@ -297,7 +297,7 @@ impl From<Actor> for table::Actor {
 #[derive(Debug, Encode, BorrowDecode)]
 pub enum ReclaimReason<'a> {
     Unconfirmed,
-    Gone { identity: Identity<'a>, seen: u64, reason: &'a str },
+    Gone { identity: WorkerIdentity<'a>, seen: u64, reason: &'a str },
 }
 
 impl<'a> From<&'a table::ReclaimReason> for ReclaimReason<'a> {

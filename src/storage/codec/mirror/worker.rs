@@ -44,7 +44,7 @@ pub struct WorkerSpec<'a> {
     ranges: Vec<RangeSpec<'a>>,
     reserved: Vec<u16>,
     gpus: Vec<GpuSpec<'a>>,
-    identity: Option<Identity<'a>>,
+    identity: Option<WorkerIdentity<'a>>,
     advertise_address: &'a str,
     gpu_overcommit_percent: u32,
     memory_bytes: u64,
@@ -58,7 +58,7 @@ pub struct WorkerPatch<'a> {
     ranges: Option<Vec<RangeSpec<'a>>>,
     reserved: Option<Vec<u16>>,
     gpus: Option<Vec<GpuSpec<'a>>>,
-    identity: Option<Identity<'a>>,
+    identity: Option<WorkerIdentity<'a>>,
     advertise_address: Option<&'a str>,
     gpu_overcommit_percent: Option<u32>,
     memory_bytes: Option<u64>,
@@ -82,7 +82,7 @@ pub struct GpuSpec<'a> {
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
-pub struct Identity<'a> {
+pub struct WorkerIdentity<'a> {
     machine_id: &'a str,
     boot_id: &'a str,
     namespace: u64,
@@ -113,7 +113,7 @@ impl<'a> From<&'a table::WorkerSpec> for WorkerSpec<'a> {
             ranges: ranges.iter().map(RangeSpec::from).collect(),
             reserved: numbers(reserved),
             gpus: gpus.iter().map(GpuSpec::from).collect(),
-            identity: identity.as_ref().map(Identity::from),
+            identity: identity.as_ref().map(WorkerIdentity::from),
             advertise_address,
             gpu_overcommit_percent: *gpu_overcommit_percent,
             memory_bytes: *memory_bytes,
@@ -134,7 +134,7 @@ impl WorkerSpec<'_> {
             gpu_links: gpu_links(self.gpu_links.0)?,
             gpu_overcommit_percent: self.gpu_overcommit_percent,
             memory_bytes: self.memory_bytes,
-            identity: self.identity.map(Identity::restore),
+            identity: self.identity.map(WorkerIdentity::restore),
         })
     }
 }
@@ -159,7 +159,7 @@ impl<'a> From<&'a table::WorkerPatch> for WorkerPatch<'a> {
             ranges: ranges.as_ref().map(|list| list.iter().map(RangeSpec::from).collect()),
             reserved: reserved.as_ref().map(numbers),
             gpus: gpus.as_ref().map(|list| list.iter().map(GpuSpec::from).collect()),
-            identity: identity.as_ref().map(Identity::from),
+            identity: identity.as_ref().map(WorkerIdentity::from),
             advertise_address: advertise_address.as_deref(),
             gpu_overcommit_percent: *gpu_overcommit_percent,
             memory_bytes: *memory_bytes,
@@ -180,7 +180,7 @@ impl WorkerPatch<'_> {
             gpu_links: optional(self.gpu_links.0, gpu_links)?,
             gpu_overcommit_percent: self.gpu_overcommit_percent,
             memory_bytes: self.memory_bytes,
-            identity: self.identity.map(Identity::restore),
+            identity: self.identity.map(WorkerIdentity::restore),
         })
     }
 }
@@ -218,17 +218,17 @@ impl GpuSpec<'_> {
     }
 }
 
-impl<'a> From<&'a table::Identity> for Identity<'a> {
-    fn from(identity: &'a table::Identity) -> Self {
-        let table::Identity { machine_id, boot_id, namespace, cookie } = identity;
-        Identity { machine_id, boot_id, namespace: *namespace, cookie: *cookie }
+impl<'a> From<&'a table::WorkerIdentity> for WorkerIdentity<'a> {
+    fn from(identity: &'a table::WorkerIdentity) -> Self {
+        let table::WorkerIdentity { machine_id, boot_id, namespace, cookie } = identity;
+        WorkerIdentity { machine_id, boot_id, namespace: *namespace, cookie: *cookie }
     }
 }
 
-impl Identity<'_> {
-    pub(super) fn restore(self) -> table::Identity {
-        let Identity { machine_id, boot_id, namespace, cookie } = self;
+impl WorkerIdentity<'_> {
+    pub(super) fn restore(self) -> table::WorkerIdentity {
+        let WorkerIdentity { machine_id, boot_id, namespace, cookie } = self;
         let (machine_id, boot_id) = (machine_id.into(), boot_id.into());
-        table::Identity { machine_id, boot_id, namespace, cookie }
+        table::WorkerIdentity { machine_id, boot_id, namespace, cookie }
     }
 }
