@@ -171,7 +171,7 @@ impl Agent {
             warn!("{why}");
         }
         self.find_gpus().await;
-        self.register_or_adopt().await?;
+        self.register_until_done().await?;
         let (shown, view) = watch::channel(None);
         let follower = worker_view::follow(self.client.clone(), self.worker.clone(), shown);
         tokio::select! {
@@ -236,7 +236,7 @@ impl Agent {
 
     /// Retries until the worker is registered under this agent's identity. Returns the first error that is not
     /// transient.
-    async fn register_or_adopt(&mut self) -> Result<(), AgentError> {
+    async fn register_until_done(&mut self) -> Result<(), AgentError> {
         let began = Instant::now();
         loop {
             let result =
@@ -456,7 +456,7 @@ impl Agent {
         };
         match register::taken_by(record, &self.identity) {
             Some(by) => Err(AgentError::Taken { worker: self.worker.clone(), by }),
-            None => self.register_or_adopt().await,
+            None => self.register_until_done().await,
         }
     }
 

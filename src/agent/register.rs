@@ -91,7 +91,7 @@ pub async fn attempt(
             info!(worker = name, "registered the worker");
         }
         Step::Update { spec, fields } => {
-            info!(worker = name, ?fields, "adopted the existing worker");
+            info!(worker = name, ?fields, "updating the existing worker");
             let was = record.and_then(|worker| worker.spec).and_then(|spec| spec.identity);
             if was.is_none_or(|was| !was.is_same_machine(identity)) {
                 client.worker_update(name, spec, fields).await?;

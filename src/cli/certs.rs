@@ -13,7 +13,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_identity::{Principal, Role, Scope};
-use portwarden_net::tls::{Authority, CA_LIFETIME, CERTIFICATE_LIFETIME, SigningError, new_key};
+use portwarden_net::tls::{
+    CA_LIFETIME, CERTIFICATE_LIFETIME, CertificateAuthority, SigningError, new_key,
+};
 use portwarden_proto::v1;
 use portwarden_runtime::write_file;
 use serde::Serialize;
@@ -208,7 +210,7 @@ fn create(command: Create, globals: &Globals) -> anyhow::Result<()> {
         Create::Init(files) => {
             fs::create_dir_all(&files.dir)
                 .map_err(|error| usage(format!("--dir {}: {error}", files.dir.display())))?;
-            let written = write_pair("ca", &files, CA_LIFETIME, Authority::create)?;
+            let written = write_pair("ca", &files, CA_LIFETIME, CertificateAuthority::create)?;
             let dir = files.dir.display();
             let next = format!(
                 "Create a certificate for each node and each client:\n  \
@@ -256,7 +258,7 @@ struct Written {
 
 /// Creates the certificate of a node or a client, and signs it with the CA in the same directory.
 fn issue(principal: &Principal, hosts: Vec<String>, files: &Files) -> anyhow::Result<Written> {
-    let ca = Authority::load(&files.dir)
+    let ca = CertificateAuthority::load(&files.dir)
         .map_err(|error| usage(format!("--dir: {error}. `portwarden certs init` creates a CA")))?;
     write_pair(&principal.name, files, CERTIFICATE_LIFETIME, |now, lifetime| {
         let key = new_key()?;

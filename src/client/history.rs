@@ -11,7 +11,7 @@ const PAGE_SIZE: usize = 1000;
 
 /// The result of a query of the history.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct History<T> {
+pub struct HistoryResult<T> {
     pub items: Vec<T>,
     /// The gaps that affect the period. If there are any, an allocation that is not in the result may still have existed.
     pub gaps: Vec<v1::HistoryGap>,
@@ -19,7 +19,7 @@ pub struct History<T> {
     pub is_truncated: bool,
 }
 
-impl<T> History<T> {
+impl<T> HistoryResult<T> {
     fn add_gaps(&mut self, gaps: Vec<v1::HistoryGap>) {
         for gap in gaps {
             if !self.gaps.contains(&gap) {
@@ -36,9 +36,9 @@ impl Client {
         &self,
         filter: v1::HistoryFilter,
         limit: usize,
-    ) -> Result<History<v1::HistoryRecord>, ClientError> {
+    ) -> Result<HistoryResult<v1::HistoryRecord>, ClientError> {
         let mut request = v1::ListHistoryRequest { filter: Some(filter), ..Default::default() };
-        let mut found = History::default();
+        let mut found = HistoryResult::default();
         loop {
             // An extra record shows whether the result is truncated.
             request.page_size = (limit - found.items.len()).saturating_add(1).min(PAGE_SIZE) as u32;
@@ -59,10 +59,11 @@ impl Client {
         &self,
         filter: v1::HistoryFilter,
         by: v1::sum_history_request::Group,
-    ) -> Result<History<v1::HistorySum>, ClientError> {
+    ) -> Result<HistoryResult<v1::HistorySum>, ClientError> {
         let mut request =
             v1::SumHistoryRequest { filter: Some(filter), by: by.into(), ..Default::default() };
-        let (mut found, mut sums) = (History::default(), BTreeMap::<_, v1::HistorySum>::new());
+        let (mut found, mut sums) =
+            (HistoryResult::default(), BTreeMap::<_, v1::HistorySum>::new());
         loop {
             let page = self.call(methods::HISTORY_SUM, request.clone()).await?;
             for sum in page.sums {
@@ -70,7 +71,7 @@ impl Client {
             }
             found.add_gaps(page.gaps);
             if page.next_page_token.is_empty() {
-                return Ok(History { items: sums.into_values().collect(), ..found });
+                return Ok(HistoryResult { items: sums.into_values().collect(), ..found });
             }
             request.page_token = page.next_page_token;
         }

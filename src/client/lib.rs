@@ -122,7 +122,7 @@ pub use self::conflicts::{NoPortLeft, StartAttempt, StartError};
 use self::endpoints::{Connect, Endpoints};
 pub use self::error::{ClientError, Refused};
 pub use self::follow::{Filter, Follow, FollowUpdate};
-pub use self::history::History;
+pub use self::history::HistoryResult;
 pub use self::keeper::{Clock, Holding, Keeper, LeaseStatus};
 use self::saved_members::SavedMembers;
 pub use self::tokens::{TOKEN_PREFIX, TokenFile, TokenFileError, read_token};

@@ -4,7 +4,7 @@
 //! endpoint, starting after the last revision that it returned. All changes of one revision come in
 //! one [`WatchUpdate`].
 //!
-//! Each node keeps only a limited history of changes:
+//! Each node keeps only its newest changes:
 //!
 //! - If a node no longer has the requested revisions, the watch tries the other endpoints.
 //! - If no endpoint has them, [`Watch::next`] returns the refusal with the reason `COMPACTED`. The

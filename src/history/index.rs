@@ -20,23 +20,23 @@ const VALUE_BITS: u32 = 30;
 
 /// A name, a port or a GPU. The two highest bits are the kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Term(u32);
+pub struct IndexTerm(u32);
 
-impl Term {
-    pub fn name(name: &str) -> Term {
-        Term::new(0, crc32fast::hash(name.as_bytes()))
+impl IndexTerm {
+    pub fn name(name: &str) -> IndexTerm {
+        IndexTerm::new(0, crc32fast::hash(name.as_bytes()))
     }
 
-    pub fn port(number: u32) -> Term {
-        Term::new(1, number)
+    pub fn port(number: u32) -> IndexTerm {
+        IndexTerm::new(1, number)
     }
 
-    pub fn gpu(index: u32) -> Term {
-        Term::new(2, index)
+    pub fn gpu(index: u32) -> IndexTerm {
+        IndexTerm::new(2, index)
     }
 
-    fn new(kind: u32, value: u32) -> Term {
-        Term((kind << VALUE_BITS) | (value % (1 << VALUE_BITS)))
+    fn new(kind: u32, value: u32) -> IndexTerm {
+        IndexTerm((kind << VALUE_BITS) | (value % (1 << VALUE_BITS)))
     }
 
     fn is_name(self) -> bool {
@@ -91,8 +91,8 @@ impl Posting<'_> {
         std::array::from_fn(|i| self.0[offset + i])
     }
 
-    pub fn term(self) -> Term {
-        Term(u32::from_le_bytes(self.field(0)))
+    pub fn term(self) -> IndexTerm {
+        IndexTerm(u32::from_le_bytes(self.field(0)))
     }
 
     pub fn key(self) -> Key {

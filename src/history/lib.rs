@@ -27,7 +27,7 @@ use std::path::Path;
 pub use redb::Error;
 use redb::{Database, ReadableTable, TableDefinition};
 
-pub use self::index::{Tag, Term};
+pub use self::index::{IndexTerm, Tag};
 pub use self::read::{EXPORT_TERMS_MAX, Export, Gap, Query, Reader};
 
 /// The revision at which an allocation ended, and its position among those of that revision.
@@ -74,7 +74,7 @@ pub struct Record {
     pub worker: Tag,
     pub owner: Tag,
     /// Its name, which every record must have, and its ports and GPUs.
-    pub terms: Vec<Term>,
+    pub terms: Vec<IndexTerm>,
     pub data: Vec<u8>,
 }
 

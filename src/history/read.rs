@@ -7,8 +7,8 @@ use redb::{ReadOnlyTable, ReadableDatabase as _, ReadableTable as _};
 
 use super::index::{OPEN, POSTING_BYTES, Posting};
 use super::{
-    Error, INDEX, Key, RECORDS, SEGMENTS, Segment, Segments, Span, Store, Tag, Term, load_segments,
-    missing,
+    Error, INDEX, IndexTerm, Key, RECORDS, SEGMENTS, Segment, Segments, Span, Store, Tag,
+    load_segments, missing,
 };
 
 /// Maximum number of segments whose index one scan reads.
@@ -26,7 +26,7 @@ pub struct Query {
     /// The allocation existed at some moment of this period.
     pub since_ms: u64,
     pub until_ms: u64,
-    pub term: Option<Term>,
+    pub term: Option<IndexTerm>,
     pub worker: Option<Tag>,
     pub owner: Option<Tag>,
 }
@@ -107,7 +107,7 @@ impl Reader {
 
     /// Returns the keys that the index of a segment has for a query, in ascending order.
     fn search(&self, segment: &Segment, query: &Query) -> Result<Vec<Key>, Error> {
-        let bucket = if segment.is_sealed { query.term.map_or(0, Term::bucket) } else { OPEN };
+        let bucket = if segment.is_sealed { query.term.map_or(0, IndexTerm::bucket) } else { OPEN };
         let first = segment.span.first;
         let mut keys = Vec::new();
         for row in self.index.range((first, bucket, 0)..=(first, bucket, u32::MAX))? {

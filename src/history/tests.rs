@@ -23,7 +23,7 @@ fn record(revision: u64) -> Record {
         ended_ms: revision * 1000,
         worker: Tag::of(["w0", "w1"][revision as usize % 2]),
         owner: Tag::of("alice"),
-        terms: vec![Term::name(&format!("n{revision}")), Term::port(revision as u32 % 7)],
+        terms: vec![IndexTerm::name(&format!("n{revision}")), IndexTerm::port(revision as u32 % 7)],
         data: revision.to_le_bytes().into(),
     }
 }
@@ -67,12 +67,12 @@ fn queries_find_the_same_in_open_and_sealed_segments() {
         }
         let all = |keep: fn(&u64) -> bool| (1..=200).filter(keep).collect::<Vec<_>>();
         assert_eq!(find(&store, Query::ALL), all(|_| true));
-        let port = Query { term: Some(Term::port(3)), ..Query::ALL };
+        let port = Query { term: Some(IndexTerm::port(3)), ..Query::ALL };
         assert_eq!(find(&store, port.clone()), all(|r| r % 7 == 3));
         let on_worker = Query { worker: Some(Tag::of("w1")), ..port.clone() };
         assert_eq!(find(&store, on_worker), all(|r| r % 14 == 3));
-        assert_eq!(find(&store, Query { term: Some(Term::name("n77")), ..Query::ALL }), [77]);
-        assert_eq!(find(&store, Query { term: Some(Term::gpu(3)), ..Query::ALL }), []);
+        assert_eq!(find(&store, Query { term: Some(IndexTerm::name("n77")), ..Query::ALL }), [77]);
+        assert_eq!(find(&store, Query { term: Some(IndexTerm::gpu(3)), ..Query::ALL }), []);
         assert_eq!(find(&store, Query { owner: Some(Tag::of("bob")), ..Query::ALL }), []);
         // Records that end long after the moment are found too.
         let mut at = find(&store, Query { since_ms: 60_000, until_ms: 60_000, ..port });
@@ -84,9 +84,12 @@ fn queries_find_the_same_in_open_and_sealed_segments() {
 #[test]
 fn records_of_one_revision_stay_together_and_appear_once() {
     let (_dir, store) = open();
-    let twice = Record { terms: vec![Term::name("a"), Term::port(1), Term::port(1)], ..record(2) };
+    let twice = Record {
+        terms: vec![IndexTerm::name("a"), IndexTerm::port(1), IndexTerm::port(1)],
+        ..record(2)
+    };
     store.write(span(1..=3), &vec![twice; 40], SMALL, 0).unwrap();
-    assert_eq!(find(&store, Query { term: Some(Term::port(1)), ..Query::ALL }), [2; 40]);
+    assert_eq!(find(&store, Query { term: Some(IndexTerm::port(1)), ..Query::ALL }), [2; 40]);
     assert_eq!(store.read().unwrap().export(2..=2).unwrap().unwrap().1.len(), 40);
     assert_eq!(gaps(&store, 3), []);
 }

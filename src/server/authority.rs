@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use portwarden_identity::Role;
 use portwarden_net::tls::{
-    Authority, MachineCertificates, MachineRequest, SigningError, TlsError, unique_name,
+    CertificateAuthority, MachineCertificates, MachineRequest, SigningError, TlsError, unique_name,
 };
 use portwarden_proto::peer;
 use portwarden_runtime::blocking;
@@ -77,7 +77,7 @@ impl Node {
     /// Runs `use_ca` with the CA of the cluster.
     async fn with_ca<T: Send + 'static>(
         &self,
-        use_ca: impl FnOnce(Authority) -> Result<T, SigningError> + Send + 'static,
+        use_ca: impl FnOnce(CertificateAuthority) -> Result<T, SigningError> + Send + 'static,
     ) -> Result<T, CertifyError> {
         let (dir, id) = (self.ca_dir(), self.id());
         let used = blocking(move || Ok(use_ca(load(&dir, id)?)?));
@@ -230,10 +230,10 @@ fn find_recorded<'a>(
     })
 }
 
-fn load(dir: &Path, id: NodeId) -> Result<Authority, CertifyError> {
+fn load(dir: &Path, id: NodeId) -> Result<CertificateAuthority, CertifyError> {
     match [dir.join("ca.crt"), dir.join("ca.key")].map(|file| file.exists()) {
         [false, _] => Err(CertifyError::NoCa),
         [true, false] => Err(CertifyError::NoKey(id)),
-        [true, true] => Authority::load(dir).map_err(CertifyError::Unusable),
+        [true, true] => CertificateAuthority::load(dir).map_err(CertifyError::Unusable),
     }
 }

@@ -18,7 +18,7 @@ use std::{fs, io};
 use portwarden_identity::CertificateId;
 use portwarden_net::host_of;
 use portwarden_net::tls::{
-    Authority, CA_LIFETIME, ClientTls, MachineCertificates, MachineRequest, ServerTls,
+    CA_LIFETIME, CertificateAuthority, ClientTls, MachineCertificates, MachineRequest, ServerTls,
     SigningError, TlsError, TlsFiles, id_in_file, is_valid_during, new_key, signing_request,
     unique_name,
 };
@@ -158,7 +158,7 @@ impl Credentials {
             return Ok(());
         }
         fs::create_dir_all(&self.ca).map_err(failed(&self.ca))?;
-        let (certificate, key) = Authority::create(now(), CA_LIFETIME)?;
+        let (certificate, key) = CertificateAuthority::create(now(), CA_LIFETIME)?;
         write(&self.ca.join("ca.key"), &key, 0o600)?;
         write(&self.ca.join("ca.crt"), &certificate, 0o644)
     }
@@ -173,7 +173,7 @@ impl Credentials {
             true => ServerTls::load(self.of_node())?.name().to_string(),
             false => unique_name(machine),
         };
-        let ca = Authority::load(&self.ca)?;
+        let ca = CertificateAuthority::load(&self.ca)?;
         self.store(&ca.certify_machine(&name, &self.request(host)?, now())?)
     }
 
@@ -256,7 +256,7 @@ impl Credentials {
         let file = self.ca.join("ca.key");
         write(&file, &key, 0o600)?;
         // The key is deleted unless it matches the CA's certificate, so another voter cannot replace the CA.
-        Authority::load(&self.ca).inspect_err(|_| drop(fs::remove_file(&file)))?;
+        CertificateAuthority::load(&self.ca).inspect_err(|_| drop(fs::remove_file(&file)))?;
         Ok(())
     }
 }

@@ -36,7 +36,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
 
 /// Maximum number of events that are kept for watchers that resume.
-pub const HISTORY_MAX_EVENTS: usize = 100_000;
+pub const RETAINED_MAX_EVENTS: usize = 100_000;
 /// Maximum number of events that wait for one watcher.
 pub const LAG_MAX_EVENTS: usize = 50_000;
 /// An event counts as one more for each this many bytes of its data.
@@ -44,7 +44,7 @@ const EVENT_BYTES: usize = 256;
 /// An estimate of the memory that a version of a worker does not share with the previous one.
 const WORKER_VERSION_BYTES: usize = 1024;
 /// Retained events are sent to a watcher in batches of about this size.
-const HISTORY_BATCH_EVENTS: usize = 2048;
+const RETAINED_BATCH_EVENTS: usize = 2048;
 /// Minimum time between two batches.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of published events that wait for the next batch. With more, `apply` sends them itself.
@@ -155,8 +155,8 @@ struct UnsentEvents {
 #[derive(Default)]
 struct WatchState {
     /// The retained batches, oldest first.
-    history: Vector<Batch>,
-    history_events: usize,
+    retained: Vector<Batch>,
+    retained_events: usize,
     /// Every event after this revision is kept.
     kept_after: Revision,
     watchers: BTreeMap<u64, Watcher>,
@@ -186,7 +186,7 @@ struct Waiting {
 pub struct Subscription {
     hub: Hub,
     id: u64,
-    history: Vector<Batch>,
+    retained: Vector<Batch>,
     queue: mpsc::UnboundedReceiver<Result<WatchMessage, WatchEnd>>,
     waiting: Arc<Waiting>,
 }
@@ -264,12 +264,12 @@ impl Hub {
             }
         }
         state.watchers.insert(id, Watcher { worker, queue, waiting: waiting.clone() });
-        let first = state.history.binary_search_by(|batch| match batch.last() {
+        let first = state.retained.binary_search_by(|batch| match batch.last() {
             Some(last) if last.revision >= from => Ordering::Greater,
             _ => Ordering::Less,
         });
-        let history = state.history.skip(first.unwrap_or_else(|first| first));
-        Ok(Subscription { hub: self.clone(), id, history, queue: arriving, waiting })
+        let retained = state.retained.skip(first.unwrap_or_else(|first| first));
+        Ok(Subscription { hub: self.clone(), id, retained, queue: arriving, waiting })
     }
 
     /// Returns the first revision at which a watch can start.
@@ -325,7 +325,7 @@ impl UnsentEvents {
 
 impl WatchState {
     /// Queues the events for all watchers that they concern, and keeps them. Removes the oldest retained batches if
-    /// there are more than [`HISTORY_MAX_EVENTS`].
+    /// there are more than [`RETAINED_MAX_EVENTS`].
     fn send_events(&mut self, groups: Vec<Group>) {
         if groups.is_empty() {
             return;
@@ -344,12 +344,12 @@ impl WatchState {
         let batch = Arc::new(groups);
         slow.extend(self.queue_batch(&self.of_all_workers, batch.clone()));
         slow.into_iter().for_each(|id| self.end(id, WatchEnd::Slow));
-        self.history_events += events_of(&batch);
-        self.history.push_back(batch);
-        while self.history_events > HISTORY_MAX_EVENTS
-            && let Some(oldest) = self.history.pop_front()
+        self.retained_events += events_of(&batch);
+        self.retained.push_back(batch);
+        while self.retained_events > RETAINED_MAX_EVENTS
+            && let Some(oldest) = self.retained.pop_front()
         {
-            self.history_events -= events_of(&oldest);
+            self.retained_events -= events_of(&oldest);
             self.kept_after = oldest.last().map_or(self.kept_after, |group| group.revision);
         }
     }
@@ -436,8 +436,8 @@ impl ApplyObserver for Hub {
         let mut state = self.state();
         self.send_events(&mut state);
         state.end_all(WatchEnd::Gap);
-        state.history.clear();
-        state.history_events = 0;
+        state.retained.clear();
+        state.retained_events = 0;
         state.kept_after = table.revision;
         self.unsent().published = table.revision;
         self.send_events(&mut state);
@@ -448,7 +448,7 @@ impl Subscription {
     /// Waits for the next message. An error ends the watch.
     pub async fn next(&mut self) -> Result<WatchMessage, WatchEnd> {
         if self.waiting.cut_off.load(Relaxed) {
-            self.history.clear();
+            self.retained.clear();
             self.queue.close();
             while self.queue.try_recv().is_ok() {}
             return Err(WatchEnd::Slow);
@@ -464,17 +464,17 @@ impl Subscription {
         next
     }
 
-    /// Returns the next retained events. Small batches are merged up to [`HISTORY_BATCH_EVENTS`], so that their
+    /// Returns the next retained events. Small batches are merged up to [`RETAINED_BATCH_EVENTS`], so that their
     /// messages are built in one piece of work.
     fn next_kept(&mut self) -> Option<Batch> {
-        let first = self.history.pop_front()?;
+        let first = self.retained.pop_front()?;
         let mut events = events_of(&first);
-        if events >= HISTORY_BATCH_EVENTS || self.history.is_empty() {
+        if events >= RETAINED_BATCH_EVENTS || self.retained.is_empty() {
             return Some(first);
         }
         let mut groups = first.to_vec();
-        while events < HISTORY_BATCH_EVENTS
-            && let Some(batch) = self.history.pop_front()
+        while events < RETAINED_BATCH_EVENTS
+            && let Some(batch) = self.retained.pop_front()
         {
             events += events_of(&batch);
             groups.extend(batch.iter().cloned());
@@ -588,7 +588,7 @@ mod tests {
     #[test]
     fn kept_events_are_sent_in_bounded_batches() {
         let hub = at_revision(0);
-        let last = 2 * HISTORY_BATCH_EVENTS as u64 + 1;
+        let last = 2 * RETAINED_BATCH_EVENTS as u64 + 1;
         for revision in 1..=last {
             change(&hub, "a", revision);
             publish(&hub, revision);
@@ -622,7 +622,7 @@ mod tests {
         let hub = at_revision(4);
         let refused = hub.subscribe(Revision(4), None).err();
         assert_eq!(refused, Some(SubscribeError::TooOld { oldest: Revision(5) }));
-        for revision in 5..5 + HISTORY_MAX_EVENTS as u64 + 10 {
+        for revision in 5..5 + RETAINED_MAX_EVENTS as u64 + 10 {
             change(&hub, "a", revision);
             publish(&hub, revision);
         }
@@ -649,7 +649,7 @@ mod tests {
         }
         let kept = (newest.0 + 1 - hub.oldest().0) as usize;
         let kept_bytes = kept * 1024 * size_of::<HeldPort>();
-        let limit = HISTORY_MAX_EVENTS * EVENT_BYTES;
+        let limit = RETAINED_MAX_EVENTS * EVENT_BYTES;
         assert!((limit / 2..=limit).contains(&kept_bytes), "{kept} events are kept");
     }
 

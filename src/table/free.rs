@@ -24,15 +24,15 @@ pub(super) enum Resource {
 
 /// The key by which the workers are ordered for one resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Rank {
+pub(super) struct FreeAmount {
     pub free: u64,
     /// Breaks ties for `Idle` and `Shared`: the free memory of all GPUs of the worker. 0 for other resources.
     pub worker_bytes: u64,
 }
 
-impl From<u64> for Rank {
-    fn from(free: u64) -> Rank {
-        Rank { free, worker_bytes: 0 }
+impl From<u64> for FreeAmount {
+    fn from(free: u64) -> FreeAmount {
+        FreeAmount { free, worker_bytes: 0 }
     }
 }
 
@@ -50,7 +50,7 @@ struct FreeGpu {
     is_idle: bool,
 }
 
-pub(super) type Entries = SmallVec<[(Resource, Rank); 1]>;
+pub(super) type Entries = SmallVec<[(Resource, FreeAmount); 1]>;
 
 impl Free {
     pub fn on(worker: &Worker) -> Free {
@@ -69,7 +69,7 @@ impl Free {
     }
 
     pub fn port_entries(&self) -> Entries {
-        self.ports.iter().map(|ports| (Resource::Ports, Rank::from(*ports))).collect()
+        self.ports.iter().map(|ports| (Resource::Ports, FreeAmount::from(*ports))).collect()
     }
 
     /// The entries for ports and GPUs. `spec` is that of the worker.
@@ -85,17 +85,20 @@ impl Free {
                 .iter()
                 .any(|(other, _)| matches!(other, Resource::Installed(k) if *k == kind))
             {
-                entries
-                    .push((Resource::Installed(kind.clone()), Rank::from(self.gpus.len() as u64)));
+                entries.push((
+                    Resource::Installed(kind.clone()),
+                    FreeAmount::from(self.gpus.len() as u64),
+                ));
             }
             if gpu.is_idle {
                 let resource = Resource::Idle(kind);
                 match entries.iter_mut().find(|(other, _)| *other == resource) {
-                    Some((_, rank)) => rank.free += 1,
-                    None => entries.push((resource, Rank { free: 1, worker_bytes })),
+                    Some((_, amount)) => amount.free += 1,
+                    None => entries.push((resource, FreeAmount { free: 1, worker_bytes })),
                 }
             } else if gpu.bytes > 0 {
-                entries.push((Resource::Shared(kind), Rank { free: gpu.bytes, worker_bytes }));
+                entries
+                    .push((Resource::Shared(kind), FreeAmount { free: gpu.bytes, worker_bytes }));
             }
         }
         entries

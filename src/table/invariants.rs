@@ -383,9 +383,12 @@ fn check_indexes(state: &State) -> Result<(), String> {
     let mut not_ready = OrdSet::new();
     for (name, worker) in &state.workers {
         not_ready.extend((worker.phase != WorkerPhase::Ready).then(|| name.clone()));
-        for (resource, rank) in Free::on(worker).entries(&worker.spec) {
+        for (resource, amount) in Free::on(worker).entries(&worker.spec) {
             for scope in scopes(worker) {
-                by_free.entry((scope, resource.clone())).or_default().insert((rank, name.clone()));
+                by_free
+                    .entry((scope, resource.clone()))
+                    .or_default()
+                    .insert((amount, name.clone()));
             }
         }
         for kind in worker.spec.gpu_kinds() {

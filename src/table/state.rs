@@ -18,7 +18,7 @@ use super::allocation::{Allocation, Lease, Phase, Tombstone};
 use super::certificates::{CertificateRecord, Certificates};
 use super::demand::Demand;
 use super::fence::Fence;
-use super::free::{Entries, Free, Rank, Resource};
+use super::free::{Entries, Free, FreeAmount, Resource};
 use super::gpu_filter::GpuKind;
 use super::levels::FEATURE_LEVEL;
 use super::limits::TOMBSTONES_MAX;
@@ -79,7 +79,7 @@ pub struct State {
 pub(super) struct Indexes {
     /// The `Ready` workers ordered by free capacity, for each resource: one set of all workers, and one for
     /// each label. It is correct except for the workers in `stale`.
-    pub by_free: OrdMap<(Scope, Resource), OrdSet<(Rank, WorkerName)>>,
+    pub by_free: OrdMap<(IndexScope, Resource), OrdSet<(FreeAmount, WorkerName)>>,
     /// The workers whose entries in `by_free` are outdated, with the values that `by_free` has for them.
     pub stale: OrdMap<WorkerName, Free>,
     /// The number of scopes of all stale workers, which is the number of entries to update for each resource.
@@ -130,7 +130,7 @@ const MOVED_AT_ONCE_PER_STALE: usize = 4;
 
 /// The workers that one index covers: all, or those with a specific label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Scope {
+pub(super) enum IndexScope {
     All,
     Label(LabelKey, LabelValue),
 }
@@ -686,23 +686,23 @@ impl Indexes {
         let (before, after) = (entries(&old), entries(&new));
         let stays = |entry: &&_| is_same_spec && before.contains(entry) && after.contains(entry);
         if let Some((worker, _)) = old {
-            for (resource, rank) in before.iter().filter(|entry| !stays(entry)) {
+            for (resource, amount) in before.iter().filter(|entry| !stays(entry)) {
                 for scope in scopes(worker) {
-                    self.remove_free((scope, resource.clone()), &(*rank, worker.name.clone()));
+                    self.remove_free((scope, resource.clone()), &(*amount, worker.name.clone()));
                 }
             }
         }
         if let Some((worker, _)) = new {
-            for (resource, rank) in after.iter().filter(|entry| !stays(entry)) {
+            for (resource, amount) in after.iter().filter(|entry| !stays(entry)) {
                 for scope in scopes(worker) {
                     let set = self.by_free.entry((scope, resource.clone())).or_default();
-                    set.insert((*rank, worker.name.clone()));
+                    set.insert((*amount, worker.name.clone()));
                 }
             }
         }
     }
 
-    fn remove_free(&mut self, key: (Scope, Resource), entry: &(Rank, WorkerName)) {
+    fn remove_free(&mut self, key: (IndexScope, Resource), entry: &(FreeAmount, WorkerName)) {
         let emptied = self.by_free.get_mut(&key).is_some_and(|set| {
             set.remove(entry);
             set.is_empty()
@@ -722,9 +722,10 @@ pub(super) fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
 }
 
 /// The scopes that a worker belongs to.
-pub(super) fn scopes(worker: &Worker) -> impl Iterator<Item = Scope> + '_ {
+pub(super) fn scopes(worker: &Worker) -> impl Iterator<Item = IndexScope> + '_ {
     let labels = worker.spec.labels.iter();
-    std::iter::once(Scope::All).chain(labels.map(|(k, v)| Scope::Label(k.clone(), v.clone())))
+    std::iter::once(IndexScope::All)
+        .chain(labels.map(|(k, v)| IndexScope::Label(k.clone(), v.clone())))
 }
 
 fn same_spec(old: Option<&Worker>, new: Option<&Worker>) -> bool {

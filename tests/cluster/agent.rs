@@ -95,7 +95,7 @@ fn agent_registers_new_worker_and_adopts_existing_one() {
     let before = worker(&cluster);
     assert!(before["identity"].is_null());
     let adopts = agent(&cluster, &["--label", "zone=b"]);
-    adopts.wait_for_stderr("adopted the existing worker");
+    adopts.wait_for_stderr("updating the existing worker");
     let after = wait_for("the worker to have an identity", || {
         Some(worker(&cluster)).filter(|worker| worker["identity"].is_object())
     });

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::UNIX_EPOCH;
 
-use portwarden_history::{Record, Retention, Span, Store, Tag, Term};
+use portwarden_history::{IndexTerm, Record, Retention, Span, Store, Tag};
 use serde_json::Value;
 
 use crate::backup::restored;
@@ -224,7 +224,7 @@ fn last_copy_of_an_oversized_segment_is_not_removed() {
         ended_ms: now_ms,
         worker: Tag::of("w"),
         owner: Tag::of("alice"),
-        terms: vec![Term::name("huge")],
+        terms: vec![IndexTerm::name("huge")],
         data: vec![0; 20 << 20],
     };
     Store::open(&first).unwrap().write(span, &[huge], Retention::default(), now_ms).unwrap();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::UNIX_EPOCH;
 
-use portwarden_net::tls::{Authority, CERTIFICATE_LIFETIME, ServerTls};
+use portwarden_net::tls::{CERTIFICATE_LIFETIME, CertificateAuthority, ServerTls};
 use portwarden_server::Credentials;
 use serde_json::Value;
 
@@ -240,7 +240,7 @@ fn machines_join_with_a_token_and_voters_get_the_key_of_the_ca() {
 /// Replaces the certificates of a host with the same ones from two years ago. `voter` has the key of the CA.
 fn expire_certificates(host: &Host, address: &str, voter: &Host) {
     let credentials = Credentials::new(&host.files.dir().join("data"));
-    let ca = Authority::load(&voter.files.dir().join("data/ca")).expect("the CA");
+    let ca = CertificateAuthority::load(&voter.files.dir().join("data/ca")).expect("the CA");
     let name = ServerTls::load(credentials.of_node()).expect("a certificate").name();
     let request = credentials.request(address).expect("the keys");
     let then = UNIX_EPOCH.elapsed().expect("the time") - 2 * CERTIFICATE_LIFETIME;

@@ -30,7 +30,7 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::time::Instant;
 
 use super::freeze::{Frozen, freeze};
-use super::processes::{self, Instance};
+use super::processes::{self, AllocationId};
 use super::signals::{self, Received, SUSPENDING, Sender, TERMINATING};
 use crate::processes::{Process, Processes};
 
@@ -42,7 +42,7 @@ pub struct Program {
     /// Variables in addition to the environment of this process.
     pub env: Vec<(String, String)>,
     /// The allocation that `env` names.
-    pub instance: Instance,
+    pub instance: AllocationId,
 }
 
 /// A change of the program to which the supervisor reacts.
@@ -58,7 +58,7 @@ pub enum Event {
 pub struct Child {
     pid: Pid,
     handle: v1::Process,
-    instance: Instance,
+    instance: AllocationId,
     exit_status: Option<ExitStatus>,
     child_signals: unix::Signal,
     has_terminal: bool,

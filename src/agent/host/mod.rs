@@ -43,7 +43,7 @@ use self::firewall::Firewall;
 use self::gpus::Gpus;
 pub use self::identity::{boot_id, host_name};
 pub(crate) use self::processes::{
-    Instance, NAME_VARIABLE, TOKEN_VARIABLE, instance_of, is_instance, pid_namespace,
+    AllocationId, NAME_VARIABLE, TOKEN_VARIABLE, instance_of, is_instance, pid_namespace,
     sees_other_users,
 };
 pub use self::processes::{describe as describe_process, start_ticks};
@@ -73,7 +73,7 @@ pub struct Seen {
     pub processes: Processes,
     /// The allocations that the environments of living processes name. They are read only if the process of a handle
     /// has ended.
-    pub instances: BTreeSet<Instance>,
+    pub instances: BTreeSet<AllocationId>,
     /// `None` if the host has no GPU driver, or if the GPUs cannot be read.
     pub gpus: Option<gpus::Look>,
     /// The user and the name of each visible process on a GPU.
@@ -272,7 +272,7 @@ impl Host for Linux {
 fn instances_after<'a>(
     ended: impl Iterator<Item = &'a v1::Process>,
     all: &Processes,
-) -> BTreeSet<Instance> {
+) -> BTreeSet<AllocationId> {
     let Some(first) = ended.map(|process| process.start_ticks).min() else {
         return BTreeSet::new();
     };

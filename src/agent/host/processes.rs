@@ -28,7 +28,7 @@ pub const NAME_VARIABLE: &str = "PORTWARDEN_NAME";
 pub const TOKEN_VARIABLE: &str = "PORTWARDEN_TOKEN";
 
 /// The name and the token of an allocation.
-pub type Instance = (String, u64);
+pub type AllocationId = (String, u64);
 
 /// Reads all processes. For a process that one of the `handles` may name from an inner PID namespace, its pids there
 /// are read as well.
@@ -155,7 +155,7 @@ pub fn lives(pid: u32) -> bool {
 
 /// The allocation that the environment of a process names. All processes that a program of `run` starts inherit it.
 /// The environments of other users' processes may be unreadable.
-pub fn instance_of(pid: u32) -> Option<Instance> {
+pub fn instance_of(pid: u32) -> Option<AllocationId> {
     let environment = environment_of(pid)?;
     let value = |name: &str| {
         let mut variables = environment.split(|byte| *byte == 0);
@@ -182,7 +182,7 @@ fn environment_of(pid: u32) -> Option<Vec<u8>> {
 }
 
 /// Whether an environment names this allocation. A process keeps its token when a restore gives the allocation a new one.
-pub fn is_instance((name, token): &Instance, held: &v1::Allocation) -> bool {
+pub fn is_instance((name, token): &AllocationId, held: &v1::Allocation) -> bool {
     *name == held.name
         && (*token == held.token || Revision(held.token).is_restored_since(Revision(*token)))
 }

@@ -9,7 +9,7 @@ use std::hint::black_box;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Instant;
 
-use portwarden_history::{Error, Query, Record, Retention, Span, Store, Tag, Term};
+use portwarden_history::{Error, IndexTerm, Query, Record, Retention, Span, Store, Tag};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const START_MS: u64 = 20_000 * DAY_MS;
@@ -32,7 +32,11 @@ fn record(revision: u64, count: u64) -> Record {
         ended_ms,
         worker: Tag::of(&format!("gpu{}", draw(4, 100))),
         owner: Tag::of("alice"),
-        terms: vec![Term::name(&format!("job-{revision}")), Term::port(port), Term::gpu(gpu)],
+        terms: vec![
+            IndexTerm::name(&format!("job-{revision}")),
+            IndexTerm::port(port),
+            IndexTerm::gpu(gpu),
+        ],
         data: vec![7; RECORD_BYTES],
     }
 }
@@ -63,7 +67,7 @@ fn main() -> Result<(), Error> {
     println!("open and verify: {:.1?}", began.elapsed());
 
     let worker = Some(Tag::of("gpu1"));
-    let (port, gpu) = (Some(Term::port(40_052)), Some(Term::gpu(2)));
+    let (port, gpu) = (Some(IndexTerm::port(40_052)), Some(IndexTerm::gpu(2)));
     let moment_ms = START_MS + 10 * DAY_MS;
     let at = Query { since_ms: moment_ms, until_ms: moment_ms, ..Query::ALL };
     let recent = Query { since_ms: START_MS + 90 * DAY_MS - DAY_MS / 2, ..Query::ALL };
@@ -74,7 +78,7 @@ fn main() -> Result<(), Error> {
         ("GPU of a worker, 80 days ago", Query { term: gpu, worker, ..at.clone() }),
         ("GPU of a worker, 90 days", Query { term: gpu, worker, ..Query::ALL }),
         ("GPU, 12 hours", Query { term: gpu, ..recent }),
-        ("name, 90 days", Query { term: Some(Term::name("job-7")), ..Query::ALL }),
+        ("name, 90 days", Query { term: Some(IndexTerm::name("job-7")), ..Query::ALL }),
     ] {
         let (began, mut found) = (Instant::now(), 0);
         let reader = store.read()?;

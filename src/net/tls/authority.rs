@@ -43,13 +43,13 @@ pub enum SigningError {
 }
 
 /// The certificate and the key of a CA.
-pub struct Authority {
+pub struct CertificateAuthority {
     /// In PEM format.
     certificate: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a CA. Returns its certificate and its key in PEM format. `now` is the Unix time.
     pub fn create(now: Duration, lifetime: Duration) -> Result<(String, String), SigningError> {
         let mut params = CertificateParams::default();
@@ -63,7 +63,7 @@ impl Authority {
     }
 
     /// Reads the files `ca.crt` and `ca.key` in a directory.
-    pub fn load(dir: &Path) -> Result<Authority, TlsError> {
+    pub fn load(dir: &Path) -> Result<CertificateAuthority, TlsError> {
         let [cert, key] = ["ca.crt", "ca.key"].map(|name| dir.join(name));
         // This checks that the key belongs to the certificate.
         read_own(&cert, &key)?;
@@ -72,7 +72,7 @@ impl Authority {
         let key_pair = KeyPair::from_pem(&text(&key)?)
             .map_err(|_| invalid(&key, "it must be a private key in PKCS#8 format"))?;
         let issuer = Issuer::from_ca_cert_pem(&certificate, key_pair);
-        Ok(Authority { certificate, issuer: issuer.map_err(|why| invalid(&cert, why))? })
+        Ok(CertificateAuthority { certificate, issuer: issuer.map_err(|why| invalid(&cert, why))? })
     }
 
     /// Signs a certificate for this public key. Only nodes need `hosts`. `now` is the Unix time.

@@ -22,7 +22,7 @@ mod tests;
 pub use portwarden_transport::tls::{ClientTls, Socket, TlsError};
 
 pub use self::authority::{
-    Authority, CA_LIFETIME, CERTIFICATE_LIFETIME, MachineCertificates, MachineRequest,
+    CA_LIFETIME, CERTIFICATE_LIFETIME, CertificateAuthority, MachineCertificates, MachineRequest,
     SigningError, id_in_file, is_valid_during, new_key, signing_request, unique_name,
 };
 pub use self::pinned::{find_authority, fingerprint};

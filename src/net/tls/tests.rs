@@ -22,9 +22,9 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::{client, server};
 
 use super::{
-    Authority, CERTIFICATE_LIFETIME, ClientTls, MachineRequest, NodeTls, ServerTls, TlsFiles,
-    find_authority, fingerprint, id_of, is_valid_during, new_key, organization, principal_of,
-    signing_request,
+    CERTIFICATE_LIFETIME, CertificateAuthority, ClientTls, MachineRequest, NodeTls, ServerTls,
+    TlsFiles, find_authority, fingerprint, id_of, is_valid_during, new_key, organization,
+    principal_of, signing_request,
 };
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
@@ -215,10 +215,10 @@ async fn ca_with_the_fingerprint_is_found_and_trusted() {
 fn machine_gets_certificates_only_for_its_host() {
     let now = Duration::from_secs(1_700_000_000);
     let dir = tempfile::tempdir().unwrap();
-    let (certificate, key) = Authority::create(now, now).unwrap();
+    let (certificate, key) = CertificateAuthority::create(now, now).unwrap();
     fs::write(dir.path().join("ca.crt"), certificate).unwrap();
     fs::write(dir.path().join("ca.key"), key).unwrap();
-    let ca = Authority::load(dir.path()).unwrap();
+    let ca = CertificateAuthority::load(dir.path()).unwrap();
     let request = || signing_request(&new_key().unwrap()).unwrap();
     let certify = |host: &str| {
         let request =

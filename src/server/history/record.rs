@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use portwarden_history::{EXPORT_TERMS_MAX, Export, Record, Span, Tag, Term};
+use portwarden_history::{EXPORT_TERMS_MAX, Export, IndexTerm, Record, Span, Tag};
 use portwarden_proto::{peer, v1};
 use portwarden_table::{Allocation, Millis, Ports, ReleaseReason, Revision, Stop, StopCause};
 use prost::Message as _;
@@ -109,8 +109,8 @@ pub fn owner_tag(owner: &str) -> Tag {
 }
 
 fn stored(record: &v1::HistoryRecord, data: Vec<u8>) -> Record {
-    let ports = record.ports.iter().flat_map(v1::PortPeriod::numbers).map(Term::port);
-    let gpus = record.gpus.iter().map(|gpu| Term::gpu(gpu.index));
+    let ports = record.ports.iter().flat_map(v1::PortPeriod::numbers).map(IndexTerm::port);
+    let gpus = record.gpus.iter().map(|gpu| IndexTerm::gpu(gpu.index));
     let (revision, ended_ms) = record.end.as_ref().map_or((0, 0), |end| (end.revision, end.at_ms));
     Record {
         revision,
@@ -118,7 +118,7 @@ fn stored(record: &v1::HistoryRecord, data: Vec<u8>) -> Record {
         ended_ms,
         worker: Tag::of(&record.worker),
         owner: owner_tag(&record.owner),
-        terms: [Term::name(&record.name)].into_iter().chain(ports).chain(gpus).collect(),
+        terms: [IndexTerm::name(&record.name)].into_iter().chain(ports).chain(gpus).collect(),
         data,
     }
 }

@@ -20,16 +20,16 @@ use smallvec::{SmallVec, smallvec};
 
 use super::budget::{Budget, LOOKUP_STEPS, model_steps};
 use crate::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Policy};
-use crate::free::{Rank, Resource};
+use crate::free::{FreeAmount, Resource};
 use crate::gpu_filter::GpuKind;
 use crate::levels::PLACEMENT_LEVEL;
 use crate::limits::GPU_KINDS_MAX;
 use crate::name::WorkerName;
 use crate::selector::{Selector, Term};
-use crate::state::{Scope, State};
+use crate::state::{IndexScope, State};
 
-type Entry = (Rank, WorkerName);
-type Scopes = SmallVec<[Scope; 1]>;
+type Entry = (FreeAmount, WorkerName);
+type Scopes = SmallVec<[IndexScope; 1]>;
 type Tiers = SmallVec<[Tier; 1]>;
 
 struct Tier {
@@ -175,26 +175,26 @@ fn tiers_by_kind(state: &State, request: &GpuRequest, policy: Policy, any_kind: 
 fn smallest_scopes(state: &State, selector: &Selector, resource: &Resource) -> Scopes {
     let by_label = selector.terms.iter().filter_map(|term| match term {
         Term::In(key, values) => {
-            Some(values.iter().map(|value| Scope::Label(key.clone(), value.clone())).collect())
+            Some(values.iter().map(|value| IndexScope::Label(key.clone(), value.clone())).collect())
         }
         _ => None,
     });
-    let groups = std::iter::once(smallvec![Scope::All]).chain(by_label);
+    let groups = std::iter::once(smallvec![IndexScope::All]).chain(by_label);
     groups.min_by_key(|scopes: &Scopes| worker_count(state, scopes, resource)).unwrap_or_default()
 }
 
-fn worker_count(state: &State, scopes: &[Scope], resource: &Resource) -> usize {
+fn worker_count(state: &State, scopes: &[IndexScope], resource: &Resource) -> usize {
     scopes.iter().filter_map(|scope| set(state, scope, resource)).map(OrdSet::len).sum()
 }
 
-fn set<'a>(state: &'a State, scope: &Scope, resource: &Resource) -> Option<&'a OrdSet<Entry>> {
+fn set<'a>(state: &'a State, scope: &IndexScope, resource: &Resource) -> Option<&'a OrdSet<Entry>> {
     state.indexes.by_free.get(&(scope.clone(), resource.clone()))
 }
 
 /// The workers of a tier in these scopes, in the order of the policy.
 fn merged<'a>(
     state: &'a State,
-    scopes: &[Scope],
+    scopes: &[IndexScope],
     tier: &Tier,
     policy: Policy,
 ) -> impl Iterator<Item = &'a WorkerName> + use<'a> {
@@ -204,7 +204,7 @@ fn merged<'a>(
     let ordered = sets.map(|set| match policy {
         Policy::Binpack => Either::Left(set.range(first_with(least.into())..)),
         Policy::Spread => {
-            Either::Right(descending(set).take_while(move |(rank, _)| rank.free >= least))
+            Either::Right(descending(set).take_while(move |(amount, _)| amount.free >= least))
         }
     });
     let is_before = move |a: &&Entry, b: &&Entry| match policy {
@@ -214,15 +214,16 @@ fn merged<'a>(
     ordered.collect_vec().into_iter().kmerge_by(is_before).map(|(_, name)| name)
 }
 
-/// The entries with descending ranks, and with ascending names within a rank.
+/// The entries with descending amounts, and with ascending names for equal amounts.
 fn descending(set: &OrdSet<Entry>) -> impl Iterator<Item = &Entry> {
-    let last_of_ranks = successors(set.get_max(), |(rank, _)| set.get_prev(&first_with(*rank)));
-    last_of_ranks.flat_map(|(rank, _)| {
-        set.range(first_with(*rank)..).take_while(move |entry: &&Entry| entry.0 == *rank)
+    let last_of_amounts =
+        successors(set.get_max(), |(amount, _)| set.get_prev(&first_with(*amount)));
+    last_of_amounts.flat_map(|(amount, _)| {
+        set.range(first_with(*amount)..).take_while(move |entry: &&Entry| entry.0 == *amount)
     })
 }
 
-/// A bound below all entries with this rank.
-fn first_with(rank: Rank) -> Entry {
-    (rank, WorkerName::lowest())
+/// A bound below all entries with this amount.
+fn first_with(amount: FreeAmount) -> Entry {
+    (amount, WorkerName::lowest())
 }

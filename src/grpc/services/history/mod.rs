@@ -12,7 +12,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use itertools::{Either, Itertools as _};
-use portwarden_history::{Error, Gap, Key, Query, Reader, Tag, Term};
+use portwarden_history::{Error, Gap, IndexTerm, Key, Query, Reader, Tag};
 use portwarden_proto::v1::history_gap::Cause;
 use portwarden_proto::v1::sum_history_request::Group;
 use portwarden_proto::{methods, v1};
@@ -115,12 +115,12 @@ impl Filter {
 
     /// The query for the records that may match.
     fn query(&self, keys: std::ops::Range<Key>) -> Query {
-        let name = self.name.as_ref().map(|name| Term::name(name.as_str()));
+        let name = self.name.as_ref().map(|name| IndexTerm::name(name.as_str()));
         Query {
             keys,
             since_ms: self.since_ms,
             until_ms: self.until_ms,
-            term: self.port.map(Term::port).or(name).or(self.gpu.map(Term::gpu)),
+            term: self.port.map(IndexTerm::port).or(name).or(self.gpu.map(IndexTerm::gpu)),
             worker: self.worker.as_ref().map(|worker| Tag::of(worker.as_str())),
             owner: self.owners.first().map(|owner| owner_tag(owner)),
         }

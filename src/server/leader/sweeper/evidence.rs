@@ -185,7 +185,7 @@ pub(super) struct SampleContext<'a> {
 
 /// The state that is kept between the samples of one worker.
 #[derive(Default)]
-pub(super) struct WorkerHistory {
+pub(super) struct WorkerEvidence {
     /// The id of the agent process that started last, and the ids of earlier ones.
     run: String,
     former_runs: VecDeque<String>,
@@ -384,7 +384,7 @@ fn failed_start(held: &Allocation) -> Proof {
     }
 }
 
-impl WorkerHistory {
+impl WorkerEvidence {
     /// Counts a sample. Returns the commands to propose, or the reason why the sample does not count.
     pub fn take(&mut self, context: SampleContext<'_>) -> Result<Vec<Command>, &'static str> {
         let SampleContext { state, sample, lifecycle, now, .. } = context;

@@ -9,7 +9,7 @@ use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
 use portwarden_table::{Applied, Command, Event, InstanceName, Leader, Origin, WorkerName};
 
-use super::evidence::{Drift, SampleContext, WorkerHistory};
+use super::evidence::{Drift, SampleContext, WorkerEvidence};
 use super::usage::Measurement;
 
 /// Maximum number of allocations with closed ports that the status names.
@@ -33,7 +33,7 @@ pub(crate) struct Sweeps {
 /// The samples of one worker.
 #[derive(Default)]
 struct WorkerSamples {
-    history: WorkerHistory,
+    evidence: WorkerEvidence,
     /// The differences that the last sample reported.
     drift: Drift,
     /// Commands that follow from an earlier sample are being proposed. Until then no further ones are.
@@ -90,9 +90,9 @@ impl Sweeps {
             *self = Sweeps { leader: context.under, ..Sweeps::default() };
         }
         let name = context.worker.name.clone();
-        let WorkerSamples { history, drift, proposing, measurement } =
+        let WorkerSamples { evidence, drift, proposing, measurement } =
             self.workers.entry(name).or_default();
-        let taken = history.take(context);
+        let taken = evidence.take(context);
         if taken.is_ok() {
             let (revision, gpus) = (context.sample.revision, context.sample.gpus.clone());
             *measurement = Some(Arc::new(Measurement { received: context.now, revision, gpus }));
