@@ -10,7 +10,7 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 
 use super::gpu_record;
-use super::host::sockets::State;
+use super::host::sockets::SocketState;
 use super::host::{Host, SampleRequest, Seen};
 
 /// Samples the host once, and answers each inquiry. `gpus` are those in the worker's record. This blocks.
@@ -68,7 +68,7 @@ fn find(
         // agent without privileges cannot see the owners of other users' sockets.
         match pids.first().filter(|_| !pids.iter().any(belongs)) {
             None if !finding.ports.contains(&port) => finding.ports.push(port),
-            Some(pid) if socket.state == State::Listening => {
+            Some(pid) if socket.state == SocketState::Listening => {
                 finding.conflict = format!("process {pid} listens on port {port}");
             }
             _ => {}
@@ -118,7 +118,7 @@ mod tests {
             ..Process::default()
         };
         let listener = |(port, pid)| {
-            let state = State::Listening;
+            let state = SocketState::Listening;
             (Socket { port, state, udp: false, loopback: false, inode: 1 }, [pid].into())
         };
         let gpu = GpuSeen { processes: [(51, 900), (90, 1)].into(), ..GpuSeen::default() };

@@ -241,15 +241,15 @@ mod tests {
     }
 
     #[test]
-    fn adopting_a_worker_changes_its_identity_and_the_named_fields_only() {
+    fn updating_a_worker_changes_its_identity_and_the_named_fields_only() {
         let me = identity("m", "b");
-        let adopt = step("w", Some(&record(None)), &options("", &[]), &me).unwrap();
-        let Step::Update { spec, fields } = adopt else { panic!("{adopt:?}") };
+        let update = step("w", Some(&record(None)), &options("", &[]), &me).unwrap();
+        let Step::Update { spec, fields } = update else { panic!("{update:?}") };
         assert_eq!((fields, spec.identity.as_ref()), (vec![IDENTITY.to_string()], Some(&me)));
         // Fields that the flags name are updated too if they differ.
         let named = options("h", &["address", "ranges"]);
-        let adopt = step("w", Some(&record(None)), &named, &me).unwrap();
-        let Step::Update { fields, .. } = adopt else { panic!("{adopt:?}") };
+        let update = step("w", Some(&record(None)), &named, &me).unwrap();
+        let Step::Update { fields, .. } = update else { panic!("{update:?}") };
         assert_eq!(fields, ["ranges", IDENTITY]);
     }
 

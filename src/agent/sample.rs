@@ -18,7 +18,7 @@ use prost::Message as _;
 
 use super::gpu_record;
 use super::host::gpus::GpuSeen;
-use super::host::sockets::State;
+use super::host::sockets::SocketState;
 use super::host::{SampleRequest, Seen, is_instance};
 use super::ranges::LocalPorts;
 use super::run::supervisor_handle;
@@ -110,7 +110,7 @@ fn in_use(seen: &Seen, kernel: &LocalPorts) -> BTreeMap<u16, PortUse> {
     for (socket, pids) in &seen.sockets {
         let port = ports.entry(socket.port).or_default();
         let is_ephemeral_udp = socket.udp && kernel.may_assign(socket.port);
-        if socket.state == State::Listening && !is_ephemeral_udp {
+        if socket.state == SocketState::Listening && !is_ephemeral_udp {
             port.listening = true;
             port.listeners.push(pids.clone());
         }
@@ -362,7 +362,7 @@ mod tests {
         WorkerView { revision: 41, worker, allocations: allocations.into_iter().collect() }
     }
 
-    fn tcp(port: u16, state: State, pids: &[u32]) -> (Socket, BTreeSet<u32>) {
+    fn tcp(port: u16, state: SocketState, pids: &[u32]) -> (Socket, BTreeSet<u32>) {
         (
             Socket { port, state, udp: false, loopback: false, inode: 1 },
             pids.iter().copied().collect(),
@@ -387,9 +387,9 @@ mod tests {
     #[test]
     fn report_has_a_header_and_lists_each_port_once() {
         let sockets = vec![
-            tcp(20001, State::Other, &[50]),
-            tcp(20001, State::Listening, &[50]),
-            tcp(20002, State::Other, &[]),
+            tcp(20001, SocketState::Other, &[50]),
+            tcp(20001, SocketState::Listening, &[50]),
+            tcp(20002, SocketState::Other, &[]),
         ];
         let report = report_of(&view([]), &Seen { sockets, ..Seen::default() });
         assert_eq!((report.revision, report.sample, report.worker.as_str()), (41, 3, "w"));
@@ -401,7 +401,13 @@ mod tests {
     fn udp_socket_on_an_ephemeral_port_does_not_count_as_listening() {
         let udp = |port| {
             (
-                Socket { port, state: State::Listening, udp: true, loopback: false, inode: 1 },
+                Socket {
+                    port,
+                    state: SocketState::Listening,
+                    udp: true,
+                    loopback: false,
+                    inode: 1,
+                },
                 BTreeSet::new(),
             )
         };
@@ -508,7 +514,7 @@ mod tests {
 
     #[test]
     fn port_that_is_open_only_at_a_loopback_address_is_drift() {
-        let wildcard = tcp(20001, State::Listening, &[]);
+        let wildcard = tcp(20001, SocketState::Listening, &[]);
         let local = (Socket { loopback: true, ..wildcard.0 }, BTreeSet::new());
         for (address, sockets, is_drift) in [
             ("10.0.0.2", vec![local.clone()], true),
@@ -536,11 +542,11 @@ mod tests {
         let seen = Seen {
             // The grandchild of a's process has port 20001, and a foreign process has c's port.
             sockets: vec![
-                tcp(20001, State::Listening, &[52]),
-                tcp(20004, State::Listening, &[90]),
+                tcp(20001, SocketState::Listening, &[52]),
+                tcp(20004, SocketState::Listening, &[90]),
                 // The process that had this port of d has ended.
-                tcp(20005, State::Listening, &[92]),
-                tcp(20007, State::Other, &[91]),
+                tcp(20005, SocketState::Listening, &[92]),
+                tcp(20007, SocketState::Other, &[91]),
             ],
             processes: [
                 process(50, 1),
@@ -574,14 +580,19 @@ mod tests {
             processes: [process(50, 1), process(51, 50), process(90, 1)].into_iter().collect(),
             ..Seen::default()
         };
-        let own = || vec![tcp(20001, State::Listening, &[50]), tcp(20001, State::Listening, &[51])];
+        let own = || {
+            vec![
+                tcp(20001, SocketState::Listening, &[50]),
+                tcp(20001, SocketState::Listening, &[51]),
+            ]
+        };
         assert_eq!(kinds(&report_of(&view, &seen(own()))), []);
-        let shared = [own(), vec![tcp(20001, State::Listening, &[90])]].concat();
+        let shared = [own(), vec![tcp(20001, SocketState::Listening, &[90])]].concat();
         let report = report_of(&view, &seen(shared));
         assert_eq!(kinds(&report), [(v1::DriftKind::HeldByAnother, "a", 20001)]);
         assert!(report.drift[0].detail.contains("process 90"), "{:?}", report.drift);
         // A connection that the holder has accepted, and passed on to another process, is no listener.
-        let passed_on = [own(), vec![tcp(20001, State::Other, &[90])]].concat();
+        let passed_on = [own(), vec![tcp(20001, SocketState::Other, &[90])]].concat();
         assert_eq!(kinds(&report_of(&view, &seen(passed_on))), []);
     }
 
@@ -606,7 +617,8 @@ mod tests {
         worker.spec = Some(v1::WorkerSpec { reserved: vec![20001], ..Default::default() });
         let quarantined = v1::QuarantinedPort { number: 20002, ..Default::default() };
         worker.ranges[0].quarantined.push(quarantined);
-        let sockets = [20001, 20002, 20003].map(|port| tcp(port, State::Listening, &[])).to_vec();
+        let sockets =
+            [20001, 20002, 20003].map(|port| tcp(port, SocketState::Listening, &[])).to_vec();
         let report = report_of(&view, &Seen { sockets, ..Seen::default() });
         assert_eq!(kinds(&report), [(v1::DriftKind::OpenButUnknown, "", 20003)]);
     }
@@ -614,7 +626,7 @@ mod tests {
     #[test]
     fn largest_report_is_within_the_size_limit() {
         let ports: Vec<_> =
-            (1..=u16::MAX).map(|p| tcp(p, State::Listening, &[4_000_000])).collect();
+            (1..=u16::MAX).map(|p| tcp(p, SocketState::Listening, &[4_000_000])).collect();
         let names =
             (0..HANDLES_MAX + 9).map(|i| held(&format!("{i:0>253}"), v1::Phase::Bound, &[], 9));
         let view = view(names);

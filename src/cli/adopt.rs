@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::ArgGroup;
 use portwarden_agent::host::gpus::NoGpus;
-use portwarden_agent::host::sockets::State;
+use portwarden_agent::host::sockets::SocketState;
 use portwarden_agent::host::{self, Host as _, Linux, SampleRequest};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
@@ -125,7 +125,7 @@ fn check_listeners(ports: &[u16], pid: u32, handle: &Handle) -> anyhow::Result<(
     let ports = ports.iter().map(|port| *port..=*port).collect();
     let wanted = SampleRequest { ports, handles: vec![handle.clone()] };
     let seen = Linux::new(Box::new(NoGpus)).look(&wanted)?;
-    for (socket, users) in seen.sockets.iter().filter(|(s, _)| s.state == State::Listening) {
+    for (socket, users) in seen.sockets.iter().filter(|(s, _)| s.state == SocketState::Listening) {
         if !users.iter().any(|user| seen.processes.belongs(*user, handle)) {
             let user = users.first().map(|user| host::describe_process(*user));
             let user = user.unwrap_or_else(|| "a process that you cannot inspect".into());

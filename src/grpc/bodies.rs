@@ -275,14 +275,14 @@ mod tests {
     use futures::{FutureExt as _, StreamExt as _, stream};
     use http_body::Body as _;
     use portwarden_net::budget::{LARGE_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX_BYTES};
-    use portwarden_net::pool::{Pool, Slot};
+    use portwarden_net::pool::{Slot, SlotPool};
     use tokio::time::Instant;
     use tonic::Code;
 
     use super::*;
 
     fn connection() -> (Slot, CallBudget) {
-        let place = Pool::new(1).enter().expect("there is a free place");
+        let place = SlotPool::new(1).enter().expect("there is a free place");
         let budget = ConnectionBudget::new(Arc::default(), &place);
         (place, CallBudget(Some(budget)))
     }

@@ -370,17 +370,17 @@ mod tests {
     use portwarden_identity::{Principal, Role, Scope};
 
     use super::*;
-    use crate::pool::Pool;
+    use crate::pool::SlotPool;
 
     /// The connections of a listener.
     struct Connections {
-        pool: Arc<Pool>,
+        pool: Arc<SlotPool>,
         node: Arc<NodeBudget>,
     }
 
     impl Connections {
         fn new() -> Connections {
-            Connections { pool: Pool::new(100), node: Arc::default() }
+            Connections { pool: SlotPool::new(100), node: Arc::default() }
         }
 
         /// Opens a connection. An empty name is a client without TLS.

@@ -50,7 +50,7 @@ use tracing::{debug, warn};
 
 use super::budget::{ConnectionBudget, NodeBudget};
 use super::handshakes::{Accepted, HANDSHAKES_MAX, Handshakes, source_of};
-use super::pool::{Pool, Slot};
+use super::pool::{Slot, SlotPool};
 use super::tls::{ServerTls, Socket, id_of};
 
 /// Maximum number of open client connections. If the process can open fewer than twice as many files, the limit is
@@ -175,9 +175,9 @@ struct Limits {
     kind: Kind,
     tls: Option<ServerTls>,
     handshakes: Handshakes,
-    pool: Arc<Pool>,
+    pool: Arc<SlotPool>,
     /// The smaller pools: for each certificate of another node, or for each source of HTTP connections.
-    origins: Mutex<BTreeMap<Arc<str>, Weak<Pool>>>,
+    origins: Mutex<BTreeMap<Arc<str>, Weak<SlotPool>>>,
     closed: Mutex<ClosedLog>,
     budget: Arc<NodeBudget>,
 }
@@ -206,7 +206,7 @@ impl Limits {
             kind,
             tls,
             handshakes: Handshakes::new(handshakes),
-            pool: Pool::new(max),
+            pool: SlotPool::new(max),
             origins: Mutex::default(),
             closed: Mutex::new(ClosedLog { kind, max, unreported: 0, reported_at: None }),
             budget: Arc::default(),
@@ -238,7 +238,7 @@ impl Limits {
     }
 
     /// The slots that a connection shares with the others from the same node or source.
-    fn pool_of_origin(&self, caller: &Caller, from: Option<SocketAddr>) -> Option<Arc<Pool>> {
+    fn pool_of_origin(&self, caller: &Caller, from: Option<SocketAddr>) -> Option<Arc<SlotPool>> {
         let (origin, max) = match self.kind {
             Kind::Client => return None,
             Kind::Peer => (caller.principal()?.name.clone(), CONNECTIONS_PER_NODE_MAX),
@@ -249,7 +249,7 @@ impl Limits {
             return Some(pool);
         }
         origins.retain(|_, pool| pool.strong_count() > 0);
-        let pool = Pool::new(max);
+        let pool = SlotPool::new(max);
         origins.insert(origin, Arc::downgrade(&pool));
         Some(pool)
     }

@@ -18,7 +18,7 @@ use portwarden_runtime::guard;
 
 /// The slots for one kind of connection.
 #[derive(Debug)]
-pub struct Pool {
+pub struct SlotPool {
     max: usize,
     slots: Mutex<Slots>,
 }
@@ -35,15 +35,15 @@ struct Slots {
 /// The slot of a connection. It is free again once this value is dropped.
 #[derive(Debug)]
 pub struct Slot {
-    pool: Arc<Pool>,
+    pool: Arc<SlotPool>,
     id: u64,
     closing: Arc<CloseSignal>,
     has_evicted: bool,
 }
 
-impl Pool {
-    pub fn new(max: usize) -> Arc<Pool> {
-        Arc::new(Pool { max, slots: Mutex::default() })
+impl SlotPool {
+    pub fn new(max: usize) -> Arc<SlotPool> {
+        Arc::new(SlotPool { max, slots: Mutex::default() })
     }
 
     pub fn max(&self) -> usize {
@@ -52,7 +52,7 @@ impl Pool {
 
     /// Takes a slot for a new connection. If none is free, this closes the oldest connection that can be evicted.
     /// Returns `None` if there is no such connection.
-    pub fn enter(self: &Arc<Pool>) -> Option<Slot> {
+    pub fn enter(self: &Arc<SlotPool>) -> Option<Slot> {
         let mut slots = guard(&self.slots);
         let has_evicted = slots.open >= self.max;
         if has_evicted {
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn full_pool_replaces_the_oldest_unproven_connection() {
-        let pool = Pool::new(3);
+        let pool = SlotPool::new(3);
         let slots = [(); 3].map(|()| pool.enter().expect("there are free slots"));
         slots[0].keep();
         let newest = pool.enter().expect("a connection can be replaced");
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn pool_of_proven_connections_refuses_more() {
-        let pool = Pool::new(2);
+        let pool = SlotPool::new(2);
         let slots = [(); 2].map(|()| pool.enter().expect("there are free slots"));
         let mut slots = Vec::from(slots);
         slots.iter().for_each(Slot::keep);
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn new_connections_wait_until_replaced_ones_have_closed() {
-        let pool = Pool::new(2);
+        let pool = SlotPool::new(2);
         let mut slots = vec![pool.enter(), pool.enter(), pool.enter()];
         assert!(slots.iter().all(Option::is_some));
         assert!(pool.enter().is_none(), "the replaced connection is still open");
@@ -175,7 +175,7 @@ mod tests {
 
     #[tokio::test]
     async fn closing_wakes_the_task_of_the_connection() {
-        let pool = Pool::new(1);
+        let pool = SlotPool::new(1);
         let slot = pool.enter().expect("there is a free slot");
         let closing = slot.closing().clone();
         let waiting = tokio::spawn(async move { poll_fn(|cx| closing.poll_closed(cx)).await });

@@ -74,7 +74,7 @@ pub fn wait_until_quarantined(cluster: &Cluster, ports: &[u16]) {
 
 #[test]
 #[ignore = "slow"]
-fn agent_registers_new_worker_and_adopts_existing_one() {
+fn agent_registers_new_worker_and_updates_existing_one() {
     let cluster = Cluster::start(3);
     let mut without = agent(&cluster, &[]);
     assert_eq!(without.ended(), 3);
@@ -94,8 +94,8 @@ fn agent_registers_new_worker_and_adopts_existing_one() {
     cluster.worker("w", 40_003);
     let before = worker(&cluster);
     assert!(before["identity"].is_null());
-    let adopts = agent(&cluster, &["--label", "zone=b"]);
-    adopts.wait_for_stderr("updating the existing worker");
+    let updates = agent(&cluster, &["--label", "zone=b"]);
+    updates.wait_for_stderr("updating the existing worker");
     let after = wait_for("the worker to have an identity", || {
         Some(worker(&cluster)).filter(|worker| worker["identity"].is_object())
     });

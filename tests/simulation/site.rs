@@ -19,7 +19,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use portwarden_agent::host::sockets::{Socket, State};
+use portwarden_agent::host::sockets::{Socket, SocketState};
 use portwarden_agent::host::{Host, SampleRequest, Seen};
 use portwarden_agent::{Agent, LocalPorts, Process, WorkerOptions};
 use portwarden_client::{Client, Clock, Holding, Keeper, LeaseStatus, Options};
@@ -309,7 +309,8 @@ impl Host for Kernel {
         let sockets = machine.processes.iter().flat_map(|(pid, process)| {
             let ports = process.ports.iter().filter(|port| is_wanted(port));
             ports.map(|port| {
-                let (state, inode) = (State::Listening, u64::from(*pid) << 16 | u64::from(*port));
+                let (state, inode) =
+                    (SocketState::Listening, u64::from(*pid) << 16 | u64::from(*port));
                 (
                     Socket { port: *port, state, udp: false, loopback: false, inode },
                     BTreeSet::from([*pid]),

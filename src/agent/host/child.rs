@@ -47,7 +47,7 @@ pub struct Program {
 
 /// A change of the program to which the supervisor reacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Event {
+pub enum ChildEvent {
     /// The program has ended with this code. As in a shell, it is 128 plus the number of a signal that ended it.
     Ended(u8),
     /// Job control has stopped the program. The shell shows its prompt only when the supervisor stops, too.
@@ -139,14 +139,14 @@ impl Child {
     }
 
     /// Waits until the program has ended or is suspended. Cancel-safe.
-    pub async fn next_event(&mut self) -> Event {
+    pub async fn next_event(&mut self) -> ChildEvent {
         loop {
             self.reap();
             if let Some(status) = self.exit_status {
-                return Event::Ended(exit_code(status));
+                return ChildEvent::Ended(exit_code(status));
             }
             if self.suspended_by().is_some() {
-                return Event::Suspended;
+                return ChildEvent::Suspended;
             }
             self.child_signals.recv().await;
         }

@@ -49,7 +49,7 @@ pub(crate) use self::processes::{
 pub use self::processes::{describe as describe_process, start_ticks};
 use self::proxies::Containers;
 pub(crate) use self::proxies::is_port_proxy;
-use self::sockets::{Socket, State};
+use self::sockets::{Socket, SocketState};
 use super::gpu_record;
 use super::processes::Processes;
 use super::ranges::LocalPorts;
@@ -114,7 +114,7 @@ impl Seen {
             published == "localhost" || published.parse().is_ok_and(sockets::is_loopback);
         let sockets = self.sockets.iter().map(|(socket, _)| socket);
         let mut listeners =
-            sockets.filter(|s| s.port == port && s.state == State::Listening).peekable();
+            sockets.filter(|s| s.port == port && s.state == SocketState::Listening).peekable();
         !is_local && listeners.peek().is_some() && listeners.all(|socket| socket.loopback)
     }
 }
@@ -174,7 +174,7 @@ impl Linux {
     fn sockets(&self, ports: &[RangeInclusive<u16>]) -> io::Result<Vec<(Socket, BTreeSet<u32>)>> {
         let mut found = sockets::sockets()?;
         found.retain(|socket| {
-            socket.state != State::Closing && ports.iter().any(|p| p.contains(&socket.port))
+            socket.state != SocketState::Closing && ports.iter().any(|p| p.contains(&socket.port))
         });
         let inodes = found.iter().map(|socket| socket.inode).filter(|inode| *inode != 0).collect();
         let mut owners = guard(&self.owners);
@@ -236,8 +236,13 @@ impl Host for Linux {
         };
         let containers = Containers::of(&processes);
         for (port, to) in published {
-            let socket =
-                Socket { port, state: State::Listening, udp: false, loopback: false, inode: 0 };
+            let socket = Socket {
+                port,
+                state: SocketState::Listening,
+                udp: false,
+                loopback: false,
+                inode: 0,
+            };
             let has_handles = !wanted.handles.is_empty();
             let to = to.filter(|_| has_handles);
             let pids = to.map(|to| containers.processes_with_address(to)).unwrap_or_default();

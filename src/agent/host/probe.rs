@@ -20,7 +20,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, soc
 
 use super::firewall::Firewall;
 use super::processes;
-use super::sockets::{State, sockets};
+use super::sockets::{SocketState, sockets};
 
 /// The result of a probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,7 +96,7 @@ fn try_bind(kind: SocketType, family: AddressFamily, port: u16, reuse: bool) -> 
 fn is_closing(port: u16) -> bool {
     let sockets = sockets().unwrap_or_default();
     let mut on_it = sockets.iter().filter(|socket| socket.port == port).peekable();
-    on_it.peek().is_some() && on_it.all(|socket| socket.state == State::Closing)
+    on_it.peek().is_some() && on_it.all(|socket| socket.state == SocketState::Closing)
 }
 
 /// The owner of the port as text, such as " by process 42 (python3)"; empty if it is unknown.
@@ -206,7 +206,7 @@ mod tests {
         drop((server, listener));
         close_after_server(client);
         let left = sockets().unwrap();
-        assert!(left.iter().any(|s| s.port == port && s.state == State::Closing), "{left:?}");
+        assert!(left.iter().any(|s| s.port == port && s.state == SocketState::Closing), "{left:?}");
         until(port, Probe::Closing { reusable: true });
         listen("127.0.0.1", port); // std sets SO_REUSEADDR
     }

@@ -32,7 +32,7 @@ pub(super) const DATAGRAMS_MAX: usize = 1 << 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Socket {
     pub port: u16,
-    pub state: State,
+    pub state: SocketState,
     pub udp: bool,
     /// The local address is a loopback address.
     pub loopback: bool,
@@ -41,7 +41,7 @@ pub struct Socket {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
+pub enum SocketState {
     /// The socket accepts connections, or it is a UDP socket that is not connected.
     Listening,
     /// The socket is connected, or only bound.
@@ -78,10 +78,10 @@ fn present<T>(entries: Result<Vec<T>, ProcError>) -> io::Result<Vec<T>> {
 
 fn tcp(entry: &TcpNetEntry) -> Socket {
     let state = match entry.state {
-        TcpState::Listen => State::Listening,
-        TcpState::TimeWait => State::Closing,
-        _ if entry.inode == 0 => State::Closing,
-        _ => State::Other,
+        TcpState::Listen => SocketState::Listening,
+        TcpState::TimeWait => SocketState::Closing,
+        _ if entry.inode == 0 => SocketState::Closing,
+        _ => SocketState::Other,
     };
     let loopback = is_loopback(entry.local_address.ip());
     Socket { port: entry.local_address.port(), state, udp: false, loopback, inode: entry.inode }
@@ -89,7 +89,7 @@ fn tcp(entry: &TcpNetEntry) -> Socket {
 
 fn udp(entry: &UdpNetEntry) -> Socket {
     let connected = entry.remote_address.port() != 0;
-    let state = if connected { State::Other } else { State::Listening };
+    let state = if connected { SocketState::Other } else { SocketState::Listening };
     let loopback = is_loopback(entry.local_address.ip());
     Socket { port: entry.local_address.port(), state, udp: true, loopback, inode: entry.inode }
 }
@@ -144,7 +144,7 @@ fn read(mut datagram: &[u8], found: &mut Vec<Socket>) -> io::Result<bool> {
                 let port = response.header.socket_id.source_port;
                 let inode = u64::from(response.header.inode);
                 let loopback = is_loopback(response.header.socket_id.source_address);
-                found.push(Socket { port, state: State::Other, udp: false, loopback, inode });
+                found.push(Socket { port, state: SocketState::Other, udp: false, loopback, inode });
             }
             NetlinkPayload::Done(_) => return Ok(false),
             NetlinkPayload::Error(error) => return Err(error.to_io()),
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     /// The states of this socket only. Other sockets may use its port for other remote addresses.
-    fn states(of: impl AsFd, port: u16, udp: bool) -> Vec<State> {
+    fn states(of: impl AsFd, port: u16, udp: bool) -> Vec<SocketState> {
         let inode = rustix::fs::fstat(of).unwrap().st_ino;
         let all = sockets().unwrap().into_iter();
         all.filter(|s| (s.inode, s.port, s.udp) == (inode, port, udp)).map(|s| s.state).collect()
@@ -177,16 +177,16 @@ mod tests {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             let listener = TcpListener::bind(address).unwrap();
             let at = listener.local_addr().unwrap();
-            assert_eq!(states(&listener, at.port(), false), [State::Listening], "{address}");
+            assert_eq!(states(&listener, at.port(), false), [SocketState::Listening], "{address}");
             let stream = TcpStream::connect(at).unwrap();
             let local = stream.local_addr().unwrap().port();
-            assert_eq!(states(&stream, local, false), [State::Other], "{address}");
+            assert_eq!(states(&stream, local, false), [SocketState::Other], "{address}");
 
             let udp = UdpSocket::bind(address).unwrap();
             let port = udp.local_addr().unwrap().port();
-            assert_eq!(states(&udp, port, true), [State::Listening], "{address}");
+            assert_eq!(states(&udp, port, true), [SocketState::Listening], "{address}");
             udp.connect(at).unwrap();
-            assert_eq!(states(&udp, port, true), [State::Other], "{address}");
+            assert_eq!(states(&udp, port, true), [SocketState::Other], "{address}");
         }
     }
 
@@ -200,7 +200,7 @@ mod tests {
         let version: Vec<u32> = release.split('.').map_while(|part| part.parse().ok()).collect();
         let is_supported = version.as_slice() >= [6, 8].as_slice();
         let seen = states(&bound, port, false);
-        let expected = if is_supported { vec![State::Other] } else { vec![] };
+        let expected = if is_supported { vec![SocketState::Other] } else { vec![] };
         assert_eq!(seen, expected, "Linux {release}");
     }
 
@@ -214,7 +214,7 @@ mod tests {
         drop(client);
         crate::testing::eventually(|| {
             let mut left = sockets().unwrap().into_iter().filter(|s| !s.udp && s.port == at.port());
-            left.find(|socket| socket.state != State::Closing).map_or(Ok(()), Err)
+            left.find(|socket| socket.state != SocketState::Closing).map_or(Ok(()), Err)
         });
     }
 }

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::host::child::{Child, Event, Program, start};
+use crate::host::child::{Child, ChildEvent, Program, start};
 use crate::host::signals::{Received, TERMINATING};
 use crate::host::{Host, SampleRequest, liveness_of, signal_contained};
 use crate::processes::Processes;
@@ -166,9 +166,9 @@ impl Running {
     }
 
     /// Waits until the program is suspended, or until it and its container have ended. Cancel-safe.
-    pub async fn next_event(&mut self) -> Event {
+    pub async fn next_event(&mut self) -> ChildEvent {
         let event = self.child.next_event().await;
-        if let Event::Ended(_) = event {
+        if let ChildEvent::Ended(_) = event {
             self.wait_for_container(|lives| lives == Some(true)).await;
         }
         event

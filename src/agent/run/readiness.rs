@@ -16,7 +16,7 @@ use tracing::{debug, warn};
 use super::container::Running;
 use super::job::Ready;
 use super::ports::port_numbers;
-use crate::host::sockets::State;
+use crate::host::sockets::SocketState;
 use crate::host::{Host, SampleRequest, Seen, describe_process, is_port_proxy};
 
 /// Shortest and longest pause between two checks.
@@ -145,7 +145,8 @@ impl ReadinessCheck {
     /// A socket without a living owner is not foreign either. The owner may have exited and passed the socket to a
     /// child that is not visible yet.
     fn stage(&mut self, seen: &Seen, is_the_programs: impl Fn(&BTreeSet<u32>) -> bool) -> Stage {
-        let listeners = seen.sockets.iter().filter(|(socket, _)| socket.state == State::Listening);
+        let listeners =
+            seen.sockets.iter().filter(|(socket, _)| socket.state == SocketState::Listening);
         let (own, others): (Vec<_>, Vec<_>) =
             listeners.partition(|(_, pids)| is_the_programs(pids));
         let listening: BTreeSet<_> = own.iter().map(|(socket, _)| socket.port).collect();
@@ -205,8 +206,8 @@ mod tests {
     }
 
     /// Processes 50 and 51 are the program's, 90 is a foreign one, and all others have ended.
-    fn stage(check: &mut ReadinessCheck, sockets: &[(u16, State, u32)]) -> Stage {
-        let socket = |&(port, state, pid): &(u16, State, u32)| {
+    fn stage(check: &mut ReadinessCheck, sockets: &[(u16, SocketState, u32)]) -> Stage {
+        let socket = |&(port, state, pid): &(u16, SocketState, u32)| {
             (Socket { port, state, udp: false, loopback: false, inode: 1 }, BTreeSet::from([pid]))
         };
         let process = |pid| Process { pid, ..Process::default() };
@@ -220,14 +221,14 @@ mod tests {
 
     #[test]
     fn program_is_ready_when_its_processes_listen_on_its_ports() {
-        let one = [(1, State::Listening, 50)];
-        let both = [(1, State::Listening, 50), (2, State::Listening, 51)];
+        let one = [(1, SocketState::Listening, 50)];
+        let both = [(1, SocketState::Listening, 50), (2, SocketState::Listening, 51)];
         for (ready, sockets, expected) in [
             (Ready::All, &one[..], Stage::Waiting),
             (Ready::All, &both[..], Stage::Ready),
             (Ready::Any, &one[..], Stage::Ready),
             (Ready::Any, &[][..], Stage::Waiting),
-            (Ready::Any, &[(1, State::Other, 50)][..], Stage::Waiting),
+            (Ready::Any, &[(1, SocketState::Other, 50)][..], Stage::Waiting),
             (Ready::Started, &[][..], Stage::Ready),
         ] {
             assert_eq!(stage(&mut check(ready), sockets), expected, "{ready:?} {sockets:?}");
@@ -236,17 +237,17 @@ mod tests {
 
     #[test]
     fn foreign_listener_is_reported_and_never_counts_as_the_program() {
-        let foreign = [(1, State::Listening, 50), (2, State::Listening, 90)];
+        let foreign = [(1, SocketState::Listening, 50), (2, SocketState::Listening, 90)];
         assert_eq!(stage(&mut check(Ready::All), &foreign), Stage::Foreign { port: 2, pid: 90 });
-        let has_ended = [(1, State::Listening, 91), (2, State::Listening, 51)];
+        let has_ended = [(1, SocketState::Listening, 91), (2, SocketState::Listening, 51)];
         assert_eq!(stage(&mut check(Ready::All), &has_ended), Stage::Waiting);
     }
 
     #[test]
     fn port_that_the_program_has_used_is_no_reason_for_a_restart() {
         let mut check = check(Ready::All);
-        assert_eq!(stage(&mut check, &[(1, State::Listening, 50)]), Stage::Waiting);
-        assert_eq!(stage(&mut check, &[(1, State::Listening, 90)]), Stage::Waiting);
+        assert_eq!(stage(&mut check, &[(1, SocketState::Listening, 50)]), Stage::Waiting);
+        assert_eq!(stage(&mut check, &[(1, SocketState::Listening, 90)]), Stage::Waiting);
         assert_eq!(check.unused(), [2]);
     }
 }

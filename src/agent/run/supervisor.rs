@@ -22,7 +22,7 @@ use super::monitor::{own_process, stop_reason};
 use super::ports::{self, Conflict, port_numbers, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
 use super::{Job, RunError, SUMMARY_TARGET, program};
-use crate::host::child::Event;
+use crate::host::child::ChildEvent;
 use crate::host::signals::Signals;
 use crate::host::{Host, liveness_of};
 
@@ -196,9 +196,9 @@ impl<'a> Supervisor<'a> {
         loop {
             tokio::select! {
                 event = self.next_event(child) => match event {
-                    Event::Ended(0) => return Ok(Some(Outcome::Exited(0))),
-                    Event::Ended(code) => return Ok(Some(Outcome::Failed(code))),
-                    Event::Suspended => {
+                    ChildEvent::Ended(0) => return Ok(Some(Outcome::Exited(0))),
+                    ChildEvent::Ended(code) => return Ok(Some(Outcome::Failed(code))),
+                    ChildEvent::Suspended => {
                         let since = Instant::now();
                         self.suspend(child, hold).await?;
                         deadline += since.elapsed();
@@ -247,8 +247,8 @@ impl<'a> Supervisor<'a> {
                 lost = lost => break lost,
             };
             match event {
-                Event::Ended(code) => return Ok(code),
-                Event::Suspended => self.suspend(child, hold).await?,
+                ChildEvent::Ended(code) => return Ok(code),
+                ChildEvent::Suspended => self.suspend(child, hold).await?,
             }
         };
         let is_asked = matches!(lost, StopReason::Requested(_) | StopReason::Preempted(_));
@@ -256,7 +256,7 @@ impl<'a> Supervisor<'a> {
             let delay = self.job.stop_delay;
             info!(target: SUMMARY_TARGET, "{lost}; delaying SIGTERM by {delay:?}");
             tokio::select! {
-                event = self.next_event(child) => if let Event::Ended(code) = event {
+                event = self.next_event(child) => if let ChildEvent::Ended(code) = event {
                     return Ok(code);
                 },
                 () = hold.wait_until_ending() => {}
@@ -267,7 +267,7 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Forwards signals until the program has ended or is suspended. Cancel-safe.
-    async fn next_event(&mut self, child: &mut Running) -> Event {
+    async fn next_event(&mut self, child: &mut Running) -> ChildEvent {
         let event = loop {
             tokio::select! {
                 event = child.next_event() => break event,

@@ -146,6 +146,7 @@ async fn serve(
     }
 }
 
+/// Asks the seeds until this node can join a cluster or form one.
 struct ClusterFinder<'a> {
     config: &'a NodeConfig,
     seeds: &'a Seeds,

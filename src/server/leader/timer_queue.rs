@@ -26,7 +26,7 @@ const DUE_MAX: usize = 1024;
 
 /// The object of a timer. There is at most one timer for each.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Key {
+pub enum TimerKey {
     /// The lease expires.
     Lease(LeaseId),
     /// The allocation was not confirmed in time.
@@ -61,9 +61,9 @@ pub struct TimerQueue {
     lifecycle: Lifecycle,
     /// The term in which this node leads. `None` while it does not lead; no timer runs then.
     leader_term: Option<LeaderTerm>,
-    deadlines: BTreeMap<Key, Deadline>,
+    deadlines: BTreeMap<TimerKey, Deadline>,
     /// The same timers, ordered by the time at which they expire.
-    queue: BTreeSet<(Duration, Key)>,
+    queue: BTreeSet<(Duration, TimerKey)>,
     /// Workers for which an event has arrived in this term. `None` once [`TimerQueue::catch_up`] has run.
     workers_seen: Option<BTreeSet<WorkerName>>,
 }
@@ -123,7 +123,7 @@ impl Timers {
 
 impl TimerQueue {
     fn renew(&mut self, lease: &Lease) -> Renewal {
-        match self.deadlines.get(&Key::Lease(lease.id)) {
+        match self.deadlines.get(&TimerKey::Lease(lease.id)) {
             _ if self.leader_term.is_none() => Renewal::Retry,
             // The lease has no timer yet, or has ended since the table was read.
             None => Renewal::Retry,
@@ -140,7 +140,7 @@ impl TimerQueue {
     }
 
     /// Starts a timer, and replaces an earlier one with the same key.
-    fn start(&mut self, key: Key, within: Millis, command: impl FnOnce(Leader) -> Command) {
+    fn start(&mut self, key: TimerKey, within: Millis, command: impl FnOnce(Leader) -> Command) {
         let Some(leader_term) = &self.leader_term else { return };
         let at = leader_term.now() + Duration::from_millis(within.0);
         let command = command(leader_term.leader);
@@ -150,7 +150,7 @@ impl TimerQueue {
     }
 
     /// Removes a timer.
-    fn stop(&mut self, key: &Key) {
+    fn stop(&mut self, key: &TimerKey) {
         if let Some(old) = self.deadlines.remove(key) {
             self.queue.remove(&(old.at, key.clone()));
         }
@@ -158,13 +158,13 @@ impl TimerQueue {
 
     fn start_lease(&mut self, lease: &Lease) {
         let id = lease.id;
-        self.start(Key::Lease(id), lease.ttl, |under| Command::ExpireLease { id, under });
+        self.start(TimerKey::Lease(id), lease.ttl, |under| Command::ExpireLease { id, under });
     }
 
     /// Starts or stops the confirmation timer for the current version of an allocation. Each version gets a new
     /// timer.
     fn track(&mut self, allocation: &Allocation) {
-        let key = Key::Confirm(allocation.name().clone());
+        let key = TimerKey::Confirm(allocation.name().clone());
         if allocation.phase != Phase::Reserved {
             return self.stop(&key);
         }
@@ -180,7 +180,7 @@ impl TimerQueue {
     /// Starts the timer of an allocation when it begins to linger or gets a stop mark. Further changes do not restart it.
     fn track_end(&mut self, allocation: &Allocation) {
         let (name, token) = (allocation.name().clone(), allocation.token);
-        let key = Key::Overdue(name.clone());
+        let key = TimerKey::Overdue(name.clone());
         if !allocation.is_leaving() {
             self.stop(&key);
         } else if !self.deadlines.contains_key(&key) {
@@ -190,7 +190,7 @@ impl TimerQueue {
 
     /// Updates the timers of a worker: for its silent agent, and for each quarantined port if it has no agent.
     fn track_worker(&mut self, worker: &Worker) {
-        let key = Key::Silent(worker.name.clone());
+        let key = TimerKey::Silent(worker.name.clone());
         match expects_reports(worker) {
             true if self.deadlines.contains_key(&key) => {}
             true => self.start_silence(worker),
@@ -206,13 +206,13 @@ impl TimerQueue {
             }
         };
         for key in self.quarantines_on(name) {
-            if matches!(&key, Key::Quarantine(_, number) if !suspects.contains_key(number)) {
+            if matches!(&key, TimerKey::Quarantine(_, number) if !suspects.contains_key(number)) {
                 self.stop(&key);
             }
         }
         let within = self.lifecycle.quarantine;
         for (number, seen) in suspects {
-            let key = Key::Quarantine(name.clone(), number);
+            let key = TimerKey::Quarantine(name.clone(), number);
             let Ok(port) = Port::new("port", u64::from(number)) else { continue };
             let lift = |leader| {
                 let (worker, ports) = (name.clone(), vec![port]);
@@ -227,22 +227,26 @@ impl TimerQueue {
         }
     }
 
-    fn quarantines_on(&self, worker: &WorkerName) -> Vec<Key> {
-        let of = |number| Key::Quarantine(worker.clone(), number);
+    fn quarantines_on(&self, worker: &WorkerName) -> Vec<TimerKey> {
+        let of = |number| TimerKey::Quarantine(worker.clone(), number);
         self.deadlines.range(of(0)..=of(u16::MAX)).map(|(key, _)| key.clone()).collect()
     }
 
     fn start_silence(&mut self, worker: &Worker) {
         let name = worker.name.clone();
-        self.start(Key::Silent(name.clone()), millis(self.lifecycle.worker_lost_after), |leader| {
-            let (phase, by) = (WorkerPhase::Lost, Actor::Leader(leader));
-            Command::SetWorkerPhase { name, phase, by }
-        });
+        self.start(
+            TimerKey::Silent(name.clone()),
+            millis(self.lifecycle.worker_lost_after),
+            |leader| {
+                let (phase, by) = (WorkerPhase::Lost, Actor::Leader(leader));
+                Command::SetWorkerPhase { name, phase, by }
+            },
+        );
     }
 
     /// Restarts the silence timer of a worker, unless its loss is already being proposed.
     fn agent_reported(&mut self, worker: &Worker) {
-        let timed = self.deadlines.get(&Key::Silent(worker.name.clone()));
+        let timed = self.deadlines.get(&TimerKey::Silent(worker.name.clone()));
         if timed.map_or(expects_reports(worker), |deadline| !deadline.ending) {
             self.start_silence(worker);
         }
@@ -263,11 +267,11 @@ impl TimerQueue {
             }
             Event::Stopping(allocation) | Event::Overdue(allocation) => self.track_end(allocation),
             Event::Released { allocation, .. } => {
-                self.stop(&Key::Confirm(allocation.name().clone()));
-                self.stop(&Key::Overdue(allocation.name().clone()));
+                self.stop(&TimerKey::Confirm(allocation.name().clone()));
+                self.stop(&TimerKey::Overdue(allocation.name().clone()));
             }
             Event::LeaseGranted(lease) => self.start_lease(lease),
-            Event::LeaseEnded { lease, .. } => self.stop(&Key::Lease(lease.id)),
+            Event::LeaseEnded { lease, .. } => self.stop(&TimerKey::Lease(lease.id)),
             Event::Queued(_)
             | Event::RequestChanged(_)
             | Event::Dequeued { .. }
@@ -284,7 +288,7 @@ impl TimerQueue {
             }
             Event::WorkerRemoved(name) => {
                 self.mark_seen(name);
-                self.stop(&Key::Silent(name.clone()));
+                self.stop(&TimerKey::Silent(name.clone()));
                 self.quarantines_on(name).iter().for_each(|key| self.stop(key));
             }
         }
@@ -306,7 +310,7 @@ impl TimerQueue {
     /// Starts the timers for everything in the table for which no event has arrived in this term.
     pub fn catch_up(&mut self, state: &State) {
         for lease in state.leases_after(None) {
-            if !self.deadlines.contains_key(&Key::Lease(lease.id)) {
+            if !self.deadlines.contains_key(&TimerKey::Lease(lease.id)) {
                 self.start_lease(lease);
             }
         }
@@ -316,12 +320,12 @@ impl TimerQueue {
             state.workers_after(None).filter(|worker| !workers_seen.contains(&worker.name));
         others.for_each(|worker| self.track_worker(worker));
         for allocation in state.leaving() {
-            if !self.deadlines.contains_key(&Key::Overdue(allocation.name().clone())) {
+            if !self.deadlines.contains_key(&TimerKey::Overdue(allocation.name().clone())) {
                 self.track_end(allocation);
             }
         }
         for allocation in state.reserved() {
-            if !self.deadlines.contains_key(&Key::Confirm(allocation.name().clone())) {
+            if !self.deadlines.contains_key(&TimerKey::Confirm(allocation.name().clone())) {
                 self.track(allocation);
             }
         }
@@ -345,7 +349,7 @@ impl TimerQueue {
     ///
     /// `last` is the time up to which pauses of the clock are already accounted for. If it is longer ago than
     /// [`TICK_TIMEOUT`], this process was paused, so the clock stops for that span.
-    pub fn take_due(&mut self, last: &mut Instant) -> Vec<(Key, Command)> {
+    pub fn take_due(&mut self, last: &mut Instant) -> Vec<(TimerKey, Command)> {
         let now = Instant::now();
         let since = now.duration_since(*last);
         if since > TICK_TIMEOUT {
@@ -370,7 +374,12 @@ impl TimerQueue {
     }
 
     /// Handles the result of a proposal. Does nothing if the timer was removed or restarted in the meantime.
-    pub fn settle(&mut self, key: &Key, command: &Command, answer: &Result<Applied, CallError>) {
+    pub fn settle(
+        &mut self,
+        key: &TimerKey,
+        command: &Command,
+        answer: &Result<Applied, CallError>,
+    ) {
         let Some(deadline) = self.deadlines.get_mut(key) else { return };
         if deadline.command != *command || !deadline.ending {
             return;
@@ -451,7 +460,7 @@ mod tests {
         assert!(timers.is_due());
         let due = timers.take_due(&mut Instant::now());
         let expire = Command::ExpireLease { id: LeaseId(7), under: LEADER };
-        assert_eq!(due, [(Key::Lease(LeaseId(7)), expire)]);
+        assert_eq!(due, [(TimerKey::Lease(LeaseId(7)), expire)]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -515,7 +524,7 @@ mod tests {
         pass(1).await;
         let under = Leader { term: 4, node: 1 };
         let expire = Command::ExpireLease { id: LeaseId(1), under };
-        assert_eq!(timers.take_due(&mut Instant::now()), [(Key::Lease(LeaseId(1)), expire)]);
+        assert_eq!(timers.take_due(&mut Instant::now()), [(TimerKey::Lease(LeaseId(1)), expire)]);
     }
 
     /// The process may be paused before or after it asks the quorum.
@@ -569,7 +578,7 @@ mod tests {
         Command::UpdateWorker { name: name.clone(), patch }
     }
 
-    fn keys(timers: &TimerQueue) -> Vec<Key> {
+    fn keys(timers: &TimerQueue) -> Vec<TimerKey> {
         timers.deadlines.keys().cloned().collect()
     }
 
@@ -582,8 +591,8 @@ mod tests {
             reason: "in use".into(),
             by: Actor::Leader(LEADER),
         };
-        let silent = [Key::Silent(name.clone())];
-        let quarantined = [Key::Quarantine(name.clone(), 40_003)];
+        let silent = [TimerKey::Silent(name.clone())];
+        let quarantined = [TimerKey::Quarantine(name.clone(), 40_003)];
         for (command, timed) in [(adopted(&name), silent), (quarantine, quarantined)] {
             let (mut timers, mut table) = (leading(), before.clone());
             let events = change(&mut table, command);
@@ -618,7 +627,7 @@ mod tests {
         change(&mut state, stop).iter().for_each(|event| timers.on_event(event));
         let mut successor = leading();
         successor.catch_up(&state);
-        assert_eq!(keys(&successor), [Key::Overdue(name.clone())]);
+        assert_eq!(keys(&successor), [TimerKey::Overdue(name.clone())]);
         pass(OVERDUE_TIMEOUT.0 - 1).await;
         timers.on_event(&Event::Changed(state.allocation(&name).unwrap().clone()));
         assert!(!timers.is_due());
@@ -642,7 +651,7 @@ mod tests {
         assert_eq!(keys(&timers), [], "it has no agent");
         change(&mut state, adopted(&name));
         timers.agent_reported(state.worker(&name).unwrap());
-        assert_eq!(keys(&timers), [Key::Silent(name)]);
+        assert_eq!(keys(&timers), [TimerKey::Silent(name)]);
     }
 
     #[test]

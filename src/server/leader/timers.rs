@@ -30,7 +30,7 @@ use portwarden_table::{Applied, Command, Leader, Lease, LeaseId, Millis, Outcome
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use super::timer_queue::{Key, Renewal, TICK_TIMEOUT, Timers};
+use super::timer_queue::{Renewal, TICK_TIMEOUT, TimerKey, Timers};
 use crate::outcome::CallError;
 use crate::ticks::ticks;
 use crate::{Deadline, Node};
@@ -169,7 +169,7 @@ async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
     // `take_due` also stops the clock if the read took long, or if this process was paused around it.
     let due = timers.timers().take_due(last);
     join_all(due.into_iter().map(|(key, command)| async move {
-        if planted::is(Bug::ExpiryOutsideLog) && matches!(key, Key::Lease(_)) {
+        if planted::is(Bug::ExpiryOutsideLog) && matches!(key, TimerKey::Lease(_)) {
             return node.apply_outside_log(command).await;
         }
         let by = Instant::now() + PROPOSE_TIMEOUT;
