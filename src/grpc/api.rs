@@ -33,7 +33,7 @@ pub(super) struct Inner {
     pub token_check: TokenCheck,
     /// The SHA-256 of the secret with which the first access token of a cluster can be created.
     pub bootstrap_secret: OnceLock<TokenHash>,
-    /// Whether only the users of this machine reach the node. Below feature level 4, they need no identity.
+    /// Whether only the users of this machine reach the node.
     pub is_local: AtomicBool,
     stop: watch::Sender<bool>,
 }

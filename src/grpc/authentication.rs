@@ -17,21 +17,20 @@
 //!
 //! Concurrent calls share one request to the leader. Streams check their credential again every [`STREAM_CHECK_INTERVAL`].
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use portwarden_identity::{CertificateId, Principal, Role};
 use portwarden_net::connections::Caller;
 use portwarden_runtime::guard;
 use portwarden_server::{Deadline, why_refused};
-use portwarden_table::{OWNERS_LEVEL, TokenHash};
+use portwarden_table::TokenHash;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::header::AUTHORIZATION;
-use tracing::warn;
 
 use super::api::Api;
 use super::errors;
@@ -80,17 +79,19 @@ impl Api {
                 let caller = Caller::Known(self.find_token(&token, deadline).await?);
                 Ok(Authenticated { caller, token: Some(token), certificate: None })
             }
-            (Caller::Anonymous, None) if self.is_local() => self.admit_anonymous(deadline).await,
+            (Caller::Anonymous, None) if self.inner.is_local.load(Ordering::Relaxed) => {
+                Err(Status::unauthenticated(
+                    "`portwarden up` identifies its users at its Unix socket, which it prints at its start: omit \
+                 --endpoints, or connect to unix:PATH_OF_THE_SOCKET",
+                ))
+            }
             (Caller::Anonymous, None) => Err(Status::unauthenticated(
                 "this cluster needs a client certificate or an access token: use --ca with --cert and --key, \
                  or with --token-file",
             )),
             (Caller::Known(certified), None) => {
-                let caller = match user {
-                    Some(user) => self.limit_user(user, deadline).await?,
-                    None => certified.clone(),
-                };
-                let (caller, certificate) = (Caller::Known(caller), certificate.cloned());
+                let caller = Caller::Known(user.unwrap_or(certified).clone());
+                let certificate = certificate.cloned();
                 let identity = Authenticated { caller, token: None, certificate };
                 if self.check_valid(&identity).is_err() {
                     self.confirm_tokens(Instant::now(), deadline).await?;
@@ -99,53 +100,6 @@ impl Api {
                 Ok(identity)
             }
         }
-    }
-
-    fn is_local(&self) -> bool {
-        self.inner.is_local.load(Ordering::Relaxed)
-    }
-
-    /// Whether the cluster has the feature level at which allocations have owners.
-    async fn has_owners(&self, deadline: Deadline) -> Result<bool, Status> {
-        let has_level = || self.inner.node.feature_level() >= OWNERS_LEVEL;
-        if !has_level() {
-            // After its start, the node may not have applied the entry that raises the level yet.
-            Box::pin(self.reach_newest_revision(true, deadline)).await?;
-        }
-        Ok(has_level())
-    }
-
-    /// Admits a client that has used `portwarden up` without an identity before an upgrade, until the feature level is
-    /// raised.
-    async fn admit_anonymous(&self, deadline: Deadline) -> Result<Authenticated, Status> {
-        static WARNING: Once = Once::new();
-        if self.has_owners(deadline).await? {
-            return Err(Status::unauthenticated(
-                "`portwarden up` identifies its users at its Unix socket, which it prints at its start: omit \
-                 --endpoints, or connect to unix:PATH_OF_THE_SOCKET",
-            ));
-        }
-        WARNING.call_once(|| {
-            warn!(
-                "admitted a client without an identity, so every local user can change everything; move all clients to \
-                 the socket, and then run `portwarden member set-feature-level {OWNERS_LEVEL}`"
-            );
-        });
-        Ok(Authenticated::UNCHECKED)
-    }
-
-    /// Makes a user a reader while the table does not protect the allocations of others. A node that admits anonymous
-    /// clients gains nothing from that.
-    async fn limit_user(
-        &self,
-        user: &Arc<Principal>,
-        deadline: Deadline,
-    ) -> Result<Arc<Principal>, Status> {
-        if self.is_local() || !user.is_limited_to_own() || self.has_owners(deadline).await? {
-            return Ok(user.clone());
-        }
-        let (name, scope) = (user.name.clone(), Default::default());
-        Ok(Arc::new(Principal { name, role: Role::Reader, scope }))
     }
 
     /// Returns the caller with this token. Asks the leader before it refuses an unknown token.
@@ -242,30 +196,4 @@ fn token_refused() -> Status {
 
 pub(super) fn certificate_refused(certificate: &CertificateId) -> Status {
     Status::unauthenticated(why_refused(certificate))
-}
-
-#[cfg(test)]
-mod tests {
-    use portwarden_table::{Command, State};
-
-    use super::*;
-    use crate::testing::TestNode;
-
-    #[tokio::test]
-    async fn ordinary_users_can_only_read_below_feature_level_4() {
-        let node = TestNode::restored(&State::at_level(OWNERS_LEVEL - 1)).await;
-        let machine = Arc::new(Principal::new("gpu1", Role::Admin, Default::default()).unwrap());
-        let role_of = async |name, administers| {
-            let user = machine.user(name, administers).map(Arc::new);
-            let (shown, headers) = (Caller::Known(machine.clone()), HeaderMap::new());
-            let deadline = Instant::now() + Duration::from_secs(60);
-            let api = &node.services.api;
-            let identity = api.identify(&shown, user.as_ref(), None, &headers, deadline);
-            identity.await.unwrap().caller.principal().unwrap().role
-        };
-        assert_eq!(role_of("unix:bob", false).await, Role::Reader);
-        assert_eq!(role_of("unix:root", true).await, Role::Admin);
-        node.apply(Command::SetFeatureLevel { level: OWNERS_LEVEL }).await;
-        assert_eq!(role_of("unix:bob", false).await, Role::Scheduler);
-    }
 }

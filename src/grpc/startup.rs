@@ -80,7 +80,7 @@ pub struct Listeners {
     /// The web pages that can use the listener for clients.
     pub web: WebAccess,
     /// Set for `portwarden up` without an address. Its HTTP listener has no TLS. Its listener for clients also accepts
-    /// connections without TLS: it serves them below feature level 4, and later refers them to the Unix socket.
+    /// connections without TLS, only to refer them to the Unix socket.
     pub is_local: bool,
 }
 
@@ -290,7 +290,6 @@ impl Server {
                 Err(status) if is_bootstrapped(&status) => {
                     return info!(why = status.message(), "did not create an access token");
                 }
-                // The cluster can also have a feature level without access tokens, until an operator raises it.
                 Err(status) => {
                     warn!(why = status.message(), "cannot create the first access token yet");
                 }

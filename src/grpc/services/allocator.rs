@@ -440,8 +440,7 @@ impl Simulation {
     fn run(&self, copy: &mut State) -> Result<(Vec<v1::Allocation>, bool), Status> {
         copy.clear_fence();
         let command =
-            allocate_command(self.claims.clone(), self.confirm_within, Revision(0), self.terms)
-                .for_level(copy.feature_level);
+            allocate_command(self.claims.clone(), self.confirm_within, Revision(0), self.terms);
         let origin =
             Origin { caller: self.context.caller.principal().cloned(), ..Origin::default() };
         let (applied, _) = table::apply(copy, &origin, &command);
@@ -459,7 +458,7 @@ impl Simulation {
     }
 }
 
-/// Creates the command for a request. Without terms it is `Allocate`, which all feature levels have.
+/// Creates the command for a request. Without terms it is `Allocate`.
 fn allocate_command(
     claims: Vec<Arc<Claim>>,
     confirm_within: Millis,

@@ -9,7 +9,7 @@ use futures::stream::{self, BoxStream};
 use portwarden_proto::{methods, v1};
 use portwarden_server::leader::membership::{MemberChange, NotChanged};
 use portwarden_server::{Deadline, MemberReport, Node, StatusReport};
-use portwarden_table::{HISTORY_LEVEL, Invalid, Millis, Sizing, WorkerName};
+use portwarden_table::{Invalid, Millis, Sizing, WorkerName};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::method::{Encoded, Method, Reply};
@@ -293,7 +293,7 @@ pub(crate) async fn start_backup(
     deadline: Deadline,
 ) -> Result<Chunks, tonic::Status> {
     let (node, revision) = (api.node(), api.latest_revision(deadline).await?);
-    let history = (with_history && node.feature_level() >= HISTORY_LEVEL).then_some(revision);
+    let history = with_history.then_some(revision);
     if history.is_some() {
         node.history().flush(revision, deadline).await.map_err(errors::call)?;
     }

@@ -18,9 +18,7 @@ use portwarden_proto::v1::sum_history_request::Group;
 use portwarden_proto::{methods, v1};
 use portwarden_server::history::{decode_record, owner_tag, record_of};
 use portwarden_server::{CallError, wall_clock};
-use portwarden_table::{
-    HISTORY_LEVEL, InstanceName, Invalid, Owner, Refusal, Revision, Selector, State, WorkerName,
-};
+use portwarden_table::{InstanceName, Invalid, Owner, Revision, Selector, State, WorkerName};
 use prost::Message as _;
 use tonic::Status;
 
@@ -211,11 +209,6 @@ impl HistoryQuery {
             (None, Freshness::Linearizable) => api.latest_revision(deadline).await?,
         };
         let view = node.read_stale(required, deadline).await.map_err(Failure::Call)?;
-        if view.feature_level < HISTORY_LEVEL {
-            let refusal =
-                Refusal::NeedsFeatureLevel { needed: HISTORY_LEVEL, held: view.feature_level };
-            return Err(Failure::Status(errors::refusal(refusal)));
-        }
         let first =
             Cursor { revision: view.revision, position: Position::Existing { after: None } };
         let cursor = self.cursor.clone().unwrap_or(first);
