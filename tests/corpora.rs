@@ -91,19 +91,17 @@ fn targets_accept_initial_inputs() {
             std::fs::write(dir.join(name), bytes).expect("a file");
         }
     };
-    let fixtures = std::fs::read_to_string("tests/storage/fixtures/v2.txt").expect("fixtures");
-    let mut records = b"R\x02".to_vec();
+    let fixtures = std::fs::read_to_string("tests/storage/fixtures/values.txt").expect("fixtures");
     for (name, hex) in fixtures.lines().filter_map(|line| line.split_once(' ')) {
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimal");
         let bytes: Vec<u8> = (0..hex.len() / 2).map(|i| byte(2 * i)).collect();
         match name.split('-').next() {
             Some("entry") => keep("log_entries", name, &bytes),
             _ if name.starts_with("snapshot-file") => keep("snapshot_files", name, &bytes),
-            _ if name.starts_with("snapshot-records") => records.extend(&bytes[2..]),
+            _ if name.starts_with("snapshot-with") => keep("snapshot_blocks", name, &bytes),
             _ => {}
         }
     }
-    keep("snapshot_blocks", "all", &records);
     seeds::peers(&keep);
     seeds::requests(&keep);
     seeds::texts(&keep);
@@ -117,7 +115,8 @@ mod seeds {
 
     /// Log entries as peers send them.
     pub fn peers(keep: &Keep) {
-        let fixtures = std::fs::read_to_string("tests/storage/fixtures/v2.txt").expect("fixtures");
+        let fixtures =
+            std::fs::read_to_string("tests/storage/fixtures/values.txt").expect("fixtures");
         let entries = fixtures.lines().filter_map(|line| line.split_once(' '));
         for (name, hex) in entries.filter(|(name, _)| name.starts_with("entry-")) {
             let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimal");

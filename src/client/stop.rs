@@ -8,7 +8,7 @@ impl Client {
     /// Asks the instance of an allocation to end. Its holder ends it and releases the allocation;
     /// this method does not wait for that.
     ///
-    /// The response has no allocation if there was none. Needs feature level 4.
+    /// The response has no allocation if there was none.
     pub async fn stop(
         &self,
         name: &str,

@@ -86,8 +86,7 @@ enum Stage {
 impl Keeper {
     /// Prepares a request that waits in the queue if it does not fit. [`Waiter::next`] submits it.
     ///
-    /// The waiter chooses missing uids. Without `wait_lease`, it grants a lease of its own and keeps it alive. A cluster
-    /// below feature level 4 has no queue, and refuses a request that does not fit.
+    /// The waiter chooses missing uids. Without `wait_lease`, it grants a lease of its own and keeps it alive.
     pub fn wait_for(&self, request: v1::AllocateRequest) -> Waiter {
         Waiter {
             client: self.client().clone(),
@@ -286,7 +285,7 @@ impl Drop for Waiter {
 mod tests {
     use futures::StreamExt as _;
     use futures::stream::FuturesUnordered;
-    use portwarden_grpc::testing::{TestNode, claim, request, spec};
+    use portwarden_grpc::testing::{TestNode, claim, request};
 
     use super::*;
     use crate::Options;
@@ -353,18 +352,6 @@ mod tests {
         let (mut waiter, place) = wait_for_a(&client, "b").await;
         client.switch_to(&connect(&TestNode::restored(&node.state()).await).await);
         assert_ne!(next_place(&mut waiter).await.uid, place.uid);
-    }
-
-    #[tokio::test]
-    async fn cluster_without_a_queue_refuses_a_request_that_does_not_fit() {
-        let node = TestNode::restored(&portwarden_table::State::at_level(3)).await;
-        let client = connect(&node).await;
-        client.worker_register("w", spec()).await.unwrap();
-        client.allocate(vec![claim("a")]).await.unwrap();
-        let refused = waiter_for_a(&client, "b").granted().await;
-        assert!(
-            matches!(refused, Err(WaitError::Call(why)) if why.reason() == Some(Reason::Capacity))
-        );
     }
 
     /// A connection can have 1024 calls at a time, and the node holds 512 of them.

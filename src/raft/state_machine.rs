@@ -162,8 +162,8 @@ const UNKNOWN_LEVEL: u32 = table::FEATURE_LEVEL + 1;
 impl StateMachine {
     /// Loads the newest snapshot that is not damaged. Blocks on the disk.
     ///
-    /// Fails if the disk fails, if a newer version wrote the snapshot, or if the snapshot is damaged and the log does
-    /// not have the entries since the previous one.
+    /// Fails if the disk fails, if the snapshot has an unsupported format or feature level, or if it is damaged and the
+    /// log does not have the entries since the previous one.
     pub fn open(
         snapshots: SnapshotStore,
         observer: Arc<dyn ApplyObserver>,
@@ -222,7 +222,7 @@ impl StateMachine {
                 && let Some(level) = new.nodes().map(|(_, member)| member.begins_at_level).max()
             {
                 if level < table::FEATURE_LEVEL_MIN {
-                    return Err(StoreError::UnreleasedFeatureLevel);
+                    return Err(StoreError::FeatureLevelTooOld { found: level });
                 }
                 state.feature_level = level;
             }
@@ -456,9 +456,9 @@ mod tests {
         assert_eq!(after.state.revision, Revision(1));
     }
 
-    /// Builds before the first release wrote level 1 into the first membership, or no level.
+    /// The entries after the first membership were applied under the rules of its level.
     #[test]
-    fn cluster_of_feature_level_1_is_refused() {
+    fn log_that_begins_below_the_lowest_feature_level_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = DataDir::open(dir.path(), 1).unwrap().snapshots().unwrap();
         let (mut machine, view) = StateMachine::open(snapshots, Arc::new(NoObserver)).unwrap();
@@ -469,11 +469,11 @@ mod tests {
             let log_id = LogId { leader_id, index: 0 };
             machine.apply_offline(&Entry { log_id, payload: EntryPayload::Membership(membership) })
         };
-        for level in [0, 1] {
-            assert!(matches!(bootstrap(level), Err(StoreError::UnreleasedFeatureLevel)));
+        for level in 0..table::FEATURE_LEVEL_MIN {
+            assert!(matches!(bootstrap(level), Err(StoreError::FeatureLevelTooOld { .. })));
             assert_eq!(view.table().applied, None);
         }
-        bootstrap(2).unwrap();
-        assert_eq!(view.table().state.feature_level, 2);
+        bootstrap(table::FEATURE_LEVEL_MIN).unwrap();
+        assert_eq!(view.table().state.feature_level, table::FEATURE_LEVEL_MIN);
     }
 }

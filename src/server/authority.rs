@@ -4,7 +4,7 @@
 //! can sign the certificates of new machines, and the key survives the loss of a machine. Voters send each other the key
 //! over the peer protocol. It is in no log entry, and therefore in no snapshot and no backup.
 //!
-//! From feature level 4 on, the leader records the certificates of a new machine in the table before it returns them.
+//! The leader records the certificates of a new machine in the table before it returns them.
 //!
 //! Other clusters get their certificates from an operator. Their nodes do not have these files.
 
@@ -19,8 +19,7 @@ use portwarden_net::tls::{
 use portwarden_proto::peer;
 use portwarden_runtime::blocking;
 use portwarden_table::{
-    CertificateRecord, Certificates, Command, MACHINES_LEVEL, RecordKey, Refusal, TokenHash,
-    WORKER_JOIN_TOKENS, WorkerName,
+    CertificateRecord, Certificates, Command, RecordKey, TokenHash, WORKER_JOIN_TOKENS, WorkerName,
 };
 use tonic::Status;
 use tracing::warn;
@@ -119,12 +118,6 @@ impl Node {
             return Err(CertifyError::NoRecords);
         }
         let worker = token.name.starts_with(WORKER_JOIN_TOKENS).then(|| machine.to_string());
-        // Below that level the table has no records of certificates, so nothing would keep a new machine from taking
-        // over the worker of another one.
-        let (needed, held) = (MACHINES_LEVEL, state.feature_level);
-        if worker.is_some() && held < needed {
-            return Err(NotChanged::from(Refusal::NeedsFeatureLevel { needed, held }).into());
-        }
         if worker.is_none() && self.membership_view().members().len() >= MEMBERS_MAX {
             return Err(NotChanged::TooMany.into());
         }

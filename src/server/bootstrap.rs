@@ -18,11 +18,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fail::fail_point;
 use portwarden_proto::peer;
 use portwarden_raft::{JoinError, Member, NodeId, PeerNetwork, Raft};
 use portwarden_storage::Proposal;
-use portwarden_table::FEATURE_LEVEL;
+use portwarden_table::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -105,7 +104,7 @@ pub(super) async fn create_cluster(
         sleep(PROBE_INTERVAL).await;
     }
     check_certificates(&members)?;
-    members.values_mut().for_each(|member| member.begins_at_level = named_in_log(level));
+    members.values_mut().for_each(|member| member.begins_at_level = level);
     raft.initialize(members).await.map_err(|e| BootstrapError::Raft(e.to_string()))?;
     info!(cluster_id, "the cluster has begun");
     Ok(())
@@ -121,13 +120,6 @@ fn check_certificates(members: &BTreeMap<NodeId, Member>) -> Result<(), Bootstra
         }
     }
     Ok(())
-}
-
-/// Returns the feature level to write into the log. With the failpoint, tests bootstrap a cluster as the first
-/// release does.
-fn named_in_log(level: u32) -> u32 {
-    fail_point!("bootstrap-at-lowest-level", |_| portwarden_table::FEATURE_LEVEL_MIN);
-    level
 }
 
 /// Probes the other listed nodes, so that the network layer notices if one refuses this node. Logs the missing
@@ -188,7 +180,7 @@ fn is_another_node(proposal: Option<&Proposal>, id: NodeId, answer: &peer::Probe
     members.any(|member| member.id == id && member.incarnation != answer.incarnation)
 }
 
-/// Fails if a probed node has data already, or was started with another list.
+/// Fails if a probed node has data already, is too old, or was started with another list.
 fn check(
     id: NodeId,
     peer: NodeId,
@@ -201,6 +193,9 @@ fn check(
             peer,
             cluster: answer.cluster.clone(),
         });
+    }
+    if answer.feature_level_max < FEATURE_LEVEL_MIN {
+        return Err(BootstrapError::TooOld { peer, known: answer.feature_level_max });
     }
     if answer.members != listed(ours) {
         return Err(BootstrapError::ListsDiffer {

@@ -4,15 +4,15 @@
 //! table's [`Certificates`], which it replaces only when they change. A certificate that the copy accepts needs no
 //! further check. Any other one is looked up in the table, because the copy may be missing.
 //!
-//! A cluster of `portwarden up` has no records for a moment after it was bootstrapped, restored or raised to feature
-//! level 4. Until the leader has recorded the members, it accepts only their names.
+//! A cluster of `portwarden up` has no records for a moment after it was bootstrapped or restored. Until the leader has
+//! recorded the members, it accepts only their names.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use portwarden_identity::CertificateId;
 use portwarden_raft::ApplyObserver;
-use portwarden_table::{Applied, Certificates, Command, Event, MACHINES_LEVEL, Origin, State};
+use portwarden_table::{Applied, Certificates, Command, Event, Origin, State};
 
 use super::{CallError, Deadline, Node};
 
@@ -39,9 +39,7 @@ impl CertificateCache {
 
     /// Returns whether the leader has yet to record the certificates of the members.
     pub fn lacks_records(&self, state: &State) -> bool {
-        self.0.issues
-            && state.feature_level >= MACHINES_LEVEL
-            && !state.certificates().has_records()
+        self.0.issues && !state.certificates().has_records()
     }
 
     fn accepts(&self, certificate: &CertificateId) -> bool {
@@ -52,10 +50,9 @@ impl CertificateCache {
 
 impl ApplyObserver for CertificateCache {
     fn applied(&self, _: &Origin, _: &Command, _: &Applied, events: &[Event]) {
-        use Event::{CertificatesRecorded, CertificatesRevoked, FeatureLevel};
-        let is_relevant = |event: &Event| {
-            matches!(event, CertificatesRecorded(_) | CertificatesRevoked(_) | FeatureLevel(_))
-        };
+        use Event::{CertificatesRecorded, CertificatesRevoked};
+        let is_relevant =
+            |event: &Event| matches!(event, CertificatesRecorded(_) | CertificatesRevoked(_));
         if events.iter().any(is_relevant) {
             // The copy is dropped before the new table becomes visible. Otherwise it could accept a certificate whose
             // revocation has been acknowledged.
@@ -65,8 +62,7 @@ impl ApplyObserver for CertificateCache {
     }
 
     fn published(&self, state: &State) {
-        // The first membership sets the feature level without an event.
-        if self.0.is_outdated.swap(false, Ordering::Relaxed) || self.lacks_records(state) {
+        if self.0.is_outdated.swap(false, Ordering::Relaxed) {
             self.installed(state);
         }
     }

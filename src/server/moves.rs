@@ -37,7 +37,6 @@ use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer;
 use portwarden_raft::{JoinError, Member, read_log_id};
 use portwarden_runtime::blocking;
-use portwarden_table::{MOVES_LEVEL, Refusal};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::{info, warn};
@@ -244,12 +243,6 @@ impl Node {
         to: &str,
         session: &str,
     ) -> Result<(), Status> {
-        let held = self.feature_level();
-        if held < MOVES_LEVEL {
-            // Members of an older version do not refuse the process at the old address.
-            let refusal = Refusal::NeedsFeatureLevel { needed: MOVES_LEVEL, held };
-            return Err(Status::failed_precondition(refusal.to_string()));
-        }
         let (old, new) = tokio::join!(probe_at(self, id, from), probe_at(self, id, to));
         let old = old.filter(|_| !planted::is(Bug::MoveWithOldSelfAlive));
         if old.is_some_and(|old| old.session != session) {

@@ -175,24 +175,14 @@ impl Node {
         Ok(written)
     }
 
-    /// Waits until a new or restarted leader has applied the entries that may raise its feature level. With too low a
-    /// level, [`Node::for_level`] would turn a release that must linger into an immediate one.
+    /// Waits until a new or restarted leader has applied the entries that may raise its feature level. Otherwise it
+    /// would refuse commands of a level that the cluster has.
     async fn wait_for_feature_level(&self, deadline: Deadline) -> Result<(), CallError> {
-        if !self.has_applied_earlier_terms()
-            && self.feature_level() < portwarden_table::FEATURE_LEVEL
-        {
+        let level = || self.inner.view.with_table(|table| table.state.feature_level);
+        if !self.has_applied_earlier_terms() && level() < portwarden_table::FEATURE_LEVEL {
             Box::pin(self.read(deadline)).await?;
         }
         Ok(())
-    }
-
-    /// Removes the optional parts of a command that the cluster's feature level lacks.
-    fn for_level(&self, command: Command) -> Command {
-        // Most commands do not need the lock of the table.
-        match command.check_level(portwarden_table::FEATURE_LEVEL_MIN) {
-            Ok(()) => command,
-            Err(_) => command.for_level(self.feature_level()),
-        }
     }
 
     /// Returns the refusal of a command whose feature level the cluster has not reached. The command must not
@@ -207,19 +197,14 @@ impl Node {
         })
     }
 
-    /// Returns the feature level of the cluster, as far as this node has received it.
-    pub fn feature_level(&self) -> u32 {
-        self.inner.view.with_table(|table| table.state.feature_level)
-    }
-
     /// Returns the caller that this access token identifies. `None` if this node does not know the token, or if it has
     /// expired.
     pub fn token_caller(&self, token: &TokenHash) -> Option<Arc<Principal>> {
         let find = |table: &raft::Table| table.state.access_tokens().with_hash(token).cloned();
         let found = self.inner.view.with_table(find)?;
         let valid = found.expires_at.is_none_or(|expires_at| wall_clock() < expires_at);
-        // A token with the name of a Unix user would get that user's rights, so it is refused. Older versions could
-        // create one.
+        // A token with the name of a Unix user would get that user's rights, so it is refused. A table that began with
+        // version 0.1.0 can have one.
         (valid && !found.principal.is_user()).then(|| found.caller())
     }
 
@@ -237,7 +222,6 @@ impl Node {
         // The answer for each command that is refused without a proposal.
         let mut refused = Vec::with_capacity(commands.len());
         for (verdict, command) in self.admit(&commands).into_iter().zip(commands) {
-            let command = self.for_level(command);
             let answer = verdict.map(|()| self.refuse_above_level(&command)).transpose();
             if answer.is_none() {
                 admitted.push(command);

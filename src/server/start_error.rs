@@ -63,6 +63,11 @@ pub enum BootstrapError {
          (portwarden certs node NAME HOST)"
     )]
     SameCertificate { first: NodeId, second: NodeId, certificate: String },
+    #[error(
+        "node {peer} supports feature levels only up to {known}, and this node needs at least {}: upgrade node {peer}",
+        portwarden_table::FEATURE_LEVEL_MIN
+    )]
+    TooOld { peer: NodeId, known: u32 },
     #[error("cannot create the cluster: {0}")]
     Raft(String),
 }

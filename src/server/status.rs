@@ -407,7 +407,7 @@ mod tests {
             let answers = (1..).zip(clocks_ms).map(|(id, ms)| (id, &member, answer(ms)));
             notes(true, &answers.collect_vec()).concat()
         };
-        assert_eq!(note([DAY_MS, DAY_MS + 60_000, 0]), "", "an older version sends 0");
+        assert_eq!(note([DAY_MS, DAY_MS + 60_000, 0]), "", "a node that is starting sends 0");
         let text = note([DAY_MS + 1, DAY_MS + 60_001, DAY_MS]);
         assert!(text.contains("member 2 is 60 s ahead of that of member 3"), "{text}");
     }

@@ -359,11 +359,8 @@ impl IdentityFile {
         let mut lines = text.lines();
         let format = lines.next().and_then(|line| line.strip_prefix(FIRST_LINE));
         let found: u32 = format.and_then(|f| f.parse().ok()).ok_or_else(damaged)?;
-        let what = "the data directory";
-        match found {
-            FORMAT => {}
-            1 => return Err(StoreError::UnreleasedVersion { path: file.into(), what }),
-            _ => return Err(StoreError::version(file, what, found, FORMAT)),
+        if found != FORMAT {
+            return Err(StoreError::version(file, "the data directory", found, FORMAT));
         }
         let mut field = |name: &str| {
             let value = lines.next().and_then(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -498,8 +495,6 @@ mod tests {
 
     #[test]
     fn identity_file_is_parsed_strictly() {
-        let format_1 =
-            "portwarden data directory, format 1\nnode 7\nincarnation a-b\ncluster c-d\n";
         let fixture = "portwarden data directory, format 2\nnode 7\nincarnation a-b\ncluster c-d\n\
                        crc32 72f57b6d\n";
         let path = Path::new("identity");
@@ -513,7 +508,7 @@ mod tests {
             "portwarden data directory, format 2\nnode 7\nincarnation a\nmore\n",
             &fixture.replace("node 7", "node 6"),
             &fixture.replace("c-d", "c-e"),
-            &format_1.replace("format 1", "format 2"),
+            "portwarden data directory, format 2\nnode 7\nincarnation a-b\ncluster c-d\n",
         ] {
             let error = IdentityFile::parse(path, wrong).unwrap_err().to_string();
             assert!(error.contains("not an identity file"), "{error}");
@@ -521,7 +516,5 @@ mod tests {
         let newer = fixture.replace("format 2", "format 3");
         let error = IdentityFile::parse(path, &newer).unwrap_err().to_string();
         assert!(error.contains("format version 3, this build reads 2"), "{error}");
-        let error = IdentityFile::parse(path, format_1).unwrap_err().to_string();
-        assert!(error.contains("format version 1, which was never released"), "{error}");
     }
 }

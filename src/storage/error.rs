@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use portwarden_table::FEATURE_LEVEL_MIN;
+
 use super::codec::{CodecError, Position};
 
 /// A problem with a data directory. Most messages name the affected file, and what the operator can do.
@@ -21,17 +23,17 @@ pub enum StoreError {
     Damaged { path: PathBuf, what: String },
     #[error("{}: {what} has format version {found}, this build reads {supported}; start the build that wrote it, or a newer one", .path.display())]
     Version { path: PathBuf, what: &'static str, found: u32, supported: u32 },
-    /// Only development builds before 0.1.0 wrote format 1 of the identity file and of [`crate::codec`].
-    #[error("{}: {what} has format version 1, which was never released; only builds before version 0.1.0 wrote it: bootstrap a new cluster on empty data directories", .path.display())]
-    UnreleasedVersion { path: PathBuf, what: &'static str },
     #[error(
         "the cluster has feature level {found}, this build supports up to {known}; start the build that the other nodes run, or a newer one"
     )]
     FeatureLevel { found: u32, known: u32 },
+    /// The entries after such a snapshot, or in such a log, were applied under rules that this build does not have.
     #[error(
-        "the cluster has feature level 1, which only builds before version 0.1.0 created; this version cannot read its data: bootstrap a new cluster on empty data directories"
+        "the data has feature level {found}, this build needs at least {FEATURE_LEVEL_MIN}; upgrade through version \
+         0.2.0: start it, run `portwarden member set-feature-level 4`, and then save a new backup or let each node \
+         write two snapshots (\"Upgrade from 0.1.0\" in docs/operations.md)"
     )]
-    UnreleasedFeatureLevel,
+    FeatureLevelTooOld { found: u32 },
     #[error("{}: the log begins after entry {purged}, but {}; the entries in between are lost: remove this node from the cluster and let it join on an empty data directory with a new id",
         .path.display(), describe_newest(.newest))]
     /// Entries are missing between the newest good snapshot and the beginning of the log.
@@ -82,9 +84,8 @@ impl StoreError {
             CodecError::Version { what, found, supported } => {
                 StoreError::Version { path, what, found, supported }
             }
-            CodecError::UnreleasedVersion { what } => StoreError::UnreleasedVersion { path, what },
             CodecError::FeatureLevel { found, known } => StoreError::FeatureLevel { found, known },
-            CodecError::UnreleasedFeatureLevel => StoreError::UnreleasedFeatureLevel,
+            CodecError::FeatureLevelTooOld { found } => StoreError::FeatureLevelTooOld { found },
             CodecError::Malformed { .. } => StoreError::Damaged { path, what: error.to_string() },
         }
     }

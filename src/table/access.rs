@@ -33,8 +33,8 @@ pub const WORKER_JOIN_TOKENS: &str = "join:worker:";
 impl AccessToken {
     /// Returns the caller that the token identifies.
     ///
-    /// Version 0.1.0 does not have the role `join`, and must be able to read the same log. So the table stores a join
-    /// token as that of a reader that expires, and its name tells the two apart.
+    /// The log has no role `join`. The table stores a join token as that of a reader that expires, and its name tells
+    /// the two apart.
     pub fn caller(&self) -> Arc<Principal> {
         let is_join_token = self.principal.role == Role::Reader
             && self.principal.name.starts_with(JOIN_TOKENS)

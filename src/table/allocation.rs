@@ -94,7 +94,7 @@ pub struct Allocation {
     pub overdue: bool,
     /// The time that the request spent in the queue, for the history.
     pub waited: Millis,
-    /// The ports that were replaced after conflicts, oldest first, for the history. Empty below feature level 4.
+    /// The ports that were replaced after conflicts, oldest first, for the history.
     pub replaced: Box<[Replacement]>,
 }
 

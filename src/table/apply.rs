@@ -8,7 +8,6 @@ use std::sync::Arc;
 use portwarden_planted::{self as planted, Bug};
 
 use super::command::{Command, Growth, Properties};
-use super::levels::WORK_LEVEL;
 use super::limits::{DISPATCH_WORK_PER_ENTRY_MAX, WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
 use super::name::Revision;
 use super::outcome::{Applied, Events};
@@ -31,10 +30,9 @@ pub fn settle(state: &mut State, origin: &Origin) -> Vec<(Applied, Events)> {
 /// The work that the commands of one log entry have caused so far.
 ///
 /// A node serves no reads while it applies an entry, and the size of a command does not predict its cost: a short claim
-/// can examine a thousand workers. So the rules count their work, in units of roughly a microsecond. From feature level
-/// 4 on, a caller that has caused [`WORK_PER_CALLER_MAX`] units gets [`Refusal::Overloaded`] for its further commands
-/// that grow the table. After [`WORK_PER_ENTRY_MAX`] units, every caller does. Commands that confirm or free resources
-/// are always applied.
+/// can examine a thousand workers. So the rules count their work, in units of roughly a microsecond. A caller that has
+/// caused [`WORK_PER_CALLER_MAX`] units gets [`Refusal::Overloaded`] for its further commands that grow the table.
+/// After [`WORK_PER_ENTRY_MAX`] units, every caller does. Commands that confirm or free resources are always applied.
 ///
 /// The work of `Dispatch` is counted separately, so a busy queue does not use up the budget of the callers.
 #[derive(Debug, Default)]
@@ -64,8 +62,7 @@ impl EntryBudget {
         let revision = Revision(state.revision.0 + 1);
         let caller = origin.caller.as_deref();
         let Properties { under, target, growth, .. } = command.properties();
-        let is_over =
-            growth == Growth::Grows && state.feature_level >= WORK_LEVEL && self.is_spent(origin);
+        let is_over = growth == Growth::Grows && self.is_spent(origin);
         let events = Events::new();
         let mut change = Change { revision, at: origin.at, caller, state, events, work: 0 };
         let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));

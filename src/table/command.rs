@@ -246,7 +246,8 @@ pub enum Command {
 /// The facts about a command that the table and the layers above it need before it is applied.
 #[derive(Debug, Clone, Copy)]
 pub struct Properties<'a> {
-    /// The lowest feature level that has the command. Nodes that do not support this level cannot decode it.
+    /// The feature level that introduced the command. It is the format version of the command's log entry, so it stays
+    /// the same after the rules of that level were removed. Older nodes cannot decode the command.
     ///
     /// Only a new variant or a new field may raise it, and never a value that an older node can encode. An older leader
     /// would log such a command, and only the newer replicas would refuse it.
@@ -449,40 +450,6 @@ impl Command {
             | Command::CreateAccessToken { .. } => Ok(()),
             Command::RevokeAccessToken { name } => check_text("name", name, NAME_MAX_BYTES),
         }
-    }
-
-    /// Removes the parts of the command that the feature level `held` lacks, if the command is useful without them.
-    /// So a new client works with a cluster whose level has not been raised yet.
-    pub fn for_level(mut self, held: u32) -> Command {
-        match &mut self {
-            _ if held >= 4 => {}
-            Command::Allocate { claims, .. } => {
-                for claim in claims.iter_mut().filter(|claim| claim.program.is_some()) {
-                    Arc::make_mut(claim).program = None;
-                }
-            }
-            // There is no queue below level 4, so claims that do not fit are refused.
-            Command::Submit { claims, confirm_within, known, terms }
-                if terms.priority == 0 && !terms.preemptible =>
-            {
-                let (claims, confirm_within) = (std::mem::take(claims), *confirm_within);
-                return Command::Allocate { claims, confirm_within, known: *known }.for_level(held);
-            }
-            // Below level 4, every release frees the GPUs at once, and none has an exit code.
-            Command::Release { authority, .. } => match authority {
-                Authority::HolderMayRun(token) => *authority = Authority::Holder(*token),
-                Authority::HolderSawExit { token, closed: true, .. } => {
-                    *authority = Authority::HolderSawClosed(*token);
-                }
-                Authority::HolderSawExit { token, .. } => *authority = Authority::Holder(*token),
-                Authority::OperatorSawEnded { reason } => {
-                    *authority = Authority::Operator { reason: std::mem::take(reason) };
-                }
-                _ => {}
-            },
-            _ => {}
-        }
-        self
     }
 
     /// Refuses the command if it needs a higher feature level than `held`.

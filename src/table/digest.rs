@@ -65,7 +65,7 @@ pub fn digest(state: &State) -> Digest {
         quotas: _,
         indexes: _,
     } = state;
-    let mut sink = Sink { hash: Sha256::new(), level: *feature_level };
+    let mut sink = Sink { hash: Sha256::new() };
     sink.number(u64::from(*feature_level));
     sink.number(revision.0);
     sink.each(workers.values(), |sink, w| sink.worker(w));
@@ -95,20 +95,16 @@ pub fn digest(state: &State) -> Digest {
     sink.number(u64::from(access_tokens.is_bootstrapped()));
     sink.number(access_tokens.len() as u64);
     access_tokens.iter().for_each(|token| sink.access_token(token));
-    if sink.level >= 3 {
-        sink.optional(*sizing, |sink, Sizing { voters, replace_after }| {
-            sink.number(u64::from(voters));
-            sink.number(replace_after.0);
-        });
-    }
-    if sink.level >= 4 {
-        let Demand { by_model, granted } = demand;
-        sink.number(*granted);
-        sink.each(by_model.iter(), |sink, (model, amount)| {
-            sink.text(model);
-            sink.number(*amount);
-        });
-    }
+    sink.optional(*sizing, |sink, Sizing { voters, replace_after }| {
+        sink.number(u64::from(voters));
+        sink.number(replace_after.0);
+    });
+    let Demand { by_model, granted } = demand;
+    sink.number(*granted);
+    sink.each(by_model.iter(), |sink, (model, amount)| {
+        sink.text(model);
+        sink.number(*amount);
+    });
     for record in certificates.records_after("") {
         sink.text("certificates");
         sink.certificate_record(record);
@@ -134,7 +130,7 @@ pub fn digest(state: &State) -> Digest {
 
 /// Computes the shape of a request.
 pub(crate) fn shape(claims: &[Arc<Claim>], terms: Terms) -> Shape {
-    let mut sink = Sink { hash: Sha256::new(), level: 4 };
+    let mut sink = Sink { hash: Sha256::new() };
     sink.number(terms.priority as u64);
     sink.number(u64::from(terms.preemptible));
     sink.each(claims.iter(), |sink, claim| sink.resources(claim));
@@ -142,11 +138,10 @@ pub(crate) fn shape(claims: &[Arc<Claim>], terms: Terms) -> Shape {
     Shape(u128::from_be_bytes(std::array::from_fn(|i| hash[i])))
 }
 
-/// Feeds the fields of the table into the hash. A field that came with a feature level is only included from
-/// that level on, so that the digests of older levels do not change.
+/// Feeds the fields of the table into the hash. A field that a later feature level adds must be included only
+/// from that level on, so that the digests of released levels do not change.
 struct Sink {
     hash: Sha256,
-    level: u32,
 }
 
 impl Sink {
@@ -295,13 +290,11 @@ impl Sink {
             sink.number(*memory_bytes);
             sink.text(vendor);
         });
-        if self.level >= 4 {
-            self.each(gpu_links.iter(), |sink, (a, b, link)| {
-                sink.number(u64::from(a));
-                sink.number(u64::from(b));
-                sink.text(&link.to_string());
-            });
-        }
+        self.each(gpu_links.iter(), |sink, (a, b, link)| {
+            sink.number(u64::from(a));
+            sink.number(u64::from(b));
+            sink.text(&link.to_string());
+        });
         self.text(advertise_address);
         self.number(u64::from(*gpu_overcommit_percent));
         self.number(*memory_bytes);
@@ -405,23 +398,21 @@ impl Sink {
                 }
             }
         });
-        if self.level >= 4 {
-            self.optional(stop.as_deref(), |sink, Stop { cause, reason, by, at }| {
-                sink.text(cause.name());
-                sink.text(reason);
-                sink.caller(by);
-                sink.number(at.0);
-            });
-            self.text(owner.as_str());
-            self.optional(*preemptible, |sink, gang| sink.number(gang.0));
-            self.number(u64::from(*overdue));
-            self.number(waited.0);
-            self.each(replaced.iter(), |sink, Replacement { position, number, at }| {
-                sink.number(u64::from(*position));
-                sink.number(u64::from(*number));
-                sink.number(at.0);
-            });
-        }
+        self.optional(stop.as_deref(), |sink, Stop { cause, reason, by, at }| {
+            sink.text(cause.name());
+            sink.text(reason);
+            sink.caller(by);
+            sink.number(at.0);
+        });
+        self.text(owner.as_str());
+        self.optional(*preemptible, |sink, gang| sink.number(gang.0));
+        self.number(u64::from(*overdue));
+        self.number(waited.0);
+        self.each(replaced.iter(), |sink, Replacement { position, number, at }| {
+            sink.number(u64::from(*position));
+            sink.number(u64::from(*number));
+            sink.number(at.0);
+        });
     }
 
     fn held_gpus(&mut self, gpus: &[HeldGpu]) {
@@ -563,10 +554,8 @@ impl Sink {
         self.optional(confirm_within.as_ref(), |sink, span| sink.number(span.0));
         self.number(u64::from(*bound));
         self.labels(labels);
-        if self.level >= 4 {
-            self.optional(program.as_deref(), Sink::text);
-            self.optional(adopt.as_deref(), Sink::liveness);
-        }
+        self.optional(program.as_deref(), Sink::text);
+        self.optional(adopt.as_deref(), Sink::liveness);
     }
 
     /// Adds the workers and resources that a claim asks for.
@@ -619,12 +608,10 @@ impl Sink {
                 }
             }
             sink.optional(*policy, |sink, policy| sink.number(policy as u64));
-            if sink.level >= 4 {
-                let GpuFilter { models, min_memory_bytes, linked } = filter;
-                sink.each(models.iter(), |sink, model| sink.text(model));
-                sink.number(*min_memory_bytes);
-                sink.number(u64::from(*linked));
-            }
+            let GpuFilter { models, min_memory_bytes, linked } = filter;
+            sink.each(models.iter(), |sink, model| sink.text(model));
+            sink.number(*min_memory_bytes);
+            sink.number(u64::from(*linked));
         });
         self.number(*memory_bytes);
     }

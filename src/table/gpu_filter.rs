@@ -15,7 +15,7 @@ use super::worker::{GpuSpec, WorkerSpec};
 /// A GPU is minor if the largest one of its worker has more than this many times its memory.
 const MINOR_DIVISOR: u64 = 4;
 
-/// Conditions on the GPUs of a request. The default has none. Any other value needs feature level 4.
+/// Conditions on the GPUs of a request. The default has none.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct GpuFilter {
     /// A GPU must match one of these names, unless there are none. `A100` and `a100-80gb` match

@@ -13,9 +13,8 @@ use super::allocation::{
     Allocation, ChangeKind, HeldGpu, LastChange, Lease, Phase, ReleaseReason, StopCause, Tombstone,
 };
 use super::claim::{GpuChoice, GpuShare, Ports};
-use super::demand::Demand;
 use super::free::Free;
-use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, MACHINES_LEVEL, PLACEMENT_LEVEL};
+use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
@@ -44,18 +43,11 @@ pub fn check_invariants(state: &State) -> Result<(), String> {
     if state.fence.newest() > state.revision {
         return Err("an ended uid has a later revision than the table".into());
     }
-    match state.sizing {
-        Some(_) if level < 3 => return Err(format!("there is a size at feature level {level}")),
-        Some(sizing) => sizing.validate().map_err(|error| error.to_string())?,
-        None => {}
+    if let Some(sizing) = state.sizing {
+        sizing.validate().map_err(|error| error.to_string())?;
     }
-    if !state.demand.is_valid() || level < PLACEMENT_LEVEL && state.demand != Demand::default() {
-        return Err(format!("the demand for GPU models is invalid at feature level {level}"));
-    }
-    if level < MACHINES_LEVEL && state.certificates.len() + state.operator_labels.len() > 0 {
-        return Err(format!(
-            "there are certificates or labels of operators at feature level {level}"
-        ));
+    if !state.demand.is_valid() {
+        return Err("the demand for GPU models is invalid".into());
     }
     check_queue(state)?;
     check_indexes(state)?;
@@ -278,13 +270,6 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
         || held.replaced.iter().any(|old| usize::from(old.position) >= held.ports.len())
     {
         return fail("its replaced ports do not match its ports and its number of swaps");
-    }
-    let has_past = held.waited.0 > 0 || !held.replaced.is_empty();
-    let needs_level_4 =
-        held.stop.is_some() || held.preemptible.is_some() || held.overdue || has_team || has_past;
-    if held.claim.feature_level() > state.feature_level || needs_level_4 && state.feature_level < 4
-    {
-        return fail("it has a field of a higher feature level");
     }
     if let Some(liveness) = &held.liveness {
         liveness.validate().map_err(|e| format!("allocation {name}: {e}"))?;

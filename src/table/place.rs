@@ -168,7 +168,7 @@ fn on_worker<'a>(
     if worker.phase != WorkerPhase::Ready {
         return Err(Refusal::WorkerNotReady { worker: name.clone(), phase: worker.phase });
     }
-    fits(state, worker, claim, budget).map_err(|lack| Refusal::NothingFits {
+    fits(worker, claim, budget).map_err(|lack| Refusal::NothingFits {
         name: claim.name.clone(),
         shortage: Shortage::OnWorker { worker: name.clone(), lack },
     })
@@ -240,7 +240,7 @@ impl<'a> WorkerSearch<'a> {
             return Err(LackKind::Labels);
         }
         self.ports_left = self.ports_left.saturating_sub(ports_to_examine(worker, self.claim));
-        fits(self.state, worker, self.claim, budget).map_err(|lack| lack.kind())
+        fits(worker, self.claim, budget).map_err(|lack| lack.kind())
     }
 
     /// Describes why no worker fits. The index has skipped the workers that have too little, so they are counted
@@ -268,12 +268,7 @@ impl<'a> WorkerSearch<'a> {
 }
 
 /// Checks whether the claim fits on the worker, and returns the missing resource if not.
-fn fits<'a>(
-    state: &State,
-    worker: &'a Worker,
-    claim: &'a Claim,
-    budget: &mut Budget,
-) -> Result<Match<'a>, Lack> {
+fn fits<'a>(worker: &'a Worker, claim: &'a Claim, budget: &mut Budget) -> Result<Match<'a>, Lack> {
     budget.spend(WORKER_STEPS);
     check_memory(worker, claim)?;
     let ports = if claim.ports.is_empty() {
@@ -290,7 +285,7 @@ fn fits<'a>(
         ports => ports,
     };
     // If GPUs are missing too, that is a more useful message than a transient lack of ports.
-    let gpus = gpus::offer(state, worker, claim, budget)?.map(Box::new);
+    let gpus = gpus::offer(worker, claim, budget)?.map(Box::new);
     Ok(Match { worker, ports: ports?, gpus })
 }
 

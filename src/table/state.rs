@@ -50,14 +50,12 @@ pub struct State {
     /// Another node can never use the same id. The incarnation is empty until the node has reported it.
     pub(super) members: OrdMap<u64, String>,
     pub(super) access_tokens: AccessTokens,
-    /// `None` below feature level 3, and until it is set.
+    /// `None` until it is set.
     pub(super) sizing: Option<Sizing>,
-    /// Empty below feature level 4.
     pub(super) demand: Demand,
     pub(super) certificates: Certificates,
     /// The label keys that an operator has set on any worker. Agents cannot set them.
     pub(super) operator_labels: OrdSet<LabelKey>,
-    /// Empty below feature level 4, like the quotas.
     pub(super) queue: Queue,
     pub(super) quotas: Quotas,
     pub(super) indexes: Indexes,

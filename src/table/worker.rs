@@ -68,7 +68,6 @@ pub struct WorkerSpec {
     /// Ports that are never granted, even if they are in a range.
     pub reserved: BTreeSet<Port>,
     pub gpus: Vec<GpuSpec>,
-    /// Any links need feature level 4.
     pub gpu_links: GpuLinks,
     /// The memory of each GPU that can be granted to allocations that share it, in percent of its size. 0 means 100.
     pub gpu_overcommit_percent: u32,

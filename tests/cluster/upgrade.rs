@@ -3,7 +3,8 @@
 //! `tests/upgrade/baseline` names the commit of the last release. `scripts/upgrade-test` builds its program, and runs
 //! the tests named `baseline_*` with the path of that program in [`BASELINE`]. `.ci/run` skips them by that prefix. The
 //! other test needs no old program: it opens the data that the releases have written, from
-//! `tests/upgrade/VERSION.tar.gz`.
+//! `tests/upgrade/VERSION.tar.gz`. In `0.1.0-through-0.2.0.tar.gz`, 0.2.0 has raised the level of the data of 0.1.0 and
+//! written one snapshot, so the older snapshot and a part of the log still have level 2.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,7 +22,7 @@ use crate::support::{BINARY, Cluster, assert_unique, wait_for};
 /// The environment variable with the path of the program of the last release.
 const BASELINE: &str = "PORTWARDEN_BASELINE";
 /// The directory with the data of the releases.
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade");
+pub const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade");
 const LEASE_TTL: &str = "10s";
 
 fn baseline() -> PathBuf {
@@ -369,6 +370,13 @@ fn tar(command: &mut Command) {
     assert!(ran.success(), "tar ended with {ran}");
 }
 
+/// Prepares a cluster whose directory has the files of an archive.
+pub fn unpack(archive: &Path) -> Cluster {
+    let cluster = prepare_for_data();
+    tar(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(cluster.dir()));
+    cluster
+}
+
 #[test]
 fn data_of_every_release_can_be_used() {
     let files =
@@ -378,9 +386,7 @@ fn data_of_every_release_can_be_used() {
     assert!(!archives.is_empty());
     for archive in archives {
         println!("{}", archive.display());
-        let cluster = prepare_for_data();
-        tar(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(cluster.dir()));
-        continue_with_data(cluster);
+        continue_with_data(unpack(&archive));
     }
 }
 

@@ -78,9 +78,9 @@ impl Machine {
         up
     }
 
-    /// Starts portwarden from a backup of version 0.1.0, which has feature level 2, and allocations without an owner.
-    fn up_at_level_2(&self, flags: &str) -> Spawned {
-        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/0.1.0.tar.gz");
+    /// Starts portwarden from a backup of version 0.2.0, whose allocations have no owner.
+    fn up_from_backup(&self, flags: &str) -> Spawned {
+        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/0.2.0.tar.gz");
         let mut extract = self.command("root", "tar -xz -C /tmp backup.snap");
         extract.stdin(File::open(archive).expect("the archive"));
         assert!(extract.status().expect("tar runs").success());
@@ -338,42 +338,17 @@ fn lost_cluster_is_restored_while_programs_continue() {
 
 #[test]
 #[ignore = "needs root and ip"]
-fn anonymous_clients_are_admitted_until_feature_level_4() {
-    let machine = Machine::new(Host::new(), 2001);
-    let up = machine.up_at_level_2("--worker local");
-    let anonymous = |line| machine.cli("bob", &format!("{line} --endpoints 127.0.0.1:7601"));
-    anonymous("allocate of-nobody --worker local --ports 1").ok();
-    up.wait_for_stderr("admitted a client without an identity");
-    anonymous("token create t --role admin").refused(4, "access tokens need TLS");
-    machine.cli("bob", "allocate of-bob --worker local --ports 1").ok();
+fn restored_cluster_refuses_unrecorded_certificates_and_protects_unowned_allocations() {
+    let (_switch, mut hosts) = Host::network(1);
+    let machine = Machine::new(hosts.remove(0), 2001);
+    let _up = machine.up_from_backup("--address 10.65.0.1 --worker w1");
+    machine.cli("bob", "release shared --force").refused(1, "belongs to the administrators");
+    machine.cli("root", "release shared --force").ok();
 
-    machine.cli("root", "member set-feature-level 4").ok();
-    anonymous("release of-bob --force").refused(1, "Unix socket");
-    machine.cli("bob", "release of-nobody --force").refused(1, "belongs to the administrators");
-    machine.cli("root", "release of-nobody --force").ok();
-}
-
-#[test]
-#[ignore = "needs root and ip"]
-fn feature_level_4_records_the_certificates_of_all_members() {
-    let (_switch, hosts) = Host::network(2);
-    let machines: Vec<_> = hosts.into_iter().map(|host| Machine::new(host, 2001)).collect();
-    let [first, second] = &machines[..] else { unreachable!() };
-    let _first = first.up_at_level_2("--address 10.65.0.1 --worker w1");
-    let _second = second.join(first, "node", "--address 10.65.0.2 --worker w2");
     let ca = "/var/lib/portwarden/ca";
-    first.cli("root", &format!("certs client own --role admin --dir {ca}")).ok();
+    machine.cli("root", &format!("certs client own --role admin --dir {ca}")).ok();
     let list = format!("list --ca {ca}/ca.crt --cert {ca}/own.crt --key {ca}/own.key");
-    first.cli("root", &list).ok();
-
-    first.cli("root", "member set-feature-level 4").ok();
-    let records = wait_for("the records", || {
-        second.cli("root", "certs list -o json").json().filter(|records| records[0].is_object())
-    });
-    assert_eq!([&records[0]["machine"], &records[1]["machine"]], ["w1", "w2"]);
-    first.cli("root", &list).refused(1, "the cluster has no record of it");
-    first.cli("root", "member promote w2").ok();
-    second.cli("alice", "allocate of-alice --worker w2 --ports 1").ok();
+    machine.cli("root", &list).refused(1, "the cluster has no record of it");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The formats on disk and between peers must not change.
 //!
-//! `fixtures/v2.txt` contains the values that 0.1.0 writes, one per line: its name, and its bytes in hexadecimal. The
+//! `fixtures/values.txt` contains values that 0.2.0 writes, one per line: its name, and its bytes in hexadecimal. The
 //! files of released versions never change.
 //!
 //! A new command, or a new field of a command, needs an example in [`later_commands`].
@@ -15,15 +15,15 @@ use portwarden_storage::SnapshotStore;
 use portwarden_storage::codec::*;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
-    CertificateRecord, Claim, Command, FEATURE_LEVEL, GpuFilter, GpuLinks, Leader, LeaseId, Link,
-    Millis, Placement, Ports, Quota, Sizing, State, Status, Terms, Token, WorkerPatch, WorkerSpec,
-    digest,
+    CertificateRecord, Claim, Command, FEATURE_LEVEL, FEATURE_LEVEL_MIN, GpuFilter, GpuLinks,
+    Leader, LeaseId, Link, Millis, Placement, Ports, Quota, Sizing, State, Status, Terms, Token,
+    WorkerPatch, WorkerSpec, digest,
 };
 use proptest::prelude::*;
 
 use crate::samples;
 
-/// Commands that need a feature level above 2, each with the bytes of its log entry in hexadecimal. The bytes of a
+/// Commands that need a format version above 2, each with the bytes of its log entry in hexadecimal. The bytes of a
 /// released level never change.
 fn later_commands() -> Vec<(Command, &'static str)> {
     let sizing = Sizing { voters: 5, replace_after: Millis(0) };
@@ -79,7 +79,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn fixtures() -> BTreeMap<String, Vec<u8>> {
-    read_fixtures("v2.txt")
+    read_fixtures("values.txt")
 }
 
 fn read_fixtures(file: &str) -> BTreeMap<String, Vec<u8>> {
@@ -168,7 +168,12 @@ fn assert_snapshot_matches(name: &str, state: &State) {
 fn snapshot_file() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let store = SnapshotStore::open(dir.path()).unwrap();
-    std::fs::read(store.write(&head(), &State::at_level(2)).unwrap().path()).unwrap()
+    std::fs::read(store.write(&head(), &State::at_level(4)).unwrap().path()).unwrap()
+}
+
+fn state_with_size() -> State {
+    let sizing = Sizing { voters: 3, replace_after: Millis(600_000) };
+    samples::state_of(&[Command::SetSizing { sizing, initial: false }])
 }
 
 /// Examples of everything that this program writes, by name.
@@ -186,6 +191,7 @@ fn written() -> BTreeMap<String, Vec<u8>> {
     for (i, block) in blocks(&samples::state()).into_iter().enumerate() {
         all.insert(format!("snapshot-records-{i}"), block);
     }
+    all.insert("snapshot-with-size".into(), blocks(&state_with_size()).concat());
     all.insert("snapshot-file".into(), snapshot_file());
     all
 }
@@ -195,7 +201,7 @@ fn encoded_bytes_match_the_fixtures() {
     let written = written();
     let fixtures = fixtures();
     for (name, bytes) in &written {
-        assert_eq!(Some(bytes), fixtures.get(name), "{name}");
+        assert_eq!(Some(bytes), fixtures.get(name), "{name} {}", hex(bytes));
     }
     assert_eq!(written.len(), fixtures.len());
 }
@@ -214,7 +220,7 @@ fn later_commands_match_their_bytes() {
 
 #[test]
 fn snapshot_keeps_links_filters_and_demand() {
-    let state = samples::state_at_level(4, &choice_of_gpus());
+    let state = samples::state_of(&choice_of_gpus());
     assert_eq!(state.demand().by_model.len(), 1);
     assert_snapshot_matches("gpus", &state);
 }
@@ -224,13 +230,6 @@ fn every_command_has_an_example() {
     let later = later_commands().into_iter().map(|(command, _)| command);
     let kinds = samples::commands().into_iter().chain(later).map(|command| command.kind());
     assert_eq!(BTreeSet::from_iter(kinds), Command::KINDS.iter().copied().collect());
-}
-
-#[test]
-fn snapshot_keeps_the_size() {
-    let sizing = Sizing { voters: 3, replace_after: Millis(600_000) };
-    let state = samples::state_at_level(3, &[Command::SetSizing { sizing, initial: false }]);
-    assert_snapshot_matches("size", &state);
 }
 
 #[test]
@@ -248,7 +247,7 @@ fn adoptions_and_stop_marks_are_stored() {
     ];
     let entry = batch(&commands);
     assert_eq!(decode_payload(&encode_payload(&entry)), Ok(entry));
-    let state = samples::state_at_level(4, &commands);
+    let state = samples::state_of(&commands);
     assert_eq!(state.allocations_after(None).filter(|held| held.stop.is_some()).count(), 2);
     assert_snapshot_matches("stops", &state);
 }
@@ -269,7 +268,7 @@ fn snapshot_keeps_the_queue_and_the_quotas() {
         Command::Dispatch,
         make::set_quota(Some("a"), Quota { max_priority: Some(-1), ..Quota::default() }),
     ];
-    let mut state = samples::state_at_level(4, &commands);
+    let mut state = samples::state_of(&commands);
     let statuses: Vec<_> = state.requests().map(|request| &request.status).collect();
     assert!(matches!(statuses[..], [Status::Reserved(_), Status::OverQuota(_)]), "{statuses:?}");
     assert!(state.needs_dispatch());
@@ -290,7 +289,7 @@ fn snapshot_keeps_waiting_times_and_replaced_ports() {
         make::submit(&claim("b"), make::waiting(LeaseId(2))),
         make::release("a", Token(3)),
     ];
-    let mut state = samples::state_at_level(4, &commands);
+    let mut state = samples::state_of(&commands);
     let at = Millis(state.requests().next().unwrap().requested_at.0 + 500);
     let later = portwarden_table::Origin { at, ..make::ORIGIN };
     portwarden_table::settle(&mut state, &later);
@@ -305,7 +304,7 @@ fn snapshot_keeps_waiting_times_and_replaced_ports() {
 #[test]
 fn certificates_survive_snapshots_and_memberships() {
     let revoke = Command::RevokeCertificates { name: "b".into() };
-    let state = samples::state_at_level(4, &[revoke, record_certificates()]);
+    let state = samples::state_of(&[revoke, record_certificates()]);
     assert!(state.certificates().has_records());
     assert_snapshot_matches("certificates", &state);
 
@@ -336,6 +335,7 @@ fn released_table_can_be_decoded() {
     let records: Vec<_> = records.map(|(_, bytes)| bytes).collect();
     assert!((3..10).contains(&records.len()), "the names sort in the order of the blocks");
     assert_eq!(digest(&decode(&records).unwrap()), digest(&samples::state()));
+    assert_eq!(decode(&[fixtures()["snapshot-with-size"].clone()]), Ok(state_with_size()));
 }
 
 /// The table keeps decoded claims, up to a million of them, so spare capacity would waste memory.
@@ -364,8 +364,8 @@ fn decoded_lists_have_no_spare_capacity() {
 #[test]
 fn unsupported_format_version_is_an_error() {
     let fixtures = fixtures();
-    let newer = format!("this build reads 2 to {FEATURE_LEVEL}");
-    for (version, why) in [(1, "which was never released"), (FEATURE_LEVEL as u8 + 1, &newer)] {
+    let why = format!("this build reads 2 to {FEATURE_LEVEL}");
+    for version in [1, FEATURE_LEVEL as u8 + 1] {
         let changed = |name: &str| [&[fixtures[name][0], version], &fixtures[name][2..]].concat();
         for (what, error) in [
             ("log entry", decode_payload(&changed("entry-blank").into()).unwrap_err()),
@@ -382,10 +382,10 @@ fn unsupported_format_version_is_an_error() {
     assert!(decode_payload(&Vec::new().into()).is_err());
 }
 
-/// Version 0.1.0 reads only entries of version 2, so it cannot continue with a cluster that began at a newer level.
+/// An older node cannot read this entry, so it cannot continue with a cluster that began at a newer level.
 #[test]
 fn first_membership_has_the_feature_level_as_its_version() {
-    for (level, version) in [(0, 2), (2, 2), (3, 3)] {
+    for (level, version) in [(0, 2), (4, 4)] {
         let mut record = membership();
         record.nodes.values_mut().for_each(|member| member.begins_at_level = level);
         let payload = Payload::Membership(record);
@@ -399,12 +399,14 @@ fn first_membership_has_the_feature_level_as_its_version() {
 #[test]
 fn unsupported_feature_level_is_an_error() {
     let mut blocks = blocks(&samples::state());
-    assert_eq!(blocks[0][..4], *b"R\x02\x00\x02", "kind, version, header, level");
+    assert_eq!(blocks[0][2..4], [0, 4], "the header, and its level");
     let (found, known) = (FEATURE_LEVEL + 1, FEATURE_LEVEL);
     blocks[0][3] = found as u8;
     assert_eq!(decode(&blocks).unwrap_err(), CodecError::FeatureLevel { found, known });
-    blocks[0][3] = 1;
-    assert_eq!(decode(&blocks).unwrap_err(), CodecError::UnreleasedFeatureLevel);
+    for found in 0..FEATURE_LEVEL_MIN {
+        blocks[0][3] = found as u8;
+        assert_eq!(decode(&blocks).unwrap_err(), CodecError::FeatureLevelTooOld { found });
+    }
 }
 
 #[test]

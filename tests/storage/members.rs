@@ -38,7 +38,7 @@ fn read(bytes: &[u8]) -> Result<State, String> {
 
 #[test]
 fn snapshot_contains_all_former_members() {
-    let mut state = State::at_level(3);
+    let mut state = State::at_level(4);
     let written = |state: &State| {
         let mut bytes = Vec::new();
         let sink = |block: &[u8]| {
@@ -48,7 +48,7 @@ fn snapshot_contains_all_former_members() {
         codec::encode_state(state, 1 << 20, sink).unwrap();
         bytes
     };
-    let header = |lists: u8| [&b"R\x02\x00\x03\x00\x00\x00\x00\x00\x01"[..], &[lists]].concat();
+    let header = |lists: u8| [&b"R\x02\x00\x04\x00\x00\x00\x00\x00\x01"[..], &[lists]].concat();
     assert_eq!(written(&state), header(0), "no list of members if there are none");
     state.remember_member(7, "i");
     state.remember_member(8, "");

@@ -281,7 +281,7 @@ fn lifecycle() -> Vec<Command> {
             authority: Authority::Operator { reason: "it is shutting down".into() },
         },
         Command::Release { name: instance("q"), authority: Authority::HolderSawClosed(Token(60)) },
-        // Since feature level 2, the identity of a worker can change only while the worker is lost.
+        // The identity of a worker can change only while the worker is lost.
         phase("w1", WorkerPhase::Lost, leader),
         moved("w1", WorkerIdentity { boot_id: "boot-2".into(), cookie: 4098, ..identity("w1") }),
         phase("w1", WorkerPhase::Lost, leader),
@@ -304,9 +304,9 @@ fn moved(name: &str, identity: WorkerIdentity) -> Command {
     Command::UpdateWorker { name: worker(name), patch }
 }
 
-/// The table of feature level 2 after all commands. Its last allocation and lease have callers.
+/// The table after all commands. Its last allocation and lease have callers.
 pub fn state() -> State {
-    let mut state = state_at_level(2, &commands());
+    let mut state = state_of(&commands());
     let origin = Origin { caller: Some(caller()), ..ORIGIN };
     let ports = Ports::Count(1);
     let placement = Placement::Worker(worker("w3"));
@@ -322,12 +322,9 @@ pub fn caller() -> Arc<Principal> {
     Arc::new(Principal::new("team-a", Role::Scheduler, scope).expect("a valid name"))
 }
 
+/// The table after these commands, at the feature level of the fixtures.
 pub fn state_of(commands: &[Command]) -> State {
-    state_at_level(FEATURE_LEVEL, commands)
-}
-
-pub fn state_at_level(level: u32, commands: &[Command]) -> State {
-    let mut state = State::at_level(level);
+    let mut state = State::at_level(4);
     for command in commands {
         apply(&mut state, &ORIGIN, command);
     }

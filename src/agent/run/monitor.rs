@@ -13,7 +13,6 @@
 //! | granted | the program continues |
 //! | refused, because the uid has ended | the program must stop, except after a restore: any caller may have used the uid since |
 //! | refused, because another allocation has the name, a port or a GPU | the program must stop if that one is older, has the same owner, and is alive on this host; otherwise `run` retries |
-//! | refused below feature level 4 | the program must stop, because the two cases look the same |
 //! | refused for another reason, or without a response | `run` retries |
 
 use std::sync::Arc;
@@ -22,7 +21,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Watch};
 use portwarden_proto::v1::liveness::Handle;
-use portwarden_proto::{Precondition, Reason, v1};
+use portwarden_proto::{Reason, v1};
 use portwarden_runtime::spawn_blocking;
 use portwarden_table::Revision;
 use tokio::sync::Notify;
@@ -154,9 +153,6 @@ impl Monitor {
                 }
                 ""
             }
-            (ClientError::Refused(why), _) if why.is_for(Precondition::FeatureLevel) => {
-                return Err(StopReason::Gone(missing));
-            }
             (_, Some(Reason::NameTaken)) => self.held.name.as_str(),
             (ClientError::Refused(why), Some(Reason::Capacity)) => {
                 let facts = why.details.error_info().map(|info| &info.metadata);
@@ -273,8 +269,6 @@ fn adoption(held: &v1::Allocation, handle: v1::Liveness) -> v1::Claim {
         memory_bytes: held.memory_bytes,
         labels: held.labels.clone(),
         program: held.program.clone(),
-        // A node that does not know `adopt` then refuses the claim after a restore.
-        known_revision: held.token,
         adopt: Some(handle),
         ..Default::default()
     }

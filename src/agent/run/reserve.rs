@@ -11,7 +11,7 @@
 //! A supervisor such as systemd restarts a service after 100 ms, and gives up after five attempts. All conditions in
 //! the table last longer. So `run` itself retries, for as long as [`Job::retry_timeout`] allows.
 //!
-//! From feature level 4 on, a claim that lacks ports, GPUs or a ready worker waits in the queue instead ([`waiting`]).
+//! A claim that lacks ports, GPUs or a ready worker waits in the queue instead ([`waiting`]).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -353,7 +353,7 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
     // taken.
     let mut copy = view;
     let mut explained = BTreeMap::new();
-    for i in table::placement_order(&copy, &simulation.claims) {
+    for i in table::placement_order(&simulation.claims) {
         if Instant::now() >= simulation.context.deadline {
             break; // nobody waits for the response any more
         }

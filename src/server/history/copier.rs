@@ -55,9 +55,6 @@ pub(crate) async fn copy_missing(node: Node) {
 impl Node {
     /// Asks each voter for all missing revisions. Returns whether the store is complete. Fails if it cannot be written.
     async fn copy_round(&self) -> Result<bool, String> {
-        if !self.history().is_recording() {
-            return Ok(true);
-        }
         let last = self.history().flush_all().await.ok_or("the writer is busy")?;
         let mut missing = self.missing_history(last).await?;
         let applied = self.inner.view.with_table(|table| table.membership.clone());

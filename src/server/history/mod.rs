@@ -6,8 +6,6 @@
 //!    node, an installed snapshot, an overflow of the queue and a damaged file.
 //!
 //! An error of the store never stops the node. The store is closed, and the writer opens and verifies it again.
-//!
-//! Recording begins at [`HISTORY_LEVEL`](portwarden_table::HISTORY_LEVEL). Below it, the table lacks the replaced ports.
 
 mod backup;
 mod copier;
@@ -98,13 +96,9 @@ impl History {
         self.retention.bytes > 0
     }
 
-    fn is_recording(&self) -> bool {
-        guard(&self.pending).is_recording
-    }
-
     /// Whether the copier has yet to ask the voters for the revisions of the last loss.
     pub(crate) fn is_copying(&self) -> bool {
-        self.is_recording() && self.repaired.load(Ordering::Relaxed) < *self.losses.borrow()
+        self.is_enabled() && self.repaired.load(Ordering::Relaxed) < *self.losses.borrow()
     }
 
     pub(crate) fn error(&self) -> Option<String> {
@@ -130,9 +124,9 @@ impl History {
     }
 
     /// Like [`History::flush`], for all applied revisions and for at most [`FLUSH_TIMEOUT`]. Returns the last revision,
-    /// unless the node does not record or the time has passed.
+    /// unless the time has passed.
     pub(crate) async fn flush_all(&self) -> Option<Revision> {
-        let last = guard(&self.pending).last_recorded()?;
+        let last = guard(&self.pending).last_revision();
         self.flush(last, Instant::now() + FLUSH_TIMEOUT).await.ok().map(|()| last)
     }
 
@@ -193,8 +187,7 @@ impl ApplyObserver for History {
         }
     }
 
-    fn published(&self, state: &State) {
-        guard(&self.pending).set_level(state.feature_level);
+    fn published(&self, _: &State) {
         self.changed.notify_one();
     }
 

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::mem;
 
 use portwarden_history::Span;
-use portwarden_table::{Authority, Command, Event, HISTORY_LEVEL, Origin, Revision};
+use portwarden_table::{Authority, Command, Event, Origin, Revision};
 
 use super::record::Ended;
 
@@ -17,8 +17,6 @@ const PENDING_MAX_BYTES: usize = 64 << 20;
 const ENDED_BYTES: usize = 640;
 
 pub(super) struct Pending {
-    /// Whether the cluster has reached [`HISTORY_LEVEL`].
-    pub is_recording: bool,
     /// `last` is the last applied revision. The span is empty if `first` is higher.
     span: Span,
     ended: VecDeque<Ended>,
@@ -28,7 +26,7 @@ pub(super) struct Pending {
 impl Default for Pending {
     fn default() -> Self {
         let span = Span { first: 1, last: 0, from_ms: 0, until_ms: 0 };
-        Pending { is_recording: false, span, ended: VecDeque::new(), bytes: 0 }
+        Pending { span, ended: VecDeque::new(), bytes: 0 }
     }
 }
 
@@ -41,8 +39,8 @@ impl Pending {
         self.ended.len()
     }
 
-    pub fn last_recorded(&self) -> Option<Revision> {
-        self.is_recording.then_some(Revision(self.span.last))
+    pub fn last_revision(&self) -> Revision {
+        Revision(self.span.last)
     }
 
     /// Adds the next revision. Returns false if the queue has dropped older ones.
@@ -53,9 +51,6 @@ impl Pending {
         revision: Revision,
         events: &[Event],
     ) -> bool {
-        if !self.is_recording && matches!(events, [Event::FeatureLevel(HISTORY_LEVEL..)]) {
-            self.skip_to(Revision(self.span.last));
-        }
         let at = origin.at;
         if self.span.first > self.span.last {
             self.span.from_ms = at.0;
@@ -90,14 +85,6 @@ impl Pending {
             self.ended.pop_front();
         }
         fits
-    }
-
-    /// Sets the feature level after the last revision.
-    pub fn set_level(&mut self, level: u32) {
-        self.is_recording = level >= HISTORY_LEVEL;
-        if !self.is_recording {
-            self.skip_to(Revision(self.span.last));
-        }
     }
 
     /// Empties the queue, which then continues after this revision.
@@ -155,19 +142,5 @@ mod tests {
             (Span { first: 2, last: 3, from_ms: 1, until_ms: 3 }, room + 1)
         );
         assert!(pending.take().is_none());
-    }
-
-    #[test]
-    fn recording_begins_with_the_revision_that_raises_the_level() {
-        let mut pending = Pending::default();
-        push(&mut pending, 1, &[released()]);
-        pending.set_level(HISTORY_LEVEL - 1);
-        assert_eq!((pending.last_recorded(), pending.len()), (None, 0));
-        push(&mut pending, 2, &[released()]);
-        push(&mut pending, 3, &[Event::FeatureLevel(HISTORY_LEVEL)]);
-        push(&mut pending, 4, &[released()]);
-        pending.set_level(HISTORY_LEVEL);
-        let (span, ended) = pending.take().unwrap();
-        assert_eq!((span, ended.len()), (Span { first: 3, last: 4, from_ms: 3, until_ms: 4 }, 1));
     }
 }

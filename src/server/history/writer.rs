@@ -30,18 +30,16 @@ impl History {
     pub(crate) async fn write_pending(self: Arc<History>, node: Node) {
         let mut open_at = Instant::now();
         loop {
-            let last = guard(&self.pending).last_recorded();
-            if let Some(last) = last {
-                let opens = guard(&self.store).is_none() && Instant::now() >= open_at;
-                let history = self.clone();
-                if blocking(move || history.write_once(opens)).await.is_err() {
-                    self.fail("the writer has panicked");
-                }
-                if opens {
-                    open_at = Instant::now() + RETRY_INTERVAL;
-                }
-                self.attempted.send_replace(Some(last.0));
+            let last = guard(&self.pending).last_revision();
+            let opens = guard(&self.store).is_none() && Instant::now() >= open_at;
+            let history = self.clone();
+            if blocking(move || history.write_once(opens)).await.is_err() {
+                self.fail("the writer has panicked");
             }
+            if opens {
+                open_at = Instant::now() + RETRY_INTERVAL;
+            }
+            self.attempted.send_replace(Some(last.0));
             tokio::select! {
                 () = self.wait_until_due() => {}
                 () = node.inner.network.closed() => break,

@@ -16,8 +16,7 @@ use portwarden_identity::Principal;
 use portwarden_net::host_of;
 use portwarden_raft::{Member, NodeId};
 use portwarden_table::{
-    Actor, CertificateRecord, Certificates, Command, MACHINES_LEVEL, Outcome, RecordKey, Refusal,
-    WorkerName, WorkerPhase,
+    Actor, CertificateRecord, Certificates, Command, Outcome, RecordKey, WorkerName, WorkerPhase,
 };
 use tracing::{info, warn};
 
@@ -79,10 +78,6 @@ impl Node {
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         let state = self.read(deadline).await?;
-        let (needed, held) = (MACHINES_LEVEL, state.feature_level);
-        if held < needed {
-            return Err(Refusal::NeedsFeatureLevel { needed, held }.into());
-        }
         let (certificates, membership_view) = (state.certificates(), self.membership_view());
         let mut members = membership_view.members();
         members.retain(|_, member| name_of(certificates, member) == name.as_str());
@@ -138,7 +133,8 @@ impl Node {
         deadline: Deadline,
     ) -> Result<bool, NotChanged> {
         let revoke = Command::RevokeCertificates { name: name.clone() };
-        revoke.check_level(self.read(deadline).await?.feature_level)?;
+        // A new leader may not have applied the latest membership yet.
+        self.read(deadline).await?;
         let membership_view = self.membership_view();
         for (id, member) in membership_view.members() {
             if member.certificate == *name {

@@ -26,7 +26,7 @@ use openraft::{ChangeMembers, ServerState};
 use portwarden_identity::CertificateId;
 use portwarden_proto::peer;
 use portwarden_raft::{Member, NodeId};
-use portwarden_table::{Command, HISTORY_LEVEL, Invalid, Millis, Refusal, Sizing};
+use portwarden_table::{Command, Invalid, Millis, Refusal, Sizing};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 use tracing::{info, warn};
@@ -427,7 +427,7 @@ impl Node {
         let state = self.read(deadline).await?;
         let membership_view = self.membership_view();
         let is_other_voter = id != self.id() && membership_view.voters().contains(&id);
-        if !is_other_voter || state.feature_level < HISTORY_LEVEL {
+        if !is_other_voter {
             return Ok(());
         }
         let member = membership_view.member(id)?;

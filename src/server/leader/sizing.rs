@@ -242,10 +242,10 @@ impl Node {
         // could propose the size.
         let is_alone = self.membership_view().is_only_voter();
         let has_bootstrapped = is_agreed || is_alone || matches!(entry, ClusterStart::Create(_));
-        let command = Command::SetSizing { sizing, initial: true };
-        if !has_bootstrapped || command.check_level(self.feature_level()).is_err() {
+        if !has_bootstrapped {
             return;
         }
+        let command = Command::SetSizing { sizing, initial: true };
         match self.propose(command, Instant::now() + AUTOMATIC_CHANGE_TIMEOUT).await {
             Ok(_) => info!(%sizing, "the cluster keeps its size"),
             Err(error) => warn!(%error, "cannot set the size of the cluster yet"),

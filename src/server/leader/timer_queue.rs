@@ -9,8 +9,7 @@ use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
 use portwarden_table::{
     Actor, Allocation, Applied, Command, Event, InstanceName, Leader, Lease, LeaseId, Millis,
-    Origin, Phase, Port, ReclaimReason, Refusal, Revision, Source, State, Worker, WorkerName,
-    WorkerPhase,
+    Origin, Phase, Port, ReclaimReason, Revision, Source, State, Worker, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
@@ -385,10 +384,6 @@ impl TimerQueue {
             return;
         }
         match answer {
-            // `MarkOverdue` needs feature level 4. The allocation may still linger when an operator raises the level.
-            Ok(Applied { outcome: Err(Refusal::NeedsFeatureLevel { .. }), .. }) => {
-                self.start(key.clone(), OVERDUE_TIMEOUT, |_| command.clone());
-            }
             // The table has applied the command, or refused it because of a change that has updated the timers.
             Ok(_) => self.stop(key),
             // The command is proposed again. Until then the holder may renew, unless an earlier proposal may still
@@ -632,12 +627,6 @@ mod tests {
         timers.on_event(&Event::Changed(state.allocation(&name).unwrap().clone()));
         assert!(!timers.is_due());
         pass(1).await;
-        // Below level 4, the table refuses the command, and the timer starts again.
-        let (key, command) = timers.take_due(&mut Instant::now()).remove(0);
-        let outcome = Err(Refusal::NeedsFeatureLevel { needed: 4, held: 3 });
-        timers.settle(&key, &command, &Ok(Applied { revision: state.revision, outcome }));
-        assert!(!timers.is_due());
-        pass(OVERDUE_TIMEOUT.0).await;
         let (_, command) = timers.take_due(&mut Instant::now()).remove(0);
         change(&mut state, command).iter().for_each(|event| timers.on_event(event));
         assert_eq!((state.overdue().count(), keys(&timers)), (1, Vec::new()));

@@ -145,7 +145,7 @@ pub fn encode_payload(payload: &Payload) -> Bytes {
         Payload::Blank => encode(Kind::Entry, mirror::Payload::Blank).into(),
         Payload::Batch(batch) => batch.payload().clone(),
         Payload::Membership(membership) => {
-            // Version 0.1.0 does not check the level at which a cluster is bootstrapped.
+            // An older node must fail to decode the first entry of a cluster that begins at a newer level.
             let level = membership.nodes.values().map(|member| member.begins_at_level).max();
             let level = level.unwrap_or_default();
             let version = level.clamp(u32::from(VERSION), u32::from(NEWEST_VERSION)) as u8;

@@ -7,7 +7,7 @@ use std::{mem, thread};
 
 use portwarden_runtime::blocking_threads_disabled;
 use portwarden_runtime::guard;
-use portwarden_table::{Allocation, FEATURE_LEVEL, State, StateBuilder};
+use portwarden_table::{Allocation, FEATURE_LEVEL, FEATURE_LEVEL_MIN, State, StateBuilder};
 
 use super::mirror;
 use super::value::{CodecError, Kind, append, decode_part, encode};
@@ -188,11 +188,13 @@ impl StateDecoder {
         while !rest.is_empty() {
             let record: mirror::Record<'_>;
             (record, rest) = decode_part(kind, version, rest)?;
-            if let Some(found) = record.feature_level().filter(|level| *level > FEATURE_LEVEL) {
-                return Err(CodecError::FeatureLevel { found, known: FEATURE_LEVEL });
-            }
-            if record.feature_level() == Some(1) {
-                return Err(CodecError::UnreleasedFeatureLevel);
+            if let mirror::Record::Header { feature_level: found, .. } = record {
+                if found > FEATURE_LEVEL {
+                    return Err(CodecError::FeatureLevel { found, known: FEATURE_LEVEL });
+                }
+                if found < FEATURE_LEVEL_MIN {
+                    return Err(CodecError::FeatureLevelTooOld { found });
+                }
             }
             mirror::take_record(&mut self.progress, record).map_err(|why| kind.malformed(why))?;
         }

@@ -14,13 +14,12 @@ const DECODED_MAX_BYTES: usize = 256 << 20;
 pub enum CodecError {
     #[error("{what} has format version {found}, this build reads {VERSION} to {supported}")]
     Version { what: &'static str, found: u32, supported: u32 },
-    #[error("{what} has format version 1, which was never released")]
-    UnreleasedVersion { what: &'static str },
     /// The table in a snapshot needs a newer program.
     #[error("it has feature level {found}, this build supports up to {known}")]
     FeatureLevel { found: u32, known: u32 },
-    #[error("it has feature level 1, which only builds before version 0.1.0 created")]
-    UnreleasedFeatureLevel,
+    /// The table in a snapshot needs an older program.
+    #[error("it has feature level {found}, which this build no longer supports")]
+    FeatureLevelTooOld { found: u32 },
     #[error("{what} cannot be read: {why}")]
     Malformed { what: &'static str, why: String },
 }
@@ -56,7 +55,6 @@ impl Kind {
         let what = self.name();
         match bytes.strip_prefix(&[self as u8]) {
             Some([version @ VERSION..=NEWEST_VERSION, rest @ ..]) => Ok((*version, rest)),
-            Some([1, ..]) => Err(CodecError::UnreleasedVersion { what }),
             Some([found, ..]) => Err(CodecError::Version {
                 what,
                 found: u32::from(*found),

@@ -6,7 +6,7 @@ use bincode::de::{BorrowDecode, BorrowDecoder};
 use bincode::enc::{Encode, Encoder};
 use bincode::error::{DecodeError, EncodeError};
 
-/// The oldest format version, which is that of release 0.1.0.
+/// The oldest format version. It is below the lowest feature level, because most values still fit into it.
 pub const VERSION: u8 = 2;
 
 /// The newest format version. Each feature level has the version with its number.

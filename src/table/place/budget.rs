@@ -4,9 +4,7 @@
 //! decide where a search ends, so they are a part of the feature level.
 
 use crate::gpu_filter::GpuFilter;
-use crate::levels::PLACEMENT_LEVEL;
 use crate::limits::PLACEMENT_STEPS_MAX;
-use crate::state::State;
 
 /// The steps to find a worker in the index and to compare its labels.
 pub(crate) const LOOKUP_STEPS: u64 = 3;
@@ -33,19 +31,12 @@ pub(super) fn model_steps(filter: &GpuFilter) -> u64 {
     filter.model_bytes().div_ceil(2) as u64
 }
 
+#[derive(Default)]
 pub(crate) struct Budget {
     spent: u64,
-    limit: u64,
 }
 
 impl Budget {
-    /// Below feature level 4, only the limits of each claim apply.
-    pub fn new(state: &State) -> Budget {
-        let limit =
-            if state.feature_level >= PLACEMENT_LEVEL { PLACEMENT_STEPS_MAX } else { u64::MAX };
-        Budget { spent: 0, limit }
-    }
-
     /// The units of work that count against the log entry.
     pub fn work(&self) -> u64 {
         self.spent / STEPS_PER_UNIT
@@ -56,12 +47,12 @@ impl Budget {
     }
 
     pub fn is_spent(&self) -> bool {
-        self.spent >= self.limit
+        self.spent >= PLACEMENT_STEPS_MAX
     }
 
     /// Whether less than half of the budget is spent. Only then does a search try to improve a result; the second half
     /// is kept for finding any result at all.
     pub fn is_ample(&self) -> bool {
-        self.spent < self.limit / 2
+        self.spent < PLACEMENT_STEPS_MAX / 2
     }
 }

@@ -10,7 +10,7 @@
 //! | `Binpack`, shares | GPUs that are shared already, likewise; then idle GPUs, by scarcity and then by size |
 //! | `Spread` | idle GPUs; then GPUs that are shared already |
 //!
-//! A last tier ignores the kinds of GPUs. It finds sets of mixed kinds, and is the only tier below feature level 4.
+//! A last tier ignores the kinds of GPUs. It finds sets of mixed kinds.
 
 use std::iter::successors;
 
@@ -22,7 +22,6 @@ use super::budget::{Budget, LOOKUP_STEPS, model_steps};
 use crate::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Policy};
 use crate::free::{FreeAmount, Resource};
 use crate::gpu_filter::GpuKind;
-use crate::levels::PLACEMENT_LEVEL;
 use crate::limits::GPU_KINDS_MAX;
 use crate::name::WorkerName;
 use crate::selector::{Selector, Term};
@@ -68,7 +67,7 @@ pub(super) fn ordered<'a>(
 ) -> impl Iterator<Item = &'a WorkerName> + use<'a> {
     let any_kind = tier_of_any_kind(claim);
     let scopes = smallest_scopes(state, selector, &any_kind.resources[0]);
-    let request = claim.gpus.as_deref().filter(|_| state.feature_level >= PLACEMENT_LEVEL);
+    let request = claim.gpus.as_deref();
     budget.spend(request.map_or(0, |request| kind_steps(state, request, scopes.len())));
     let policy = match order {
         Order::Policy => claim.placement.policy(),

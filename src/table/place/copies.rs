@@ -61,7 +61,7 @@ pub(crate) fn suitable<'a>(
             budget.spend(LOOKUP_STEPS);
             if seen.insert(&worker.name) && claim.placement.accepts(worker) {
                 let view = view(worker, budget);
-                if view.phase == WorkerPhase::Ready && fits(state, &view, claim, budget).is_ok() {
+                if view.phase == WorkerPhase::Ready && fits(&view, claim, budget).is_ok() {
                     found += 1;
                     chosen.extend(is_chosen.insert(&worker.name).then_some(&**worker));
                 }
@@ -85,7 +85,7 @@ pub(crate) fn place_among(
     budget: &mut Budget,
 ) -> Result<Vec<Place>, Refusal> {
     if let ([worker], [claim]) = (workers.as_mut_slice(), claims) {
-        let found = fits(state, worker, claim, budget).map_err(|lack| Refusal::NothingFits {
+        let found = fits(worker, claim, budget).map_err(|lack| Refusal::NothingFits {
             name: claim.name.clone(),
             shortage: Shortage::OnWorker { worker: worker.name.clone(), lack },
         })?;

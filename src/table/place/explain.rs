@@ -10,7 +10,6 @@ use super::ports::ports_to_examine;
 use super::{candidates, fits, place};
 use crate::allocation::Allocation;
 use crate::claim::{Claim, GpuChoice, GpuRequest, Placement, Policy};
-use crate::levels::PLACEMENT_LEVEL;
 use crate::limits::{
     EXPLAINED_WORKERS_MAX, GPU_KINDS_MAX, PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX,
 };
@@ -46,7 +45,7 @@ pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -
         let worker = state.worker(&held.worker)?;
         let is_held = |index| held.gpus.iter().any(|gpu| gpu.index == index);
         let set = worker.gpus.iter().positions(|gpu| is_held(gpu.index)).collect_vec();
-        let offer = gpus::offer(state, worker, claim, &mut Budget::new(state)).ok()??;
+        let offer = gpus::offer(worker, claim, &mut Budget::default()).ok()??;
         let request = claim.gpus.as_deref()?;
         Some(Choice { state, claim, request, worker, offer, set }.reasons())
     });
@@ -61,11 +60,9 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
     let rank = Rank::new(Terms::default(), Revision(state.revision.0 + 1));
     let search = QueueSearch { state, claims: &[], rank };
     let check = |worker: &Worker| {
-        let fit = |on: &Worker| fits(state, on, claim, &mut Budget::new(state)).map(drop);
+        let fit = |on: &Worker| fits(on, claim, &mut Budget::default()).map(drop);
         let verdict = match (fit(worker), search.rival_on(&worker.name, claim)) {
-            (Ok(()), Some(rival))
-                if fit(&search.view(worker, &mut Budget::new(state))).is_err() =>
-            {
+            (Ok(()), Some(rival)) if fit(&search.view(worker, &mut Budget::default())).is_err() => {
                 let rival = rival.owner.qualify(rival.name());
                 Err(format!("is reserved for {rival}, which waits in the queue"))
             }
@@ -89,7 +86,7 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
     let (candidates, all) = candidates::all(state, selector);
     let (mut seen, mut ports_left) = (BTreeSet::new(), PLACEMENT_PORTS_MAX);
     // The workers that the search would try come first, then all others.
-    let workers = candidates::in_order(state, claim, selector, &mut Budget::new(state))
+    let workers = candidates::in_order(state, claim, selector, &mut Budget::default())
         .chain(all)
         .filter(|name| seen.insert(*name))
         .take(PLACEMENT_CANDIDATES_MAX)
@@ -119,7 +116,7 @@ impl Choice<'_> {
         if matches!(self.request.which, GpuChoice::Indexes(_)) {
             return vec![format!("the claim names {}", self.name(&self.set))];
         }
-        let alone = place(self.state, self.claim, &mut Budget::new(self.state));
+        let alone = place(self.state, self.claim, &mut Budget::default());
         if !alone.is_ok_and(|fit| {
             fit.worker == self.worker.name && fit.gpus.iter().sorted().eq(&self.set)
         }) {
@@ -144,11 +141,8 @@ impl Choice<'_> {
     }
 
     fn unsuitable(&self) -> Option<String> {
-        let kinds =
-            self.worker.spec.gpu_kinds().filter(|_| self.state.feature_level >= PLACEMENT_LEVEL);
-        let kinds = kinds.collect_vec();
-        let accepted =
-            gpus::accepted(self.worker, &kinds, self.request, &mut Budget::new(self.state));
+        let kinds = self.worker.spec.gpu_kinds().collect_vec();
+        let accepted = gpus::accepted(self.worker, &kinds, self.request, &mut Budget::default());
         let others = (0..kinds.len()).filter(|at| !accepted.contains(at)).collect_vec();
         let kinds =
             others.iter().map(|at| &kinds[*at]).sorted().dedup().take(KINDS_SHOWN).join(", ");

@@ -2,7 +2,6 @@
 //!
 //! The claims are placed one after the other, the most constrained one first ([`placement_order`]). If one of them then
 //! does not fit, [`Backtracking`] tries other workers and GPUs for the earlier ones, until the [`Budget`] is spent.
-//! Below feature level 4, the claims are placed in the order of the request, without backtracking.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,7 +17,6 @@ use super::ports::take_all_ports;
 use super::{Fit, Place, WorkerSearch, candidates, check_memory, finish_grant, on_worker, place};
 use crate::claim::{Claim, GpuChoice, GpuShare, Placement, Policy, Ports};
 use crate::gpu_filter::GpuFilter;
-use crate::levels::PLACEMENT_LEVEL;
 use crate::name::WorkerName;
 use crate::refusal::Refusal;
 use crate::shortage::SearchLimit;
@@ -28,11 +26,9 @@ use crate::worker::Worker;
 /// The positions of the claims, in the order in which they are placed.
 ///
 /// A claim comes first if it names GPUs, ports or its worker. Then larger claims come before smaller ones.
-pub fn placement_order(state: &State, claims: &[Arc<Claim>]) -> SmallVec<[usize; 4]> {
+pub fn placement_order(claims: &[Arc<Claim>]) -> SmallVec<[usize; 4]> {
     let mut order: SmallVec<_> = (0..claims.len()).collect();
-    if state.feature_level >= PLACEMENT_LEVEL {
-        order.sort_by_key(|i: &usize| Reverse(constraints(&claims[*i])));
-    }
+    order.sort_by_key(|i: &usize| Reverse(constraints(&claims[*i])));
     order
 }
 
@@ -79,17 +75,13 @@ pub(crate) struct Plan {
 impl Plan {
     /// Places all claims. If a claim has a selector, the index of free capacity must be up to date.
     pub fn new(state: &State, claims: &[Arc<Claim>], budget: &mut Budget) -> Result<Plan, Refused> {
-        let order = placement_order(state, claims);
+        let order = placement_order(claims);
         let mut plan = Plan::default();
         for (placed, &i) in order.iter().enumerate() {
             match place(plan.view_for(&claims[i], claims, state), &claims[i], budget) {
                 Ok(fit) => plan.fits.push((i, fit)),
                 Err(_) if placed > 0 && planted::is(Bug::GangInPart) => break,
-                Err(refusal)
-                    if placed == 0
-                        || state.feature_level < PLACEMENT_LEVEL
-                        || is_uniform(claims) =>
-                {
+                Err(refusal) if placed == 0 || is_uniform(claims) => {
                     return Err(Box::new((i, refusal)));
                 }
                 Err(refusal) => {
@@ -281,7 +273,7 @@ impl<'a> Backtracking<'a> {
     /// Tries the next member on one of its workers, with each set of GPUs.
     fn place_rest_from(&mut self, claim: &'a Claim, at: usize, worker: &Worker) -> bool {
         let Some((worker, _)) = self.pack(worker, Some(claim)) else { return false };
-        let offer = match gpus::offer(self.state, &worker, claim, self.budget) {
+        let offer = match gpus::offer(&worker, claim, self.budget) {
             Ok(Some(offer)) if check_memory(&worker, claim).is_ok() => offer,
             Ok(None) if check_memory(&worker, claim).is_ok() => return self.try_with(at, vec![]),
             _ => return false,

@@ -9,8 +9,6 @@
 //! 4. Whole GPUs have as few links to the remaining idle GPUs as possible, so well connected sets stay free.
 //! 5. `Binpack` prefers the least free memory, and `Spread` the most. For shares this counts before the broken links.
 //! 6. Lower indexes come first.
-//!
-//! Below feature level 4, only the last two apply, and a request accepts every GPU.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,7 +21,6 @@ use super::first_names;
 use crate::allocation::HeldGpu;
 use crate::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Policy};
 use crate::gpu_filter::GpuKind;
-use crate::levels::PLACEMENT_LEVEL;
 use crate::name::InstanceName;
 use crate::shortage::{Inventory, Lack};
 use crate::state::State;
@@ -47,7 +44,7 @@ pub(super) struct Offer<'a> {
     worker: &'a Worker,
     request: &'a GpuRequest,
     policy: Policy,
-    /// The kind of each GPU of the worker. Empty below feature level 4.
+    /// The kind of each GPU of the worker.
     kinds: Vec<GpuKind>,
     topology: Topology,
     /// The GPUs that the request accepts, and that have room for it.
@@ -60,15 +57,13 @@ pub(super) struct Offer<'a> {
 
 /// Checks that the worker has the GPUs for a claim. `None` if the claim requests none.
 pub(super) fn offer<'a>(
-    state: &State,
     worker: &'a Worker,
     claim: &'a Claim,
     budget: &mut Budget,
 ) -> Result<Option<Offer<'a>>, Lack> {
     let Some(request) = claim.gpus.as_deref() else { return Ok(None) };
     budget.spend(worker.gpus.len() as u64);
-    let kinds =
-        worker.spec.gpu_kinds().filter(|_| state.feature_level >= PLACEMENT_LEVEL).collect_vec();
+    let kinds = worker.spec.gpu_kinds().collect_vec();
     let accepted = accepted(worker, &kinds, request, budget);
     let usable = match &request.which {
         GpuChoice::Indexes(shares) => with_indexes(worker, shares, &accepted)?,
@@ -96,9 +91,6 @@ pub(super) fn accepted(
     budget: &mut Budget,
 ) -> GpuSet {
     let all = Vec::from_iter(0..worker.gpus.len());
-    if kinds.is_empty() {
-        return all;
-    }
     // CUDA gives a process only one MIG slice.
     let wants_several = matches!(request.which, GpuChoice::Count(2.., _));
     let class = |at: &usize| (&kinds[*at], wants_several && worker.spec.gpus[*at].is_slice());
@@ -162,17 +154,17 @@ impl Offer<'_> {
         self.request.which.count()
     }
 
-    fn model(&self, at: usize) -> Option<(&str, bool)> {
-        self.kinds.get(at).map(|kind| (kind.model.as_str(), kind.is_minor))
+    fn model(&self, at: usize) -> (&str, bool) {
+        (self.kinds[at].model.as_str(), self.kinds[at].is_minor)
     }
 
     fn is_avoided(&self, at: usize) -> bool {
-        self.kinds.get(at).is_some_and(|kind| self.request.avoids(kind))
+        self.request.avoids(&self.kinds[at])
     }
 
     fn find_groups(&mut self) -> Result<(), Lack> {
         let (count, must_be_linked) = (self.count(), self.request.filter.linked);
-        if count == 1 || self.kinds.is_empty() {
+        if count == 1 {
             self.groups = vec![self.usable.clone()];
             return Ok(());
         }
@@ -204,11 +196,10 @@ impl Offer<'_> {
         let is_share = self.request.which.largest_share_bytes().is_some();
         let cost = |(at, gpu): (usize, &Gpu)| {
             let free = gpu.free_bytes() as i64;
-            let (opens, scarcity, free) = match (policy, kinds.get(at)) {
-                (Policy::Spread, _) => (0, 0, -free),
-                (Policy::Binpack, None) => (0, 0, free),
-                (Policy::Binpack, Some(kind)) => {
-                    (gpu.is_idle().into(), state.scarcity(&kind.model) as i64, free)
+            let (opens, scarcity, free) = match policy {
+                Policy::Spread => (0, 0, -free),
+                Policy::Binpack => {
+                    (gpu.is_idle().into(), state.scarcity(&kinds[at].model) as i64, free)
                 }
             };
             let loss = if gpu.is_idle() { self.topology.loss(at, &idle) } else { 0 };
@@ -262,7 +253,7 @@ impl Offer<'_> {
     ) -> Vec<GpuSet> {
         let class = |at: &usize| {
             let gpu = &self.worker.gpus[*at];
-            (self.kinds.get(*at), gpu.free_bytes(), gpu.is_idle(), links_matter.then_some(*at))
+            (&self.kinds[*at], gpu.free_bytes(), gpu.is_idle(), links_matter.then_some(*at))
         };
         let usable = self.usable.iter().copied().sorted_by_key(class).collect_vec();
         let (count, mut rest) = (self.count(), usable.len());

@@ -14,6 +14,7 @@ use crate::limits::{CLAIMS_MAX, LINES_MAX, PRIORITY_MAX, QUEUE_MAX, WAITING_DEFA
 use crate::name::{InstanceName, Invalid, LeaseId, Uid, WorkerName};
 use crate::outcome::{Event, Outcome};
 use crate::refusal::Refusal;
+use crate::rules::access::may_change;
 use crate::rules::allocate::Grantee;
 use crate::rules::change::{Change, check_room};
 use crate::rules::release::Authority;
@@ -33,9 +34,9 @@ impl Change<'_> {
             let same = request.claims.iter().find(|other| other.name == claim.name);
             same.map_or(Some("gang"), |same| claim.first_difference(same))
         };
-        let may_change = |caller| self.state.may_change(caller, request.requested_by.as_ref());
+        let is_owner = |caller| may_change(caller, request.requested_by.as_ref());
         let difference = match claims.iter().find_map(in_claim) {
-            _ if !self.caller.is_none_or(may_change) => "owner",
+            _ if !self.caller.is_none_or(is_owner) => "owner",
             Some(difference) => difference,
             None if !claims.iter().map(|c| &c.name).eq(request.claims.iter().map(|c| &c.name)) => {
                 "gang"

@@ -109,7 +109,7 @@ impl State {
     /// Finds a worker that could serve the claim if it were ready and idle. Workers that are not ready come first,
     /// because an operator may be able to change that.
     fn alternative(&self, claim: &Arc<Claim>, except: Option<&WorkerName>) -> Option<Arc<Worker>> {
-        let budget = &mut Budget::new(self);
+        let budget = &mut Budget::default();
         let not_ready = self.indexes.not_ready.iter().take(PLACEMENT_CANDIDATES_MAX);
         let not_ready = not_ready.filter(|_| claim.has_selector());
         let others = candidates_for(self, claim, Order::Installed, budget);
@@ -137,7 +137,7 @@ impl State {
         };
         let is_spare = |gpu: &Gpu| place.gpus.iter().all(|wanted| wanted.index != gpu.index);
         let usable =
-            claim.gpus.iter().flat_map(|ask| usable_gpus(worker, ask, &mut Budget::new(self)));
+            claim.gpus.iter().flat_map(|ask| usable_gpus(worker, ask, &mut Budget::default()));
         let gpus = usable.filter(|gpu| is_missing(gpu) || is_spare(gpu) && would_do(gpu));
         let numbers = place.ports.iter().map(|port| port.number);
         let ports = numbers.filter(|port| worker.pool_of(*port).is_none_or(|p| !p.is_free(*port)));
@@ -163,7 +163,7 @@ fn possible_places(search: QueueSearch<'_>) -> Option<Vec<Place>> {
     [false, true].into_iter().find_map(|with_overdue| {
         let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
         let may_end = |held: &Allocation| with_overdue || !held.overdue;
-        Some(search.clear(names, may_end, &mut Budget::new(search.state))?.places)
+        Some(search.clear(names, may_end, &mut Budget::default())?.places)
     })
 }
 

@@ -9,7 +9,6 @@ use super::quota::Quota;
 use super::request::{Rank, Request, Status};
 use super::scans::{PendingScans, Scan};
 use crate::digest::shape;
-use crate::levels::QUEUE_LEVEL;
 use crate::limits::{LEASE_ALLOCATIONS_MAX, QUEUE_MAX, QUOTAS_MAX, TEAM_MEMBERS_MAX};
 use crate::rules::allocate::check_claims;
 use crate::state::State;
@@ -94,12 +93,6 @@ impl Queue {
 
 /// Checks the invariants of the queue and the quotas. The error describes the first violation.
 pub(crate) fn check_queue(state: &State) -> Result<(), String> {
-    if state.feature_level < QUEUE_LEVEL && state.queue_records().next().is_some() {
-        return Err(format!(
-            "there is a queue or a quota at feature level {}",
-            state.feature_level
-        ));
-    }
     let (queue, quotas) = (&state.queue, &state.quotas);
     if state.queue_len() > QUEUE_MAX
         || quotas.by_owner.len() > QUOTAS_MAX

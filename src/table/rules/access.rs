@@ -7,9 +7,8 @@
 //! - A caller with a prefix of names can change only instances whose names begin with it.
 //! - A caller with a worker can change only this worker, and allocations on it.
 //! - A lease belongs to the caller that created it. Operators can use all leases.
-//! - From feature level 4 on, a Unix user can change only the allocations and leases that it has created, unless it is
-//!   an operator.
-//! - From feature level 4 on, a caller can revoke a lease only if all allocations on it are in its scope.
+//! - A Unix user can change only the allocations and leases that it has created, unless it is an operator.
+//! - A caller can revoke a lease only if all allocations on it are in its scope.
 //!
 //! [`Origin::caller`]: crate::Origin
 
@@ -22,7 +21,6 @@ use super::change::{Change, check_room};
 use crate::access::{AccessToken, TokenHash};
 use crate::allocation::{Allocation, Lease};
 use crate::claim::{Claim, Placement};
-use crate::levels::OWNERS_LEVEL;
 use crate::limits::ACCESS_TOKENS_MAX;
 use crate::name::{InstanceName, LeaseId, Millis, Uid, WorkerName};
 use crate::outcome::{Event, Outcome};
@@ -116,12 +114,12 @@ impl Access<'_> {
 
     /// Checks the creator of the allocation or waiting request with this name, if there is one.
     fn owner(&self, name: &InstanceName) -> Result<(), Refusal> {
-        if !self.state.limits_to_own(self.caller) {
+        if !self.caller.is_limited_to_own() {
             return Ok(());
         }
         let allocated = self.state.allocation(name).map(|held| &held.granted_by);
         match allocated.or_else(|| Some(&self.state.request(name)?.requested_by)) {
-            Some(creator) if !self.state.may_change(self.caller, creator.as_ref()) => {
+            Some(creator) if !may_change(self.caller, creator.as_ref()) => {
                 let owner = creator.as_deref().unwrap_or("the administrators");
                 Err(self.denied(format!("cannot change {name}, which belongs to {owner}")))
             }
@@ -132,8 +130,7 @@ impl Access<'_> {
     /// Checks that the allocations on a lease are in the scope of the caller. The lease may have no owner, or belong to
     /// the same user on another machine.
     fn allocations_on(&self, id: LeaseId) -> Result<(), Refusal> {
-        let lease = self.state.lease(id).filter(|_| self.state.feature_level >= OWNERS_LEVEL);
-        let names = lease.into_iter().flat_map(|lease| lease.allocations.keys());
+        let names = self.state.lease(id).into_iter().flat_map(|lease| lease.allocations.keys());
         let waiting = self.state.queue.on_lease(id).flat_map(|request| &request.claims);
         names.chain(waiting.map(|claim| &claim.name)).try_for_each(|name| self.instance(name))
     }
@@ -161,11 +158,13 @@ impl Access<'_> {
     }
 }
 
-impl State {
-    fn limits_to_own(&self, caller: &Principal) -> bool {
-        self.feature_level >= OWNERS_LEVEL && caller.is_limited_to_own()
-    }
+/// Whether the caller may change an allocation or request that `creator` has made. Only Unix users without the role of
+/// an operator are limited to their own.
+pub(crate) fn may_change(caller: &Principal, creator: Option<&Arc<str>>) -> bool {
+    !caller.is_limited_to_own() || creator == Some(&caller.name)
+}
 
+impl State {
     /// Returns true if the caller is limited to one worker, and the allocation with this name is on another one, or the
     /// waiting request could be placed on another one.
     fn is_elsewhere(&self, caller: &Principal, name: &InstanceName) -> bool {
@@ -176,12 +175,6 @@ impl State {
         !caller.scope.worker.is_empty()
             && (self.allocation(name).is_some_and(|held| !is_in_scope(&held.worker))
                 || self.request(name).is_some_and(waits_elsewhere))
-    }
-
-    /// Whether the caller may change an allocation or request that `creator` has made. Only Unix users without the role
-    /// of an operator are limited to their own.
-    pub(crate) fn may_change(&self, caller: &Principal, creator: Option<&Arc<str>>) -> bool {
-        !self.limits_to_own(caller) || creator == Some(&caller.name)
     }
 
     /// Returns true if the caller can use this lease. A lease without an owner was granted without authentication, and
@@ -196,12 +189,12 @@ impl State {
             let mut names = allocated.chain(waiting.map(|claim| &claim.name));
             names.any(|name| self.is_elsewhere(caller, name))
         };
-        if self.limits_to_own(caller) && is_elsewhere() {
+        if caller.is_limited_to_own() && is_elsewhere() {
             return false;
         }
         match &lease.owner {
             Some(owner) => *owner == caller.name || caller.role.allows(Role::Operator),
-            None => !self.limits_to_own(caller),
+            None => !caller.is_limited_to_own(),
         }
     }
 }

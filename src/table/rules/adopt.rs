@@ -49,7 +49,7 @@ impl Change<'_> {
         let is_operator = self.caller.is_none_or(|caller| caller.role.allows(Role::Operator));
         let mut draft = self.state.clone();
         draft.put_worker(opened_for(claim, &before, is_operator));
-        let mut budget = Budget::new(&draft);
+        let mut budget = Budget::default();
         let fit = place(&draft, claim, &mut budget);
         self.work += budget.work();
         let grant = fit?.take(&mut draft, claim);

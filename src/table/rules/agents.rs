@@ -1,6 +1,6 @@
 //! Rules that keep the agent of one worker from attracting the instances or the clients of another one.
 //!
-//! They apply from feature level 4 on, to callers with the role `agent`:
+//! They apply to callers with the role `agent`:
 //!
 //! - **Labels.** A label key belongs to the operators once one of them has set it on any worker. An agent cannot set or
 //!   change such a label, and keeps it if its request omits it. So a selector on this key matches only workers that an
@@ -13,18 +13,12 @@ use portwarden_identity::Role;
 
 use super::change::{Change, check_room};
 use crate::address::is_plain;
-use crate::levels::MACHINES_LEVEL;
 use crate::limits::OPERATOR_LABELS_MAX;
 use crate::name::{LabelKey, WorkerName};
 use crate::refusal::Refusal;
 use crate::worker::WorkerSpec;
 
 impl Change<'_> {
-    /// The role of the caller. `None` if it is unknown, and below feature level 4.
-    fn restricted_role(&self) -> Option<Role> {
-        self.caller.map(|caller| caller.role).filter(|_| self.state.feature_level >= MACHINES_LEVEL)
-    }
-
     /// Checks the spec that an agent sends for its worker, and adds the labels of operators to it. The spec of any other
     /// caller stays as it is.
     pub(super) fn restrict_agent(
@@ -32,7 +26,7 @@ impl Change<'_> {
         name: &WorkerName,
         mut spec: WorkerSpec,
     ) -> Result<WorkerSpec, Refusal> {
-        if self.restricted_role() != Some(Role::Agent) {
+        if self.caller.is_none_or(|caller| caller.role != Role::Agent) {
             return Ok(spec);
         }
         let denied = |what| Err(Refusal::Denied { caller: self.by().unwrap_or_default(), what });
@@ -68,7 +62,7 @@ impl Change<'_> {
         name: &WorkerName,
         spec: &WorkerSpec,
     ) -> Result<Vec<LabelKey>, Refusal> {
-        if !self.restricted_role().is_some_and(|role| role.allows(Role::Operator)) {
+        if !self.caller.is_some_and(|caller| caller.role.allows(Role::Operator)) {
             return Ok(Vec::new());
         }
         let held = &self.state.operator_labels;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use portwarden_planted::{self as planted, Bug};
 
+use super::access::may_change;
 use super::change::{Change, PORTS_PER_UNIT, check_room};
 use crate::allocation::{Allocation, Phase};
 use crate::claim::Claim;
@@ -81,7 +82,7 @@ impl Change<'_> {
         {
             return self.enqueue(claims, terms, lease, to);
         }
-        let mut budget = Budget::new(self.state);
+        let mut budget = Budget::default();
         let decision = self.decide(claims, &to, &mut budget);
         self.work += budget.work();
         let allocations = match (decision, terms.wait) {
@@ -193,9 +194,8 @@ impl Change<'_> {
         for claim in claims {
             let Some(held) = self.state.allocation(&claim.name) else { continue };
             let is_other_grant = found.first().is_some_and(|first| first.token != held.token);
-            let is_foreign = self
-                .caller
-                .is_some_and(|caller| !self.state.may_change(caller, held.granted_by.as_ref()));
+            let is_foreign =
+                self.caller.is_some_and(|caller| !may_change(caller, held.granted_by.as_ref()));
             let difference = match claim.first_difference(&held.claim) {
                 _ if is_foreign => Some("owner"),
                 None if is_other_grant => Some("gang"),

@@ -10,7 +10,6 @@ use crate::allocation::{
     Replacement,
 };
 use crate::claim::{PortRequest, Ports};
-use crate::levels::{ENDING_LEVEL, HISTORY_LEVEL};
 use crate::limits::{CONFLICTS_PER_ALLOCATION_MAX, CONFLICTS_PER_RANGE_DIVISOR, SWAPS_MAX};
 use crate::name::{InstanceName, Invalid, LeaseId, Port, Revision, Token};
 use crate::outcome::{Event, Outcome};
@@ -43,9 +42,7 @@ impl Change<'_> {
         if lease != held.lease {
             self.check_lease(lease, 0)?;
         }
-        if let Some(new) = liveness.filter(|new| Some(*new) != held.liveness.as_deref())
-            && self.state.feature_level >= ENDING_LEVEL
-        {
+        if let Some(new) = liveness.filter(|new| Some(*new) != held.liveness.as_deref()) {
             check_handle(&*self.worker(&held.worker)?, new)?;
         }
         let confirmed = self.put_changed_allocation(Allocation {
@@ -165,9 +162,11 @@ impl Change<'_> {
     /// Returns the replacements of an allocation, including the one that gives it these ports.
     fn replacements(&self, held: &Allocation, ports: &[HeldPort]) -> Box<[Replacement]> {
         let moved = (0..).zip(&held.ports).zip(ports).find(|((_, old), new)| old != new);
-        let latest = moved
-            .filter(|_| self.state.feature_level >= HISTORY_LEVEL)
-            .map(|((position, old), _)| Replacement { position, number: old.number, at: self.at });
+        let latest = moved.map(|((position, old), _)| Replacement {
+            position,
+            number: old.number,
+            at: self.at,
+        });
         held.replaced.iter().copied().chain(latest).collect()
     }
 }

@@ -67,7 +67,7 @@ impl Change<'_> {
 
     /// Runs a search with a budget of its own, and counts its work.
     pub(crate) fn with_budget<T>(&mut self, search: impl FnOnce(&State, &mut Budget) -> T) -> T {
-        let mut budget = Budget::new(self.state);
+        let mut budget = Budget::default();
         let found = search(self.state, &mut budget);
         self.work += budget.work();
         found

@@ -9,7 +9,6 @@ use super::change::{Change, check_token};
 use crate::allocation::{
     Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
 };
-use crate::levels::ENDING_LEVEL;
 use crate::name::{InstanceName, Revision, Token};
 use crate::outcome::{Event, Outcome};
 use crate::queue::Departure;
@@ -162,8 +161,7 @@ impl Change<'_> {
     /// Whether the allocation must outlast its release if the instance may still run. Ports do not need that, because
     /// they are closing until the agent has seen them closed.
     fn needs_evidence(&self, held: &Allocation) -> Result<bool, Refusal> {
-        Ok(self.state.feature_level >= ENDING_LEVEL
-            && (!held.gpus.is_empty() || held.claim.memory_bytes > 0)
+        Ok((!held.gpus.is_empty() || held.claim.memory_bytes > 0)
             && self.worker(&held.worker)?.has_agent()
             && !planted::is(Bug::ReleaseFreesBusyGpu))
     }

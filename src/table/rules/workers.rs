@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::change::{Actor, Change, PORTS_PER_UNIT, check_room};
 use crate::allocation::{Allocation, Cause, Phase, ReleaseReason};
-use crate::levels::WORK_LEVEL;
 use crate::limits::WORKERS_MAX;
 use crate::name::{Invalid, WorkerName};
 use crate::outcome::{Event, Outcome};
@@ -62,9 +61,7 @@ impl Change<'_> {
             return Ok(Outcome::Worker(worker));
         }
         self.check_owners(name, &spec)?;
-        // Before level 4, every change rebuilds the pools, which renumbers their queues of freed ports.
-        let keeps_pools =
-            self.state.feature_level >= WORK_LEVEL && worker.spec.has_same_ports(&spec);
+        let keeps_pools = worker.spec.has_same_ports(&spec);
         if !keeps_pools {
             self.work += worker.used_ports() / PORTS_PER_UNIT;
         }

@@ -232,16 +232,6 @@ fn only_an_operator_adopts_what_an_operator_has_taken_out_of_use() {
 }
 
 #[test]
-fn users_are_ordinary_schedulers_below_level_4() {
-    let mut t = Table { state: State::at_level(3), ..Table::default() };
-    t.ok(register("w", spec(&[("service", 40000, 40009)], &[])));
-    t.grant(claim("a", "w").count(1));
-    let (token, lease, bob) = (t.get("a").token, t.lease(), user("bob", Role::Admin));
-    t.ok_as(&bob, release("a", token));
-    t.ok_as(&bob, revoke(lease));
-}
-
-#[test]
 fn records_name_the_callers() {
     let mut t = Table::with_ports(40009);
     let (a, o) = (team("a"), caller("o", Role::Operator, "", ""));

@@ -208,7 +208,7 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
         with(c, |c| c.gpus.iter_mut().for_each(|gpus| gpus.policy = Some(Policy::Spread)))
     };
     match level {
-        2 => vec![
+        4 => vec![
             (
                 "addresses",
                 vec![
@@ -250,9 +250,7 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
                     lift_gpus("g", &[0, 1]),
                 ],
             ),
-        ],
-        3 => vec![("the size", vec![size(3, true), size(5, true), size(5, false), size(2, false)])],
-        4 => vec![
+            ("the size", vec![size(3, true), size(5, true), size(5, false), size(2, false)]),
             ("the choice of GPUs", choice_of_gpus()),
             ("the queue", queue()),
             ("stops and adoptions", stops_and_adoptions()),

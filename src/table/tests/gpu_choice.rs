@@ -119,21 +119,6 @@ fn request_gets_only_the_models_and_sizes_that_it_names() {
     assert!(t.why_not(indexes([1]).filter(models("A10"))).contains("another model or size"));
 }
 
-#[test]
-fn filters_and_links_need_feature_level_4() {
-    let mut t = Table { state: State::at_level(3), events: vec![] };
-    t.ok(register("w", machine(&[(1, DISPLAY, 4), (1, A100, 80)])));
-    let patch = WorkerPatch { gpu_links: Some(bridged().gpu_links), ..WorkerPatch::default() };
-    for command in
-        [allocate(&[whole(1).filter(linked())]), register("v", pcie()), update("w", patch)]
-    {
-        assert_eq!(t.refused(command), Refusal::NeedsFeatureLevel { needed: 4, held: 3 });
-    }
-    assert_eq!(t.would_get(whole(1)), "w [0]");
-    t.ok(Command::SetFeatureLevel { level: 4 });
-    assert_eq!(t.would_get(whole(1)), "w [1]");
-}
-
 /// Field failure gpu-feature-discovery-27.
 #[test]
 fn display_card_is_granted_only_on_request() {

@@ -23,41 +23,34 @@ fn feature_level_never_falls_or_exceeds_the_supported_one() {
     );
 }
 
+/// The table begins one level below the one that introduced the command. No rule that runs here depends on the level.
 #[test]
-fn raised_feature_level_is_a_change_with_an_event() {
-    let mut state = State::at_level(2);
+fn raised_feature_level_is_a_change_that_enables_its_commands() {
+    let command = set_team("@team", &["ann"]);
+    let needed = command.properties().feature_level;
+    let held = needed - 1;
+    let mut state = State::at_level(held);
+    let (applied, _) = apply(&mut state, &ORIGIN, &command);
+    assert_eq!(applied.outcome, Err(Refusal::NeedsFeatureLevel { needed, held }));
+
     let raise = |level| Command::SetFeatureLevel { level };
-    let (applied, events) = apply(&mut state, &ORIGIN, &raise(3));
-    assert_eq!(applied.outcome, Ok(Outcome::FeatureLevel(3)));
-    assert_eq!(events.as_slice(), [Event::FeatureLevel(3)]);
+    let (applied, events) = apply(&mut state, &ORIGIN, &raise(needed));
+    assert_eq!(applied.outcome, Ok(Outcome::FeatureLevel(needed)));
+    assert_eq!(events.as_slice(), [Event::FeatureLevel(needed)]);
     assert_eq!(
         (state.feature_level, state.revision, applied.revision),
-        (3, Revision(1), Revision(1))
+        (needed, Revision(1), Revision(1))
     );
     check_invariants(&state).unwrap();
     // A repeated command and an invalid level change nothing.
     for (level, outcome) in [
-        (3, Ok(Outcome::FeatureLevel(3))),
-        (2, Err(Refusal::FeatureLevelPassed { asked: 2, held: 3 })),
+        (needed, Ok(Outcome::FeatureLevel(needed))),
+        (held, Err(Refusal::FeatureLevelPassed { asked: held, held: needed })),
         (u32::MAX, Err(Refusal::FeatureLevelUnknown { asked: u32::MAX, known: FEATURE_LEVEL })),
     ] {
         let before = state.clone();
         let (applied, events) = apply(&mut state, &ORIGIN, &raise(level));
         assert_eq!((applied.outcome, events, &state), (outcome, Events::new(), &before));
     }
-}
-
-#[test]
-fn program_of_a_claim_is_dropped_below_level_4() {
-    let plain = claim("a", "w").count(1);
-    let named = allocate(&[Claim { program: Some("vllm".into()), ..plain.clone() }]);
-    assert_eq!(named.clone().for_level(3), allocate(&[plain]));
-    assert_eq!(named.clone().for_level(4), named);
-}
-
-#[test]
-fn exit_code_is_dropped_below_level_4() {
-    let exited = release_exited("a", Token(7), 1);
-    assert_eq!(exited.clone().for_level(3), release_closed("a", Token(7)));
-    assert_eq!(exited.clone().for_level(4), exited);
+    apply(&mut state, &ORIGIN, &command).0.outcome.unwrap();
 }

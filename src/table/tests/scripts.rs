@@ -168,7 +168,6 @@ enum Line {
     GrantLease(#[arg(key = "ttl_ms")] u64),
     RevokeLease(u64),
     ExpireLease(u64),
-    SetFeatureLevel(u32),
     SetSizing {
         voters: u32,
         #[arg(key)]
@@ -176,8 +175,8 @@ enum Line {
         #[arg(key, optional)]
         initial: bool,
     },
-    /// Starts again with an empty table, at this feature level or else at the highest one.
-    Reset(#[arg(key = "level")] Option<u32>),
+    /// Starts again with an empty table.
+    Reset,
     /// Replaces the table with the one that a restore from its backup creates.
     Restore,
     /// Prints the table.
@@ -300,7 +299,7 @@ impl goldenscript::Runner for Runner {
                 };
                 match terms == Terms::default() {
                     true => allocate(&claims),
-                    false => submit(&claims, terms).for_level(state.feature_level),
+                    false => submit(&claims, terms),
                 }
             }
             Line::Cancel(name) => cancel(&[claim(name, "any")]),
@@ -342,8 +341,7 @@ impl goldenscript::Runner for Runner {
                 None => release(name, token_of(name, None)),
                 Some(reason) if *now => force_now(name, reason),
                 Some(reason) => force(name, reason),
-            }
-            .for_level(state.feature_level),
+            },
             Line::Stop(name, token) => stop(name, token_of(name, *token), ""),
             Line::Quarantine(name, port) if by == Actor::Operator => quarantine(name, &[*port]),
             Line::Quarantine(name, port) => observe(name, &[*port]),
@@ -358,13 +356,12 @@ impl goldenscript::Runner for Runner {
             Line::GrantLease(ttl_ms) => grant_lease(*ttl_ms),
             Line::RevokeLease(id) => revoke(LeaseId(*id)),
             Line::ExpireLease(id) => expire(LeaseId(*id)),
-            Line::SetFeatureLevel(level) => Command::SetFeatureLevel { level: *level },
             Line::SetSizing { voters, replace_after_ms, initial } => {
                 let sizing = Sizing { voters: *voters, replace_after: Millis(*replace_after_ms) };
                 Command::SetSizing { sizing, initial: *initial }
             }
-            Line::Reset(level) => {
-                self.table.state = State::at_level(level.unwrap_or(FEATURE_LEVEL));
+            Line::Reset => {
+                self.table.state = State::default();
                 return Ok(String::new());
             }
             Line::Restore => {

@@ -126,14 +126,10 @@ fn damaged_allocation_is_rejected() {
 #[test]
 fn damage_in_other_records_is_rejected() {
     type Spoil = fn(&mut Parts);
-    let spoilt: [(&str, Spoil); 29] = [
-        ("an unreleased feature level", |p| p.feature_level = FEATURE_LEVEL_MIN - 1),
+    let spoilt: [(&str, Spoil); 28] = [
+        ("a feature level that is too old", |p| p.feature_level = FEATURE_LEVEL_MIN - 1),
         ("a feature level of another build", |p| p.feature_level = FEATURE_LEVEL + 1),
         ("an even size", |p| p.sizing = Some(Sizing { voters: 2, replace_after: Millis(0) })),
-        ("a size at feature level 2", |p| {
-            p.feature_level = 2;
-            p.sizing = Some(Sizing { voters: 3, replace_after: Millis(0) });
-        }),
         ("the highest possible revision", |p| p.revision = Revision(u64::MAX)),
         ("a revision below its records", |p| p.revision = Revision(5)),
         ("an invalid handle", |p| p.allocation("d").liveness = process("", 7).map(Arc::new)),

@@ -46,13 +46,6 @@ fn adoption_counts_like_any_other_claim() {
 }
 
 #[test]
-fn work_is_unlimited_below_feature_level_4() {
-    let mut table = Table { state: State::at_level(3), ..Table::default() };
-    table.ok(register("w", spec(&[("service", 40000, 40009)], &[])));
-    assert_eq!(runs(&mut EntryBudget::default(), &mut table.state, &ORIGIN, &too_large()), 1000);
-}
-
-#[test]
 fn change_of_a_worker_copies_its_ports_only_for_other_ranges() {
     let mut table = Table::with_ports(41023);
     let held = table.grant(claim("all", "w").count(1024));

@@ -64,9 +64,9 @@ use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::v1;
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
-    Actor, Allocation, Cause, ChangeKind, Command, ENDING_LEVEL, Gpu, GpuShare, GpuSpec, HeldGpu,
-    InstanceName, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State,
-    SuspectGpu, Token, Worker, WorkerIdentity, WorkerName, WorkerPhase,
+    Actor, Allocation, Cause, ChangeKind, Command, Gpu, GpuShare, GpuSpec, HeldGpu, InstanceName,
+    Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State, SuspectGpu, Token,
+    Worker, WorkerIdentity, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
@@ -104,7 +104,7 @@ pub struct Sample {
     pub identity: WorkerIdentity,
     /// The revision that the agent had received before it looked.
     pub revision: Revision,
-    /// A random id of the agent process. Empty if the agent is an older build that does not send one.
+    /// A random id of the agent process. Empty if the agent does not send one.
     pub run: String,
     /// Rises from one sample to the next within one agent process.
     pub number: u64,
@@ -235,7 +235,7 @@ fn end_evidence(
     context: SampleContext<'_>,
     was_open: bool,
 ) -> Option<(Proof, String)> {
-    let SampleContext { state, worker, sample, lifecycle, .. } = context;
+    let SampleContext { worker, sample, lifecycle, .. } = context;
     let zombie_after = lifecycle.zombie_after;
     if held.phase == Phase::Reserved || held.version > sample.revision {
         return None;
@@ -320,10 +320,7 @@ fn end_evidence(
             Some((Proof::For(zombie_after), reason))
         }
         (false, true)
-            if closed
-                && state.feature_level >= ENDING_LEVEL
-                && must_show_use(held)
-                && vacant().all(|vacant| vacant == Some(true)) =>
+            if closed && must_show_use(held) && vacant().all(|vacant| vacant == Some(true)) =>
         {
             let within = Duration::from_millis(held.confirm_within.0);
             let shown = humantime::format_duration(within);
@@ -394,8 +391,8 @@ impl WorkerEvidence {
         let since = self.at.map(|at| now.duration_since(at));
         let silent = since.is_none_or(|since| since > lifecycle.worker_lost_after);
         let restarted = sample.run != self.run;
-        // Samples of a replaced agent process are ignored while its successor reports. An agent without a run id is an
-        // older build, and counts as replaced.
+        // Samples of a replaced agent process are ignored while its successor reports. An agent without a run id counts
+        // as replaced.
         let is_former = sample.run.is_empty() || self.former_runs.contains(&sample.run);
         if restarted && is_former && !silent && !self.run.is_empty() {
             return Err("another agent reports for this worker: stop one of them");

@@ -358,15 +358,6 @@ async fn status_names_an_allocation_that_listens_only_on_loopback() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn allocation_that_is_never_used_stays_below_feature_level_4() {
-    let mut s = Scene::new();
-    s.state.feature_level = 3;
-    s.allocate_port("a", true);
-    s.report(700).await;
-    assert!(s.is_held("a"));
-}
-
-#[tokio::test(start_paused = true)]
 async fn released_gpu_is_free_once_the_process_of_its_holder_is_gone() {
     let mut s = Scene::new();
     s.ok(make::allocate(&[make::claim("a", "w").gpus_alone(1)]));
@@ -891,7 +882,7 @@ async fn newest_of_two_agents_counts() {
     assert!(s.evaluate().unwrap_err().contains("another agent"));
     s.report_after(lifecycle().worker_lost_after.as_millis() as u64 + 1).await;
     s.sample.run = String::new();
-    assert!(s.evaluate().unwrap_err().contains("another agent"), "a build without run ids");
+    assert!(s.evaluate().unwrap_err().contains("another agent"), "an agent without a run id");
 }
 
 #[tokio::test(start_paused = true)]

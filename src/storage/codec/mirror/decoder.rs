@@ -32,16 +32,6 @@ pub struct PartialState {
     queue_records: u64,
 }
 
-impl Record<'_> {
-    /// Returns the feature level of the table, if this is the header.
-    pub fn feature_level(&self) -> Option<u32> {
-        match self {
-            Record::Header { feature_level, .. } => Some(*feature_level),
-            _ => None,
-        }
-    }
-}
-
 /// Adds the next record to the table. The first record must be the header, which creates `progress`.
 pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> Checked<()> {
     let out_of_place = |what: &str| Err(InvalidData(format!("{what} is out of place")));

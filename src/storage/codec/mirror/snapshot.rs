@@ -49,8 +49,8 @@ impl SnapshotHead<'_> {
 /// 6. All members that the cluster ever had, sorted by id. Omitted if there are none.
 /// 7. The fence with the ended uids. Omitted if it is empty.
 /// 8. The access tokens, sorted by name. Omitted if there never were any.
-/// 9. The number of voters that the leader keeps. Omitted if it was never set, and below feature level 3.
-/// 10. The certificates and the label keys of operators. Omitted if there are none, and below feature level 4.
+/// 9. The number of voters that the leader keeps. Omitted if it was never set.
+/// 10. The certificates and the label keys of operators. Omitted if there are none.
 /// 11. The records of the queue and the quotas.
 #[derive(Debug, Encode, BorrowDecode)]
 #[allow(clippy::large_enum_variant)] // one exists at a time, and most are allocations
