@@ -223,7 +223,7 @@ impl Agent {
     /// worker lost. Otherwise the worker would be lost repeatedly, and the leader would ignore its reports.
     fn limit_interval(&mut self, lost_after: Duration) {
         let longest = (lost_after / REPORTS_BEFORE_LOST).max(REPORT_INTERVAL_MIN);
-        if !lost_after.is_zero() && self.interval > longest {
+        if self.interval > longest {
             let given = self.interval;
             warn!(
                 ?given,

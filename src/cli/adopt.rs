@@ -85,12 +85,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let client = globals.client()?;
     let held = client.allocate(vec![claim]).await?.allocations.pop().unwrap_or_default();
-    if held.liveness.is_none() {
-        // A node of version 0.1.0 ignores `adopt`.
-        client.release(&held.name, held.token).await?;
-        let text = "adoption needs feature level 4: upgrade the nodes, and raise the level";
-        return Err(CliError::Conflict(text.into()).into());
-    }
     let table = || output::allocations_table([&held]);
     output::print(globals.output, &output::Allocation(&held), table)?;
     Ok(ExitCode::SUCCESS)

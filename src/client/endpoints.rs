@@ -185,7 +185,7 @@ impl Endpoints {
     pub fn is_foreign(&self, from: &NamedChannel, response: &ListMembersResponse) -> bool {
         let is_configured = self.configured.iter().any(|endpoint| endpoint.name == from.name);
         let (known, found) = (&guard(&self.current).members.cluster_id, &response.cluster_id);
-        !is_configured && known != found && !known.is_empty() && !found.is_empty()
+        !is_configured && known != found && !known.is_empty()
     }
 
     /// Returns the members that an earlier run of this client has saved, without those in the list,
@@ -296,10 +296,6 @@ mod tests {
             |cluster: &str| ListMembersResponse { cluster_id: cluster.into(), ..response(&[]) };
         assert!(endpoints.is_foreign(&b, &of("other")));
         assert!(!endpoints.is_foreign(&b, &of("c")));
-        assert!(
-            !endpoints.is_foreign(&b, &of("")),
-            "version 0.1.0 has no cluster id in its response"
-        );
         assert!(!endpoints.is_foreign(&a, &of("other")), "the caller has named this endpoint");
     }
 

@@ -22,7 +22,6 @@ const EXTENSION: &str = "members";
 /// The endpoints of all members of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Members {
-    /// Empty if the node that listed the members has version 0.1.0.
     pub cluster_id: String,
     pub endpoints: Vec<String>,
 }
@@ -57,7 +56,7 @@ impl SavedMembers {
 
     /// Writes the file, unless it has these members already.
     pub fn save(&self, members: &Members) {
-        if members.cluster_id.is_empty() || self.load().as_ref() == Some(members) {
+        if self.load().as_ref() == Some(members) {
             return;
         }
         if let Err(error) = self.write(members) {
@@ -136,11 +135,9 @@ mod tests {
     }
 
     #[test]
-    fn file_is_written_only_after_a_change_and_never_without_a_cluster_id() {
+    fn file_is_written_only_after_a_change() {
         let dir = tempfile::tempdir().unwrap();
         let saved = SavedMembers::new(dir.path().into(), ["a:1"].into_iter());
-        saved.save(&Members { cluster_id: String::new(), ..members(&["a:1"]) });
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         let inode = || std::os::unix::fs::MetadataExt::ino(&saved.path().metadata().unwrap());
         saved.save(&members(&["a:1"]));
         let before = inode();

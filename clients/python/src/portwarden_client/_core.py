@@ -122,7 +122,7 @@ class Core(Generic[E]):
         Raises `NoCapacity`, `NameTaken`, `WorkerNotReady` or `RequestEnded`.
         """
         gang = [claims] if isinstance(claims, Claim) else claims
-        terms = _terms(priority, preemptible)
+        terms = {"priority": priority, "preemptible": preemptible}
         if wait > 0:
             allocations, lease = await self._wait(lambda _: gang, terms, wait, LEASE_TTL)
             try:
@@ -276,7 +276,6 @@ class Core(Generic[E]):
         closed. `closed`: you have checked that by binding them. `exit_code` is for the history.
         """
         request = {"name": allocation.name, "token": str(allocation.token), "closed": closed}
-        # Nodes of version 0.1.0 refuse this field.
         if exit_code is not None:
             request["exitCode"] = exit_code
         response = await self._caller.call(calls.RELEASE, request)
@@ -495,7 +494,7 @@ class Core(Generic[E]):
             claim = replace(claim, worker=_config.load(Sources()).worker)
         # The lease protects the allocation, so an instance can take long to start.
         claim = replace(claim, confirm_within=claim.confirm_within or CONFIRM_WITHIN_MAX)
-        terms = _terms(priority, preemptible)
+        terms = {"priority": priority, "preemptible": preemptible}
 
         def gang(lease: int) -> list[Claim]:
             return [replace(claim, lease=lease)]
@@ -615,12 +614,6 @@ def _holder(allocation: Allocation) -> dict[str, Any]:
     """Returns the fields with which the holder of an allocation identifies itself."""
     token, version = str(allocation.token), str(allocation.version)
     return {"name": allocation.name, "token": token, "version": version}
-
-
-def _terms(priority: int, preemptible: bool) -> dict[str, Any]:
-    """Returns the fields for the queue, without defaults: nodes of version 0.1.0 refuse them."""
-    fields = {"priority": priority, "preemptible": preemptible}
-    return {name: value for name, value in fields.items() if value}
 
 
 def _request(

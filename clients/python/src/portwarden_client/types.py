@@ -147,8 +147,7 @@ class Claim:
             "labels": dict(self.labels),
             "confirmWithinMs": str(round((self.confirm_within or 0) * 1000)),
             "knownRevision": str(revision),
-            # Nodes of version 0.1.0 refuse these fields.
-            **({"program": self.program} if self.program else {}),
+            "program": self.program,
             **({"adopt": liveness(self.adopt, None) or {}} if self.adopt else {}),
         }
 
