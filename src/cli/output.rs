@@ -193,8 +193,7 @@ pub fn non_empty(text: &str) -> Option<&str> {
 
 /// Returns the team or the caller that owns an allocation. It is empty for a caller without an identity.
 pub fn owner(a: &v1::Allocation) -> &str {
-    // Nodes of version 0.1.0 send no owner.
-    if a.granted_by.is_empty() || a.owner.is_empty() { &a.granted_by } else { &a.owner }
+    if a.granted_by.is_empty() { "" } else { &a.owner }
 }
 
 /// Returns the description of a worker. Nodes always send it, but protobuf has no required fields.

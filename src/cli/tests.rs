@@ -677,6 +677,7 @@ fn json_of_an_allocation_has_the_documented_fields() {
         swaps: 1,
         reason: "shown to people".into(),
         granted_by: "alice".into(),
+        owner: "alice".into(),
         ..Default::default()
     };
     let shown = serde_json::to_value(output::Allocation(&allocation)).unwrap();

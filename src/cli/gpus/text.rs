@@ -273,7 +273,8 @@ mod tests {
     fn overview(program: &str) -> Overview {
         let gpu = |index| json!({"index": index, "model": "NVIDIA A100", "memory_bytes": 80 * GIB});
         let held = |name, worker, index, gib: u64| {
-            json!({"name": name, "worker": worker, "granted_by": "unix:alice", "program": program,
+            json!({"name": name, "worker": worker, "granted_by": "unix:alice", "owner": "unix:alice",
+                "program": program,
                 "phase": v1::Phase::Bound as i32, "gpus": [{"index": index, "memory_bytes": gib * GIB}]})
         };
         let listings = json!([
