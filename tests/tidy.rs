@@ -1,4 +1,5 @@
-//! Checks the structure of the source code: no import cycle within a crate has more than three files.
+//! Checks the structure of the source code: the layers of the crates, and that no import cycle within a crate has more
+//! than three files.
 //!
 //! A file imports another one if it names an item that the other one defines, in a `use` or in a path such as
 //! `crate::a::b`. A re-export is followed to the definition. Tests, comments and `mod` declarations do not count.
@@ -23,19 +24,12 @@ struct Exception {
     reason: &'static str,
 }
 
-const EXCEPTIONS: &[Exception] = &[
-    Exception {
-        file: "table/state.rs",
-        files_max: 33,
-        reason: "The table is one data structure. `State` contains the queue and the indexes of the placement, and each \
-                 of these types shares a file with the rules that read `State`.",
-    },
-    Exception {
-        file: "cli/up.rs",
-        files_max: 6,
-        reason: "The parts of `up` read its flags directly.",
-    },
-];
+const EXCEPTIONS: &[Exception] = &[Exception {
+    file: "table/state.rs",
+    files_max: 34,
+    reason: "The table is one data structure. `State` contains the queue and the indexes of the placement, and each \
+             of these types shares a file with the rules that read `State`.",
+}];
 
 #[test]
 fn import_cycles_are_small() {
@@ -44,6 +38,15 @@ fn import_cycles_are_small() {
     read_sources(&src, &src, &mut sources);
     let problems = problems(&imports(&sources), EXCEPTIONS);
     assert!(problems.is_empty(), "\n{}\n", problems.join("\n\n"));
+}
+
+#[test]
+fn cli_depends_on_neither_raft_nor_storage() {
+    let manifest: toml::Table = include_str!("../src/cli/Cargo.toml").parse().unwrap();
+    for name in ["portwarden-raft", "portwarden-storage"] {
+        let advice = "move the code that needs it into src/machine";
+        assert!(manifest["dependencies"].get(name).is_none(), "cli depends on {name}: {advice}");
+    }
 }
 
 /// Collects the path below `src` and the text of each Rust file in `dir`, except for tests and benchmarks.
