@@ -85,8 +85,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let client = globals.client()?;
     let held = client.allocate(vec![claim]).await?.allocations.pop().unwrap_or_default();
-    let table = || output::allocations_table([&held]);
-    output::print(globals.output, &output::Allocation(&held), table)?;
+    output::print_grant(globals.output, &held)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -301,7 +301,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let allocations: Vec<_> = granted.iter().map(output::Allocation).collect();
     let table = || {
-        let table = output::allocations_table(&granted);
+        let table = output::grants(&granted).render(globals.output);
         if args.dry_run { format!("{table}\ndry run: nothing was changed") } else { table }
     };
     match allocations.as_slice() {

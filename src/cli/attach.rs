@@ -37,8 +37,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         .attach(&name, token, version, lease.unwrap_or(0))
         .await
         .map_err(CliError::repeat_with(format!("--token {token}")))?;
-    let allocation = response.allocation.unwrap_or_default();
-    let table = || output::allocations_table([&allocation]);
-    output::print(globals.output, &output::Allocation(&allocation), table)?;
+    output::print_grant(globals.output, &response.allocation.unwrap_or_default())?;
     Ok(ExitCode::SUCCESS)
 }

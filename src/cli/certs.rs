@@ -23,6 +23,8 @@ use serde_json::json;
 
 use super::error::{CliError, usage};
 use super::globals::Globals;
+use super::layout::Kind::{Elastic, Fixed, Name, Wide};
+use super::layout::{Format, Table};
 use super::{output, parse};
 
 /// Maximum of `--days`.
@@ -164,24 +166,25 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Command::Create(command) => create(command, &globals)?,
         Command::List => {
             let certificates = globals.client()?.certificates().await?;
-            output::print(globals.output, &certificates, || table(&certificates))?;
+            output::print(globals.output, &certificates, || table(&certificates, globals.output))?;
         }
         Command::Revoke { name } => revoke(&name, &globals).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn table(certificates: &[v1::Certificate]) -> String {
-    let rows = certificates.iter().map(|certificate| {
-        let v1::Certificate { name, revoked, machine, host, role, join_token, recorded_at_ms } =
-            certificate.clone();
-        let (role, recorded) = match revoked {
-            true => ("revoked".into(), String::new()),
-            false => (role, output::timestamp(recorded_at_ms)),
-        };
-        [name, role, machine, host, join_token, recorded].map(output::none_as_dash).to_vec()
-    });
-    output::table(&["NAME", "ROLE", "MACHINE", "HOST", "JOIN TOKEN", "RECORDED"], rows)
+pub(super) fn table(certificates: &[v1::Certificate], format: Format) -> String {
+    let recorded = |c: &v1::Certificate| {
+        if c.revoked { String::new() } else { output::timestamp(c.recorded_at_ms) }
+    };
+    Table::of(certificates)
+        .column(Name, "NAME", |c| &c.name)
+        .column(Fixed, "ROLE", |c| if c.revoked { "revoked" } else { &c.role })
+        .column(Elastic, "MACHINE", |c| &c.machine)
+        .column(Elastic, "HOST", |c| &c.host)
+        .column(Elastic, "JOIN TOKEN", |c| &c.join_token)
+        .column(Wide, "RECORDED", recorded)
+        .render(format)
 }
 
 async fn revoke(name: &str, globals: &Globals) -> anyhow::Result<()> {

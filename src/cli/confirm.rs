@@ -62,9 +62,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         .confirm_with(v1::ConfirmRequest { name, token, version, lease, liveness })
         .await
         .map_err(CliError::repeat_with(format!("--token {token}")))?;
-    let allocation = response.allocation.unwrap_or_default();
-    let table = || output::allocations_table([&allocation]);
-    output::print(globals.output, &output::Allocation(&allocation), table)?;
+    output::print_grant(globals.output, &response.allocation.unwrap_or_default())?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -7,8 +7,9 @@ use portwarden_proto::v1;
 
 use super::allocate::Source;
 use super::globals::Globals;
-use super::output;
-use super::output::{json_objects, non_empty};
+use super::layout::Kind::{Fixed, Name, Remark};
+use super::layout::{Table, wrap};
+use super::output::{self, Format, json_objects, non_empty};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -56,30 +57,27 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         // The allocation was not made, so another one may get this token and version.
         (allocation.token, allocation.version) = (0, 0);
     }
-    output::print(globals.output, &Explanation(&answer), || text(&answer))?;
+    output::print(globals.output, &Explanation(&answer), || text(&answer, globals.output))?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn text(answer: &v1::ExplainResponse) -> String {
+fn text(answer: &v1::ExplainResponse, format: Format) -> String {
     let mut text = match answer.refusal.as_str() {
-        "" => format!("would be granted:\n{}", output::allocations_table(&answer.allocations)),
-        refusal => format!("would be refused: {refusal}"),
+        "" => format!("would be granted:\n{}", output::grants(&answer.allocations).render(format)),
+        refusal => wrap(&format!("would be refused: {refusal}"), format.width()),
     };
     for claim in &answer.claims {
         let v1::ClaimExplanation { name, candidates, not_ready, workers, gpu_reasons } = claim;
-        let shown = workers.len();
-        text.push_str(&format!(
-            "\n\nclaim {name}: {shown} of {candidates} candidates shown; {not_ready} workers of the \
-             cluster are not ready\n"
-        ));
-        let rows = workers.iter().map(|v1::WorkerVerdict { worker, fits, lack }| {
-            let fits = if *fits { "yes" } else { "no" };
-            vec![worker.clone(), fits.to_string(), lack.clone()]
-        });
-        text.push_str(&output::table(&["WORKER", "FITS", "LACK"], rows));
-        if !gpu_reasons.is_empty() {
-            text.push_str(&format!("\n\nwhy these GPUs:\n- {}", gpu_reasons.join("\n- ")));
-        }
+        let summary = format!(
+            "claim {name}: {} of {candidates} candidates shown; {not_ready} workers of the cluster are not ready",
+            workers.len()
+        );
+        let verdicts = Table::of(workers)
+            .column(Name, "WORKER", |verdict| &verdict.worker)
+            .column(Fixed, "FITS", |verdict| if verdict.fits { "yes" } else { "no" })
+            .column(Remark, "LACK", |verdict| &verdict.lack);
+        text += &format!("\n\n{}\n{}", wrap(&summary, format.width()), verdicts.render(format));
+        text += &output::section("why these GPUs", gpu_reasons, format);
     }
     text
 }

@@ -2,11 +2,13 @@
 
 use std::process::ExitCode;
 
-use portwarden_agent::host::wall_clock_ms;
+use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 
 use super::error::CliError;
 use super::globals::Globals;
+use super::layout::Kind::Wide;
+use super::output::Format;
 use super::queue::{self, Named};
 use super::{output, parse};
 
@@ -16,8 +18,8 @@ use super::{output, parse};
   portwarden get qwen-0 -o json
 
 If the allocation was reclaimed or released by force a short time ago, the error
-contains the time and the reason (exit code 3). For a request that still waits,
-it contains the place in the queue (also 3).")]
+contains the reason (exit code 3). For a request that still waits, it contains
+the place in the queue (also 3).")]
 pub struct Args {
     /// Name of the instance
     #[arg(value_parser = parse::name::<InstanceName>)]
@@ -29,7 +31,20 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Named::Granted(allocation) => *allocation,
         Named::Waiting(request) => return Err(CliError::NotFound(request.to_string()).into()),
     };
-    let text = || output::allocation_text(&allocation, wall_clock_ms());
-    output::print(globals.output, &output::Allocation(&allocation), text)?;
+    output::print(globals.output, &output::Allocation(&allocation), || text(&allocation))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Shows the columns of `list -o wide` and further details, each on a line.
+fn text(allocation: &v1::Allocation) -> String {
+    let deadline = |a: &v1::Allocation| match (a.phase(), a.confirm_within_ms) {
+        (v1::Phase::Reserved, ms @ 1..) => format!("{} of its last change", output::duration(ms)),
+        _ => String::new(),
+    };
+    output::allocations([allocation])
+        .column(Wide, "GRANTED BY", |a| &a.granted_by)
+        .column(Wide, "CONFIRM WITHIN", deadline)
+        .column(Wide, "HANDLE", |a| a.handle().map(ToString::to_string).unwrap_or_default())
+        .column(Wide, "REPLACED PORTS", |a| output::unless_zero(a.swaps.into()))
+        .describe(Format::Wide)
 }

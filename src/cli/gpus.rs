@@ -20,6 +20,7 @@ use tonic::Code;
 
 use super::error::CliError;
 use super::globals::Globals;
+use super::layout::{WIDTH, printable};
 use super::output::{self, Format};
 use super::run::own_worker;
 use super::{parse, queue};
@@ -30,7 +31,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   portwarden gpus --all --watch
-  portwarden gpus -o wide               # the whole text, as in a pipe
+  portwarden gpus -o wide               # one complete line for each GPU
   portwarden gpus --worker gpu1 -o json
 
 The bar shows the used memory (█), the rest of the granted memory (▒), and the
@@ -162,9 +163,10 @@ fn screen(format: Format) -> Option<(usize, usize)> {
 }
 
 fn format(overview: &Overview, format: Format) -> String {
-    match screen(format) {
-        Some((_, columns)) => text::for_terminal(overview, wall_clock_ms(), columns),
-        None => text::plain(overview, wall_clock_ms()),
+    let columns = screen(format).map_or(WIDTH, |(_, columns)| columns.min(WIDTH));
+    match format {
+        Format::Wide => text::wide(overview, wall_clock_ms()),
+        _ => text::compact(overview, wall_clock_ms(), columns),
     }
 }
 
@@ -184,7 +186,7 @@ async fn watch(
             }
             (Ok(overview), None) => format(overview, output) + "\n\n",
             (Err(error), size) => {
-                let text = output::printable(&format!("no current data: {error}"));
+                let text = printable(&format!("no current data: {error}"));
                 size.map(|size| text::frame(&text, size)).unwrap_or_else(|| {
                     output::note(&text);
                     String::new()

@@ -11,11 +11,12 @@ use portwarden_agent::host::wall_clock_ms;
 use portwarden_proto::v1;
 use portwarden_proto::v1::sum_history_request::Group;
 use portwarden_table::{InstanceName, WorkerName};
-use serde::Serialize;
 
 use super::error::usage;
 use super::globals::Globals;
-use super::output::{self, Format, json_objects, non_empty, none_as_dash};
+use super::layout::Kind::{Elastic, Fixed, Name, Remark, Wide};
+use super::layout::Table;
+use super::output::{self, Format, json_objects, non_empty};
 use super::parse;
 
 const DEFAULT_PERIOD_MS: u64 = 24 * 3600 * 1000;
@@ -105,7 +106,8 @@ json_objects! {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
-    // The table shows whole seconds, so a time that is copied from it must find its row.
+    // The period ends with the last millisecond of its second. The table shows whole seconds, and `--at 03:00:07` must
+    // find an allocation that was granted at 03:00:07.4.
     let until_ms = args.at.or(args.until).map(|ms| ms - ms % 1000 + 999);
     let default_ms =
         until_ms.unwrap_or(u64::MAX).min(wall_clock_ms()).saturating_sub(DEFAULT_PERIOD_MS);
@@ -179,77 +181,51 @@ fn gap_text(gap: &v1::HistoryGap) -> String {
     }
 }
 
-/// Prints JSON, or else the rows as a table or as CSV.
-fn print(
-    format: Format,
-    json: &impl Serialize,
-    header: &[&str],
-    rows: impl Iterator<Item = Vec<String>>,
-) -> anyhow::Result<()> {
-    output::print(format, json, || match format {
-        Format::Csv => {
-            let header =
-                header.iter().map(|title| title.to_lowercase().replace(' ', "_")).collect();
-            [header]
-                .into_iter()
-                .chain(rows)
-                .map(|row| row.iter().map(|cell| csv_cell(cell)).join(","))
-                .join("\n")
-        }
-        _ => output::table(header, rows.map(|row| row.into_iter().map(none_as_dash).collect())),
-    })
+/// Formats the cells that differ between a table and CSV, which has UTC and plain numbers.
+struct Style {
+    time: fn(u64) -> String,
+    duration: fn(u64) -> String,
+    /// The end of the title of a column with durations.
+    unit: &'static str,
 }
 
-/// Quotes a cell as in RFC 4180. A spreadsheet would run a cell that begins with `=` or `+`, so it gets an apostrophe. So
-/// does one that begins with `@` or `-`, unless it is a plain name or number.
-fn csv_cell(text: &str) -> String {
-    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "@-._:/".contains(c));
-    let escape = if text.starts_with(['=', '+', '@', '-']) && !is_plain { "'" } else { "" };
-    match text.contains([',', '"', '\n', '\r']) {
-        true => format!("\"{escape}{}\"", text.replace('"', "\"\"")),
-        false => format!("{escape}{text}"),
+impl Style {
+    fn of(format: Format) -> Style {
+        match format {
+            Format::Csv => Style {
+                time: output::timestamp,
+                duration: |ms| (ms / 1000).to_string(),
+                unit: " SECONDS",
+            },
+            _ => Style { time: local, duration: output::duration, unit: "" },
+        }
     }
 }
 
 fn print_records(format: Format, records: &[v1::HistoryRecord]) -> anyhow::Result<()> {
-    let header = [
-        "NAME",
-        "OWNER",
-        "PROGRAM",
-        "WORKER",
-        "PORTS",
-        "GPUS",
-        "GRANTED",
-        "ENDED",
-        "OUTCOME",
-        "REQUESTED",
-        "EXIT CODE",
-        "UID",
-        "LABELS",
-    ];
-    let columns = if format == Format::Table { 9 } else { header.len() };
-    let time = if format == Format::Csv { output::timestamp } else { local };
-    let rows = records.iter().map(|r| {
-        let end = r.end.as_ref();
-        let mut row = vec![
-            r.name.clone(),
-            r.owner.clone(),
-            r.program.clone(),
-            r.worker.clone(),
-            ports_text(r, time),
-            output::gpus_text(&r.gpus),
-            time(r.granted_at_ms),
-            end.map(|end| time(end.at_ms)).unwrap_or_default(),
-            outcome(r),
-            time(r.requested_at_ms),
-            end.and_then(|end| end.exit_code).map(|code| code.to_string()).unwrap_or_default(),
-            r.uid.clone(),
-            r.labels.iter().map(|(key, value)| format!("{key}={value}")).join(","),
-        ];
-        row.truncate(columns);
-        row
-    });
-    print(format, &records.iter().map(Record).collect_vec(), &header[..columns], rows)
+    let Style { time, duration, unit } = Style::of(format);
+    let now_ms = wall_clock_ms();
+    let end_ms = |r: &v1::HistoryRecord| r.end.as_ref().map(|end| end.at_ms);
+    let held_ms =
+        |r: &v1::HistoryRecord| end_ms(r).unwrap_or(now_ms).saturating_sub(r.granted_at_ms);
+    output::print(format, &records.iter().map(Record).collect_vec(), || {
+        Table::of(records)
+            .column(Name, "NAME", |r| &r.name)
+            .column(Elastic, "OWNER", |r| &r.owner)
+            .column(Wide, "PROGRAM", |r| &r.program)
+            .column(Elastic, "WORKER", |r| &r.worker)
+            .column(Elastic, "PORTS", |r| ports_text(r, time))
+            .column(Elastic, "GPUS", |r| output::gpus_text(&r.gpus))
+            .column(Fixed, "GRANTED", |r| time(r.granted_at_ms))
+            .column(Wide, "ENDED", |r| end_ms(r).map(time).unwrap_or_default())
+            .column(Remark, "OUTCOME", outcome)
+            .column(Wide, "REQUESTED", |r| time(r.requested_at_ms))
+            .column(Wide, "EXIT CODE", |r| r.end.iter().flat_map(|end| end.exit_code).join(""))
+            .column(Wide, "UID", |r| &r.uid)
+            .column(Wide, "LABELS", |r| output::labels_text(&r.labels))
+            .column(Fixed, &format!("DURATION{unit}"), |r| duration(held_ms(r)))
+            .render(format)
+    })
 }
 
 /// Formats ports as `http=40001 (until TIME),http=40002,40010-40013`.
@@ -269,6 +245,7 @@ fn outcome(record: &v1::HistoryRecord) -> String {
     let end = record.end.as_ref().map_or("still held".into(), |end| {
         let what = match (end.cause.as_str(), end.exit_code) {
             (_, Some(code)) => return format!("exit code {code}"),
+            ("released", _) if end.by == record.granted_by => return "released".into(),
             ("released", _) => "released",
             ("forced", _) => "forced out",
             _ => "reclaimed",
@@ -281,23 +258,19 @@ fn outcome(record: &v1::HistoryRecord) -> String {
 }
 
 fn print_sums(format: Format, title: &str, sums: &[v1::HistorySum]) -> anyhow::Result<()> {
-    let is_csv = format == Format::Csv;
-    let waits = if is_csv {
-        ["MEAN WAIT SECONDS", "LONGEST WAIT SECONDS"]
-    } else {
-        ["MEAN WAIT", "LONGEST WAIT"]
-    };
-    let wait = |ms: u64| if is_csv { (ms / 1000).to_string() } else { output::age(ms) };
-    let rows = sums.iter().map(|sum| {
-        vec![
-            sum.group.clone(),
-            sum.allocations.to_string(),
-            format!("{:.2}", sum.gpu_ms as f64 / HOUR_MS),
-            sum.wait_ms.checked_div(sum.grants).map(wait).unwrap_or_default(),
-            if sum.grants > 0 { wait(sum.longest_wait_ms) } else { String::new() },
-        ]
-    });
-    print(format, &sums, &[title, "ALLOCATIONS", "GPU HOURS", waits[0], waits[1]], rows)
+    let Style { duration, unit, .. } = Style::of(format);
+    let wait = |sum: &v1::HistorySum, ms| if sum.grants > 0 { duration(ms) } else { String::new() };
+    output::print(format, &sums, || {
+        Table::of(sums)
+            .column(Name, title, |sum| &sum.group)
+            .column(Fixed, "ALLOCATIONS", |sum| sum.allocations)
+            .column(Fixed, "GPU HOURS", |sum| format!("{:.2}", sum.gpu_ms as f64 / HOUR_MS))
+            .column(Fixed, &format!("MEAN WAIT{unit}"), |sum| {
+                wait(sum, sum.wait_ms / sum.grants.max(1))
+            })
+            .column(Fixed, &format!("LONGEST WAIT{unit}"), |sum| wait(sum, sum.longest_wait_ms))
+            .render(format)
+    })
 }
 
 /// Formats Unix time in milliseconds in the time zone of this machine.
@@ -362,19 +335,6 @@ mod tests {
         assert_eq!(after_midnight("01:00:01"), Some(3_601_000));
         for invalid in ["", "12", "25:00", "1969-01-01", "2025-02-30", "yesterday"] {
             assert_eq!(parse(invalid), None, "{invalid}");
-        }
-    }
-
-    #[test]
-    fn csv_cells_are_quoted_and_are_no_formulas() {
-        for (text, cell) in [
-            ("@vision", "@vision"),
-            ("-9", "-9"),
-            ("a=1,b=\"2\"", "\"a=1,b=\"\"2\"\"\""),
-            ("=cmd|x", "'=cmd|x"),
-            ("@SUM(A1,A2)", "\"'@SUM(A1,A2)\""),
-        ] {
-            assert_eq!(csv_cell(text), cell);
         }
     }
 }

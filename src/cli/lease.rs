@@ -17,6 +17,8 @@ use tokio::time::sleep;
 
 use super::error::CliError;
 use super::globals::Globals;
+use super::layout::Kind::{Elastic, Fixed, Name};
+use super::layout::Table;
 use super::output::Format;
 use super::{output, parse};
 
@@ -104,25 +106,26 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             let ttl = ttl.or(time).unwrap_or_default();
             let granted = client.lease_grant(ttl).await?;
             let lease = granted.lease.unwrap_or_default();
-            output::print(globals.output, &lease, || table([&lease]))?;
+            output::print(globals.output, &lease, || table([&lease], globals.output))?;
         }
         Command::Get(Named { id }) => get(&client, id, globals.output).await?,
         Command::KeepAlive(args) => return keep_alive(client, args, &globals).await,
         Command::Revoke(Named { id }) => revoke(&client, id, globals.output).await?,
         Command::List => {
             let leases = client.lease_list(v1::ListLeasesRequest::default()).await?.items;
-            output::print(globals.output, &leases, || table(&leases))?;
+            output::print(globals.output, &leases, || table(&leases, globals.output))?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn table<'a>(leases: impl IntoIterator<Item = &'a v1::Lease>) -> String {
-    let rows = leases.into_iter().map(|lease| {
-        let owner = output::non_empty(&lease.owner).unwrap_or("-").to_string();
-        vec![lease.id.to_string(), shown(lease.ttl_ms), lease.allocations.to_string(), owner]
-    });
-    output::table(&["ID", "TTL", "ALLOCATIONS", "OWNER"], rows)
+fn table<'a>(leases: impl IntoIterator<Item = &'a v1::Lease>, format: Format) -> String {
+    Table::of(leases)
+        .column(Name, "ID", |lease| lease.id)
+        .column(Fixed, "TTL", |lease| shown(lease.ttl_ms))
+        .column(Fixed, "ALLOCATIONS", |lease| lease.allocations)
+        .column(Elastic, "OWNER", |lease| &lease.owner)
+        .render(format)
 }
 
 fn shown(ms: u64) -> String {
@@ -139,7 +142,7 @@ async fn get(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
     });
     output::print(format, &object, || {
         let lines = names.iter().map(|name| format!("\n  {name}"));
-        table([&lease]) + &lines.collect::<String>()
+        table([&lease], format) + &lines.collect::<String>()
     })
 }
 

@@ -4,7 +4,7 @@
 //! the flags, and a function `run`, which executes the subcommand and returns its exit code. Most subcommands
 //! are thin: they parse flags into a request, send it with [`portwarden_client::Client`], and print the response.
 //!
-//! - Results go to stdout, as a table or as JSON (`output.rs`). Logs, notes and errors go to stderr.
+//! - Results go to stdout, as a table (`layout.rs`) or as JSON (`output.rs`). Logs, notes and errors go to stderr.
 //! - Flag values are parsed and checked in `parse.rs`, so that an error names the flag and its limit.
 //! - The file of `--config` is translated into flags in `config_file.rs`.
 //! - Subcommands that start nodes or touch their data leave this to the crate `machine`.
@@ -49,6 +49,7 @@ mod gpus;
 mod help;
 mod history;
 mod join_token;
+mod layout;
 mod lease;
 mod list;
 mod man;

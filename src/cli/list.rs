@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use clap::ValueEnum;
-use portwarden_agent::host::wall_clock_ms;
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
 use portwarden_table::WorkerName;
@@ -18,9 +17,9 @@ use super::{output, parse};
   portwarden list --worker w1 --phase BOUND
   # Find the instance that has this port, on any worker
   portwarden list --port 40001
-  portwarden list --phase LINGERING          # with the time and the reason
+  portwarden list --phase LINGERING          # with the reason
   portwarden list --selector model=qwen -o json
-  portwarden list -o wide                    # also uids, leases, labels
+  portwarden list -o wide                    # also tokens, addresses, labels
   # Read from any replica, after it has reached revision 120
   portwarden list --stale --min-revision 120
 
@@ -125,9 +124,11 @@ impl Selection {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let read = v1::ReadOptions { stale: args.stale, min_revision: args.min_revision };
     let found = args.selection.list(&globals.client()?, read, args.mine).await?;
-    let allocations: Vec<_> = found.iter().map(output::Allocation).collect();
-    let wide = globals.output == Format::Wide;
-    let table = || output::allocations_list(&found, wall_clock_ms(), wide);
-    output::print(globals.output, &allocations, table)?;
+    print(globals.output, &found)?;
     Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn print(format: Format, allocations: &[v1::Allocation]) -> anyhow::Result<()> {
+    let json: Vec<_> = allocations.iter().map(output::Allocation).collect();
+    output::print(format, &json, || output::allocations(allocations).render(format))
 }

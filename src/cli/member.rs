@@ -84,8 +84,8 @@ until a majority of the remaining voters is back. No data is lost.")]
     #[command(after_long_help = "Examples:
   portwarden member set-feature-level 4
 
-`portwarden status` shows the current level. A level cannot be lowered again:
-nodes with an older version can then no longer start or join.")]
+`portwarden status -o wide` shows the current level. A level cannot be lowered
+again: nodes with an older version can then no longer start or join.")]
     SetFeatureLevel(Level),
     /// Show or set the number of voters to maintain
     #[command(after_long_help = "Examples:
@@ -187,7 +187,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             output::print(globals.output, &members, || {
                 let size = sizing.map(|sizing| output::sizing_text(Some(&sizing)));
                 let size = size.map_or(String::new(), |size| format!("\n\nsize: {size}"));
-                output::members_table(&members) + &size
+                output::members_table(&members, globals.output) + &size
             })?;
             return Ok(ExitCode::SUCCESS);
         }
@@ -223,7 +223,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             client.transfer_leader(member.id(&client).await?).await.map_err(CliError::repeatable)?
         }
     };
-    output::print(globals.output, &members, || output::members_table(&members))?;
+    output::print(globals.output, &members, || output::members_table(&members, globals.output))?;
     Ok(ExitCode::SUCCESS)
 }
 

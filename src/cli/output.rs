@@ -10,23 +10,16 @@ use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytesize::ByteSize;
-use clap::ValueEnum;
-use comfy_table::{Table, presets};
 use itertools::Itertools as _;
+use portwarden_agent::host::wall_clock_ms;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_table::{Millis, Sizing};
 use serde::Serialize;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Format {
-    Table,
-    Json,
-    /// The table with additional columns, if the command has any
-    Wide,
-    /// Comma-separated values, only for `history`
-    Csv,
-}
+pub use super::layout::Format;
+use super::layout::Kind::{Elastic, Fixed, Name, Remark, Wide};
+use super::layout::{Table, printable, wrap};
 
 /// Writes to stdout. It is not an error if the reader has closed the pipe, as in `portwarden list | head`.
 pub fn emit(text: &str) -> anyhow::Result<()> {
@@ -62,23 +55,21 @@ pub fn print<T: Serialize>(
     emit(&text)
 }
 
-/// Formats a table without borders, with two spaces between the columns.
+/// Formats a table whose cells are never shortened.
 pub fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(header.to_vec());
-    table
-        .add_rows(rows.into_iter().map(|row| row.iter().map(|cell| printable(cell)).collect_vec()));
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
+    let rows = rows.into_iter().collect_vec();
+    let mut table = Table::of(&rows);
+    for (at, title) in header.iter().enumerate() {
+        table = table.column(Fixed, title, |row| &row[at]);
     }
-    table.lines().map(|line| line.trim_end().to_string()).join("\n")
+    table.render(Format::Wide)
 }
 
-/// Replaces control characters, and the characters that reorder the following text. So text from another user cannot
-/// change what else a terminal shows.
-pub fn printable(text: &str) -> String {
-    let reorders = |c| matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    text.replace(|c: char| c.is_control() || reorders(c), "\u{fffd}")
+/// Formats sentences from the cluster as a list with a title, after an empty line. An empty list has no text.
+pub fn section(title: &str, items: &[String], format: Format) -> String {
+    let mut items =
+        items.iter().map(|item| wrap(&format!("- {}", printable(item)), format.width()));
+    if items.len() == 0 { String::new() } else { format!("\n\n{title}:\n{}", items.join("\n")) }
 }
 
 /// Defines the JSON of protobuf messages. `Name(m: Message) { fields }` defines a type that borrows a message. It
@@ -182,7 +173,7 @@ json_objects! {
     Status(s: v1::StatusResponse) {
         cluster_id,
         leader: NonZero::new(s.leader),
-        revision, term, feature_level, sizing, workers, allocations, node, members, problems, notes,
+        revision, term, feature_level, sizing, workers, allocations, load, node, members, problems, notes,
     }
 }
 
@@ -208,76 +199,84 @@ fn phase_before(worker: &v1::Worker) -> Option<&'static str> {
     (before != v1::WorkerPhase::Unspecified).then(|| before.as_str_name())
 }
 
-const ALLOCATION_HEADER: [&str; 8] =
-    ["NAME", "WORKER", "ADDRESS", "PORTS", "GPUS", "PHASE", "TOKEN", "VERSION"];
-
-fn allocation_row(a: &v1::Allocation) -> Vec<String> {
-    vec![
-        a.name.clone(),
-        a.worker.clone(),
-        a.address.clone(),
-        none_as_dash(ports_text(&a.ports)),
-        none_as_dash(gpus_text(&a.gpus)),
-        a.phase().as_str_name().to_string(),
-        number_or_dash(a.token),
-        number_or_dash(a.version),
-    ]
+/// Formats a number for which 0 means "none", such as a lease, or the token of a dry run.
+pub fn unless_zero(number: u64) -> String {
+    if number == 0 { String::new() } else { number.to_string() }
 }
 
-/// Formats a token, version or lease. 0 means that there is none, as in the result of a dry run.
-pub fn number_or_dash(number: u64) -> String {
-    if number == 0 { "-".into() } else { number.to_string() }
+/// The table of the commands for schedulers: where to start each instance, and its fencing token.
+pub fn grants<'a>(
+    allocations: impl IntoIterator<Item = &'a v1::Allocation>,
+) -> Table<'a, v1::Allocation> {
+    Table::of(allocations)
+        .column(Name, "NAME", |a| &a.name)
+        .column(Elastic, "WORKER", |a| &a.worker)
+        .column(Elastic, "ADDRESS", |a| &a.address)
+        .column(Elastic, "PORTS", |a| ports_text(&a.ports))
+        .column(Elastic, "GPUS", |a| gpus_text(&a.gpus))
+        .column(Fixed, "PHASE", |a| a.phase().as_str_name())
+        .column(Fixed, "TOKEN", |a| unless_zero(a.token))
+        .column(Wide, "VERSION", |a| unless_zero(a.version))
 }
 
-pub fn allocations_table<'a>(allocations: impl IntoIterator<Item = &'a v1::Allocation>) -> String {
-    table(&ALLOCATION_HEADER, allocations.into_iter().map(allocation_row))
+pub fn print_grant(format: Format, allocation: &v1::Allocation) -> anyhow::Result<()> {
+    print(format, &Allocation(allocation), || grants([allocation]).render(format))
 }
 
-/// Formats a list of allocations, with the owner and the time since the last change of each. Lingering and
-/// stopping allocations also show their reason. `wide` adds the uid, the lease, the labels and the caller of the last
-/// change. `now_ms` is Unix time.
-pub fn allocations_list(allocations: &[v1::Allocation], now_ms: u64, wide: bool) -> String {
-    let mut header = ALLOCATION_HEADER.to_vec();
-    header.extend(["OWNER", "PROGRAM", "CHANGED"]);
-    let lingers = allocations.iter().any(|a| !a.reason.is_empty() || a.stop.is_some());
-    if lingers {
-        header.push("REASON");
-    }
-    if wide {
-        header.extend(["UID", "LEASE", "LABELS", "CHANGED BY"]);
-    }
-    let rows = allocations.iter().map(|a| {
-        let mut row = allocation_row(a);
-        row.push(none_as_dash(owner(a).into()));
-        row.push(none_as_dash(a.program.clone()));
-        row.push(age(now_ms.saturating_sub(a.changed_at_ms)));
-        if lingers {
-            row.push(
-                a.stop.as_ref().map_or_else(|| none_as_dash(a.reason.clone()), v1::Stop::to_string),
-            );
-        }
-        if wide {
-            row.extend([a.uid.clone(), number_or_dash(a.lease), labels_text(&a.labels)]);
-            row.push(none_as_dash(a.changed_by.clone()));
-        }
-        row
-    });
-    table(&header, rows)
+/// The table of `list`: who runs what, where, and since when.
+pub fn allocations<'a>(
+    allocations: impl IntoIterator<Item = &'a v1::Allocation>,
+) -> Table<'a, v1::Allocation> {
+    Table::of(allocations)
+        .column(Name, "NAME", |a| &a.name)
+        .column(Elastic, "OWNER", owner)
+        .column(Elastic, "PROGRAM", |a| &a.program)
+        .column(Elastic, "WORKER", |a| &a.worker)
+        .column(Elastic, "PORTS", |a| ports_text(&a.ports))
+        .column(Elastic, "GPUS", |a| gpus_text(&a.gpus))
+        .column(Fixed, "AGE", |a| since(a.granted_at_ms))
+        .column(Wide, "PHASE", |a| a.phase().as_str_name())
+        .column(Remark, "NOTE", allocation_note)
+        .column(Wide, "ADDRESS", |a| &a.address)
+        .column(Wide, "TOKEN", |a| a.token)
+        .column(Wide, "VERSION", |a| a.version)
+        .column(Wide, "UID", |a| &a.uid)
+        .column(Wide, "LEASE", |a| unless_zero(a.lease))
+        .column(Wide, "LABELS", |a| labels_text(&a.labels))
+        .column(Wide, "CHANGED", |a| format!("{} ago", since(a.changed_at_ms)))
+        .column(Wide, "CHANGED BY", |a| &a.changed_by)
 }
 
-fn labels_text(labels: &BTreeMap<String, String>) -> String {
-    none_as_dash(labels.iter().map(|(key, value)| format!("{key}={value}")).join(","))
+/// Describes how an allocation differs from one whose program simply runs.
+fn allocation_note(a: &v1::Allocation) -> String {
+    let phase = match a.phase() {
+        v1::Phase::Reserved => Some("not confirmed".into()),
+        v1::Phase::Lingering => Some(format!("lingers: {}", a.reason)),
+        v1::Phase::Bound | v1::Phase::Unspecified => None,
+    };
+    let stop = a.stop.as_ref().map(|stop| format!("{stop} ({} ago)", since(stop.at_ms)));
+    [phase, stop, a.preemptible.then(|| "preemptible".into())].into_iter().flatten().join("; ")
 }
 
-/// Formats an age in the largest unit that gives a number of at least 2, such as `119s` or `47h`.
-pub fn age(ms: u64) -> String {
+pub fn labels_text(labels: &BTreeMap<String, String>) -> String {
+    labels.iter().map(|(key, value)| format!("{key}={value}")).join(",")
+}
+
+/// Formats a duration in its two largest units, such as `45s`, `3h20m` or `2d`.
+pub fn duration(ms: u64) -> String {
     let seconds = ms / 1000;
-    match seconds {
-        0..120 => format!("{seconds}s"),
-        120..7_200 => format!("{}m", seconds / 60),
-        7_200..172_800 => format!("{}h", seconds / 3_600),
-        _ => format!("{}d", seconds / 86_400),
-    }
+    let (large, unit, small, small_unit) = match seconds {
+        0..60 => return format!("{seconds}s"),
+        60..3_600 => (seconds / 60, 'm', seconds % 60, 's'),
+        3_600..86_400 => (seconds / 3_600, 'h', seconds / 60 % 60, 'm'),
+        _ => (seconds / 86_400, 'd', seconds / 3_600 % 24, 'h'),
+    };
+    if small == 0 { format!("{large}{unit}") } else { format!("{large}{unit}{small}{small_unit}") }
+}
+
+/// Formats the time that has passed since a Unix time in milliseconds.
+pub fn since(ms: u64) -> String {
+    duration(wall_clock_ms().saturating_sub(ms))
 }
 
 /// Describes an allocation in one line, for `watch`.
@@ -285,56 +284,6 @@ pub fn allocation_line(a: &v1::Allocation) -> String {
     let held = [ports_text(&a.ports), gpus_text(&a.gpus)];
     let held = held.into_iter().filter(|text| !text.is_empty()).join(" ");
     format!("{} on {}: {held}, token {}", a.phase().as_str_name(), a.worker, a.token)
-}
-
-/// Formats one allocation as a table line, followed by the details that do not fit into it. `now_ms` is Unix time.
-pub fn allocation_text(allocation: &v1::Allocation, now_ms: u64) -> String {
-    let mut lines = Vec::new();
-    let age = |since_ms: u64| age(now_ms.saturating_sub(since_ms));
-    let v1::Allocation { granted_at_ms, changed_at_ms, reason, lease, swaps, uid, labels, .. } =
-        allocation;
-    if *granted_at_ms > 0 {
-        let by = |caller: &str| non_empty(caller).map_or(String::new(), |by| format!(" by {by}"));
-        lines.push(format!(
-            "granted {} ago{}, changed {} ago{}",
-            age(*granted_at_ms),
-            by(&allocation.granted_by),
-            age(*changed_at_ms),
-            by(&allocation.changed_by),
-        ));
-    }
-    if allocation.phase() == v1::Phase::Reserved && allocation.confirm_within_ms > 0 {
-        let within = Duration::from_millis(allocation.confirm_within_ms);
-        let within = humantime::format_duration(within);
-        lines.push(format!("must be confirmed within {within} of its last change"));
-    }
-    if !reason.is_empty() {
-        lines.push(format!("lingers: {reason}; released once the agent reports that it has ended"));
-    }
-    if let Some(stop) = &allocation.stop {
-        lines.push(format!("{stop} ({} ago)", age(stop.at_ms)));
-    }
-    if allocation.preemptible {
-        lines.push("preemptible: it is asked to end when another request needs it".into());
-    }
-    if !allocation.program.is_empty() {
-        lines.push(format!("program {}", allocation.program));
-    }
-    if *lease > 0 {
-        lines.push(format!("on lease {lease}"));
-    }
-    if let Some(liveness) = &allocation.liveness {
-        lines.push(format!("liveness: {}", liveness_text(liveness)));
-    }
-    if *swaps > 0 {
-        let ports = if *swaps == 1 { "1 port was".into() } else { format!("{swaps} ports were") };
-        lines.push(format!("{ports} replaced because of conflicts"));
-    }
-    lines.push(format!("uid {uid}"));
-    if !labels.is_empty() {
-        lines.push(format!("labels {}", labels_text(labels)));
-    }
-    format!("{}\n{}", allocations_table([allocation]), lines.join("\n"))
 }
 
 /// Formats Unix time in milliseconds, as `2026-11-25T06:20:00Z`.
@@ -353,38 +302,47 @@ fn liveness_text(liveness: &v1::Liveness) -> String {
     format!("{handle}{started}, of boot {}", liveness.boot_id)
 }
 
-pub fn none_as_dash(text: String) -> String {
-    if text.is_empty() { "-".into() } else { text }
+/// Joins consecutive numbers that have the same label: (a, 1), (a, 2), (b, 3) become (a, "1-2"), (b, "3").
+fn spans<L: PartialEq>(
+    numbers: impl Iterator<Item = (L, u32)>,
+) -> impl Iterator<Item = (L, String)> {
+    let single = numbers.map(|(label, number)| (label, number, number));
+    let joined = single.coalesce(|a, b| match a.0 == b.0 && a.2 + 1 == b.1 {
+        true => Ok((a.0, a.1, b.2)),
+        false => Err((a, b)),
+    });
+    joined.map(|(label, first, last)| {
+        (label, if first == last { first.to_string() } else { format!("{first}-{last}") })
+    })
 }
 
-/// Formats ports as `http=40001,40003-40006`. Contiguous ports with the same name, or without one, become a span.
+/// Formats ports as `http=40001,40003-40006`.
 fn ports_text(ports: &[v1::Port]) -> String {
-    let mut spans: Vec<(&str, u32, u32)> = Vec::new();
-    for port in ports {
-        match spans.last_mut() {
-            Some((name, _, last)) if *name == port.name && *last + 1 == port.number => {
-                *last = port.number;
-            }
-            _ => spans.push((port.name.as_str(), port.number, port.number)),
-        }
-    }
-    let text = |(name, first, last): (&str, u32, u32)| {
-        let name = if name.is_empty() { String::new() } else { format!("{name}=") };
-        if first == last { format!("{name}{first}") } else { format!("{name}{first}-{last}") }
-    };
-    spans.into_iter().map(text).join(",")
+    let spans = spans(ports.iter().map(|port| (&port.name, port.number)));
+    spans
+        .map(|(name, span)| if name.is_empty() { span } else { format!("{name}={span}") })
+        .join(",")
 }
 
+/// Formats whole GPUs as `#0-3`, and a share as `#4:8GiB`. Without the `#`, an index would read as a count.
 pub fn gpus_text(gpus: &[v1::Gpu]) -> String {
-    let text = |g: &v1::Gpu| match g.exclusive {
-        true => format!("{}:exclusive", g.index),
-        false => format!("{}:{}", g.index, bytes(g.memory_bytes)),
+    let share = |gpu: &v1::Gpu| match gpu.exclusive {
+        true => String::new(),
+        false => format!(":{}", bytes(gpu.memory_bytes).replace(' ', "")),
     };
-    gpus.iter().map(text).join(",")
+    let spans = spans(gpus.iter().map(|gpu| (share(gpu), gpu.index)));
+    spans.map(|(share, span)| format!("#{span}{share}")).join(",")
 }
 
+/// Formats numbers of GPUs and ports as `4 GPUs, 1 port`, without those that are 0.
+pub fn amounts(gpus: u64, ports: u64) -> String {
+    let amounts = [(gpus, "GPU"), (ports, "port")].into_iter().filter(|(count, _)| *count > 0);
+    amounts.map(|(n, unit)| format!("{n} {unit}{}", if n == 1 { "" } else { "s" })).join(", ")
+}
+
+/// Formats a size as `8 GiB` or `1.5 GiB`.
 pub fn bytes(n: u64) -> String {
-    ByteSize(n).display().iec().to_string()
+    ByteSize(n).display().iec().to_string().replace(".0 ", " ")
 }
 
 /// Formats the phase of a worker. `LOST,CORDONED` is a lost worker that will be `CORDONED` again, not `READY`.
@@ -397,105 +355,102 @@ fn phases(worker: &v1::Worker) -> String {
     }
 }
 
-const WORKER_HEADER: [&str; 7] =
-    ["NAME", "ADDRESS", "PHASE", "PORTS FREE", "GPUS FREE", "ALLOCATIONS", "LABELS"];
-
-fn worker_row(w: &v1::Worker) -> Vec<String> {
-    let ports = w.ranges.iter().map(|r| format!("{}:{}/{}", r.name, r.free, r.managed)).join(",");
-    let gpu = |g: &v1::GpuUse| {
-        let free = g.memory_bytes.saturating_sub(g.held_bytes);
-        match (&g.quarantine, g.memory_bytes) {
-            (Some(_), _) => format!("{}:quarantined", g.index),
-            (None, 0) if g.holder_count == 0 => format!("{}:whole", g.index),
-            (None, 0) => format!("{}:held", g.index),
-            (None, size) => format!("{}:{}/{}", g.index, bytes(free), bytes(size)),
-        }
-    };
-    vec![
-        w.name.clone(),
-        spec(w).address.clone(),
-        phases(w),
-        none_as_dash(ports),
-        none_as_dash(w.gpus.iter().map(gpu).join(",")),
-        w.allocations.to_string(),
-        labels_text(&spec(w).labels),
-    ]
+/// The table of `worker list`. A free GPU has neither a holder nor a quarantine.
+pub fn workers<'a>(workers: impl IntoIterator<Item = &'a v1::Worker>) -> Table<'a, v1::Worker> {
+    let ports = |w: &v1::Worker, of: fn(&v1::RangeUse) -> u32| w.ranges.iter().map(of).sum::<u32>();
+    let is_free = |gpu: &&v1::GpuUse| gpu.holder_count == 0 && gpu.quarantine.is_none();
+    let models =
+        |w: &v1::Worker| spec(w).gpus.iter().flat_map(|g| non_empty(&g.model)).unique().join(", ");
+    Table::of(workers)
+        .column(Name, "NAME", |w| &w.name)
+        .column(Fixed, "PHASE", phases)
+        .column(Fixed, "FREE GPUS", |w| {
+            part_of(w.gpus.iter().filter(is_free).count(), w.gpus.len())
+        })
+        .column(Elastic, "MODEL", models)
+        .column(Fixed, "FREE PORTS", |w| part_of(ports(w, |r| r.free), ports(w, |r| r.managed)))
+        .column(Fixed, "ALLOCATIONS", |w| w.allocations)
+        .column(Wide, "ADDRESS", |w| &spec(w).address)
+        .column(Wide, "FREE GPU MEMORY", |w| {
+            w.gpus.iter().map(|g| format!("#{}: {}", g.index, free_memory(g))).join(", ")
+        })
+        .column(Wide, "QUARANTINED PORTS", |w| ports(w, |r| r.quarantined_count))
+        .column(Wide, "LABELS", |w| labels_text(&spec(w).labels))
+        .column(Wide, "VERSION", |w| w.version)
+        .column(Wide, "AGENT ON", |w| spec(w).identity.as_ref().map_or("", |it| &it.machine_id))
 }
 
-pub fn workers_table<'a>(workers: impl IntoIterator<Item = &'a v1::Worker>) -> String {
-    table(&WORKER_HEADER, workers.into_iter().map(worker_row))
+pub fn workers_table<'a>(list: impl IntoIterator<Item = &'a v1::Worker>) -> String {
+    workers(list).render(Format::Table)
 }
 
-/// Formats a list of workers. `wide` adds the number of quarantined ports, the version, and the machine of the agent.
-pub fn workers_list(workers: &[v1::Worker], wide: bool) -> String {
-    if !wide {
-        return workers_table(workers);
+/// Formats `3 of 8`, or nothing if the whole is 0.
+pub fn part_of<N: Default + PartialEq + std::fmt::Display>(part: N, whole: N) -> String {
+    if whole == N::default() { String::new() } else { format!("{part} of {whole}") }
+}
+
+fn free_memory(gpu: &v1::GpuUse) -> String {
+    match gpu.memory_bytes {
+        0 => "an unknown size".into(),
+        size => part_of(bytes(size.saturating_sub(gpu.held_bytes)), bytes(size)),
     }
-    let header = [&WORKER_HEADER[..], &["QUARANTINED", "VERSION", "AGENT ON"]].concat();
-    let rows = workers.iter().map(|w| {
-        let quarantined: u32 = w.ranges.iter().map(|range| range.quarantined_count).sum();
-        let agent = spec(w).identity.as_ref().map(|identity| identity.machine_id.clone());
-        let more = [
-            quarantined.to_string(),
-            w.version.to_string(),
-            none_as_dash(agent.unwrap_or_default()),
-        ];
-        [worker_row(w), more.to_vec()].concat()
-    });
-    table(&header, rows)
 }
 
-/// Formats one worker as a table line, followed by the details that do not fit into it.
-pub fn worker_text(worker: &v1::Worker) -> String {
-    let mut text = workers_table([worker]);
-    for range in &worker.ranges {
-        let v1::RangeUse { name, first, last, free, held, reserved, .. } = range;
-        let (quarantined, closing) = (range.quarantined_count, range.closing_count);
-        text.push_str(&format!(
-            "\nrange {name} {first}-{last}: {free} free, {held} held, {reserved} reserved, {quarantined} quarantined"
-        ));
-        if closing > 0 {
-            text.push_str(&format!(", {closing} released but not reported closed yet"));
-        }
-        for v1::QuarantinedPort { number, reason, since, .. } in &range.quarantined {
-            text.push_str(&format!("\n  {number} {}", quarantine_text(*since, reason)));
-        }
-    }
-    let v1::WorkerSpec { advertise_address, memory_bytes, gpu_overcommit_percent, .. } =
+/// Formats one worker as a row of the table, followed by its ranges, its GPUs and its settings.
+pub fn worker_text(worker: &v1::Worker, format: Format) -> String {
+    let v1::WorkerSpec { address, advertise_address, labels, gpu_overcommit_percent, .. } =
         spec(worker);
+    let mut lines = vec![format!("address: {address}")];
     if !advertise_address.is_empty() {
-        text.push_str(&format!("\nclients reach its instances at {advertise_address}"));
+        lines.push(format!("clients reach its instances at {advertise_address}"));
     }
-    if *memory_bytes > 0 {
-        let free = memory_bytes.saturating_sub(worker.memory_held_bytes);
-        text.push_str(&format!("\nhost memory: {} of {} free", bytes(free), bytes(*memory_bytes)));
+    if !labels.is_empty() {
+        lines.push(format!("labels: {}", labels_text(labels).replace(',', ", ")));
+    }
+    lines.push(match &spec(worker).identity {
+        Some(identity) => format!("agent: on machine {}", identity.machine_id),
+        None => "agent: none; allocations end together with their lease".into(),
+    });
+    if let Some(before) = phase_before(worker) {
+        lines.push(format!("{before} again when its agent reports, or when it is verified"));
+    }
+    if let size @ 1.. = spec(worker).memory_bytes {
+        let free = size.saturating_sub(worker.memory_held_bytes);
+        lines.push(format!("host memory: {} of {} free", bytes(free), bytes(size)));
     }
     if *gpu_overcommit_percent > 100 {
-        text.push_str(&format!(
-            "\nGPU memory: {gpu_overcommit_percent} % of each GPU can be granted"
-        ));
+        lines.push(format!("GPU memory: {gpu_overcommit_percent} % of each GPU can be granted"));
     }
-    if let Some(before) = phase_before(worker) {
-        text.push_str(&format!("\n{before} again when its agent reports, or when it is verified"));
-    }
-    match &spec(worker).identity {
-        Some(v1::Identity { machine_id, boot_id, namespace, .. }) => text.push_str(&format!(
-            "\nagent: network namespace {namespace} of machine {machine_id}, boot {boot_id}"
-        )),
-        None => text.push_str("\nagent: none; allocations end together with their lease"),
-    }
+    lines.extend(worker.ranges.iter().flat_map(range_lines));
     for gpu in &worker.gpus {
-        if gpu.holder_count > 0 {
-            text.push_str(&format!("\nGPU {}: used by {}", gpu.index, gpu.holders.join(", ")));
-        }
+        lines.push(match gpu.holders.join(", ") {
+            _ if gpu.holder_count == 0 => format!("GPU {}: {} free", gpu.index, free_memory(gpu)),
+            holders => format!("GPU {}: used by {holders}; {} free", gpu.index, free_memory(gpu)),
+        });
         if let Some(v1::GpuQuarantine { reason, since, .. }) = &gpu.quarantine {
-            text.push_str(&format!("\nGPU {}: {}", gpu.index, quarantine_text(*since, reason)));
+            lines.push(format!("GPU {}: {}", gpu.index, quarantine_text(*since, reason)));
         }
     }
+    let details = lines.iter().map(|line| wrap(&printable(line), format.width())).join("\n");
+    let mut text = format!("{}\n\n{details}", workers([worker]).render(format));
     if !spec(worker).gpu_links.is_empty() && worker.gpus.len() > 1 {
-        text.push_str(&format!("\n\n{}", links_table(spec(worker))));
+        text.push_str(&format!("\n\n{}", links_table(spec(worker), format)));
     }
     text
+}
+
+/// Describes the use of a port range, and each of its quarantined ports.
+fn range_lines(range: &v1::RangeUse) -> Vec<String> {
+    let v1::RangeUse { name, first, last, free, held, reserved, quarantined_count, .. } = range;
+    let mut summary = format!(
+        "range {name} {first}-{last}: {free} free, {held} held, {reserved} reserved, {quarantined_count} quarantined"
+    );
+    if range.closing_count > 0 {
+        summary += &format!(", {} released but not reported closed yet", range.closing_count);
+    }
+    let ports = range.quarantined.iter();
+    let ports = ports.map(|q| format!("  {} {}", q.number, quarantine_text(q.since, &q.reason)));
+    [summary].into_iter().chain(ports).collect()
 }
 
 fn quarantine_text(since: u64, reason: &str) -> String {
@@ -504,7 +459,7 @@ fn quarantine_text(since: u64, reason: &str) -> String {
 }
 
 /// Formats the links between the GPUs as `nvidia-smi topo -m` does.
-fn links_table(spec: &v1::WorkerSpec) -> String {
+fn links_table(spec: &v1::WorkerSpec, format: Format) -> String {
     let links: BTreeMap<_, _> = spec.gpu_links.iter().map(|l| ((l.a, l.b), &*l.link)).collect();
     let link = |a: u32, b: u32| match links.get(&(a.min(b), a.max(b))) {
         Some(link) => link,
@@ -512,13 +467,12 @@ fn links_table(spec: &v1::WorkerSpec) -> String {
         None => "SYS",
     };
     let gpus = spec.gpus.iter().sorted_by_key(|gpu| gpu.index).collect_vec();
-    let names = gpus.iter().map(|gpu| format!("GPU{}", gpu.index)).collect_vec();
-    let header = [""].into_iter().chain(names.iter().map(String::as_str)).chain(["MODEL"]);
-    let rows = gpus.iter().zip(&names).map(|(gpu, name)| {
-        let links = gpus.iter().map(|other| link(gpu.index, other.index).to_string());
-        [name.clone()].into_iter().chain(links).chain([none_as_dash(gpu.model.clone())]).collect()
-    });
-    table(&header.collect_vec(), rows)
+    let name = |gpu: &v1::GpuSpec| format!("GPU{}", gpu.index);
+    let mut table = Table::of(gpus.clone()).column(Fixed, "", name);
+    for other in gpus {
+        table = table.column(Fixed, &name(other), |gpu| link(gpu.index, other.index));
+    }
+    table.column(Elastic, "MODEL", |gpu| &gpu.model).render(format)
 }
 
 /// Describes the number of voters that the cluster maintains automatically.
@@ -530,31 +484,23 @@ pub fn sizing_text(sizing: Option<&v1::Sizing>) -> String {
     sizing.map_or("not kept by the cluster (see `portwarden member size`)".into(), text)
 }
 
-pub fn members_table(members: &[v1::Member]) -> String {
-    let header =
-        ["ID", "NAME", "ROLE", "STATE", "ENDPOINT", "PEER ENDPOINT", "APPLIED", "LAG", "VERSION"];
+pub fn members_table(members: &[v1::Member], format: Format) -> String {
     let known = |m: &v1::Member, n: u64| match m.state.as_str() {
-        "unreachable" => "-".to_string(),
+        "unreachable" => String::new(),
         _ => n.to_string(),
     };
-    let state = |m: &v1::Member| match m.replaced_in_ms {
+    let replacement = |ms| format!("replaced in {}", duration(ms));
+    Table::of(members)
+        .column(Name, "ID", |m| m.id)
+        .column(Elastic, "NAME", |m| &m.name)
+        .column(Fixed, "ROLE", |m| if m.spare { "spare" } else { &m.role })
         // A pending member is unreachable because it has never been started.
-        _ if m.pending => "pending".into(),
-        Some(ms) => format!("{}, replaced in {}", m.state, age(ms)),
-        None => m.state.clone(),
-    };
-    let rows = members.iter().map(|m| {
-        vec![
-            m.id.to_string(),
-            none_as_dash(m.name.clone()),
-            if m.spare { "spare".into() } else { m.role.clone() },
-            state(m),
-            none_as_dash(m.endpoint.clone()),
-            m.peer_endpoint.clone(),
-            known(m, m.applied),
-            known(m, m.lag),
-            none_as_dash(m.version.clone()),
-        ]
-    });
-    table(&header, rows)
+        .column(Fixed, "STATE", |m| if m.pending { "pending" } else { &m.state })
+        .column(Elastic, "ENDPOINT", |m| &m.endpoint)
+        .column(Fixed, "LAG", |m| known(m, m.lag))
+        .column(Wide, "APPLIED", |m| known(m, m.applied))
+        .column(Wide, "PEER ENDPOINT", |m| &m.peer_endpoint)
+        .column(Wide, "VERSION", |m| &m.version)
+        .column(Remark, "NOTE", |m| m.replaced_in_ms.map(replacement).unwrap_or_default())
+        .render(format)
 }

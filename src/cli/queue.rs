@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use portwarden_agent::host::wall_clock_ms;
 use portwarden_agent::run::PlaceReport;
 use portwarden_client::{Client, ClientError, Keeper, WaitError};
 use portwarden_machine::service::stop_signals;
@@ -14,6 +13,8 @@ use tonic::Code;
 
 use super::error::CliError;
 use super::globals::Globals;
+use super::layout::Kind::{Elastic, Fixed, Name, Remark, Wide};
+use super::layout::Table;
 use super::output::{self, json_objects};
 use super::parse;
 
@@ -74,31 +75,24 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let requests = globals.client()?.queue(request).await?.items;
     let json: Vec<_> = requests.iter().map(Request).collect();
-    output::print(globals.output, &json, || table(&requests))?;
+    output::print(globals.output, &json, || table(&requests).render(globals.output))?;
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn table(requests: &[v1::WaitingRequest]) -> String {
-    let header = ["POSITION", "NAME", "OWNER", "PRIORITY", "GPUS", "PORTS", "WAITING", "REASON"];
-    let now_ms = wall_clock_ms();
-    let rows = requests.iter().map(|r| {
-        let name = match r.names.len() {
-            0 | 1 => r.name().to_string(),
-            count => format!("{} (+{})", r.name(), count - 1),
-        };
-        let preemptible = if r.preemptible { ", preemptible" } else { "" };
-        vec![
-            r.position.to_string(),
-            name,
-            r.owner.clone(),
-            format!("{}{preemptible}", r.priority),
-            output::number_or_dash(r.gpus.into()),
-            output::number_or_dash(r.ports.into()),
-            output::age(now_ms.saturating_sub(r.queued_at_ms)),
-            output::none_as_dash(r.reason.clone()),
-        ]
-    });
-    output::table(&header, rows)
+pub(super) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingRequest> {
+    let name = |r: &v1::WaitingRequest| match r.names.len() {
+        0 | 1 => r.name().to_string(),
+        count => format!("{} (+{})", r.name(), count - 1),
+    };
+    Table::of(requests)
+        .column(Name, "NAME", name)
+        .column(Fixed, "POSITION", |r| r.position)
+        .column(Elastic, "OWNER", |r| &r.owner)
+        .column(Fixed, "NEEDS", |r| output::amounts(r.gpus.into(), r.ports.into()))
+        .column(Fixed, "PRIORITY", |r| r.priority)
+        .column(Wide, "PREEMPTIBLE", |r| if r.preemptible { "yes" } else { "no" })
+        .column(Fixed, "WAITING", |r| output::since(r.queued_at_ms))
+        .column(Remark, "REASON", |r| &r.reason)
 }
 
 /// Waits in the queue for at most `wait`, and shows the place on stderr. The request leaves the queue after an error and
@@ -137,7 +131,7 @@ fn to_cli_error(error: WaitError) -> CliError {
     }
 }
 
-/// The owner of a name.
+/// The allocation or the waiting request that has a name.
 pub(super) enum Named {
     Granted(Box<v1::Allocation>),
     Waiting(Box<v1::WaitingRequest>),
@@ -154,21 +148,22 @@ pub(super) async fn look_up(client: &Client, name: &str) -> Result<Named, Client
             return Err(ClientError::Refused(refused));
         };
         let claim = v1::ClaimId { name: name.into(), uid: uid.into() };
-        // Otherwise the request has just left the queue.
+        // If the request has left the queue in the meantime, the loop looks the name up again.
         if let Some(request) = client.await_request(&[claim], Duration::ZERO).await?.waiting {
             return Ok(Named::Waiting(Box::new(request)));
         }
     }
 }
 
-/// Takes requests out of the queue. Returns their names, and the allocations of those that were granted first.
+/// Takes requests out of the queue. Returns the names of the removed ones, and the allocations of those that were
+/// granted before they could be removed.
 pub(super) async fn remove(
     client: &Client,
     requests: &[v1::WaitingRequest],
     reason: &str,
 ) -> Result<(Vec<String>, Vec<v1::Allocation>), ClientError> {
     let (mut removed, mut granted) = (Vec::new(), Vec::new());
-    // The last ones leave first, so that they are not granted what an earlier one had reserved.
+    // Remove the requests from the back. If the first one left first, the next would be granted its reserved GPUs.
     for request in requests.iter().rev() {
         match client.stop(request.name(), request.ticket, reason).await {
             Ok(_) => removed.extend(request.names.iter().cloned()),
@@ -193,7 +188,8 @@ async fn allocations_of(
             response => found.extend(response?.allocation),
         }
     }
-    // Another request may have the names by now. The allocations of a gang have the same token.
+    // Another request may have taken these names since. The uid identifies the first allocation of this request, and
+    // the other allocations of its gang have the same token.
     let token = found.first().filter(|first| first.uid == request.uid).map(|first| first.token);
     found.retain(|held| Some(held.token) == token);
     Ok(found)

@@ -9,6 +9,8 @@ use portwarden_proto::v1;
 use serde::Serialize;
 
 use super::globals::Globals;
+use super::layout::Kind::{Elastic, Fixed, Name, Remark};
+use super::layout::Table;
 use super::output::{self, Format};
 use super::parse;
 
@@ -159,7 +161,7 @@ fn notes(changed: &Row, all: &[Row], has_account: impl Fn(&str) -> bool) -> Vec<
         all.iter().any(|row| row.owner.as_ref() == Some(name) && row.used != Some(Used::default()))
     };
     let idle = [owner].into_iter().chain(&changed.members).filter(|name| !is_active(name));
-    // A name with `:` or `/` is an escaped account name or a user id.
+    // A name with `:` or `/` is an escaped account name or a user id, which cannot be looked up by name.
     let users = idle.filter_map(|name| name.strip_prefix("unix:"));
     let unknown = users.filter(|user| !user.contains([':', '/']) && !has_account(user)).map(|user| {
         format!("this machine has no user {user}; check the spelling, or write token:{user} for a token or certificate")
@@ -178,7 +180,7 @@ fn or(first: v1::Quota, second: v1::Quota) -> v1::Quota {
     }
 }
 
-/// A line of the output. The default quota has neither an owner nor a use.
+/// A row of the output. In the row of the default quota, `owner` and `used` are `None`.
 #[derive(Serialize, Default)]
 struct Row {
     owner: Option<String>,
@@ -198,7 +200,7 @@ struct Used {
     preemptible_ports: u64,
 }
 
-/// Returns the row of one owner, which is empty for the default quota, or else all rows.
+/// Returns all rows, or only the row of the owner `only`. The empty name selects the default quota.
 async fn rows(client: &Client, only: Option<&str>) -> anyhow::Result<Vec<Row>> {
     let (default, owners) = client.quotas(only.unwrap_or_default()).await?;
     let of_default = Row { quota: default, limits: default, ..Row::default() };
@@ -222,38 +224,25 @@ async fn rows(client: &Client, only: Option<&str>) -> anyhow::Result<Vec<Row>> {
 }
 
 fn print(format: Format, rows: &[Row]) -> anyhow::Result<()> {
-    let header = [
-        "OWNER",
-        "GPUS",
-        "GPU MEMORY",
-        "PORTS",
-        "PREEMPTIBLE",
-        "WAITING",
-        "MAX PRIORITY",
-        "MEMBERS",
-    ];
     let cell = |used: Option<u64>, limit: Option<u64>, text: fn(u64) -> String| {
-        output::none_as_dash(used.into_iter().chain(limit).map(text).join(" of "))
+        used.into_iter().chain(limit).map(text).join(" of ")
     };
     let number = |n: u64| n.to_string();
-    let preemptible = |used: Used| {
-        let amounts = [(used.preemptible_gpus, "GPU"), (used.preemptible_ports, "port")];
-        let held = amounts.into_iter().filter(|(count, _)| *count > 0);
-        held.map(|(n, unit)| format!("{n} {unit}{}", if n == 1 { "" } else { "s" })).join(", ")
+    let preemptible = |used: Used| output::amounts(used.preemptible_gpus, used.preemptible_ports);
+    let memory = |r: &Row| {
+        cell(r.used.map(|it| it.gpu_memory_bytes), r.limits.gpu_memory_bytes, output::bytes)
     };
-    let cells = |Row { owner, limits, used, members, .. }: &Row| {
-        vec![
-            owner.clone().unwrap_or(DEFAULT.into()),
-            cell(used.map(|it| it.gpus), limits.gpus, number),
-            cell(used.map(|it| it.gpu_memory_bytes), limits.gpu_memory_bytes, output::bytes),
-            cell(used.map(|it| it.ports), limits.ports, number),
-            output::none_as_dash(used.map(preemptible).unwrap_or_default()),
-            cell(used.map(|it| it.waiting), limits.max_waiting, number),
-            output::none_as_dash(limits.max_priority.iter().join("")),
-            output::none_as_dash(members.join(",")),
-        ]
-    };
-    output::print(format, &rows, || output::table(&header, rows.iter().map(cells)))
+    let waiting = |r: &Row| cell(r.used.map(|it| it.waiting), r.limits.max_waiting, number);
+    let table = Table::of(rows)
+        .column(Name, "OWNER", |r| r.owner.as_deref().unwrap_or(DEFAULT))
+        .column(Fixed, "GPUS", |r| cell(r.used.map(|it| it.gpus), r.limits.gpus, number))
+        .column(Fixed, "GPU MEMORY", memory)
+        .column(Fixed, "PORTS", |r| cell(r.used.map(|it| it.ports), r.limits.ports, number))
+        .column(Elastic, "PREEMPTIBLE", |r| r.used.map(preemptible).unwrap_or_default())
+        .column(Fixed, "WAITING", waiting)
+        .column(Fixed, "MAX PRIORITY", |r| r.limits.max_priority.iter().join(""))
+        .column(Remark, "MEMBERS", |r| r.members.join(", "));
+    output::print(format, &rows, || table.render(format))
 }
 
 #[cfg(test)]

@@ -11,7 +11,6 @@ use std::process::ExitCode;
 
 use clap::ArgGroup;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use portwarden_agent::host::wall_clock_ms;
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1::release_request::Authority;
 use portwarden_proto::{Precondition, v1};
@@ -20,7 +19,7 @@ use serde::Serialize;
 
 use super::error::CliError;
 use super::globals::Globals;
-use super::list::{SELECTION, Selection};
+use super::list::{self, SELECTION, Selection};
 use super::output::{Format, json_objects};
 use super::{output, parse, question};
 
@@ -140,14 +139,13 @@ async fn release_selected(
     format: Format,
 ) -> anyhow::Result<ExitCode> {
     let found = selection.list(client, v1::ReadOptions::default(), false).await?;
-    let table = || output::allocations_list(&found, wall_clock_ms(), format == Format::Wide);
     if dry_run {
-        let shown: Vec<_> = found.iter().map(output::Allocation).collect();
-        output::print(format, &shown, table)?;
+        list::print(format, &found)?;
         return Ok(ExitCode::SUCCESS);
     }
     if !yes && !found.is_empty() {
-        output::note(&format!("these allocations are selected:\n{}", table()));
+        let table = output::allocations(&found).render(format);
+        output::note(&format!("these allocations are selected:\n{table}"));
         question::ask(&format!("{} allocations are selected", found.len()), "Release them?")?;
     }
     let calls = found.iter().map(|held| async move {

@@ -44,7 +44,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         .await
         .map_err(CliError::repeat_with(format!("--token {token}")))?;
     if !response.reclaimed || globals.output == Format::Json {
-        let table = || output::allocations_table(&response.allocation);
+        let table = || output::grants(&response.allocation).render(globals.output);
         output::print(globals.output, &Swapped(&response), table)?;
     }
     if response.reclaimed {

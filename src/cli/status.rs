@@ -1,15 +1,19 @@
-//! `portwarden status`: shows the state of the cluster and its nodes, and a list of problems.
+//! `portwarden status`: shows the free GPUs, the length of the queue, the nodes, and a list of problems.
 
 use std::process::ExitCode;
 
 use portwarden_proto::v1;
 
 use super::globals::Globals;
-use super::output;
+use super::layout::Kind::{Fixed, Wide};
+use super::layout::Table;
+use super::output::{self, Format};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   portwarden status
+  # Also the term, the revision, the feature level and the versions
+  portwarden status -o wide
   # For a health check: exit code 1 if there are problems
   portwarden status --check
   # Before the restart of the next node: only check the nodes
@@ -29,34 +33,37 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let status = globals.client()?.status().await?;
-    output::print(globals.output, &output::Status(&status), || {
-        let mut text = format!("{}\n\n{}", head(&status), output::members_table(&status.members));
-        for (title, items) in [("problems", &status.problems), ("notes", &status.notes)] {
-            if !items.is_empty() {
-                text.push_str(&format!("\n\n{title}:\n- {}", items.join("\n- ")));
-            }
-        }
-        text
-    })?;
+    output::print(globals.output, &output::Status(&status), || text(&status, globals.output))?;
     let counts = |problem: &String| !args.members || !status.table_problems.contains(problem);
     let failed = args.check && status.problems.iter().any(counts);
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-fn head(status: &v1::StatusResponse) -> String {
-    let leader = match status.leader {
-        0 => "unknown".to_string(),
-        id => format!("node {id} in term {}", status.term),
+fn text(status: &v1::StatusResponse, format: Format) -> String {
+    // A node of version 0.2.0 sends no load, and then these lines are left out.
+    let load = |text: fn(v1::Load) -> String| status.load.map(text).unwrap_or_default();
+    let leader = |s: &v1::StatusResponse| match s.leader {
+        0 => "unknown".into(),
+        id => format!("node {id}"),
     };
+    let summary = Table::of([status])
+        .column(Fixed, "workers", |s| s.workers)
+        .column(Fixed, "free GPUs", |_| load(|it| output::part_of(it.free_gpus, it.gpus)))
+        .column(Fixed, "allocations", |s| s.allocations)
+        .column(Fixed, "waiting", |_| load(|it| it.waiting.to_string()))
+        .column(Wide, "cluster", |s| &s.cluster_id)
+        .column(Wide, "leader", leader)
+        .column(Wide, "term", |s| s.term)
+        .column(Wide, "revision", |s| s.revision)
+        .column(Wide, "level", |s| s.feature_level)
+        .column(Wide, "size", |s| output::sizing_text(s.sizing.as_ref()))
+        .column(Wide, "answered by", |s| format!("node {}, version {}", s.node, s.version))
+        .column(Fixed, "problems", |s| s.problems.len());
     format!(
-        "cluster:      {}\nleader:       {leader}\nrevision:     {}\nlevel:        {}\nsize:         {}\nworkers:      {}\nallocations:  {}\nanswered by:  node {}, version {}",
-        status.cluster_id,
-        status.revision,
-        status.feature_level,
-        output::sizing_text(status.sizing.as_ref()),
-        status.workers,
-        status.allocations,
-        status.node,
-        status.version,
+        "{}\n\n{}{}{}",
+        summary.describe(format),
+        output::members_table(&status.members, format),
+        output::section("problems", &status.problems, format),
+        output::section("notes", &status.notes, format),
     )
 }

@@ -9,7 +9,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_agent::host::wall_clock_ms;
 use portwarden_client::{Client, ClientError, Filter};
 use portwarden_proto::{Precondition, v1};
 use portwarden_table::InstanceName;
@@ -19,12 +18,14 @@ use tokio::time::{Instant, timeout};
 use super::error::CliError;
 use super::globals::Globals;
 use super::list::{SELECTION, Selection};
+use super::output::Format;
 use super::queue::{self, Named};
 use super::{output, parse, question};
 
 /// The command reports what it waits for after this time. Most programs have ended by then.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(1);
-/// The default of `--wait`. It counts only while no allocation has a lease, which would show that its holder can react.
+/// The default of `--wait`. The time starts once no remaining allocation has a lease. A lease is only renewed by a live
+/// holder, which will end its instance, so the command waits for that without a limit.
 const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
@@ -84,7 +85,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             Named::Granted(held) => (Vec::new(), vec![*held]),
             Named::Waiting(request) => (vec![*request], Vec::new()),
         },
-        None => select(&client, args.selection, args.yes).await?,
+        None => select(&client, args.selection, args.yes, globals.output).await?,
     };
     // The waiting requests leave first, so that they do not get what the others release.
     let (dequeued, granted) = queue::remove(&client, &waiting, &args.reason).await?;
@@ -118,6 +119,7 @@ async fn select(
     client: &Client,
     selection: Selection,
     has_agreed: bool,
+    format: Format,
 ) -> anyhow::Result<(Vec<v1::WaitingRequest>, Vec<v1::Allocation>)> {
     let waiting = selection.waiting(client).await?;
     let found = selection.list(client, v1::ReadOptions::default(), false).await?;
@@ -126,11 +128,12 @@ async fn select(
     }
     let mut selected = Vec::new();
     if !waiting.is_empty() {
-        output::note(&format!("these waiting requests are selected:\n{}", queue::table(&waiting)));
+        let table = queue::table(&waiting).render(format);
+        output::note(&format!("these waiting requests are selected:\n{table}"));
         selected.push(format!("{} waiting requests", waiting.len()));
     }
     if !found.is_empty() {
-        let table = output::allocations_list(&found, wall_clock_ms(), false);
+        let table = output::allocations(&found).render(format);
         output::note(&format!("these allocations are selected:\n{table}"));
         selected.push(format!("{} allocations", found.len()));
     }
@@ -162,7 +165,8 @@ async fn mark(
     Ok(marked)
 }
 
-/// Removes each allocation from `left` when it ends, until no awaited one is left. Reports what it waits for on stderr.
+/// Waits while `is_awaited` holds for an allocation in `left`, and removes each allocation from `left` when it ends.
+/// Reports the remaining allocations on stderr.
 async fn wait_while(
     client: &Client,
     left: &mut Marked,
@@ -190,7 +194,7 @@ async fn wait_while(
     Ok(())
 }
 
-/// A filter that matches these allocations, and few others.
+/// Returns a filter for the watch. It has the worker if all these allocations share one, and the name if there is only one.
 fn filter_for(marked: &Marked) -> Filter {
     let worker = marked.values().map(|held| &held.worker).all_equal_value();
     let name = marked.keys().exactly_one();

@@ -779,6 +779,7 @@ fn json_of_the_status_has_the_documented_fields() {
         sizing: Some(v1::Sizing { voters: 3, replace_after_ms: 0 }),
         workers: 3,
         allocations: 6,
+        load: Some(v1::Load { gpus: 8, free_gpus: 3, waiting: 2 }),
         ..Default::default()
     };
     let shown = serde_json::to_value(output::Status(&status)).unwrap();
@@ -789,7 +790,7 @@ fn json_of_the_status_has_the_documented_fields() {
                      "pending": false, "spare": false, "replaced_in_ms": 7}],
         "problems": ["p"], "notes": ["n"],
         "term": 2, "feature_level": 1, "sizing": {"voters": 3, "replace_after_ms": 0},
-        "workers": 3, "allocations": 6, "node": 1,
+        "workers": 3, "allocations": 6, "node": 1, "load": {"gpus": 8, "free_gpus": 3, "waiting": 2},
     });
     assert_eq!(shown, expected);
     status.leader = 0;
@@ -805,22 +806,42 @@ fn table_has_no_borders_and_no_trailing_spaces() {
 }
 
 #[test]
-fn allocation_list_shows_age_and_reason() {
-    let allocation = |name: &str, changed_at_ms, reason: &str| v1::Allocation {
-        name: name.into(),
-        changed_at_ms,
-        reason: reason.into(),
+fn durations_have_their_two_largest_units() {
+    let shown =
+        [59, 60, 90, 3_599, 3_660, 86_399, 86_400, 183_600].map(|s| output::duration(s * 1000));
+    assert_eq!(shown, ["59s", "1m", "1m30s", "59m59s", "1h1m", "23h59m", "1d", "2d3h"]);
+}
+
+#[test]
+fn gpus_are_shown_as_indexes_with_their_shares() {
+    let gpu = |index, exclusive| v1::Gpu {
+        index,
+        exclusive,
+        memory_bytes: 8 << 30,
         ..Default::default()
     };
-    let bound = allocation("a", 1_000, "");
-    let text = output::allocations_list(std::slice::from_ref(&bound), 120_000, false);
-    assert!(text.lines().next().unwrap().ends_with("VERSION  OWNER  PROGRAM  CHANGED"), "{text}");
-    assert!(text.ends_with("119s"), "{text}");
-    let lingers = allocation("b", 0, "lease 7 expired");
-    let text = output::allocations_list(&[bound, lingers], 2 * 86_400_000, false);
-    let lines: Vec<_> = text.lines().collect();
-    assert!(lines[1].contains("47h      -"), "{text}");
-    assert!(lines[2].ends_with("2d       lease 7 expired"), "{text}");
+    let gpus = [gpu(0, true), gpu(1, true), gpu(2, false), gpu(4, true)];
+    assert_eq!(output::gpus_text(&gpus), "#0-1,#2:8GiB,#4");
+}
+
+/// These tables need a cluster with TLS or failed nodes. `tests/cluster/tables.rs` checks those of the other commands.
+#[test]
+fn tables_for_operators_fit_into_100_columns() {
+    let (name, host) = ("inference-gateway-production-eu-west", "gpu-node-17.cluster.example.org");
+    let listings = json!([
+        [{"name": name, "role": "scheduler", "name_prefix": name, "worker": host, "created_by": name, "expires_at_ms": 1}],
+        [{"name": name, "role": "agent", "machine": host, "host": host, "join_token": name}],
+        [{"id": 1, "name": host, "role": "voter", "state": "unreachable", "endpoint": host, "replaced_in_ms": 599_000}],
+    ]);
+    let (tokens, certificates, members): (Vec<_>, Vec<_>, Vec<_>) =
+        serde_json::from_value(listings).unwrap();
+    for text in [
+        super::token::table(&tokens, Format::Table),
+        super::certs::table(&certificates, Format::Table),
+        output::members_table(&members, Format::Table),
+    ] {
+        assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
+    }
 }
 
 #[tokio::test]

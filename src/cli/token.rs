@@ -28,6 +28,8 @@ use tonic::Code;
 use super::certs::ScopeFlags;
 use super::error::{CREATE_ADMIN, CliError, usage};
 use super::globals::Globals;
+use super::layout::Kind::{Elastic, Fixed, Name, Wide};
+use super::layout::Table;
 use super::output::Format;
 use super::{output, parse};
 
@@ -130,7 +132,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Command::Create(args) => create(args, globals).await?,
         Command::List => {
             let tokens = globals.client()?.tokens().await?;
-            output::print(globals.output, &tokens, || table(&tokens))?;
+            output::print(globals.output, &tokens, || table(&tokens, globals.output))?;
         }
         Command::Revoke(Named { name }) => {
             revoke(&globals.client()?, &name, globals.output).await?
@@ -140,16 +142,17 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn table(tokens: &[v1::AccessToken]) -> String {
+pub(super) fn table(tokens: &[v1::AccessToken], format: Format) -> String {
     let time = |ms| if ms == 0 { String::new() } else { output::timestamp(ms) };
-    let rows = tokens.iter().map(|token| {
-        let v1::AccessToken { name, role, name_prefix, worker, created_by, .. } = token.clone();
-        let (expires, created) = (time(token.expires_at_ms), time(token.created_at_ms));
-        let row = [name, role, name_prefix, worker, expires, created, created_by];
-        row.map(|cell| if cell.is_empty() { "-".into() } else { cell }).to_vec()
-    });
-    let header = ["NAME", "ROLE", "NAMES", "WORKER", "EXPIRES", "CREATED", "CREATED BY"];
-    output::table(&header, rows)
+    Table::of(tokens)
+        .column(Name, "NAME", |token| &token.name)
+        .column(Fixed, "ROLE", |token| &token.role)
+        .column(Elastic, "NAMES", |token| &token.name_prefix)
+        .column(Elastic, "WORKER", |token| &token.worker)
+        .column(Fixed, "EXPIRES", |token| time(token.expires_at_ms))
+        .column(Wide, "CREATED", |token| time(token.created_at_ms))
+        .column(Elastic, "CREATED BY", |token| &token.created_by)
+        .render(format)
 }
 
 async fn revoke(client: &Client, name: &str, format: Format) -> anyhow::Result<()> {

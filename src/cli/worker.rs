@@ -320,7 +320,7 @@ struct Cleared {
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
-  portwarden worker list
+  portwarden worker list -o wide    # also addresses, labels, free GPU memory
   portwarden worker list --selector zone=a -o json")]
 struct List {
     /// Only workers with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
@@ -430,7 +430,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         }
     };
     let worker = response.worker.unwrap_or_default();
-    output::print(globals.output, &output::Worker(&worker), || output::worker_text(&worker))?;
+    let text = || output::worker_text(&worker, globals.output);
+    output::print(globals.output, &output::Worker(&worker), text)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -441,7 +442,7 @@ async fn run_list(client: &Client, args: List, format: Format) -> anyhow::Result
 }
 
 fn print_all(workers: &[v1::Worker], format: Format) -> anyhow::Result<ExitCode> {
-    let table = || output::workers_list(workers, format == Format::Wide);
+    let table = || output::workers(workers).render(format);
     output::print(format, &workers.iter().map(output::Worker).collect_vec(), table)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -508,10 +509,13 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
     };
     let worker = client.worker_get(&name, None).await?.worker.unwrap_or_default();
     output::print(globals.output, &Drained(&worker, &left), || {
-        let worker = output::workers_table([&worker]);
+        let worker = output::workers([&worker]).render(globals.output);
         match left.as_slice() {
             [] => format!("{worker}\n\nno allocations are left"),
-            left => format!("{worker}\n\nallocations left:\n{}", output::allocations_table(left)),
+            left => format!(
+                "{worker}\n\nallocations left:\n{}",
+                output::allocations(left).render(globals.output)
+            ),
         }
     })?;
     if wait && !left.is_empty() {

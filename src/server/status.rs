@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use itertools::Itertools as _;
-use portwarden_proto::peer;
+use portwarden_proto::{peer, v1};
 use portwarden_raft::{Member, NodeId};
 use portwarden_table::{FEATURE_LEVEL, Millis, Phase, Request, Sizing, State};
 use tokio::time::Instant;
@@ -42,6 +42,7 @@ pub struct StatusReport {
     pub term: u64,
     pub workers: u64,
     pub allocations: u64,
+    pub load: v1::Load,
     pub feature_level: u32,
     /// The number of voters that the cluster maintains automatically. `None`: only operators change the voters.
     pub sizing: Option<Sizing>,
@@ -133,7 +134,8 @@ impl Node {
                 }
             })
             .collect();
-        let of_table = self.table_problems().await;
+        let stats = self.table_stats().await;
+        let of_table = self.table_problems(stats.problems());
         StatusReport {
             cluster_id: self.inner.cluster.get().unwrap_or_default().to_string(),
             leader,
@@ -155,6 +157,7 @@ impl Node {
             term,
             workers: table.state.worker_count() as u64,
             allocations: table.state.allocation_count() as u64,
+            load: stats.load,
             feature_level: table.state.feature_level,
             sizing,
         }
@@ -197,9 +200,8 @@ impl Node {
         problems
     }
 
-    /// Describes the problems in this node's own copy of the table.
-    async fn table_problems(&self) -> Vec<String> {
-        let mut problems = self.table_stats().await.problems();
+    /// Adds the other problems in this node's own copy of the table to those of its workers.
+    fn table_problems(&self, mut problems: Vec<String>) -> Vec<String> {
         let table = self.table();
         let level = table.state.feature_level;
         if level < FEATURE_LEVEL && self.inner.is_bootstrapped() {

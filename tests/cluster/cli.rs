@@ -187,6 +187,7 @@ fn json_output_has_the_documented_shapes() {
                 "members": [member()], "problems": ["string"], "notes": ["string"],
                 "term": "number", "feature_level": "number", "workers": "number",
                 "allocations": "number", "node": "number", "sizing": "map?",
+                "load": {"gpus": "number", "free_gpus": "number", "waiting": "number"},
             }),
         ),
     ] {

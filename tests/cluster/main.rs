@@ -51,6 +51,7 @@ mod spawned;
 mod supervision;
 mod support;
 mod survival;
+mod tables;
 mod terminal;
 mod tls;
 mod tokens;

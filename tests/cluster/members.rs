@@ -331,7 +331,7 @@ fn number_of_members_is_limited() {
 fn feature_level_rises_only_to_a_level_that_all_support() {
     let cluster = Cluster::start(3);
     let revision = || cluster.cli(&["status", "-o", "json"]).ok()["revision"].clone();
-    let (shown, before) = (cluster.cli(&["status"]).stdout(), revision());
+    let (shown, before) = (cluster.cli(&["status", "-o", "wide"]).stdout(), revision());
     let (level, next) = (FEATURE_LEVEL.to_string(), (FEATURE_LEVEL + 1).to_string());
     assert!(shown.contains(&format!("\nlevel:        {level}\n")), "{shown}");
     let set = |level: &str| cluster.cli(&["member", "set-feature-level", level, "-o", "json"]);

@@ -1,17 +1,18 @@
-//! Formats the overview of `portwarden gpus`: compact for a terminal, and complete for a pipe.
+//! Formats the overview of `portwarden gpus`: compact by default, and complete with `-o wide`.
 //!
 //! Models, programs, owners and reasons come from other users, so they pass [`printable`] before they get a color.
 
 use console::{Alignment, measure_text_width, pad_str, style, truncate_str};
 use itertools::Itertools as _;
 use portwarden_agent::host::wall_clock_ms;
-use portwarden_proto::v1;
 
 use super::{ForeignProcess, Gpu, Holder, Overview};
-use crate::output::{self, age, none_as_dash, printable};
+use crate::layout::Kind::Fixed;
+use crate::layout::{Format, Table, printable};
+use crate::output::{self, duration};
 use crate::queue;
 
-/// Maximum number of waiting requests on a terminal.
+/// Maximum number of waiting requests in the compact overview.
 const WAITING_SHOWN_MAX: usize = 10;
 const BAR_COLUMNS: u64 = 10;
 /// The width of the model on a terminal with 80 columns. A wider terminal shows more.
@@ -24,40 +25,40 @@ const UNKNOWN: &str = "?";
 const NO_GPUS: &str = "no GPUs; `portwarden worker list` shows the workers";
 
 /// Formats one line for each GPU, without colors. `now_ms` is Unix time.
-pub(super) fn plain(overview: &Overview, now_ms: u64) -> String {
-    let header = [
-        "WORKER", "PHASE", "GPU", "MODEL", "USED", "GRANTED", "TOTAL", "UTIL", "MEASURED",
-        "HOLDERS", "NOTES",
-    ];
-    let rows = overview.gpus.iter().map(|gpu| {
-        let unknown = gpu.unknown.iter().map(|why| format!("usage unknown: {why}"));
-        vec![
-            gpu.worker.clone(),
-            gpu.worker_phase.into(),
-            gpu.index.to_string(),
-            none_as_dash(gpu.model.clone()),
-            gpu.used_bytes.map_or(UNKNOWN.into(), output::bytes),
-            output::bytes(gpu.granted_bytes),
-            output::bytes(gpu.memory_bytes),
-            utilization(gpu),
-            gpu.age_ms.map_or("-".into(), |ms| format!("{} ago", age(ms))),
-            none_as_dash(users(gpu, now_ms).join("; ")),
-            none_as_dash(unknown.chain(marks(gpu)).join("; ")),
-        ]
-    });
-    let gpus = output::table(&header, rows);
+pub(super) fn wide(overview: &Overview, now_ms: u64) -> String {
+    let notes = |gpu: &Gpu| {
+        gpu.unknown.iter().map(|why| format!("usage unknown: {why}")).chain(marks(gpu)).join("; ")
+    };
+    let gpus = Table::of(&overview.gpus)
+        .column(Fixed, "WORKER", |gpu| &gpu.worker)
+        .column(Fixed, "PHASE", |gpu| gpu.worker_phase)
+        .column(Fixed, "GPU", |gpu| gpu.index)
+        .column(Fixed, "MODEL", |gpu| &gpu.model)
+        .column(Fixed, "USED", |gpu| gpu.used_bytes.map_or(UNKNOWN.into(), output::bytes))
+        .column(Fixed, "GRANTED", |gpu| output::bytes(gpu.granted_bytes))
+        .column(Fixed, "TOTAL", |gpu| output::bytes(gpu.memory_bytes))
+        .column(Fixed, "UTIL", utilization)
+        .column(Fixed, "MEASURED", |gpu| gpu.age_ms.map_or("-".into(), |ms| duration(ms) + " ago"))
+        .column(Fixed, "HOLDERS", |gpu| users(gpu, now_ms).join("; "))
+        .column(Fixed, "NOTES", notes)
+        .render(Format::Wide);
     match overview.waiting.as_slice() {
         [] => gpus,
-        waiting => format!("{gpus}\n\n{}", queue::table(waiting)),
+        waiting => format!("{gpus}\n\n{}", queue::table(waiting).render(Format::Wide)),
     }
 }
 
-/// Formats the overview with bars and colors. No line is longer than `columns`.
-pub(super) fn for_terminal(overview: &Overview, now_ms: u64, columns: usize) -> String {
+/// Formats the overview with bars, and with colors on a terminal. No line is longer than `columns`.
+pub(super) fn compact(overview: &Overview, now_ms: u64, columns: usize) -> String {
     let mut lines = gpu_lines(&overview.gpus, now_ms, columns);
-    if !overview.waiting.is_empty() {
+    let (shown, hidden) = overview.waiting.split_at(overview.waiting.len().min(WAITING_SHOWN_MAX));
+    if !shown.is_empty() {
         lines.push(String::new());
-        lines.extend(queue_lines(&overview.waiting, now_ms, columns));
+        let table = queue::table(shown).render_within(Format::Table, columns);
+        lines.extend(table.lines().map(String::from));
+    }
+    if !hidden.is_empty() {
+        lines.push(format!("… and {} more; `portwarden queue` shows all", hidden.len()));
     }
     lines.iter().map(|line| truncate_str(line, columns, "…")).join("\n")
 }
@@ -111,7 +112,7 @@ fn heading(gpu: &Gpu) -> String {
         phase => format!("{}, ", style(phase).red()),
     };
     let usage = match (gpu.age_ms, &gpu.unknown) {
-        (Some(ms), _) => style(format!("measured {} ago", age(ms))).dim(),
+        (Some(ms), _) => style(format!("measured {} ago", duration(ms))).dim(),
         (None, why) => {
             style(format!("usage unknown: {}", printable(why.as_deref().unwrap_or_default())))
                 .yellow()
@@ -128,7 +129,8 @@ fn cells(gpu: &Gpu, model_columns: usize) -> [String; 6] {
     };
     [
         gpu.index.to_string(),
-        truncate_str(&none_as_dash(printable(&model)), model_columns, "…").into_owned(),
+        truncate_str(&printable(output::non_empty(&model).unwrap_or("-")), model_columns, "…")
+            .into_owned(),
         bar(gpu),
         gpu.used_bytes.map_or(UNKNOWN.into(), gib),
         granted,
@@ -167,8 +169,8 @@ fn remarks(gpu: &Gpu, now_ms: u64) -> Vec<String> {
     holders.chain(marks).collect()
 }
 
-/// Appends remarks to the cells of a row. If they do not fit, each one gets a line. The lines begin below the last column,
-/// or as much further left as the longest needs.
+/// Appends remarks to the cells of a row. If they do not fit into one line, each one gets a line of its own. These lines
+/// are aligned with the column HOLDERS, or begin further left if the longest remark needs more room.
 fn with_remarks(cells: String, remarks: &[String], columns: usize) -> Vec<String> {
     let line = format!("{cells}{}", remarks.join("; "));
     if measure_text_width(&line) <= columns {
@@ -181,30 +183,6 @@ fn with_remarks(cells: String, remarks: &[String], columns: usize) -> Vec<String
     let indent = " ".repeat(columns.saturating_sub(longest).min(start).max(INDENT_COLUMNS));
     let first = format!("{cells}{}", beside.concat()).trim_end().to_string();
     [first].into_iter().chain(below.iter().map(|remark| format!("{indent}{remark}"))).collect()
-}
-
-fn queue_lines(waiting: &[v1::WaitingRequest], now_ms: u64, columns: usize) -> Vec<String> {
-    let (shown, hidden) = waiting.split_at(waiting.len().min(WAITING_SHOWN_MAX));
-    let rows = shown.iter().map(|request| {
-        vec![
-            format!("{:>3}", request.position),
-            request.name().into(),
-            short_owner(&request.owner).into(),
-            request.gpus.to_string(),
-            age(now_ms.saturating_sub(request.queued_at_ms)),
-        ]
-    });
-    let table = output::table(&["  #", "WAITING", "OWNER", "GPUS", "FOR"], rows);
-    let width = table.lines().map(measure_text_width).max().unwrap_or(0) + 2;
-    let mut rows = table.lines().map(|row| pad_str(row, width, Alignment::Left, None).into_owned());
-    let mut lines = vec![style(rows.next().unwrap_or_default() + "REASON").dim().to_string()];
-    for (row, request) in rows.zip(shown) {
-        lines.extend(with_remarks(row, &[printable(&request.reason)], columns));
-    }
-    if !hidden.is_empty() {
-        lines.push(format!("… and {} more; `portwarden queue` shows all", hidden.len()));
-    }
-    lines
 }
 
 /// The holders of a GPU, its foreign processes, and the request that gets it next.
@@ -221,7 +199,7 @@ fn foreign_text(process: &ForeignProcess) -> String {
 }
 
 fn holder_text(holder: &Holder, now_ms: u64) -> String {
-    let since = age(now_ms.saturating_sub(holder.granted_at_ms));
+    let since = duration(now_ms.saturating_sub(holder.granted_at_ms));
     let owner = holder.owner.as_deref().map(short_owner);
     let phase = Some(holder.phase).filter(|phase| *phase != "BOUND");
     let parts = [owner, holder.program.as_deref(), Some(&since), phase];
@@ -242,7 +220,7 @@ fn marks(gpu: &Gpu) -> Vec<String> {
         marks.push("overused".into());
     }
     if gpu.idle == Some(true) {
-        marks.push(format!("idle for {}", age(gpu.idle_ms.unwrap_or(0))));
+        marks.push(format!("idle for {}", duration(gpu.idle_ms.unwrap_or(0))));
     }
     marks.extend(gpu.quarantined.iter().map(|reason| format!("quarantined: {reason}")));
     marks
@@ -261,6 +239,7 @@ fn gib(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use console::strip_ansi_codes;
+    use portwarden_proto::v1;
     use serde_json::json;
 
     use super::*;
@@ -311,7 +290,7 @@ gpu1  measured 2s ago
   2  A100   ??????????     ?    0/80G     ?  reserved for e
 gpu2  LOST, usage unknown: the agent has stopped reporting
   0  A100   ??????????     ?   80/80G     ?  alice vllm 3h (d)";
-        assert_eq!(strip_ansi_codes(&for_terminal(&overview("vllm"), NOW_MS, 80)), expected);
+        assert_eq!(strip_ansi_codes(&compact(&overview("vllm"), NOW_MS, 80)), expected);
     }
 
     #[test]
@@ -332,10 +311,10 @@ gpu2  LOST, usage unknown: the agent has stopped reporting
         let request =
             v1::WaitingRequest { owner: hostile.clone(), reason: hostile, ..Default::default() };
         overview.waiting = vec![request; WAITING_SHOWN_MAX + 1];
-        let terminal = for_terminal(&overview, NOW_MS, 80);
+        let terminal = compact(&overview, NOW_MS, 80);
         assert!(terminal.ends_with("… and 1 more; `portwarden queue` shows all"), "{terminal}");
         assert!(terminal.lines().all(|line| measure_text_width(line) <= 80), "{terminal}");
-        for text in [&terminal, &plain(&overview, NOW_MS)] {
+        for text in [&terminal, &wide(&overview, NOW_MS)] {
             assert!(
                 !text.contains(['\x07', '\u{9b}', '\r', '\u{202e}']) && !text.contains("\x1b]")
             );

@@ -57,6 +57,7 @@ fn status_response(report: StatusReport, context: &Context) -> v1::StatusRespons
         term: report.term,
         workers: report.workers,
         allocations: report.allocations,
+        load: Some(report.load),
         feature_level: report.feature_level,
         sizing: report.sizing.map(sizing),
         version: env!("CARGO_PKG_VERSION").to_string(),

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use metrics::gauge;
+use portwarden_proto::v1;
 use portwarden_runtime::blocking;
 use portwarden_table::{Pool, Quarantine, Revision, State, Usage, WorkerName, WorkerPhase};
 use tokio::sync::Mutex;
@@ -29,6 +30,7 @@ pub(crate) struct TableStats {
     reserved: u64,
     full: Ranges,
     nearly_full: Ranges,
+    pub load: v1::Load,
     gpu_bytes: u64,
     gpu_held_bytes: u64,
     quarantined_gpus: u64,
@@ -66,6 +68,7 @@ impl TableStats {
     fn of(state: &State) -> TableStats {
         let (revision, idle) = (state.revision, state.idle_reserved());
         let mut stats = TableStats { revision, idle, ..TableStats::default() };
+        stats.load.waiting = state.queue_len() as u64;
         for worker in state.workers_after(None) {
             if let Some(at) = WorkerPhase::ALL.iter().position(|phase| *phase == worker.phase) {
                 stats.workers[at] += 1;
@@ -83,6 +86,7 @@ impl TableStats {
                 }
             }
             for gpu in &worker.gpus {
+                stats.load.gpus += 1;
                 stats.gpu_bytes += gpu.capacity_bytes;
                 stats.gpu_held_bytes += gpu.held_bytes();
                 if let Some(Quarantine { reason, .. }) = worker.gpu_quarantine(gpu.index) {
@@ -90,6 +94,8 @@ impl TableStats {
                     stats.quarantined_gpu.get_or_insert_with(|| {
                         format!("GPU {} of worker {} ({reason})", gpu.index, worker.name)
                     });
+                } else if gpu.is_idle() && worker.phase == WorkerPhase::Ready {
+                    stats.load.free_gpus += 1;
                 }
             }
         }

@@ -1,0 +1,284 @@
+//! Lays out the tables that commands print for people.
+//!
+//! A default table has at most [`WIDTH`] columns, and `-o wide` has one complete line for each row. A command only
+//! declares the [`Kind`] of each column. If a table is too wide, its columns shrink in the order of [`SHRINK_ORDER`].
+//! Here, OWNER is elastic and NOTE is a remark:
+//!
+//! ```text
+//! NAME   OWNER     AGE  NOTE
+//! web    unix:bob  3m   not confirmed
+//! train  unix:ma…  2d
+//!     lingers: lease 7 expired
+//! a-name-that-is-too-long
+//!        unix:bob  5s
+//! ```
+
+use clap::ValueEnum;
+use console::{Alignment, measure_text_width, pad_str, truncate_str};
+use itertools::Itertools as _;
+
+/// The maximum width of a default table, in terminal columns.
+pub const WIDTH: usize = 100;
+const GAP: &str = "  ";
+/// The beginning of a line that continues the previous one.
+const INDENT: &str = "    ";
+/// Each step shrinks the columns of one kind, the widest first, down to this width or that of their title. A remark
+/// first keeps enough room for `exit code 143`.
+const SHRINK_ORDER: [(Kind, usize); 4] =
+    [(Kind::Remark, 13), (Kind::Elastic, 8), (Kind::Remark, 0), (Kind::Name, 0)];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    Table,
+    Json,
+    /// Tables with all columns, and nothing shortened
+    Wide,
+    /// Comma-separated values, only for `history`
+    Csv,
+}
+
+impl Format {
+    /// The maximum width of a line.
+    pub fn width(self) -> usize {
+        if self == Format::Table { WIDTH } else { usize::MAX }
+    }
+}
+
+/// Decides what happens to a cell that is wider than its column.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// The first column, which users copy into other commands. The cell gets a line of its own.
+    Name,
+    /// Numbers, times and keywords. The column never shrinks.
+    Fixed,
+    /// The cell is cut, and ends with `…`.
+    Elastic,
+    /// A sentence. The cell moves below its row. The column is shown last, and only if a row has a remark.
+    Remark,
+    /// The column is left out of the default table.
+    Wide,
+}
+
+struct Column {
+    kind: Kind,
+    title: String,
+    cells: Vec<String>,
+    width: usize,
+}
+
+/// A table with a row for each `T`. An empty cell is shown as `-`.
+pub struct Table<'a, T> {
+    rows: Vec<&'a T>,
+    columns: Vec<Column>,
+}
+
+impl<'a, T> Table<'a, T> {
+    pub fn of(rows: impl IntoIterator<Item = &'a T>) -> Self {
+        Table { rows: rows.into_iter().collect(), columns: Vec::new() }
+    }
+
+    pub fn column<C: ToString>(
+        mut self,
+        kind: Kind,
+        title: &str,
+        cell: impl Fn(&'a T) -> C,
+    ) -> Self {
+        let cells = self.rows.iter().map(|row| printable(&cell(row).to_string())).collect_vec();
+        let width = cells.iter().map(|cell| measure_text_width(cell)).fold(title.len(), usize::max);
+        self.columns.push(Column { kind, title: title.into(), cells, width });
+        self
+    }
+
+    pub fn render(self, format: Format) -> String {
+        match format {
+            Format::Csv => self.csv(),
+            _ => self.render_within(format, format.width()),
+        }
+    }
+
+    pub fn render_within(mut self, format: Format, width: usize) -> String {
+        self.columns.retain(|column| column.is_shown(format));
+        self.columns.sort_by_key(|column| column.kind == Kind::Remark);
+        self.shrink_to(width);
+        let titles = self.columns.iter().map(|column| column.pad(&column.title));
+        let mut lines = vec![titles.collect::<String>()];
+        lines.extend((0..self.rows.len()).map(|row| self.row_text(row, width)));
+        if self.columns.iter().any(Column::is_cut) {
+            lines.push("(`-o wide` shows the text that … replaces)".into());
+        }
+        lines.iter().flat_map(|text| text.lines()).map(str::trim_end).join("\n")
+    }
+
+    /// Formats the first row with a line `title: cell` for each cell that is not empty. Long lines are wrapped.
+    pub fn describe(mut self, format: Format) -> String {
+        self.columns.retain(|column| column.is_shown(format) && !column.cells[0].is_empty());
+        let width = self.columns.iter().map(|column| column.title.len() + 1).max().unwrap_or(0);
+        let line = |Column { title, cells, .. }: &Column| {
+            let title = format!("{title}:");
+            wrap(&format!("{title:width$}{GAP}{}", cells[0]), WIDTH)
+        };
+        self.columns.iter().map(line).join("\n")
+    }
+
+    fn shrink_to(&mut self, width: usize) {
+        let total: usize = self.columns.iter().map(|column| column.width + GAP.len()).sum();
+        let mut excess = (total - GAP.len()).saturating_sub(width);
+        for (kind, least) in SHRINK_ORDER {
+            let can_shrink = |c: &&mut Column| c.kind == kind && c.width > least.max(c.title.len());
+            while excess > 0
+                && let Some(widest) =
+                    self.columns.iter_mut().filter(can_shrink).max_by_key(|column| column.width)
+            {
+                widest.width -= 1;
+                excess -= 1;
+            }
+        }
+    }
+
+    fn row_text(&self, row: usize, width: usize) -> String {
+        let mut text = String::new();
+        for column in &self.columns {
+            let cell = &column.cells[row];
+            let fits = measure_text_width(cell) <= column.width;
+            text += &match column.kind {
+                Kind::Name if !fits => format!("{cell}\n{}", column.pad("")),
+                Kind::Remark if !fits => format!("\n{}", wrap(&format!("{INDENT}{cell}"), width)),
+                Kind::Remark => cell.clone(),
+                _ if cell.is_empty() && !column.title.is_empty() => column.pad("-"),
+                _ => column.pad(&truncate_str(cell, column.width, "…")),
+            };
+        }
+        text
+    }
+
+    fn csv(&self) -> String {
+        let titles =
+            self.columns.iter().map(|c| c.title.to_lowercase().replace(' ', "_")).join(",");
+        let line = |row: usize| self.columns.iter().map(|c| csv_cell(&c.cells[row])).join(",");
+        [titles].into_iter().chain((0..self.rows.len()).map(line)).join("\n")
+    }
+}
+
+impl Column {
+    fn is_shown(&self, format: Format) -> bool {
+        match self.kind {
+            Kind::Wide => format == Format::Wide,
+            Kind::Remark => self.cells.iter().any(|cell| !cell.is_empty()),
+            _ => true,
+        }
+    }
+
+    fn is_cut(&self) -> bool {
+        self.kind == Kind::Elastic
+            && self.cells.iter().any(|cell| measure_text_width(cell) > self.width)
+    }
+
+    fn pad(&self, cell: &str) -> String {
+        format!("{}{GAP}", pad_str(cell, self.width, Alignment::Left, None))
+    }
+}
+
+/// Breaks a line at spaces, so that its parts fit into `width` columns. A longer word stays whole.
+pub fn wrap(line: &str, width: usize) -> String {
+    let mut lines = vec![String::new()];
+    for word in line.split_inclusive(' ') {
+        match lines.last_mut() {
+            Some(last)
+                if last.trim().is_empty()
+                    || measure_text_width(last) + measure_text_width(word.trim_end()) <= width =>
+            {
+                last.push_str(word);
+            }
+            _ => lines.push(format!("{INDENT}{word}")),
+        }
+    }
+    lines.iter().map(|line| line.trim_end()).join("\n")
+}
+
+/// Replaces control characters, and the characters that reorder the following text. So text from another user cannot
+/// change what else a terminal shows.
+pub fn printable(text: &str) -> String {
+    let reorders = |c| matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.replace(|c: char| c.is_control() || reorders(c), "\u{fffd}")
+}
+
+/// Quotes a cell as in RFC 4180. A spreadsheet runs a cell that begins with `=`, `+`, `@` or `-` as a formula. Such a
+/// cell gets an apostrophe, unless it is a plain name or number, such as `@vision` or `-9`.
+fn csv_cell(text: &str) -> String {
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "@-._:/".contains(c));
+    let escape = if text.starts_with(['=', '+', '@', '-']) && !is_plain { "'" } else { "" };
+    match text.contains([',', '"']) {
+        true => format!("\"{escape}{}\"", text.replace('"', "\"\"")),
+        false => format!("{escape}{text}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROWS: [[&str; 5]; 3] = [
+        ["web", "unix:bob", "3m", "not confirmed", "7"],
+        ["train", "unix:maximilian", "", "lingers: lease 7 expired a minute ago", "8"],
+        ["a-name-that-is-too-long", "unix:bob", "5s", "", "9"],
+    ];
+
+    fn table() -> Table<'static, [&'static str; 5]> {
+        Table::of(&ROWS)
+            .column(Kind::Name, "NAME", |row| row[0])
+            .column(Kind::Elastic, "OWNER", |row| row[1])
+            .column(Kind::Fixed, "AGE", |row| row[2])
+            .column(Kind::Remark, "NOTE", |row| row[3])
+            .column(Kind::Wide, "TOKEN", |row| row[4])
+    }
+
+    #[test]
+    fn remarks_move_first_and_then_elastic_cells_are_cut() {
+        let expected = "\
+NAME                     OWNER       AGE  NOTE
+web                      unix:bob    3m   not confirmed
+train                    unix:maxi…  -
+    lingers: lease 7 expired a minute ago
+a-name-that-is-too-long  unix:bob    5s
+(`-o wide` shows the text that … replaces)";
+        assert_eq!(table().render_within(Format::Table, 55), expected);
+    }
+
+    #[test]
+    fn names_are_never_cut() {
+        let expected = "\
+NAME   OWNER     AGE  NOTE
+web    unix:bob  3m
+    not confirmed
+train  unix:ma…  -
+    lingers: lease 7
+    expired a minute ago
+a-name-that-is-too-long
+       unix:bob  5s
+(`-o wide` shows the text that … replaces)";
+        assert_eq!(table().render_within(Format::Table, 26), expected);
+    }
+
+    #[test]
+    fn wide_table_has_one_complete_line_for_each_row() {
+        let expected = "\
+NAME                     OWNER            AGE  TOKEN  NOTE
+web                      unix:bob         3m   7      not confirmed
+train                    unix:maximilian  -    8      lingers: lease 7 expired a minute ago
+a-name-that-is-too-long  unix:bob         5s   9";
+        assert_eq!(table().render(Format::Wide), expected);
+    }
+
+    #[test]
+    fn csv_cells_are_quoted_and_are_no_formulas() {
+        for (text, cell) in [
+            ("@vision", "@vision"),
+            ("-9", "-9"),
+            ("a=1,b=\"2\"", "\"a=1,b=\"\"2\"\"\""),
+            ("=cmd|x", "'=cmd|x"),
+            ("@SUM(A1,A2)", "\"'@SUM(A1,A2)\""),
+        ] {
+            assert_eq!(csv_cell(text), cell);
+        }
+    }
+}
