@@ -1,12 +1,13 @@
 //! Maps errors to exit codes, and prints them on stderr.
 //!
-//! An error is printed in up to three parts: the failure, its details, and a hint for the next step:
+//! An error is a sentence, and a hint for the next step:
 //!
 //! ```text
-//! error: the request is not valid
-//!   claims[0].name: "" must be 1 to 253 characters
-//! hint: correct the fields above; `--help` shows their format
+//! error: there is no worker gpu9
+//! hint: `portwarden worker list` shows all workers
 //! ```
+//!
+//! A node also sends raw fields for programs, such as `most_free_bytes`. Only `--verbose` prints them, between the two.
 //!
 //! With `-o json`, an error is one line of JSON instead, in the form that nodes use over HTTP (`docs/http.md`).
 //!
@@ -15,10 +16,10 @@
 //! or a [`MachineError`].
 
 use std::collections::HashMap;
-use std::fmt::Write as _;
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use itertools::Itertools as _;
 use portwarden_client::{ClientError, Refused};
 use portwarden_grpc::error_json;
 use portwarden_machine::MachineError;
@@ -27,7 +28,6 @@ use serde_json::Value;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use super::output;
 use super::output::Format;
 
 /// An error of a subcommand with an exit code of its own. Every other error ends the process with code 1.
@@ -111,43 +111,55 @@ fn client_exit_code(error: &ClientError) -> u8 {
 }
 
 /// Prints an error on stderr, and returns its exit code.
-pub fn report(error: &anyhow::Error, format: Format) -> ExitCode {
-    let (code, text) = match format {
-        Format::Json => (describe(error).0, format!("{}\n", to_json(error))),
-        Format::Table | Format::Wide | Format::Csv => describe(error),
-    };
+pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode {
+    let text =
+        if format == Format::Json { to_json(error).to_string() } else { describe(error, verbose) };
     // If stderr is closed, the exit code still reports the failure.
-    let _ = std::io::stderr().write_all(text.as_bytes());
-    ExitCode::from(code)
+    let _ = writeln!(std::io::stderr(), "{text}");
+    ExitCode::from(exit_code(error))
 }
 
-/// Returns the exit code and the complete text of an error.
-pub(super) fn describe(error: &anyhow::Error) -> (u8, String) {
-    if let Some(error) = error.downcast_ref::<ClientError>() {
-        return (client_exit_code(error), describe_call(error, None));
+/// Returns the failed request behind an error, and the flags with which the command can be retried safely.
+fn failed_call(error: &anyhow::Error) -> Option<(&ClientError, Option<&str>)> {
+    match error.downcast_ref::<CliError>() {
+        Some(CliError::Call { error, repeat }) => Some((error, repeat.as_deref())),
+        _ => Some((error.downcast_ref::<ClientError>()?, None)),
     }
-    let Some(error) = error.downcast_ref::<CliError>() else {
-        let code = match error.downcast_ref() {
+}
+
+pub(super) fn exit_code(error: &anyhow::Error) -> u8 {
+    match error.downcast_ref::<CliError>() {
+        Some(CliError::Usage(_)) => USAGE,
+        Some(CliError::NotFound(_)) => NOT_FOUND,
+        Some(CliError::Conflict(_)) => CONFLICT,
+        Some(CliError::NothingFits(_)) => NOTHING_FITS,
+        Some(CliError::TimedOut(_)) => UNAVAILABLE,
+        Some(CliError::Program { code, .. }) => *code,
+        Some(CliError::Call { error, .. }) => client_exit_code(error),
+        None => match error.downcast_ref() {
             Some(MachineError::Usage(_)) => USAGE,
             Some(MachineError::NotFound(_)) => NOT_FOUND,
             Some(MachineError::Conflict(_)) => CONFLICT,
             Some(MachineError::TimedOut(_)) => UNAVAILABLE,
-            None => FAILURE,
-        };
-        return (code, format!("error: {error:#}\n"));
-    };
-    let code = match error {
-        CliError::Call { error, repeat } => {
-            return (client_exit_code(error), describe_call(error, repeat.as_deref()));
-        }
-        CliError::Usage(_) => USAGE,
-        CliError::NotFound(_) => NOT_FOUND,
-        CliError::Conflict(_) => CONFLICT,
-        CliError::NothingFits(_) => NOTHING_FITS,
-        CliError::TimedOut(_) => UNAVAILABLE,
-        CliError::Program { code, .. } => *code,
-    };
-    (code, format!("error: {error}\n"))
+            None => error.downcast_ref::<ClientError>().map_or(FAILURE, client_exit_code),
+        },
+    }
+}
+
+/// Returns the text of an error for people. `verbose` adds the raw fields of a refusal.
+pub(super) fn describe(error: &anyhow::Error, verbose: bool) -> String {
+    let Some((error, repeat)) = failed_call(error) else { return format!("error: {error:#}") };
+    let mut lines = Vec::new();
+    if let ClientError::Refused(refused) = error {
+        lines.push(format!("error: {}", refused.status.message()));
+        let info = refused.details.error_info().filter(|_| verbose);
+        let fields = info.into_iter().flat_map(|info| &info.metadata).sorted();
+        lines.extend(fields.map(|(key, value)| format!("  {key}: {value}")));
+    } else {
+        lines.push(format!("error: {error}"));
+    }
+    lines.extend(hint(error, repeat).map(|hint| format!("hint: {hint}")));
+    lines.join("\n")
 }
 
 /// Returns an error as JSON: `{"code", "message", "details"}`. If the outcome is unknown, `repeat_with` in the metadata
@@ -158,13 +170,10 @@ pub(super) fn to_json(error: &anyhow::Error) -> Value {
 
 /// Returns an error as the status that a node would send.
 pub(super) fn to_status(error: &anyhow::Error) -> Status {
-    let (call, repeat) = match error.downcast_ref::<CliError>() {
-        Some(CliError::Call { error, repeat }) => (Some(error), repeat.as_ref()),
-        _ => (error.downcast_ref::<ClientError>(), None),
-    };
+    let (call, repeat) = failed_call(error).unzip();
     let with_reason = |code, reason: Reason| {
-        let repeat = repeat.filter(|_| reason == Reason::OutcomeUnknown);
-        let metadata = repeat.map(|flags| ("repeat_with".into(), flags.clone()));
+        let repeat = repeat.flatten().filter(|_| reason == Reason::OutcomeUnknown);
+        let metadata = repeat.map(|flags| ("repeat_with".into(), flags.into()));
         let details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::from_iter(metadata));
         Status::with_error_details(code, format!("{error:#}"), details)
     };
@@ -178,7 +187,7 @@ pub(super) fn to_status(error: &anyhow::Error) -> Status {
         }
         Some(ClientError::Unavailable { .. }) => with_reason(Code::Unavailable, Reason::NotReady),
         Some(ClientError::Endpoint { .. }) | None => {
-            let code = match describe(error).0 {
+            let code = match exit_code(error) {
                 USAGE => Code::InvalidArgument,
                 NOT_FOUND => Code::NotFound,
                 CONFLICT => Code::FailedPrecondition,
@@ -191,102 +200,47 @@ pub(super) fn to_status(error: &anyhow::Error) -> Status {
     }
 }
 
-fn describe_call(error: &ClientError, repeat: Option<&str>) -> String {
-    let mut text = String::new();
-    // Writing to a String cannot fail.
-    let _ = match error {
-        ClientError::Refused(refused) => describe_refused(&mut text, refused),
-        other => writeln!(text, "error: {other}"),
-    };
-    if let Some(hint) = hint(error, repeat) {
-        let _ = writeln!(text, "hint: {hint}");
-    }
-    text
-}
-
-fn describe_refused(text: &mut String, refused: &Refused) -> std::fmt::Result {
-    let Refused { status, details } = refused;
-    if let Some(bad) = details.bad_request() {
-        writeln!(text, "error: the request is not valid")?;
-        for violation in &bad.field_violations {
-            writeln!(text, "  {}: {}", violation.field, violation.description)?;
-        }
-        return Ok(());
-    }
-    writeln!(text, "error: {}", status.message())?;
-    if let Some(info) = details.error_info() {
-        let mut details: Vec<_> = info.metadata.iter().collect();
-        details.sort();
-        for (key, value) in details {
-            match (key.as_str(), value.parse()) {
-                ("at_ms", Ok(ms)) => writeln!(text, "  at: {}", output::timestamp(ms))?,
-                _ => writeln!(text, "  {key}: {value}")?,
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Returns the next step for the user, if there is an obvious one.
 fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
-    let refused = match error {
-        ClientError::Endpoint { .. } => {
-            return Some(
-                "set --endpoints or PORTWARDEN_ENDPOINTS to HOST:PORT[,HOST:PORT…]".into(),
-            );
+    let unchanged = |advice: &str| Some(format!("nothing was changed; {advice}"));
+    match (error, repeat) {
+        (ClientError::Refused(refused), _) => refusal_hint(refused, error.reason()),
+        (ClientError::Endpoint { .. }, _) => {
+            Some("set --endpoints or PORTWARDEN_ENDPOINTS to HOST:PORT[,HOST:PORT…]".into())
         }
-        ClientError::Unavailable { overloaded: true, .. } => {
-            return Some(
-                "nothing was changed; the cluster is overloaded: try again later, with fewer requests \
-                 at the same time"
-                    .into(),
-            );
+        (ClientError::Unavailable { overloaded: true, .. }, _) => {
+            unchanged("the cluster is overloaded: try again later, with fewer requests at the same time")
         }
-        ClientError::Unavailable { .. } if error.is_tls_mismatch() => {
-            return Some(
-                "nothing was changed; the flags for TLS can also come from PORTWARDEN_CA, PORTWARDEN_CERT and \
-                 PORTWARDEN_KEY, or from client.toml (see --client-config)"
-                    .into(),
-            );
-        }
-        ClientError::Unavailable { .. } if error.is_unreachable() => {
-            return Some(
-                "nothing was changed; `portwarden up` starts a node on this host, and --endpoints names the nodes of \
-                 another cluster"
-                    .into(),
-            );
-        }
-        ClientError::Unavailable { .. } => {
-            return Some(
-                "nothing was changed; check that the nodes at --endpoints are running and have a quorum \
-                 (`portwarden status`). With --min-revision, the node may not have reached it yet"
-                    .into(),
-            );
-        }
-        ClientError::OutcomeUnknown { .. } => {
-            return Some(match repeat {
-                Some(flags) => {
-                    format!(
-                        "the change may have been made; repeat the command with {flags}: this is safe, and \
-                         shows the result"
-                    )
-                }
-                None => {
-                    "the change may have been made; check it with `portwarden get NAME`, `list`, \
-                     `lease list` or `token list` before you repeat the command"
-                        .into()
-                }
-            });
-        }
-        ClientError::Refused(refused) => refused,
-    };
+        (ClientError::Unavailable { .. }, _) if error.is_tls_mismatch() => unchanged(
+            "the flags for TLS can also come from PORTWARDEN_CA, PORTWARDEN_CERT and PORTWARDEN_KEY, or from \
+             client.toml (see --client-config)",
+        ),
+        (ClientError::Unavailable { .. }, _) if error.is_unreachable() => unchanged(
+            "`portwarden up` starts a node on this host, and --endpoints names the nodes of another cluster",
+        ),
+        (ClientError::Unavailable { .. }, _) => unchanged(
+            "check that the nodes at --endpoints are running and have a quorum (`portwarden status`). With \
+             --min-revision, the node may not have reached it yet",
+        ),
+        (ClientError::OutcomeUnknown { .. }, Some(flags)) => Some(format!(
+            "the change may have been made; repeat the command with {flags}: this is safe, and shows the result"
+        )),
+        (ClientError::OutcomeUnknown { .. }, None) => Some(
+            "the change may have been made; check it with `portwarden get NAME`, `list`, `lease list` or \
+             `token list` before you repeat the command"
+                .into(),
+        ),
+    }
+}
+
+fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
     let kind = refused.details.resource_info().map(|info| info.resource_type.as_str());
     let violation = refused.details.precondition_failure().and_then(|p| p.violations.first());
     let violation = violation.and_then(|v| Precondition::from_str_name(&v.r#type));
     let has_fact =
         |key| refused.details.error_info().is_some_and(|info| info.metadata.contains_key(key));
-    let text = match (refused.status.code(), error.reason()) {
-        (Code::InvalidArgument, _) => "correct the fields above; `--help` shows their format",
+    let text = match (refused.status.code(), reason) {
+        (Code::InvalidArgument, _) => "correct this value; `--help` shows its format",
         (Code::Unauthenticated, _) => {
             "an admin creates access tokens with `portwarden token create`, and the owner of the CA creates \
              certificates with `portwarden certs client`"
@@ -302,7 +256,6 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
             "use the token or the certificate of a client whose role and scope allow this; `portwarden token \
              create --help` and `portwarden certs client --help` describe them"
         }
-        (Code::NotFound, Some(Reason::Departed)) => "the name is free: allocate it again",
         (Code::NotFound, _) if kind == Some("lease") => "`portwarden lease list` shows all leases",
         (Code::NotFound, _) if kind == Some("worker") => {
             "`portwarden worker list` shows all workers"
@@ -311,7 +264,7 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
         (Code::NotFound, _) if kind == Some("allocation") => {
             let name = &refused.details.resource_info()?.resource_name;
             return Some(format!(
-                "`portwarden history --name {name}` shows whether it has ended, and `portwarden list` shows all \
+                "`portwarden history --name {name}` shows whether and when it has ended, and `portwarden list` shows all \
                  allocations"
             ));
         }
@@ -345,7 +298,7 @@ fn hint(error: &ClientError, repeat: Option<&str>) -> Option<String> {
              not reported them as closed yet; `portwarden run` retries automatically"
         }
         (_, Some(Reason::Compacted)) => {
-            "`portwarden status` shows the current revision, and `portwarden list` the state; then watch with \
+            "`portwarden status -o wide` shows the current revision, and `portwarden list` the state; then watch with \
              --from-revision from there"
         }
         (_, Some(Reason::LowSpace)) => {

@@ -18,8 +18,8 @@ use super::{output, parse};
   portwarden get qwen-0 -o json
 
 If the allocation was reclaimed or released by force a short time ago, the error
-contains the reason (exit code 3). For a request that still waits, it contains
-the place in the queue (also 3).")]
+contains the reason (exit code 3), and `portwarden history` shows the time. For
+a request that still waits, the error contains its place in the queue (also 3).")]
 pub struct Args {
     /// Name of the instance
     #[arg(value_parser = parse::name::<InstanceName>)]

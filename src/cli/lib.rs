@@ -284,13 +284,13 @@ fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
     let mut cli = Cli::from_arg_matches(&given).map_err(print)?;
     let format = cli.globals.output;
     let from_file =
-        config_file::arguments(program, &given).map_err(|error| report(&error, format))?;
+        config_file::arguments(program, &given).map_err(|error| report(&error, format, false))?;
     if !from_file.is_empty() {
         words.extend(from_file.iter().map(OsString::from));
         given = Cli::command().try_get_matches_from(words).map_err(print)?;
         cli = Cli::from_arg_matches(&given).map_err(print)?;
     }
-    settings::check_refused(&given).map_err(|error| report(&error, format))?;
+    settings::check_refused(&given).map_err(|error| report(&error, format, false))?;
     if let (Command::Everyday(Everyday::Up(up)), Some((_, given))) =
         (&mut cli.command, given.subcommand())
     {
@@ -313,12 +313,10 @@ fn with_help(error: clap::Error, words: &[OsString]) -> clap::Error {
 /// Runs a subcommand and returns its exit code. Errors are printed on stderr, in the format of the results.
 async fn run(cli: Cli) -> ExitCode {
     let Cli { globals, command } = cli;
-    let format = globals.output;
+    let (format, verbose) = (globals.output, globals.verbose);
     if format == Format::Csv && !matches!(command, Command::Everyday(Everyday::History(_))) {
-        return report(
-            &usage("--output: only `history` prints csv; use table, wide or json"),
-            format,
-        );
+        let error = usage("--output: only `history` prints csv; use table, wide or json");
+        return report(&error, format, verbose);
     }
     let result = match command {
         Command::Everyday(command) => match command {
@@ -366,5 +364,5 @@ async fn run(cli: Cli) -> ExitCode {
             Trial::Bench(args) => bench::run(args, globals).await,
         },
     };
-    result.unwrap_or_else(|error| report(&error, format))
+    result.unwrap_or_else(|error| report(&error, format, verbose))
 }

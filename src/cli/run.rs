@@ -181,10 +181,8 @@ pub struct Args {
     /// Leave CUDA_VISIBLE_DEVICES or ROCR_VISIBLE_DEVICES unchanged if no GPU of that vendor is granted
     #[arg(long, help_heading = "Advanced")]
     all_gpus_visible: bool,
-    /// Log each step; the same as --log-level info
-    #[arg(short, long, conflicts_with = "log_level", help_heading = "Logging")]
-    verbose: bool,
-    /// Log level (error, warn, info, debug or trace) or filter [default: warnings, and one line with the allocation]
+    /// Log level (error, warn, info, debug or trace) or filter [default: warnings, and one line with the allocation;
+    /// with -v: info]
     #[arg(long, value_name = "LEVEL", help_heading = "Logging")]
     log_level: Option<String>,
     /// Format of the log lines
@@ -257,7 +255,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         let text = "{cidfile} already names the container: remove --container and --cgroup";
         return Err(CliError::Usage(text.into()).into());
     }
-    start_log(args.log_level.as_deref().or(args.verbose.then_some("info")), args.log_format)?;
+    start_log(args.log_level.as_deref().or(globals.verbose.then_some("info")), args.log_format)?;
     if let Err(error) = run::check_executable(&args.command[0]) {
         return to_exit_code(error).map(ExitCode::from);
     }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use super::error::{CliError, describe, to_json};
+use super::error::{self, CliError, to_json};
 use super::globals::{DEFAULT_TIMEOUT, Globals};
 use super::output::Format;
 use super::{Cli, config_file, groups, help, output};
@@ -28,6 +28,11 @@ use super::{Cli, config_file, groups, help, output};
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     let begin = ["portwarden", "--client-config", "/dev/null"];
     Cli::try_parse_from(begin.into_iter().chain(line.split_whitespace()))
+}
+
+/// Returns the exit code of an error, and its text without `--verbose`.
+fn describe(error: &anyhow::Error) -> (u8, String) {
+    (error::exit_code(error), error::describe(error, false))
 }
 
 /// Returns the program with the flags and inner commands of all subcommands, which clap otherwise builds on demand.
@@ -594,14 +599,21 @@ fn each_error_has_its_exit_code() {
 }
 
 #[test]
-fn error_texts_have_a_summary_details_and_a_hint() {
-    let bad = ErrorDetails::with_bad_request_violation("claims[0].name", "\"\" must be longer");
-    let (_, text) = describe(&refused(Code::InvalidArgument, bad));
-    let lines: Vec<_> = text.lines().collect();
-    assert_eq!(lines[0], "error: the request is not valid");
-    assert_eq!(lines[1], "  claims[0].name: \"\" must be longer");
-    assert!(lines[2].starts_with("hint: "), "{text}");
+fn only_verbose_errors_have_raw_fields() {
+    let fields = HashMap::from([("most_free_bytes".to_string(), "25757220864".to_string())]);
+    let details = ErrorDetails::with_error_info(Reason::Capacity, DOMAIN, fields);
+    let error = refused(Code::ResourceExhausted, details);
+    let (plain, verbose) = (error::describe(&error, false), error::describe(&error, true));
+    assert!(plain.starts_with("error: what happened\nhint: "), "{plain}");
+    assert_eq!(verbose, plain.replace("\nhint", "\n  most_free_bytes: 25757220864\nhint"));
+    assert_eq!(
+        to_json(&error)["details"][0]["debug"]["metadata"]["most_free_bytes"],
+        "25757220864"
+    );
+}
 
+#[test]
+fn error_texts_have_a_sentence_and_a_hint() {
     let error = ClientError::OutcomeUnknown { why: "the connection broke".into() };
     let error = CliError::repeat_with("--uid u1".into())(error).into();
     let (code, text) = describe(&error);

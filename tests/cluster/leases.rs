@@ -40,7 +40,7 @@ fn allocations_end_when_their_lease_expires() {
     ended(&cluster, &lease);
     let gone = cluster.cli(&["get", "a"]);
     gone.refused(3, &format!("reclaimed: lease {lease} expired (worker w, revision"));
-    gone.refused(3, "at: 20");
+    gone.refused(3, "hint: `portwarden history --name");
 }
 
 #[test]
