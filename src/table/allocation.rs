@@ -239,9 +239,7 @@ const CGROUP_SHOWN_CHARS: usize = 50;
 impl fmt::Display for Liveness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.handle {
-            Handle::Process { pid, start_ticks } => {
-                write!(f, "process {pid} (started at tick {start_ticks})")
-            }
+            Handle::Process { pid, .. } => write!(f, "process {pid}"),
             // The end of a path is more specific than its beginning. The text becomes part of a reason, whose
             // length is limited.
             Handle::Cgroup(path) => match path.char_indices().nth_back(CGROUP_SHOWN_CHARS - 1) {

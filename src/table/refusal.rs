@@ -54,8 +54,9 @@ pub enum Refusal {
     #[error("worker {worker} cannot be changed: {what}")]
     WouldLose { worker: WorkerName, what: String },
     #[error(
-        "worker {worker} is {held}, and its agent still reports; another boot or namespace can take the \
-         worker over once that agent has been silent for --worker-lost-after"
+        "worker {worker} is on machine {}, and its agent still reports; another boot or namespace can take the \
+         worker over once that agent has been silent for --worker-lost-after",
+        .held.machine_id
     )]
     AgentReports { worker: WorkerName, held: WorkerIdentity },
     #[error("{what} {value} belongs to worker {owner}")]

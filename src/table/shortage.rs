@@ -137,7 +137,7 @@ pub enum Lack {
     #[error("has no GPU {0}")]
     NoGpu(u32),
     #[error("has {} of {} free on GPU {index}; {} requested{}",
-        size(*.free_bytes), size(*.memory_bytes), size(*.wanted_bytes), in_use_by(.holders))]
+        rounded_size(*.free_bytes), rounded_size(*.memory_bytes), rounded_size(*.wanted_bytes), in_use_by(.holders))]
     GpuMemory {
         index: u32,
         wanted_bytes: u64,
@@ -176,7 +176,7 @@ pub enum Lack {
         "has {fitting} GPUs that can serve this request, but NVLink does not connect {wanted} of them"
     )]
     GpuLinks { wanted: u32, fitting: u32 },
-    #[error("{}; {} requested", describe_memory(*.free_bytes, *.memory_bytes), size(*.wanted_bytes))]
+    #[error("{}; {} requested", describe_memory(*.free_bytes, *.memory_bytes), rounded_size(*.wanted_bytes))]
     Memory { wanted_bytes: u64, free_bytes: u64, memory_bytes: u64 },
 }
 
@@ -337,7 +337,11 @@ fn describe_closing(closing: u32) -> String {
 fn describe_memory(free_bytes: u64, memory_bytes: u64) -> String {
     match memory_bytes {
         0 => "has no host memory to reserve (see --memory of the worker)".into(),
-        _ => format!("has {} of {} host memory free", size(free_bytes), size(memory_bytes)),
+        _ => format!(
+            "has {} of {} host memory free",
+            rounded_size(free_bytes),
+            rounded_size(memory_bytes)
+        ),
     }
 }
 
@@ -359,7 +363,7 @@ fn describe_gpus(
         _ => format!(
             "has {gpus}, of which {fitting} can serve this request; {wanted} requested; at most {} are \
              free on one GPU{}",
-            size(most_free_bytes),
+            rounded_size(most_free_bytes),
             in_use_by(holders)
         ),
     }
@@ -370,22 +374,15 @@ pub(super) fn number_of(count: u64, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-/// A number of bytes in the largest unit in which it is a whole number.
-fn size(bytes: u64) -> String {
-    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-    let whole = |(shift, _): &(u32, &str)| bytes > 0 && bytes.trailing_zeros() >= *shift;
-    match units.into_iter().find(whole) {
-        Some((shift, unit)) => format!("{} {unit}", bytes >> shift),
-        None => format!("{bytes} bytes"),
-    }
-}
-
-/// A number of bytes, rounded down to a tenth of a GiB. The usable memory of a GPU is rarely a round number.
+/// Formats bytes in the largest unit that fits, rounded down to a tenth: 24 564 MiB are `23.9 GiB`. The usable memory
+/// of a GPU is rarely a round number.
 pub(super) fn rounded_size(bytes: u64) -> String {
-    match (bytes >> 30, ((bytes % (1 << 30)) * 10) >> 30) {
-        (0, _) => size(bytes),
-        (gib, 0) => format!("{gib} GiB"),
-        (gib, tenths) => format!("{gib}.{tenths} GiB"),
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    let (shift, unit) =
+        units.into_iter().find(|(shift, _)| bytes >> shift > 0).unwrap_or((0, "bytes"));
+    match (bytes >> shift, ((bytes % (1 << shift)) * 10) >> shift) {
+        (whole, 0) => format!("{whole} {unit}"),
+        (whole, tenths) => format!("{whole}.{tenths} {unit}"),
     }
 }
 

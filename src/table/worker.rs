@@ -484,8 +484,8 @@ impl Worker {
             && !old.is_same_machine(new)
         {
             return Some(format!(
-                "it is network namespace {} of machine {}, and {holder} is held there",
-                old.namespace, old.machine_id
+                "it is on machine {}, and {holder} is held there",
+                old.machine_id
             ));
         }
         if spec.memory_bytes < self.held_memory_bytes {

@@ -187,8 +187,6 @@ fn compare_identities(
     there: &v1::Identity,
     here: &v1::Identity,
 ) -> Result<(), String> {
-    let shown =
-        |i: &v1::Identity| format!("network namespace {} of machine {}", i.namespace, i.machine_id);
     if there.is_same_machine(here) && there.boot_id != here.boot_id {
         return Err(format!(
             "the agent of worker {worker} has not registered this boot yet; the cluster would \
@@ -196,11 +194,14 @@ fn compare_identities(
         ));
     }
     if !there.is_same_namespace(here) {
+        let place = if there.is_same_machine(here) {
+            "in another network namespace"
+        } else {
+            "on another machine"
+        };
         return Err(format!(
-            "worker {worker} is {}, but this is {}: the worker's agent does not see what runs \
-             here, and a port that is free here may be in use there",
-            shown(there),
-            shown(here)
+            "worker {worker} is {place}: its agent does not see what runs here, and a port that is free here may be \
+             in use there"
         ));
     }
     Ok(())
@@ -221,8 +222,8 @@ mod tests {
         let here = identity("m", "b", 1);
         assert_eq!(compare_identities("w", &here, &here), Ok(()));
         for (there, says) in [
-            (identity("m", "b", 2), "network namespace 2 of machine m"),
-            (identity("other", "b2", 1), "machine other"),
+            (identity("m", "b", 2), "in another network namespace"),
+            (identity("other", "b2", 1), "on another machine"),
             (identity("m", "b1", 1), "not registered this boot"),
         ] {
             let error = compare_identities("w", &there, &here).unwrap_err();

@@ -250,7 +250,7 @@ pub(crate) fn check_phase_change(by: Actor, phase: WorkerPhase) -> Result<(), In
 fn shared_by(a: &WorkerSpec, b: &WorkerSpec) -> Option<(&'static str, String)> {
     let (Some(own), Some(other)) = (&a.identity, &b.identity) else { return None };
     if own.is_same_namespace(other) {
-        return Some(("network namespace", format!("{}:{}", own.machine_id, own.namespace)));
+        return Some(("network namespace", format!("on machine {}", own.machine_id)));
     }
     if own.boot_id != other.boot_id {
         return None;

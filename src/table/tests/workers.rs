@@ -169,7 +169,7 @@ fn gpu_and_namespace_belong_to_one_worker() {
     let refusal = t.refused(register("w2", owned("GPU-0", identity("b1", 8))));
     assert_eq!(refusal.to_string(), "GPU GPU-0 belongs to worker w1");
     let refusal = t.refused(register("w2", owned("GPU-1", identity("b1", 7))));
-    assert_eq!(refusal.to_string(), "network namespace m:7 belongs to worker w1");
+    assert_eq!(refusal.to_string(), "network namespace on machine m belongs to worker w1");
     t.ok(register("w2", owned("GPU-1", identity("b1", 8))));
     let patch = WorkerPatch { gpus: Some(owned("GPU-0", None).gpus), ..Default::default() };
     assert!(
@@ -341,7 +341,7 @@ fn worker_with_allocations_cannot_move_to_another_machine() {
     let Refusal::WouldLose { what, .. } = t.refused(reboot("w", elsewhere("b2"))) else {
         panic!("refused for another reason");
     };
-    assert_eq!(what, "it is network namespace 7 of machine m, and a is held there");
+    assert_eq!(what, "it is on machine m, and a is held there");
     t.ok(force("a", "moved"));
     t.ok(reboot("w", elsewhere("b2")));
 }

@@ -431,7 +431,7 @@ async fn liveness_handle_overrides_closed_ports() {
     s.report(2).await;
     assert!(s.is_held("a"));
     s.report(1).await;
-    assert_eq!(s.reclaim_reason("a"), "process 77 (started at tick 5) is gone");
+    assert_eq!(s.reclaim_reason("a"), "process 77 is gone");
 }
 
 #[tokio::test(start_paused = true)]
