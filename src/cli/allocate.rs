@@ -43,7 +43,7 @@ pub struct Args {
         value_parser = parse::id()
     )]
     lease: Option<u64>,
-    /// Wait this long in the queue (0s to 24h); then the exit code is 5
+    /// Wait this long in the queue (0s to 365d); then the exit code is 5
     #[arg(
         long,
         value_name = "DURATION",

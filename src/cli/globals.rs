@@ -53,7 +53,7 @@ pub struct Globals {
     /// Add the raw fields to an error; `run` also logs each step
     #[arg(short, long, global = true, help_heading = "Global options")]
     pub verbose: bool,
-    /// Timeout of a request, including its retries on all endpoints (1ms to 24h). Without this flag, a command does
+    /// Timeout of a request, including its retries on all endpoints (1ms to 365d). Without this flag, a command does
     /// not retry if every endpoint refuses the connection or has an unknown name [default: 10s]
     #[arg(
         long,

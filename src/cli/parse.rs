@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::builder::{RangedU64ValueParser, TypedValueParser};
@@ -22,21 +23,24 @@ use portwarden_table::{
 
 use super::error::CliError;
 
-const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The longest time that a command can be told to wait.
+const WAIT_MAX: Duration = DAY.saturating_mul(365);
 
 pub fn selector(text: &str) -> Result<String, String> {
     Selector::parse(text).map(|_| text.to_string()).map_err(limit)
 }
 
 pub fn timeout(text: &str) -> Result<Duration, String> {
-    duration_in(Duration::from_millis(1)..=TIMEOUT_MAX, text)
-        .ok_or_else(|| "must be 1ms to 24h, such as 500ms or 10s".into())
+    duration_in(Duration::from_millis(1)..=WAIT_MAX, "1ms to 365d", text)
 }
 
-/// Parses a waiting time, from 0 s to 24 h.
 pub fn wait(text: &str) -> Result<Duration, String> {
-    duration_in(Duration::ZERO..=TIMEOUT_MAX, text)
-        .ok_or_else(|| "must be 0s to 24h, such as 30s or 5m".into())
+    duration_in(Duration::ZERO..=WAIT_MAX, "0s to 365d", text)
+}
+
+/// Parses the time for which a program keeps running after it was asked to stop.
+pub fn stop_delay(text: &str) -> Result<Duration, String> {
+    duration_in(Duration::ZERO..=DAY, "0s to 24h", text)
 }
 
 pub fn priority(text: &str) -> Result<i32, String> {

@@ -141,7 +141,7 @@ pub struct Args {
         help_heading = "Startup"
     )]
     start_timeout: Duration,
-    /// Give up if the ports and GPUs are not available after this time (0s to 24h) [default: wait in the queue
+    /// Give up if the ports and GPUs are not available after this time (0s to 365d) [default: wait in the queue
     /// without a limit, and retry transient errors for 90s]
     #[arg(long, value_name = "DURATION", value_parser = parse::wait, help_heading = "Queue")]
     wait: Option<Duration>,
@@ -165,7 +165,7 @@ pub struct Args {
         long,
         value_name = "DURATION",
         default_value = "0s",
-        value_parser = parse::wait,
+        value_parser = parse::stop_delay,
         help_heading = "Advanced"
     )]
     stop_delay: Duration,

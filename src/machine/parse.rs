@@ -12,15 +12,13 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_grpc::check_host_port;
 use portwarden_net::host_of;
-use portwarden_proto::ms;
 use portwarden_server::NodeId;
-use portwarden_table::{Invalid, Millis, limits};
+use portwarden_table::{Invalid, limits};
 use tokio_rustls::rustls::pki_types::ServerName;
 
 /// Largest number of nodes that can create a cluster. More voters only add latency.
 pub(crate) const INITIAL_NODES_MAX: usize = 7;
-const LONG_DURATION_MIN: Duration = Duration::from_secs(1);
-const LONG_DURATION_MAX: Duration = Duration::from_secs(36_500 * 24 * 3600);
+pub const DAY: Duration = Duration::from_secs(24 * 3600);
 
 pub fn limit(error: Invalid) -> String {
     format!("must be {}", error.limit)
@@ -31,21 +29,25 @@ pub fn name<T: FromStr<Err = Invalid>>(text: &str) -> Result<String, String> {
     text.parse::<T>().map(|_| text.to_string()).map_err(limit)
 }
 
-pub fn duration_in(limits: RangeInclusive<Duration>, text: &str) -> Option<Duration> {
-    humantime::parse_duration(text).ok().filter(|duration| limits.contains(duration))
+/// Parses a duration such as `500ms`, `1h 30m` or `7d`. `shown` describes the limits in the error.
+pub fn duration_in(
+    limits: RangeInclusive<Duration>,
+    shown: &str,
+    text: &str,
+) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).ok().filter(|it| limits.contains(it));
+    duration.ok_or_else(|| format!("must be {shown}, such as 30s, 5m, 12h or 1d"))
 }
 
-/// Parses a time to live, a deadline or an interval, from 1 s to 24 h.
+/// Parses a time to live, a deadline or an interval, within the limits that the table has for them.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).ok();
-    let duration = duration.filter(|duration| Millis::span("", ms(*duration)).is_ok());
-    duration.ok_or_else(|| "must be 1s to 24h, such as 30s, 5m or 1h 30m".into())
+    let [least, most] = [limits::SPAN_MIN_MS, limits::SPAN_MAX_MS].map(Duration::from_millis);
+    duration_in(least..=most, "1s to 24h", text)
 }
 
-/// Parses a time from 1 s to 100 years, such as the time until an access token expires.
+/// Parses a time of up to 100 years, such as the time until an access token expires.
 pub fn long_duration(text: &str) -> Result<Duration, String> {
-    duration_in(LONG_DURATION_MIN..=LONG_DURATION_MAX, text)
-        .ok_or_else(|| "must be 1s to 36500d, such as 12h or 90d".into())
+    duration_in(Duration::from_secs(1)..=DAY * 36_500, "1s to 36500d", text)
 }
 
 /// Parses the number of voters that a cluster maintains automatically.

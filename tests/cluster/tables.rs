@@ -40,7 +40,7 @@ fn default_tables_fit_into_100_columns_and_keep_names_whole() {
         "quota team @computer-vision-research unix:maximilian.mustermann unix:alexandra.papadopoulos",
     );
     show("lease grant --ttl 1d");
-    let _waiter = Spawned::cli(&cluster, &["allocate", WAITING, "--gpus", "7", "--wait", "1h"]);
+    let _waiter = Spawned::cli(&cluster, &["allocate", WAITING, "--gpus", "7", "--wait", "3d"]);
     wait_for("the waiting request", || show("queue").contains(WAITING).then_some(()));
 
     for (line, expected) in [
