@@ -234,7 +234,6 @@ impl Ours {
             clients: callers,
             seconds: 0,
             hot: name.starts_with("hot"),
-            spread: !name.starts_with("hot"),
             workers: self.workers,
             by_label: name == "select",
             gang: if name == "gang64" { 64 } else { 1 },

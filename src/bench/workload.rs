@@ -31,11 +31,8 @@ pub struct Args {
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub seconds: u64,
     /// Send all claims to one worker
-    #[arg(long, conflicts_with = "spread")]
+    #[arg(long)]
     pub hot: bool,
-    /// Spread the claims over all workers (default)
-    #[arg(long, help_heading = "Advanced")]
-    pub spread: bool,
     /// Number of workers to spread the claims over
     #[arg(long, default_value_t = 16, conflicts_with = "hot", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub workers: u32,

@@ -68,6 +68,10 @@ pub(super) struct Source {
     name: Option<String>,
     #[command(flatten)]
     flags: ClaimFlags,
+    /// Grant the allocation as BOUND, so that it needs no confirmation; with --confirm-within, it is reclaimed if
+    /// its ports and GPUs stay unused for that long
+    #[arg(long, conflicts_with = "file", help_heading = "Advanced")]
+    bound: bool,
     /// Idempotency key: a retry with the same uid grants nothing twice [default: a new one]
     #[arg(long, value_parser = parse::name::<Uid>, help_heading = "Advanced")]
     uid: Option<String>,
@@ -154,7 +158,6 @@ pub(super) struct ClaimFlags {
     #[arg(
         long,
         value_name = "SIZE",
-        group = "share",
         requires = "some-gpus",
         allow_hyphen_values = true,
         value_parser = parse::memory
@@ -182,9 +185,6 @@ pub(super) struct ClaimFlags {
     /// Accept only GPUs that NVLink connects [default: the best connected ones that are free]
     #[arg(long, requires = "some-gpus", help_heading = "Choice of GPUs")]
     gpu_linked: bool,
-    /// Allocate whole GPUs; this is the default
-    #[arg(long, group = "share", requires = "some-gpus", help_heading = "Advanced")]
-    gpu_exclusive: bool,
     /// Host memory to reserve besides the ports or GPUs, such as 16GiB
     #[arg(
         long,
@@ -203,10 +203,6 @@ pub(super) struct ClaimFlags {
         help_heading = "Advanced"
     )]
     pub confirm_within: Option<Duration>,
-    /// Grant the allocation as BOUND, so that it needs no confirmation; with --confirm-within, it is reclaimed if
-    /// its ports and GPUs stay unused for that long
-    #[arg(long, help_heading = "Advanced")]
-    bound: bool,
     /// Label of the allocation; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label, help_heading = "Advanced")]
     label: Vec<(String, String)>,
@@ -285,11 +281,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     }
     let (RankFlags { priority, preemptible }, dry_run) = (args.rank, args.dry_run);
     let mut request = v1::AllocateRequest { claims, dry_run, priority, preemptible, wait_lease: 0 };
-    // The first attempt does not wait. So a repeated command finds its allocations, and never cancels them.
+    // The first attempt does not join the queue. If the user retries a command that was granted, this attempt returns
+    // its allocations. A waiting request would release them if it were interrupted.
     let granted = match client.submit(request.clone()).await {
         Ok(response) => response.allocations,
         Err(error) if !args.wait.is_zero() && can_wait_after(&error) => {
-            // With uids of its own, the client can submit the request again after a restore.
+            // Remove the uids that this command has generated. The client then chooses them, and so it can choose new
+            // ones if a restore from a backup has dropped the request.
             let chosen = request.claims.iter_mut().filter(|claim| !has_own_uid && claim.uid == uid);
             chosen.for_each(|claim| claim.uid.clear());
             queue::wait_for_grant(&client, request, args.wait).await?
@@ -324,7 +322,10 @@ impl Source {
         let uid = self.uid.unwrap_or_default();
         let mut claims = match &self.file {
             Some(file) => read_claims(file)?,
-            None => vec![self.flags.claim(self.name.unwrap_or_default())?],
+            None => vec![v1::Claim {
+                bound: self.bound,
+                ..self.flags.claim(self.name.unwrap_or_default())?
+            }],
         };
         for claim in claims.iter_mut().filter(|claim| claim.uid.is_empty()) {
             claim.uid = uid.clone();
@@ -377,13 +378,10 @@ impl ClaimFlags {
         });
         Ok(v1::Claim {
             name,
-            uid: String::new(),
             placement: placement(self.worker, self.selector, self.policy.unwrap_or_default()),
             ports: counted.into_iter().chain(named).chain(contiguous).collect(),
             gpus,
             memory_bytes: self.memory.unwrap_or_default(),
-            lease: 0,
-            bound: self.bound,
             labels: parse::labels(self.label)?,
             confirm_within_ms: self.confirm_within.map_or(0, parse::ms),
             ..Default::default()
@@ -397,7 +395,7 @@ fn gpu_policy(worker: Option<&String>, policy: Option<Policy>) -> Option<i32> {
     worker.and(policy).map(Policy::proto)
 }
 
-/// A policy chooses among several workers or GPUs.
+/// Refuses a policy that would have no effect: the claim names its worker, and requests no GPUs.
 fn check_policy(
     worker: Option<&String>,
     policy: Option<Policy>,

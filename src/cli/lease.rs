@@ -62,17 +62,14 @@ The command also succeeds if the lease has ended already.")]
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   portwarden lease grant --ttl 30s
-  portwarden lease grant 5m -o json
+  portwarden lease grant --ttl 5m -o json
 
 The lease ends when it has not been renewed for this time. Renew it with
 `portwarden lease keep-alive`.")]
 struct Grant {
     /// Time to live: the lease ends if it is not renewed for this long (1s to 24h)
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration, conflicts_with = "time")]
-    ttl: Option<Duration>,
-    /// The same as --ttl
-    #[arg(value_name = "TTL", value_parser = parse::duration, required_unless_present = "ttl")]
-    time: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    ttl: Duration,
 }
 
 #[derive(Debug, clap::Args)]
@@ -102,8 +99,7 @@ struct KeepAlive {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let client = globals.client()?;
     match args.command {
-        Command::Grant(Grant { ttl, time }) => {
-            let ttl = ttl.or(time).unwrap_or_default();
+        Command::Grant(Grant { ttl }) => {
             let granted = client.lease_grant(ttl).await?;
             let lease = granted.lease.unwrap_or_default();
             output::print(globals.output, &lease, || table([&lease], globals.output))?;

@@ -229,11 +229,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         );
         return Err(CliError::Usage(text).into());
     }
-    if claim.bound && args.wait.is_some_and(|wait| !wait.is_zero()) {
-        output::note(
-            "--bound does not wait in the queue; --wait limits only the retries after transient errors",
-        );
-    }
     if let Some(gpus) = &claim.gpus
         && let [index] = gpus.indexes[..]
         && index > 0

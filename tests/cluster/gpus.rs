@@ -40,7 +40,7 @@ fn wait_until(cluster: &Cluster, expected: &Value) {
 
 /// Allocates a whole GPU, and returns its UUID.
 fn allocate(cluster: &Cluster, name: &str) -> Value {
-    let flags = ["--worker", "w", "--gpus", "1", "--gpu-exclusive", "--bound", "-o", "json"];
+    let flags = ["--worker", "w", "--gpus", "1", "--bound", "-o", "json"];
     cluster.cli(&[&["allocate", name][..], &flags[..]].concat()).ok()["gpus"][0]["uuid"].clone()
 }
 
@@ -57,7 +57,7 @@ fn gpustack_6044_and_volcano_1818() {
     wait_until(&cluster, &json!([[0, "GPU-a", true], [1, "GPU-b", true], [2, "GPU-c", false]]));
     assert_eq!(allocate(&cluster, "a"), "GPU-c");
     let index = |index| {
-        let flags = ["allocate", "b", "--worker", "w", "--gpu", index, "--gpu-exclusive"];
+        let flags = ["allocate", "b", "--worker", "w", "--gpu", index];
         cluster.cli(&flags)
     };
     index("0").refused(5, "GPU 0, which is quarantined: 20000 MiB are in use and 0 MiB are held");

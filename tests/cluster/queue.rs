@@ -187,8 +187,6 @@ fn every_end_of_a_client_leaves_the_queue() {
     for line in ["run huge --worker w --gpus 5 -- true", "allocate huge --worker w --gpus 5"] {
         site.cli("", line).refused(5, "hint: request less, or use another worker");
     }
-    site.cli("", "run bound --worker w --gpus 1 --bound --wait 1h -- true")
-        .refused(5, "does not wait");
     let [mut signalled, mut stopped, mut replaced] = ["signalled", "stopped", "replaced"]
         .map(|name| site.submit("", name, "--gpus 1 --lease-ttl 10m"));
     site.cli("", "get stopped").refused(3, "stopped is number 2 in the queue");

@@ -27,7 +27,7 @@ fn errors_name_the_invalid_value_or_its_limit() {
             vec!["allocate", "a", "--gpus", "1", "--gpu-memory", "99999999999999999999"],
             "gpu-memory",
         ),
-        (vec!["allocate", "a", "--gpus", "0", "--gpu-exclusive"], "64"),
+        (vec!["allocate", "a", "--gpus", "0"], "64"),
         (vec!["allocate", "a", "--ports", "1", "--range", "-"], "63"),
     ] {
         let ran = cluster.cli(&[&args[..], &w[..]].concat());

@@ -43,7 +43,7 @@ fn kubernetes_42412() {
     let worker = ["worker", "register", "w", "--address", "127.0.0.1", "--gpu", "memory=8GiB"];
     cluster.cli(&[&worker[..], &["--range", &range]].concat()).ok();
     let mut first_agent = agent(&cluster);
-    let alone = ["--ports", "1", "--gpus", "1", "--gpu-exclusive"];
+    let alone = ["--ports", "1", "--gpus", "1"];
     let flags = [&alone[..], &LONG_LEASE, &["-v"]].concat();
     let mut killed = run_server(&cluster, "a", &flags);
     let before = wait_until_bound(&cluster, "a");

@@ -276,7 +276,7 @@ const PEER: &str = "node-1:7701";
 const FILL: &str = "\
 worker register w --address 10.0.0.7 --advertise gpu1.example --range service=40000-40099 --range ray=41000-41999 \
   --reserve 40005 --memory 64GiB --gpu-overcommit 150 --gpu memory=24GiB,model=RTX4090,uuid=GPU-1 --label zone=a
-lease grant 24h
+lease grant --ttl 24h
 allocate leased --worker w --ports 2 --lease 2 --bound
 allocate reserved --selector zone=a --port http=40010 --contiguous rpc=4 --memory 4GiB --confirm-within 24h
 allocate shared --worker w --range ray --ports 1 --gpus 1 --gpu-memory 8GiB --label team=ml --bound

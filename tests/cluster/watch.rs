@@ -84,7 +84,8 @@ fn filters_select_events() {
     make_three_changes(&cluster, "qwen-1", &["--worker", "w2", "--label", "team=ml"]);
     cluster.cli(&["worker", "cordon", "w1"]).ok();
     cluster.cli(&["worker", "cordon", "w2"]).ok();
-    let lease = cluster.cli(&["lease", "grant", "60s", "-o", "json"]).ok()["id"].to_string();
+    let lease =
+        cluster.cli(&["lease", "grant", "--ttl", "60s", "-o", "json"]).ok()["id"].to_string();
     let life = |name: &str| ["allocated", "confirmed", "released"].map(|t| (t.into(), name.into()));
     let cordoned = |name: &str| ("worker".to_string(), name.to_string());
     let (web, qwen): (Vec<_>, Vec<_>) = (life("web-1").into(), life("qwen-1").into());

@@ -98,8 +98,7 @@ impl Pending {
 
 /// Creates the request for a claim of the job, which waits on the lease of the claim.
 pub fn request(job: &Job, claim: v1::Claim) -> v1::AllocateRequest {
-    // The cluster does not queue a claim with `bound`, because nothing would end a grant that is never collected.
-    let waits = job.wait != Some(Duration::ZERO) && !claim.bound;
+    let waits = job.wait != Some(Duration::ZERO);
     v1::AllocateRequest {
         wait_lease: if waits { claim.lease } else { 0 },
         claims: vec![claim],
