@@ -44,6 +44,9 @@ export function spans(numbers) {
   return runs.map(({ first, last }) => (first === last ? first : `${first}–${last}`)).join(", ");
 }
 
+/** Lists the GPUs of an allocation or a record: "#0–3, #6". Without the "#", an index would read as a count. */
+export const gpuIndexes = ({ gpus }) => spans(gpus.map(({ index }) => index)).replace(/(^| )(?=\d)/g, "$1#");
+
 /** Returns the numbers of the ports of an allocation or a record. */
 export function portNumbers({ ports }) {
   return ports.flatMap(({ number, count = 1 }) => Array.from({ length: count }, (_, at) => number + at));

@@ -2,14 +2,14 @@
 
 import { dequeueButton } from "./actions.js";
 import { h } from "./dom.js";
-import { age, byName, count, duration, exactTime, portNumbers, spans } from "./format.js";
+import { age, byName, count, duration, exactTime, gpuIndexes, portNumbers, spans } from "./format.js";
 import { ownerLabel, ownerName } from "./owners.js";
 import { allocationBadge, allocationLink, badge, recordHref, table, workerLink } from "./widgets.js";
 
 const PLACE = {
   Owner: ({ owner }) => ownerLabel(owner),
   Worker: ({ worker }) => workerLink(worker),
-  GPUs: ({ gpus }) => spans(gpus.map(({ index }) => index)) || "–",
+  GPUs: (holder) => gpuIndexes(holder) || "–",
   Ports: (holder) => spans(portNumbers(holder)) || "–",
 };
 

@@ -2,7 +2,7 @@
 
 import { dequeueButton, stopButton } from "../actions.js";
 import { h } from "../dom.js";
-import { age, DAY_MS, duration, exactTime, gib, portNumbers, spans } from "../format.js";
+import { age, DAY_MS, duration, exactTime, gib, gpuIndexes, portNumbers, spans } from "../format.js";
 import { gpuRows, gpusOf } from "../gpus.js";
 import { allocationsByWorker, live } from "../live.js";
 import { ownerLabel, ownerName } from "../owners.js";
@@ -122,7 +122,7 @@ function details(of) {
     Owner: ownerLabel(of.owner),
     Program: of.program,
     Worker: workerLink(of.worker),
-    GPUs: spans(of.gpus.map(({ index }) => index)),
+    GPUs: gpuIndexes(of),
     Ports: spans(portNumbers(of)),
     "Host memory": of.memoryBytes > 0 && `${gib(of.memoryBytes)} GiB`,
     Preemptible: of.preemptible && "yes",
