@@ -264,8 +264,8 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
         (Code::NotFound, _) if kind == Some("allocation") => {
             let name = &refused.details.resource_info()?.resource_name;
             return Some(format!(
-                "`portwarden history --name {name}` shows whether and when it has ended, and `portwarden list` shows all \
-                 allocations"
+                "`portwarden history --name {name}` shows whether and when it has ended, and `portwarden list` \
+                 shows all allocations"
             ));
         }
         (_, Some(Reason::NameTaken)) if has_fact("ticket") => {

@@ -31,12 +31,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Named::Granted(allocation) => *allocation,
         Named::Waiting(request) => return Err(CliError::NotFound(request.to_string()).into()),
     };
-    output::print(globals.output, &output::Allocation(&allocation), || text(&allocation))?;
+    let has_uid = globals.verbose || globals.output == Format::Wide;
+    output::print(globals.output, &output::Allocation(&allocation), || text(&allocation, has_uid))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Shows the columns of `list -o wide` and further details, each on a line.
-fn text(allocation: &v1::Allocation) -> String {
+/// Shows the columns of `list -o wide` and further details, each on a line. The uid is optional, because that of
+/// `portwarden run` is a long series of raw numbers.
+fn text(allocation: &v1::Allocation, has_uid: bool) -> String {
     let deadline = |a: &v1::Allocation| match (a.phase(), a.confirm_within_ms) {
         (v1::Phase::Reserved, ms @ 1..) => format!("{} of its last change", output::duration(ms)),
         _ => String::new(),
@@ -46,5 +48,6 @@ fn text(allocation: &v1::Allocation) -> String {
         .column(Wide, "CONFIRM WITHIN", deadline)
         .column(Wide, "HANDLE", |a| a.handle().map(ToString::to_string).unwrap_or_default())
         .column(Wide, "REPLACED PORTS", |a| output::unless_zero(a.swaps.into()))
+        .column(Wide, "UID", |a| if has_uid { a.uid.as_str() } else { "" })
         .describe(Format::Wide)
 }

@@ -2,12 +2,13 @@
 
 use std::process::ExitCode;
 
-use clap::ValueEnum;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
 use portwarden_table::WorkerName;
 
 use super::globals::Globals;
+use super::layout::Kind::Wide;
 use super::output::Format;
 use super::{output, parse};
 
@@ -54,8 +55,8 @@ pub(super) struct Selection {
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
     /// Only allocations in this phase
-    #[arg(long, value_enum, ignore_case = true)]
-    phase: Option<Phase>,
+    #[arg(long, value_parser = phase(), ignore_case = true)]
+    phase: Option<v1::Phase>,
     /// Only allocations whose names have this prefix
     #[arg(long)]
     prefix: Option<String>,
@@ -67,12 +68,9 @@ pub(super) struct Selection {
 /// The names of the flags of [`Selection`], for clap's rules on conflicting flags.
 pub(super) const SELECTION: [&str; 5] = ["worker", "selector", "phase", "prefix", "port"];
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-#[value(rename_all = "UPPER")]
-enum Phase {
-    Reserved,
-    Bound,
-    Lingering,
+fn phase() -> impl TypedValueParser<Value = v1::Phase> {
+    let names = PossibleValuesParser::new(["RESERVED", "BOUND", "LINGERING"]);
+    names.map(|name| v1::Phase::from_str_name(&name.to_uppercase()).unwrap_or_default())
 }
 
 impl Selection {
@@ -97,16 +95,10 @@ impl Selection {
         read: v1::ReadOptions,
         mine: bool,
     ) -> Result<Vec<v1::Allocation>, ClientError> {
-        let phase = match self.phase {
-            None => v1::Phase::Unspecified,
-            Some(Phase::Reserved) => v1::Phase::Reserved,
-            Some(Phase::Bound) => v1::Phase::Bound,
-            Some(Phase::Lingering) => v1::Phase::Lingering,
-        };
         let request = v1::ListRequest {
             worker: self.worker.clone().unwrap_or_default(),
             selector: self.selector.unwrap_or_default(),
-            phase: phase.into(),
+            phase: self.phase.unwrap_or_default().into(),
             name_prefix: self.prefix.unwrap_or_default(),
             port: self.port.unwrap_or_default(),
             mine,
@@ -130,5 +122,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
 
 pub(super) fn print(format: Format, allocations: &[v1::Allocation]) -> anyhow::Result<()> {
     let json: Vec<_> = allocations.iter().map(output::Allocation).collect();
-    output::print(format, &json, || output::allocations(allocations).render(format))
+    let table = || output::allocations(allocations).column(Wide, "UID", |a| &a.uid).render(format);
+    output::print(format, &json, table)
 }

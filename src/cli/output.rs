@@ -240,7 +240,6 @@ pub fn allocations<'a>(
         .column(Wide, "ADDRESS", |a| &a.address)
         .column(Wide, "TOKEN", |a| a.token)
         .column(Wide, "VERSION", |a| a.version)
-        .column(Wide, "UID", |a| &a.uid)
         .column(Wide, "LEASE", |a| unless_zero(a.lease))
         .column(Wide, "LABELS", |a| labels_text(&a.labels))
         .column(Wide, "CHANGED", |a| format!("{} ago", since(a.changed_at_ms)))

@@ -29,8 +29,7 @@ pub enum Refusal {
     NotProven { name: InstanceName, what: String },
     #[error("the command was proposed by {proposed}, and the leader is {leader} now")]
     Deposed { proposed: Leader, leader: Leader },
-    #[error("{name} is already allocated on worker {} with uid {}; the request has another {difference}",
-        .holder.worker, .holder.claim.uid)]
+    #[error("{name} is already allocated on worker {}; the request has another {difference}", .holder.worker)]
     NameTaken { name: InstanceName, holder: Arc<Allocation>, difference: &'static str },
     #[error("{name} is already waiting in the queue; the request has another {difference}")]
     NameWaits { name: InstanceName, request: Arc<Request>, difference: &'static str },

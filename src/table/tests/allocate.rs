@@ -54,9 +54,7 @@ fn refusal_of_a_taken_name_shows_the_difference() {
         (with(same(), |c| c.labels = labels(&[("k", "v")])), "labels"),
     ] {
         let refusal = t.refused(allocate(&[other]));
-        assert!(
-            refusal.to_string().contains("already allocated on worker w with uid u1; the request")
-        );
+        assert!(refusal.to_string().contains("already allocated on worker w; the request"));
         assert_eq!(conflict(refusal), ("a".into(), difference));
     }
 }
