@@ -1,7 +1,7 @@
 //! `portwarden adopt`: records the ports and GPUs of a process that already runs on this machine.
 //!
-//! The command checks on this host that the user owns the process, and that no other process listens on the ports. This
-//! catches the mistakes of operators too, whose adoptions the leader does not check.
+//! The command checks on this host that the user owns the process, and that no other process listens on the ports. The
+//! leader checks the same for ordinary users, but trusts operators. So only this check catches an operator's typo.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::process::ExitCode;
@@ -14,6 +14,7 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_table::{InstanceName, WorkerName};
 
+use super::allocate::gpu_share;
 use super::error::{CliError, usage};
 use super::globals::Globals;
 use super::{output, parse};
@@ -66,12 +67,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let (numbers, ports): (Vec<_>, Vec<_>) =
         args.port.into_iter().map(port_request).collect::<anyhow::Result<_>>()?;
     check_listeners(&numbers, pid, &handle)?;
-    let share = match args.gpu_memory {
-        Some(bytes) => v1::gpu_request::Share::MemoryBytes(bytes),
-        None => v1::gpu_request::Share::Exclusive(true),
-    };
+    let share = Some(gpu_share(args.gpu_memory));
     let indexes = args.gpu.into_iter().map(u32::from).collect();
-    let gpus = v1::GpuRequest { indexes, share: Some(share), ..Default::default() };
+    let gpus = v1::GpuRequest { indexes, share, ..Default::default() };
     let worker = args.worker.map_or_else(|| super::run::own_worker(&globals), Ok)?;
     let claim = v1::Claim {
         name: args.name,
@@ -113,7 +111,8 @@ fn check_owner(pid: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Refuses a port on which another process listens. The adoption would lift the quarantine that this one has caused.
+/// Refuses a port on which another process listens. That process has caused the quarantine of the port, and the
+/// adoption would lift it.
 fn check_listeners(ports: &[u16], pid: u32, handle: &Handle) -> anyhow::Result<()> {
     let ports = ports.iter().map(|port| *port..=*port).collect();
     let wanted = SampleRequest { ports, handles: vec![handle.clone()] };

@@ -15,9 +15,12 @@ use std::time::Duration;
 
 use clap::{ArgGroup, ValueEnum};
 use portwarden_client::ClientError;
+use portwarden_proto::v1::gpu_request::Share;
+use portwarden_proto::v1::port_request::Ports;
 use portwarden_proto::{Precondition, Reason, v1};
 use portwarden_table::{InstanceName, RangeName, Uid, WorkerName, limits};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::error::CliError;
 use super::globals::Globals;
@@ -345,7 +348,6 @@ impl ClaimFlags {
 
     /// Builds the claim. The caller adds the uid and the lease.
     pub fn claim(self, name: String) -> Result<v1::Claim, CliError> {
-        use v1::port_request::Ports;
         let has_gpus = self.gpus.is_some() || !self.gpu.is_empty();
         check_policy(self.worker.as_ref(), self.policy, has_gpus)
             .map_err(|why| CliError::Usage(format!("--{why}")))?;
@@ -362,14 +364,10 @@ impl ClaimFlags {
             .map(|p| request(p.name, p.number.map_or(Ports::Count(1), Ports::Specific)));
         let counted = self.ports.map(|n| request(String::new(), Ports::Count(n)));
         let contiguous = self.contiguous.map(|c| request(c.name, Ports::Contiguous(c.count)));
-        let share = match self.gpu_memory {
-            Some(bytes) => v1::gpu_request::Share::MemoryBytes(bytes),
-            None => v1::gpu_request::Share::Exclusive(true),
-        };
         let gpus = has_gpus.then(|| v1::GpuRequest {
             count: self.gpus.unwrap_or(0),
             indexes: self.gpu,
-            share: Some(share),
+            share: Some(gpu_share(self.gpu_memory)),
             policy: gpu_policy(self.worker.as_ref(), self.policy),
             memory_by_index: BTreeMap::new(),
             models: self.gpu_model,
@@ -387,6 +385,11 @@ impl ClaimFlags {
             ..Default::default()
         })
     }
+}
+
+/// Converts `--gpu-memory`. Without the flag, the claim is for whole GPUs.
+pub(super) fn gpu_share(memory_bytes: Option<u64>) -> Share {
+    memory_bytes.map_or(Share::Exclusive(true), Share::MemoryBytes)
 }
 
 /// Returns the policy for choosing GPUs on a given worker. With a selector, the policy is part of the
@@ -421,12 +424,6 @@ fn placement(
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct ClaimsFile {
-    claims: Vec<ClaimInFile>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct ClaimInFile {
     name: String,
     #[serde(default)]
@@ -447,37 +444,29 @@ struct ClaimInFile {
     labels: BTreeMap<String, String>,
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 struct PortsInFile {
-    #[serde(default)]
     name: String,
-    #[serde(default)]
     range: String,
     count: Option<u32>,
     specific: Option<u32>,
     contiguous: Option<u32>,
     /// The first of the contiguous ports.
-    #[serde(default)]
     first: u32,
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 struct GpusInFile {
-    #[serde(default)]
     count: u32,
-    #[serde(default)]
     indexes: Vec<u32>,
     memory: Option<String>,
     memory_bytes: Option<u64>,
     exclusive: Option<bool>,
-    #[serde(default)]
     memory_by_index: BTreeMap<u32, String>,
-    #[serde(default)]
     models: Vec<String>,
     min_memory: Option<String>,
-    #[serde(default)]
     linked: bool,
 }
 
@@ -506,7 +495,7 @@ pub(super) fn read(file: &str) -> Result<String, CliError> {
 }
 
 pub(super) fn parse_claims(text: &str) -> Result<Vec<v1::Claim>, String> {
-    let claims: Vec<ClaimInFile> = list_or_key::<ClaimsFile, _>(text, "claims", |f| f.claims)?;
+    let claims: Vec<ClaimInFile> = list_or_key(text, "claims")?;
     if claims.is_empty() || claims.len() > limits::CLAIMS_MAX {
         let (count, max) = (claims.len(), limits::CLAIMS_MAX);
         return Err(format!("claims: the file has {count} claims; 1 to {max} are allowed"));
@@ -519,20 +508,13 @@ pub(super) fn parse_claims(text: &str) -> Result<Vec<v1::Claim>, String> {
 }
 
 /// Parses a YAML or JSON list that is the whole document, or stands under `key`. Errors name the line and column.
-pub(super) fn list_or_key<K, T>(
-    text: &str,
-    key: &str,
-    unwrap: impl FnOnce(K) -> Vec<T>,
-) -> Result<Vec<T>, String>
-where
-    K: serde::de::DeserializeOwned,
-    T: serde::de::DeserializeOwned,
-{
+pub(super) fn list_or_key<T: DeserializeOwned>(text: &str, key: &str) -> Result<Vec<T>, String> {
     let shape: serde_norway::Value = serde_norway::from_str(text).map_err(|e| e.to_string())?;
     match shape {
         serde_norway::Value::Sequence(_) => serde_norway::from_str(text),
-        serde_norway::Value::Mapping(_) => serde_norway::from_str(text).map(unwrap),
-        _ => return Err(format!("must be a list, or a mapping with the key {key:?}")),
+        serde_norway::Value::Mapping(keys) if keys.keys().eq([key]) => serde_norway::from_str(text)
+            .map(|lists: BTreeMap<String, Vec<T>>| lists.into_values().flatten().collect()),
+        _ => return Err(format!("must be a list, or a mapping with the single key {key:?}")),
     }
     .map_err(|e| e.to_string())
 }
@@ -542,11 +524,8 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
         return Err("selector: cannot be combined with worker".into());
     }
     check_policy(claim.worker.as_ref(), claim.policy, claim.gpus.is_some())?;
-    let confirm_within = claim.confirm_within.map(|text| {
-        let span = parse::duration(&text).map(parse::ms);
-        span.map_err(|why| format!("confirm_within: {text:?} {why}"))
-    });
-    let confirm_within = confirm_within.transpose()?;
+    let confirm_within =
+        parse::field("confirm_within", claim.confirm_within.as_deref(), parse::duration)?;
     let policy = gpu_policy(claim.worker.as_ref(), claim.policy);
     let gpus = claim.gpus.map(gpus_from_file).transpose()?;
     let ports = claim
@@ -560,19 +539,16 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
         placement: placement(claim.worker, claim.selector, claim.policy.unwrap_or_default()),
         ports: ports.collect::<Result<_, _>>()?,
         gpus: gpus.map(|gpus| v1::GpuRequest { policy, ..gpus }),
-        memory_bytes: claim.memory.map_or(Ok(0), |text| {
-            parse::host_memory(&text).map_err(|why| format!("memory: {text:?} {why}"))
-        })?,
+        memory_bytes: parse::field("memory", claim.memory.as_deref(), parse::host_memory)?,
         lease: claim.lease,
         bound: claim.bound,
         labels: claim.labels,
-        confirm_within_ms: confirm_within.unwrap_or(0),
+        confirm_within_ms: parse::ms(confirm_within),
         ..Default::default()
     })
 }
 
 fn ports_from_file(ports: PortsInFile) -> Result<v1::PortRequest, String> {
-    use v1::port_request::Ports;
     let wanted = match (ports.count, ports.specific, ports.contiguous) {
         (Some(n), None, None) => Ports::Count(n),
         (None, Some(n), None) => Ports::Specific(n),
@@ -584,7 +560,7 @@ fn ports_from_file(ports: PortsInFile) -> Result<v1::PortRequest, String> {
 }
 
 fn gpus_from_file(gpus: GpusInFile) -> Result<v1::GpuRequest, String> {
-    use v1::gpu_request::Share;
+    let size = |field: &str, text: &str| parse::field(field, Some(text), parse::memory);
     let share = match (gpus.memory, gpus.memory_bytes, gpus.exclusive) {
         (Some(text), None, None | Some(false)) => {
             Some(Share::MemoryBytes(size("gpus.memory", &text)?))
@@ -608,13 +584,13 @@ fn gpus_from_file(gpus: GpusInFile) -> Result<v1::GpuRequest, String> {
         policy: None,
         memory_by_index: by_index.collect::<Result<_, _>>()?,
         models: gpus.models,
-        min_memory_bytes: gpus.min_memory.map_or(Ok(0), |text| size("gpus.min_memory", &text))?,
+        min_memory_bytes: parse::field(
+            "gpus.min_memory",
+            gpus.min_memory.as_deref(),
+            parse::memory,
+        )?,
         linked: gpus.linked,
     })
-}
-
-fn size(field: &str, text: &str) -> Result<u64, String> {
-    parse::memory(text).map_err(|why| format!("{field}: {text:?} {why}"))
 }
 
 #[cfg(test)]
@@ -643,6 +619,7 @@ mod tests {
     fn claims_file_errors_name_the_field() {
         for (text, named) in [
             ("x", "claims"),
+            ("{claims: [], calims: []}", "the single key \"claims\""),
             ("[]", "0 claims; 1 to 64"),
             ("- {name: a, wroker: w}", "wroker"),
             ("- {worker: w}", "name"),

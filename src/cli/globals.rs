@@ -25,6 +25,7 @@ const UP_ERROR_DELAY: Duration = Duration::from_secs(10);
 /// Flags that every subcommand has. They may stand before or after its name. An option without a flag comes from its
 /// environment variable, then from `client.toml`, and then has its default.
 #[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Global options")]
 pub struct Globals {
     /// Client addresses of some nodes, or one DNS name for all, separated by commas. Commands discover the other nodes,
     /// and save their addresses. unix:PATH is the socket of `portwarden up` [default: that socket, or 127.0.0.1:7601]
@@ -33,12 +34,11 @@ pub struct Globals {
         global = true,
         env = "PORTWARDEN_ENDPOINTS",
         value_name = "HOST:PORT",
-        value_delimiter = ',',
-        help_heading = "Global options"
+        value_delimiter = ','
     )]
     pub endpoints: Vec<String>,
     /// Use only the nodes in --endpoints, and discover no others
-    #[arg(long, global = true, env = "PORTWARDEN_ONLY_ENDPOINTS", help_heading = "Global options")]
+    #[arg(long, global = true, env = "PORTWARDEN_ONLY_ENDPOINTS")]
     pub only_endpoints: bool,
     /// Format of the results on stdout, and of the error on stderr
     #[arg(
@@ -46,12 +46,11 @@ pub struct Globals {
         long,
         global = true,
         value_enum,
-        default_value_t = Format::Table,
-        help_heading = "Global options"
+        default_value_t = Format::Table
     )]
     pub output: Format,
     /// Add the raw fields to an error; `run` also logs each step
-    #[arg(short, long, global = true, help_heading = "Global options")]
+    #[arg(short, long, global = true)]
     pub verbose: bool,
     /// Timeout of a request, including its retries on all endpoints (1ms to 365d). Without this flag, a command does
     /// not retry if every endpoint refuses the connection or has an unknown name [default: 10s]
@@ -59,55 +58,24 @@ pub struct Globals {
         long,
         global = true,
         value_name = "DURATION",
-        value_parser = parse::timeout,
-        help_heading = "Global options"
+        value_parser = parse::timeout
     )]
     pub timeout: Option<Duration>,
     /// CA certificates with which the nodes are verified; enables TLS
-    #[arg(
-        long,
-        global = true,
-        env = "PORTWARDEN_CA",
-        value_name = "FILE",
-        help_heading = "Global options"
-    )]
+    #[arg(long, global = true, env = "PORTWARDEN_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
     /// Certificate of this client or node; `portwarden certs` creates it
-    #[arg(
-        long,
-        global = true,
-        env = "PORTWARDEN_CERT",
-        value_name = "FILE",
-        help_heading = "Global options"
-    )]
+    #[arg(long, global = true, env = "PORTWARDEN_CERT", value_name = "FILE")]
     pub cert: Option<PathBuf>,
     /// Private key of --cert
-    #[arg(
-        long,
-        global = true,
-        env = "PORTWARDEN_KEY",
-        value_name = "FILE",
-        help_heading = "Global options"
-    )]
+    #[arg(long, global = true, env = "PORTWARDEN_KEY", value_name = "FILE")]
     pub key: Option<PathBuf>,
     /// File with an access token; `portwarden token` creates it. It takes precedence over --cert
-    #[arg(
-        long,
-        global = true,
-        env = "PORTWARDEN_TOKEN_FILE",
-        value_name = "FILE",
-        help_heading = "Global options"
-    )]
+    #[arg(long, global = true, env = "PORTWARDEN_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// File with the endpoints, the credentials and the worker to use without flags; `portwarden up` writes it
     /// [default: ~/.config/portwarden/client.toml, then /etc/portwarden/client.toml]
-    #[arg(
-        long,
-        global = true,
-        env = "PORTWARDEN_CLIENT_CONFIG",
-        value_name = "FILE",
-        help_heading = "Global options"
-    )]
+    #[arg(long, global = true, env = "PORTWARDEN_CLIENT_CONFIG", value_name = "FILE")]
     pub client_config: Option<PathBuf>,
 }
 
@@ -125,7 +93,8 @@ impl Globals {
     /// Reads `client.toml`, and decides whether to use the socket of `portwarden up`.
     pub fn config(&self) -> anyhow::Result<ClientConfig> {
         let mut config = ClientConfig::load(self.client_config.as_deref())?;
-        // Any user can create a socket that this finds, so it must not get an access token.
+        // Any user can create a socket at the paths that `find_socket` tries, and would receive the access token. So
+        // only a command without any settings searches for one.
         let has_settings = self.client_config.is_some() || config != ClientConfig::default();
         if !has_settings && self.endpoints.is_empty() && self.token_file.is_none() {
             config.socket = paths::find_socket();
@@ -153,7 +122,8 @@ impl Globals {
         if globals.endpoints.is_empty() {
             globals.endpoints.push(DEFAULT_ENDPOINT.into());
         }
-        // A certificate and a token identify the caller in two ways, so they are replaced together.
+        // A flag for a certificate or a token overrides both in the file. Otherwise the token of the file would take
+        // precedence over --cert.
         if globals.cert.is_none() && globals.key.is_none() && globals.token_file.is_none() {
             (globals.cert, globals.key, globals.token_file) = (cert, key, token_file);
         }
@@ -214,7 +184,7 @@ impl Globals {
             if began.elapsed() >= limit {
                 return Err(error.into());
             }
-            // The errors of a normal start would only mislead.
+            // Connections are refused while `up` starts normally, so the error is only shown after a delay.
             let text = match began.elapsed() < UP_ERROR_DELAY {
                 true => "waiting for `portwarden up`".into(),
                 false => format!("still waiting for `portwarden up`: {error}"),
@@ -230,8 +200,8 @@ impl Globals {
 
     fn client_for(&self, config: ClientConfig) -> anyhow::Result<Client> {
         let globals = self.clone().or(config);
-        // An address of this host belongs to the cluster that runs here now, or to which a port is forwarded now. A
-        // command must not go to the previous one.
+        // Saved addresses of the other members are not used for an endpoint such as 127.0.0.1. Tomorrow another cluster
+        // may run there, and a command must not fall back to the members of today's.
         let members_dir = paths::members_dir().filter(|_| !globals.has_local_endpoint());
         globals.connect(members_dir)
     }
@@ -242,7 +212,8 @@ impl Globals {
     /// While the socket is down, the client of an administrator uses the other machines.
     pub async fn follow_config(self, client: Client) {
         let load = || ClientConfig::load(self.client_config.as_deref()).ok();
-        // This reads the key early, because a machine can lose its data directory together with its socket.
+        // Create the client for the other machines in advance. Its key is in the data directory, which may be lost by
+        // the time the socket is down.
         let remote_of = |config: &ClientConfig| self.client_for(config.without_socket()?).ok();
         let mut used = load().unwrap_or_default();
         let mut remote = remote_of(&used);

@@ -118,14 +118,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
 fn table<'a>(leases: impl IntoIterator<Item = &'a v1::Lease>, format: Format) -> String {
     Table::of(leases)
         .column(Name, "ID", |lease| lease.id)
-        .column(Fixed, "TTL", |lease| shown(lease.ttl_ms))
+        .column(Fixed, "TTL", |lease| output::duration(lease.ttl_ms))
         .column(Fixed, "ALLOCATIONS", |lease| lease.allocations)
         .column(Elastic, "OWNER", |lease| &lease.owner)
         .render(format)
-}
-
-fn shown(ms: u64) -> String {
-    humantime::format_duration(Duration::from_millis(ms)).to_string()
 }
 
 async fn get(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
@@ -193,8 +189,8 @@ async fn keep_one(mut lease: Holding, once: bool, format: Format) -> anyhow::Res
             LeaseStatus::Held { .. } => {
                 let line = match format {
                     Format::Json => json!({ "id": id, "ttl_ms": ttl_ms }).to_string(),
-                    Format::Table | Format::Wide | Format::Csv => {
-                        format!("lease {id} was renewed for {}", shown(ttl_ms))
+                    _ => {
+                        format!("lease {id} was renewed for {}", output::duration(ttl_ms))
                     }
                 };
                 let is_read = output::try_emit(&format!("{line}\n"))?;

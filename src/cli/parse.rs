@@ -26,6 +26,17 @@ use super::error::CliError;
 /// The longest time that a command can be told to wait.
 const WAIT_MAX: Duration = DAY.saturating_mul(365);
 
+/// Parses an optional field of an input file with the parser of its flag. A missing field has the default value.
+pub fn field<T: Default>(
+    name: &str,
+    text: Option<&str>,
+    parse: fn(&str) -> Result<T, String>,
+) -> Result<T, String> {
+    text.map_or(Ok(T::default()), |text| {
+        parse(text).map_err(|why| format!("{name}: {text:?} {why}"))
+    })
+}
+
 pub fn selector(text: &str) -> Result<String, String> {
     Selector::parse(text).map(|_| text.to_string()).map_err(limit)
 }
@@ -123,27 +134,22 @@ pub fn named_count(text: &str) -> Result<NamedCount, String> {
     Ok(NamedCount { name, count: count.ok_or_else(limit)? })
 }
 
-/// Parses `40001-40009` or `40001`. Both ends are included.
-fn span(text: &str) -> Result<(u32, u32), String> {
+/// Contiguous ports, or a single one.
+pub type PortSpan = RangeInclusive<u32>;
+
+/// Parses `40001-40009` or `40001`.
+pub fn port_span(text: &str) -> Result<PortSpan, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (port(first)?, port(last)?);
     if first > last {
         return Err(format!("must be ascending: {first} is greater than {last}"));
     }
-    Ok((first, last))
-}
-
-/// The first and the last of a contiguous range of ports, or the same port twice.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PortSpan(pub u32, pub u32);
-
-pub fn port_span(text: &str) -> Result<PortSpan, String> {
-    span(text).map(|(first, last)| PortSpan(first, last))
+    Ok(first..=last)
 }
 
 /// Returns all ports of the spans, in ascending order and without duplicates.
 pub fn expand(spans: &[PortSpan]) -> Vec<u32> {
-    spans.iter().flat_map(|s| s.0..=s.1).collect::<BTreeSet<_>>().into_iter().collect()
+    spans.iter().cloned().flatten().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Parses a port range of a worker, such as `service=40000-40063`.
@@ -151,7 +157,7 @@ pub fn range(text: &str) -> Result<v1::PortRange, String> {
     let (name, ports) =
         text.split_once('=').ok_or("must be name=first-last, such as service=40000-40063")?;
     let name = self::name::<RangeName>(name)?;
-    let (first, last) = span(ports)?;
+    let (first, last) = port_span(ports)?.into_inner();
     Ok(v1::PortRange { name, first, last })
 }
 

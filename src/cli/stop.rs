@@ -194,7 +194,7 @@ async fn wait_while(
     Ok(())
 }
 
-/// Returns a filter for the watch. It has the worker if all these allocations share one, and the name if there is only one.
+/// Returns a filter for the watch. It has the worker if these allocations share one, and the name of a single one.
 fn filter_for(marked: &Marked) -> Filter {
     let worker = marked.values().map(|held| &held.worker).all_equal_value();
     let name = marked.keys().exactly_one();

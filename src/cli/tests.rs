@@ -521,7 +521,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("worker quarantine w --port 40001 --gpu 1", "--gpu"),
         ("worker quarantine w --gpu 256", "255"),
         ("agent --worker w --no-gpus --gpu memory=8GiB", "--no-gpus"),
-        ("worker apply w", "--"),
+        ("worker apply -f workers.yaml --label k=v", "--label"),
         ("worker apply w --label k=v --no-labels", "--no-labels"),
         ("worker apply -f workers.yaml --no-labels", "--no-labels"),
         ("--timeout 0s status", "1ms to 365d"),
@@ -843,7 +843,8 @@ fn gpus_are_shown_as_indexes_with_their_shares() {
 fn tables_for_operators_fit_into_100_columns() {
     let (name, host) = ("inference-gateway-production-eu-west", "gpu-node-17.cluster.example.org");
     let listings = json!([
-        [{"name": name, "role": "scheduler", "name_prefix": name, "worker": host, "created_by": name, "expires_at_ms": 1}],
+        [{"name": name, "role": "scheduler", "name_prefix": name, "worker": host,
+            "created_by": name, "expires_at_ms": 1}],
         [{"name": name, "role": "agent", "machine": host, "host": host, "join_token": name}],
         [{"id": 1, "name": host, "role": "voter", "state": "unreachable", "endpoint": host, "replaced_in_ms": 599_000}],
     ]);
@@ -909,6 +910,7 @@ async fn each_subcommand_returns_its_exit_code() {
         ("worker register v --address h --range service=1-9 --gpu memory=8GiB", 0),
         ("worker list -o json", 0),
         ("worker get v", 0),
+        ("worker apply v", 2),
         ("worker apply v --label zone=b", 0),
         ("worker apply v --no-labels", 0),
         ("worker apply v --label zone=a", 0),

@@ -12,12 +12,13 @@ use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Filter};
 use portwarden_grpc::worker_spec;
 use portwarden_proto::v1;
+use portwarden_proto::v1::WorkerPhase::{Cordoned, Draining, Ready, Unverified};
 use portwarden_table::{WorkerName, limits};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::allocate::{list_or_key, read};
-use super::error::CliError;
+use super::error::{CliError, usage};
 use super::globals::Globals;
 use super::output::{Format, json_objects};
 use super::{output, parse, question};
@@ -255,7 +256,6 @@ struct Register {
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("target").args(["name", "file"]).required(true)),
-    group(ArgGroup::new("change").multiple(true).args(CHANGES)),
     after_long_help = "Examples:
   portwarden worker apply -f workers.yaml
   # Replace the labels, and keep everything else
@@ -277,32 +277,16 @@ A file contains a list of workers, either directly or under the key `workers`:
 )]
 struct Apply {
     /// Name of the worker to change
-    #[arg(value_parser = parse::name::<WorkerName>, requires = "change")]
+    #[arg(value_parser = parse::name::<WorkerName>)]
     name: Option<String>,
     /// Read workers from a YAML or JSON file (`-`: stdin)
-    #[arg(short, long, value_name = "FILE", conflicts_with = "change")]
+    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["SpecFlags", "Cleared"])]
     file: Option<String>,
     #[command(flatten)]
     spec: SpecFlags,
     #[command(flatten)]
     cleared: Cleared,
 }
-
-/// `worker apply NAME` requires at least one of these flags.
-const CHANGES: [&str; 12] = [
-    "address",
-    "advertise",
-    "range",
-    "reserve",
-    "gpu",
-    "gpu_link",
-    "gpu_overcommit",
-    "memory",
-    "label",
-    "no_labels",
-    "no_reserve",
-    "no_gpus",
-];
 
 /// Flags that remove a setting. `worker apply NAME` keeps each setting that has no flag.
 #[derive(Debug, Default, clap::Args)]
@@ -387,7 +371,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let client = globals.client()?;
     let response = match args.command {
         Command::Register(Register { name, spec }) => {
-            client.worker_register(&name, spec.spec()?).await.map_err(CliError::repeatable)?
+            client.worker_register(&name, spec.spec()?).await
         }
         Command::Apply(Apply { name: Some(name), spec, cleared, .. }) => {
             let Cleared { no_labels, no_reserve, no_gpus } = cleared;
@@ -395,7 +379,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             let cleared = given.into_iter().filter(|(_, given)| *given);
             let fields: Vec<String> =
                 spec.fields().into_iter().chain(cleared.map(|(field, _)| field.into())).collect();
-            client.worker_update(&name, spec.spec()?, fields).await.map_err(CliError::repeatable)?
+            if fields.is_empty() {
+                return Err(usage("nothing to change: pass a flag such as --label or --range"));
+            }
+            client.worker_update(&name, spec.spec()?, fields).await
         }
         Command::Apply(Apply { file, .. }) => {
             return apply_file(&client, &file.unwrap_or_default(), globals.output).await;
@@ -403,33 +390,25 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Command::Verify(Verify { name: None, .. }) => {
             return verify_all(&client, globals.output).await;
         }
-        Command::Verify(Verify { name: Some(name), .. }) => {
-            client.worker_verify(&name).await.map_err(CliError::repeatable)?
-        }
+        Command::Verify(Verify { name: Some(name), .. }) => client.worker_verify(&name).await,
         Command::List(list) => return run_list(&client, list, globals.output).await,
         Command::Remove(args) => return remove(&client, args, globals.output).await,
         Command::Drain(args) => return drain(&client, args, &globals).await,
-        Command::Get(Named { name }) => client.worker_get(&name, None).await?,
-        Command::Cordon(Named { name }) => client
-            .worker_set_phase(&name, v1::WorkerPhase::Cordoned)
-            .await
-            .map_err(CliError::repeatable)?,
-        Command::Uncordon(Named { name }) => client
-            .worker_set_phase(&name, v1::WorkerPhase::Ready)
-            .await
-            .map_err(CliError::repeatable)?,
+        Command::Get(Named { name }) => client.worker_get(&name, None).await,
+        Command::Cordon(Named { name }) => client.worker_set_phase(&name, Cordoned).await,
+        Command::Uncordon(Named { name }) => client.worker_set_phase(&name, Ready).await,
         Command::Quarantine(Quarantine { name: worker, resources, reason }) => {
             let (ports, gpus) = (parse::expand(&resources.port), resources.gpu);
             let request = v1::QuarantineRequest { worker, ports, reason, gpus };
-            client.worker_quarantine(request).await.map_err(CliError::repeatable)?
+            client.worker_quarantine(request).await
         }
         Command::Lift(Lift { name: worker, resources }) => {
             let (ports, gpus) = (parse::expand(&resources.port), resources.gpu);
             let request = v1::LiftQuarantineRequest { worker, ports, gpus };
-            client.worker_lift_quarantine(request).await.map_err(CliError::repeatable)?
+            client.worker_lift_quarantine(request).await
         }
     };
-    let worker = response.worker.unwrap_or_default();
+    let worker = response.map_err(CliError::repeatable)?.worker.unwrap_or_default();
     let text = || output::worker_text(&worker, globals.output);
     output::print(globals.output, &output::Worker(&worker), text)?;
     Ok(ExitCode::SUCCESS)
@@ -450,7 +429,7 @@ fn print_all(workers: &[v1::Worker], format: Format) -> anyhow::Result<ExitCode>
 async fn verify_all(client: &Client, format: Format) -> anyhow::Result<ExitCode> {
     let mut workers = Vec::new();
     for worker in client.worker_list(v1::ListWorkersRequest::default()).await?.items {
-        if worker.phase() == v1::WorkerPhase::Unverified {
+        if worker.phase() == Unverified {
             let response =
                 client.worker_verify(&worker.name).await.map_err(CliError::repeatable)?;
             workers.push(response.worker.unwrap_or_default());
@@ -499,10 +478,7 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
 async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Result<ExitCode> {
     let Drain { name, wait } = args;
     let deadline = Instant::now() + globals.timeout();
-    client
-        .worker_set_phase(&name, v1::WorkerPhase::Draining)
-        .await
-        .map_err(CliError::repeatable)?;
+    client.worker_set_phase(&name, Draining).await.map_err(CliError::repeatable)?;
     let left = match wait {
         true => wait_until_empty(client, &name, deadline).await?,
         false => allocations_on(client, &name).await?,
@@ -574,12 +550,6 @@ fn first_names(names: &[String]) -> String {
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WorkersFile {
-    workers: Vec<WorkerInFile>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct WorkerInFile {
     name: String,
     address: String,
@@ -608,17 +578,14 @@ struct RangeInFile {
     last: u32,
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 struct GpuInFile {
     index: Option<u32>,
     memory: Option<String>,
     memory_bytes: Option<u64>,
-    #[serde(default)]
     model: String,
-    #[serde(default)]
     uuid: String,
-    #[serde(default)]
     vendor: String,
 }
 
@@ -645,7 +612,7 @@ async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Resu
 }
 
 pub(super) fn parse_workers(text: &str) -> Result<Vec<(String, v1::WorkerSpec)>, String> {
-    let workers: Vec<WorkerInFile> = list_or_key::<WorkersFile, _>(text, "workers", |f| f.workers)?;
+    let workers: Vec<WorkerInFile> = list_or_key(text, "workers")?;
     let parsed = workers
         .into_iter()
         .enumerate()
@@ -657,7 +624,7 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
     let gpus = worker.gpus.into_iter().enumerate().map(|(i, gpu)| {
         let memory_bytes = match (gpu.memory, gpu.memory_bytes) {
             (Some(text), None) => {
-                parse::memory(&text).map_err(|e| format!(".gpus[{i}].memory: {text:?} {e}"))?
+                parse::field(&format!(".gpus[{i}].memory"), Some(&text), parse::memory)?
             }
             (None, Some(bytes)) => bytes,
             _ => return Err(format!(".gpus[{i}]: must have memory or memory_bytes")),
@@ -665,9 +632,6 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
         let GpuInFile { index, model, uuid, vendor, .. } = gpu;
         Ok(parse::GpuFlag { index, uuid, model, memory_bytes, vendor })
     });
-    let memory_bytes = worker
-        .memory
-        .map(|text| parse::host_memory(&text).map_err(|why| format!(".memory: {text:?} {why}")));
     let links = worker.gpu_links.iter().enumerate().map(|(i, text)| {
         parse::linked_gpus(text).map_err(|why| format!(".gpu_links[{i}]: {text:?} {why}"))
     });
@@ -679,7 +643,7 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
         reserved: worker.reserved,
         gpus: number_gpus(gpus.collect::<Result<_, String>>()?),
         gpu_links: parse::gpu_links(&links.collect::<Result<Vec<_>, _>>()?),
-        memory_bytes: memory_bytes.transpose()?.unwrap_or_default(),
+        memory_bytes: parse::field(".memory", worker.memory.as_deref(), parse::host_memory)?,
         advertise_address: worker.advertise,
         gpu_overcommit_percent: worker.gpu_overcommit,
         identity: None,

@@ -101,7 +101,7 @@ pub struct Settings {
     #[arg(long, value_name = "DIR", help_heading = "Backups")]
     pub backup_dir: Option<PathBuf>,
     /// Time between two backups; a backup is skipped if nothing has changed since the last [default: 1h]
-    #[arg(long, value_name = "DURATION", value_parser = long_duration, help_heading = "Backups")]
+    #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Backups")]
     pub backup_every: Option<Duration>,
     /// Number of backups to keep [default: 24]
     #[arg(long, value_name = "N", help_heading = "Backups")]

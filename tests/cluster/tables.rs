@@ -58,7 +58,7 @@ fn default_tables_fit_into_100_columns_and_keep_names_whole() {
         (&format!("explain {ENDED} --gpus 2"), WORKER),
         (&format!("explain {ENDED} --gpus 8"), WORKER),
         ("quota list", "@computer-vision-research"),
-        ("lease list", "1day"),
+        ("lease list", "1d"),
         ("member list", "leader"),
         ("status", "free GPUs:    3 of 8\nallocations:  1\nwaiting:      1\n"),
         (&format!("worker drain {WORKER}"), SERVER),

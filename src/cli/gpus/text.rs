@@ -169,8 +169,8 @@ fn remarks(gpu: &Gpu, now_ms: u64) -> Vec<String> {
     holders.chain(marks).collect()
 }
 
-/// Appends remarks to the cells of a row. If they do not fit into one line, each one gets a line of its own. These lines
-/// are aligned with the column HOLDERS, or begin further left if the longest remark needs more room.
+/// Appends remarks to the cells of a row. If they do not fit into one line, each one gets a line of its own. These
+/// lines are aligned with the column HOLDERS, or begin further left if the longest remark needs more room.
 fn with_remarks(cells: String, remarks: &[String], columns: usize) -> Vec<String> {
     let line = format!("{cells}{}", remarks.join("; "));
     if measure_text_width(&line) <= columns {
