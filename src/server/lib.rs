@@ -63,5 +63,4 @@ pub use self::node::{Deadline, LocalCalls, Node};
 pub use self::outcome::{CallError, ForwardError, RETRY_AFTER};
 pub use self::proposer::Written;
 pub use self::start_error::{BootstrapError, StartError};
-pub use self::status::{MemberReport, StatusReport};
 pub use self::wall_clock::{backdate_entries, entry_time, wall_clock};

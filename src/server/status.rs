@@ -7,7 +7,7 @@ use futures::future::join_all;
 use itertools::Itertools as _;
 use portwarden_proto::{peer, v1};
 use portwarden_raft::{Member, NodeId};
-use portwarden_table::{FEATURE_LEVEL, Millis, Phase, Request, Sizing, State};
+use portwarden_table::{FEATURE_LEVEL, Phase, Request, Sizing, State};
 use tokio::time::Instant;
 
 use super::health::lag::LAG_PROBLEM_ENTRIES;
@@ -24,60 +24,10 @@ const CLOCK_SKEW_NOTICE_MS: u64 = 60_000;
 const LONG_WAIT: Duration = Duration::from_secs(6 * 3600);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// The response to a status request.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct StatusReport {
-    pub cluster_id: String,
-    pub leader: Option<NodeId>,
-    pub revision: u64,
-    pub members: Vec<MemberReport>,
-    /// Descriptions of everything that is wrong.
-    pub problems: Vec<String>,
-    /// The problems that concern the table and not the members. They are also contained in `problems`.
-    pub table_problems: Vec<String>,
-    /// Facts that an operator should know although nothing is wrong yet.
-    pub notes: Vec<String>,
-    /// The node that has created this report.
-    pub node: NodeId,
-    pub term: u64,
-    pub workers: u64,
-    pub allocations: u64,
-    pub load: v1::Load,
-    pub feature_level: u32,
-    /// The number of voters that the cluster maintains automatically. `None`: only operators change the voters.
-    pub sizing: Option<Sizing>,
-}
-
-/// The state of one member.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct MemberReport {
-    pub id: NodeId,
-    /// The name of its machine, or else the name in its certificate. Empty without TLS.
-    pub name: String,
-    /// `voter` or `learner`.
-    pub role: &'static str,
-    /// `leader`, `follower`, `candidate` or `unreachable`.
-    pub state: &'static str,
-    /// The address at which clients reach the member.
-    pub endpoint: String,
-    pub peer_endpoint: String,
-    /// Index of the last applied log entry; 0 if the member is unreachable.
-    pub applied: u64,
-    /// Number of entries by which the member is behind the longest log of the cluster.
-    pub lag: u64,
-    /// Version of the member's program; empty if the member is unreachable.
-    pub version: String,
-    /// The member was added, but its node has not joined yet.
-    pub pending: bool,
-    /// The member is a learner, and the leader can promote it automatically.
-    pub spare: bool,
-    /// The voter is gone, and a spare can replace it after this time.
-    pub replaced_in: Option<Millis>,
-}
-
 impl Node {
     /// Probes every member and reports the result. Takes at most half of the time until the deadline.
-    pub async fn status(&self, deadline: Deadline) -> StatusReport {
+    /// The fields about the caller stay empty.
+    pub async fn status(&self, deadline: Deadline) -> v1::StatusResponse {
         let timeout = PROBE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let table = self.inner.view.table();
         let membership = self.inner.metrics().membership_config;
@@ -100,23 +50,19 @@ impl Node {
         let replaced_in =
             of_leader.and_then(|(.., answer)| Some(answer.as_ref()?.replaced_in_ms.clone()));
         let replaced_in = replaced_in.unwrap_or_default();
-        let sizing = table.state.sizing();
         let notes = notes(self.inner.tls.get().is_some(), &answers);
         let members: Vec<_> = answers
             .into_iter()
             .map(|(id, member, answer)| {
                 let applied = answer.as_ref().map_or(0, |a| a.applied);
-                let is_voter = voters.contains(&id);
-                MemberReport {
-                    id,
-                    name: name_of(table.state.certificates(), member).into(),
-                    role: if is_voter { "voter" } else { "learner" },
+                v1::Member {
                     state: match answer.as_ref().map(|a| a.state.as_str()) {
                         None => "unreachable",
                         Some("leader") if leader == Some(id) => "leader",
                         Some("candidate") => "candidate",
                         Some(_) => "follower",
-                    },
+                    }
+                    .into(),
                     // A node that was restarted may have a new client address that is not in the membership yet.
                     endpoint: match &answer {
                         Some(answer) if !answer.client_endpoint.is_empty() => {
@@ -124,21 +70,19 @@ impl Node {
                         }
                         _ => member.client.clone(),
                     },
-                    peer_endpoint: member.peer.clone(),
                     applied,
                     lag: furthest.saturating_sub(applied),
                     version: answer.map(|a| a.version).unwrap_or_default(),
-                    pending: member.incarnation.is_empty(),
-                    spare: is_spare(sizing, is_voter, member),
-                    replaced_in: replaced_in.get(&id).copied().map(Millis),
+                    replaced_in_ms: replaced_in.get(&id).copied(),
+                    ..member_message(&table.state, id, member, voters.contains(&id))
                 }
             })
             .collect();
         let stats = self.table_stats().await;
         let of_table = self.table_problems(stats.problems());
-        StatusReport {
+        v1::StatusResponse {
             cluster_id: self.inner.cluster.get().unwrap_or_default().to_string(),
-            leader,
+            leader: leader.unwrap_or(0),
             revision: table.state.revision.0,
             problems: [
                 problems(leader, &members, membership.membership().get_joint_config()),
@@ -157,37 +101,33 @@ impl Node {
             term,
             workers: table.state.worker_count() as u64,
             allocations: table.state.allocation_count() as u64,
-            load: stats.load,
+            load: Some(stats.load),
             feature_level: table.state.feature_level,
-            sizing,
+            sizing: sizing_message(&table.state),
+            version: env!("CARGO_PKG_VERSION").into(),
+            caller: String::new(),
+            caller_role: String::new(),
         }
     }
 
     /// Returns the members as the membership lists them, without contacting them.
-    pub fn membership(&self) -> StatusReport {
+    pub fn membership(&self) -> v1::ListMembersResponse {
         let membership = self.inner.metrics().membership_config;
         let voters: Vec<NodeId> = membership.membership().voter_ids().collect();
-        let sizing = self.inner.view.with_table(|table| table.state.sizing());
-        let certificates = self.certificates();
-        let members = membership.nodes().map(|(id, member)| MemberReport {
-            id: *id,
-            name: name_of(&certificates, member).into(),
-            role: if voters.contains(id) { "voter" } else { "learner" },
-            state: "",
-            endpoint: member.client.clone(),
-            peer_endpoint: member.peer.clone(),
-            applied: 0,
-            lag: 0,
-            version: String::new(),
-            pending: member.incarnation.is_empty(),
-            spare: is_spare(sizing, voters.contains(id), member),
-            replaced_in: None,
-        });
         let cluster_id = self.inner.cluster.get().unwrap_or_default().to_string();
-        StatusReport { cluster_id, members: members.collect(), sizing, ..StatusReport::default() }
+        self.with_state(|state| {
+            let members = membership
+                .nodes()
+                .map(|(id, member)| member_message(state, *id, member, voters.contains(id)));
+            v1::ListMembersResponse {
+                cluster_id,
+                members: members.collect(),
+                sizing: sizing_message(state),
+            }
+        })
     }
 
-    fn membership_problems(&self, members: &[MemberReport]) -> Vec<String> {
+    fn membership_problems(&self, members: &[v1::Member]) -> Vec<String> {
         let membership = self.inner.metrics().membership_config;
         let mut problems: Vec<_> = members
             .iter()
@@ -244,9 +184,25 @@ fn queue_problems(state: &State) -> impl Iterator<Item = String> {
     waits.into_iter().chain(stays)
 }
 
-/// Whether the leader can promote this member automatically.
-fn is_spare(sizing: Option<Sizing>, is_voter: bool, member: &Member) -> bool {
-    sizing.is_some() && !is_voter && !member.incarnation.is_empty()
+/// Returns what is known about a member without contacting it.
+fn member_message(state: &State, id: NodeId, member: &Member, is_voter: bool) -> v1::Member {
+    let pending = member.incarnation.is_empty();
+    v1::Member {
+        id,
+        name: name_of(state.certificates(), member).into(),
+        role: if is_voter { "voter" } else { "learner" }.into(),
+        endpoint: member.client.clone(),
+        peer_endpoint: member.peer.clone(),
+        pending,
+        // The leader can promote such a learner automatically.
+        spare: state.sizing().is_some() && !is_voter && !pending,
+        ..Default::default()
+    }
+}
+
+fn sizing_message(state: &State) -> Option<v1::Sizing> {
+    let Sizing { voters, replace_after } = state.sizing()?;
+    Some(v1::Sizing { voters, replace_after_ms: replace_after.0 })
 }
 
 /// The response of each member, if there is one.
@@ -343,7 +299,7 @@ fn own_problems(leader: Option<NodeId>, answers: &Answers<'_>) -> Vec<String> {
 /// During a membership change there are two sets, and each needs a majority.
 fn problems(
     leader: Option<NodeId>,
-    members: &[MemberReport],
+    members: &[v1::Member],
     configs: &[BTreeSet<NodeId>],
 ) -> Vec<String> {
     let mut problems = Vec::new();
@@ -417,7 +373,7 @@ mod tests {
     #[test]
     fn long_wait_and_overdue_holder_are_problems() {
         use portwarden_table::make::{self, Ask as _, ORIGIN};
-        use portwarden_table::{LeaseId, Origin, Token, apply};
+        use portwarden_table::{LeaseId, Millis, Origin, Token, apply};
         let job = |name| [make::claim(name, "w").gpus_alone(1)];
         let problems = |waited: Duration, last: &[_]| {
             let at = Millis(wall_clock().0 - waited.as_millis() as u64);

@@ -8,8 +8,8 @@ use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use portwarden_proto::{methods, v1};
 use portwarden_server::leader::membership::{MemberChange, NotChanged};
-use portwarden_server::{Deadline, MemberReport, Node, StatusReport};
-use portwarden_table::{Invalid, Millis, Sizing, WorkerName};
+use portwarden_server::{Deadline, Node};
+use portwarden_table::{Invalid, Millis, WorkerName};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::method::{Encoded, Method, Reply};
@@ -19,52 +19,6 @@ use crate::api::{Api, Context};
 use crate::authentication::Authenticated;
 use crate::call::Call;
 use crate::errors::{self, Failure};
-
-fn member(report: MemberReport) -> v1::Member {
-    let MemberReport { id, role, state, endpoint, peer_endpoint, applied, lag, version, .. } =
-        report;
-    v1::Member {
-        id,
-        role: role.to_string(),
-        state: state.to_string(),
-        endpoint,
-        peer_endpoint,
-        applied,
-        lag,
-        version,
-        pending: report.pending,
-        name: report.name,
-        spare: report.spare,
-        replaced_in_ms: report.replaced_in.map(|Millis(ms)| ms),
-    }
-}
-
-fn sizing(Sizing { voters, replace_after }: Sizing) -> v1::Sizing {
-    v1::Sizing { voters, replace_after_ms: replace_after.0 }
-}
-
-fn status_response(report: StatusReport, context: &Context) -> v1::StatusResponse {
-    let caller = context.caller.principal();
-    v1::StatusResponse {
-        cluster_id: report.cluster_id,
-        leader: report.leader.unwrap_or(0),
-        revision: report.revision,
-        members: report.members.into_iter().map(member).collect(),
-        problems: report.problems,
-        table_problems: report.table_problems,
-        notes: report.notes,
-        node: report.node,
-        term: report.term,
-        workers: report.workers,
-        allocations: report.allocations,
-        load: Some(report.load),
-        feature_level: report.feature_level,
-        sizing: report.sizing.map(sizing),
-        version: env!("CARGO_PKG_VERSION").to_string(),
-        caller: caller.map(|caller| caller.name.to_string()).unwrap_or_default(),
-        caller_role: caller.map(|caller| caller.role.name().into()).unwrap_or_default(),
-    }
-}
 
 /// Returns the state of the cluster as this node sees it.
 pub(crate) struct Status;
@@ -84,7 +38,12 @@ impl Method for Status {
     }
 
     async fn run(services: &Services, (): &(), context: &Context) -> Reply<Self> {
-        Ok(Encoded::new(&status_response(services.node().status(context.deadline).await, context)))
+        let mut status = services.node().status(context.deadline).await;
+        if let Some(caller) = context.caller.principal() {
+            status.caller = caller.name.to_string();
+            status.caller_role = caller.role.name().into();
+        }
+        Ok(Encoded::new(&status))
     }
 }
 
@@ -106,16 +65,15 @@ impl Method for ListMembers {
     }
 
     async fn run(services: &Services, endpoints_only: &bool, context: &Context) -> Reply<Self> {
-        let report = match endpoints_only {
-            true => services.node().membership(),
+        Ok(match endpoints_only {
+            true => Encoded::new(&services.node().membership()),
             // The read confirms that this node still leads. A node that was removed or partitioned would return
             // outdated members.
             false => {
                 services.node().read(context.deadline).await?;
-                services.node().status(context.deadline).await
+                members(services.node().status(context.deadline).await)
             }
-        };
-        Ok(members(report))
+        })
     }
 }
 
@@ -245,8 +203,7 @@ impl Method for SetSizing {
 
     async fn run(services: &Services, asked: &MemberChange, context: &Context) -> Reply<Self> {
         change(services.node(), asked.clone(), context.deadline).await?;
-        let held = services.node().membership().sizing.map(sizing);
-        Ok(Encoded::new(&held.unwrap_or_default()))
+        Ok(Encoded::new(&services.node().membership().sizing.unwrap_or_default()))
     }
 }
 
@@ -267,10 +224,9 @@ pub(crate) fn not_changed(why: NotChanged) -> Failure {
     }
 }
 
-fn members(report: StatusReport) -> Encoded<v1::ListMembersResponse> {
-    let members = report.members.into_iter().map(member).collect();
-    let StatusReport { cluster_id, sizing: held, .. } = report;
-    Encoded::new(&v1::ListMembersResponse { members, sizing: held.map(sizing), cluster_id })
+fn members(status: v1::StatusResponse) -> Encoded<v1::ListMembersResponse> {
+    let v1::StatusResponse { members, sizing, cluster_id, .. } = status;
+    Encoded::new(&v1::ListMembersResponse { members, sizing, cluster_id })
 }
 
 /// The messages of a backup.
