@@ -215,7 +215,7 @@ impl Limits {
 
     /// Performs the TLS handshake, if the listener uses TLS. Also returns the user of a relayed connection.
     async fn secure(&self, tcp: TcpStream) -> io::Result<(Socket, Caller, Option<Principal>)> {
-        let Some(tls) = &self.tls else { return Ok((Socket::Plain(tcp), Caller::Unchecked, None)) };
+        let Some(tls) = &self.tls else { return Ok((Socket::Left(tcp), Caller::Unchecked, None)) };
         let Accepted { socket, principal, user } = self.handshakes.perform(tls, tcp).await?;
         if self.kind == Kind::Peer && !principal.as_ref().is_some_and(is_node) {
             return Err(io::Error::other("the caller has no certificate of a node"));
@@ -432,18 +432,18 @@ impl Connection {
         let is_anonymous = caller == Caller::Anonymous && open.kind != Kind::Http;
         let limit = if is_anonymous { AUTHENTICATION_TIMEOUT } else { PREFACE_TIMEOUT };
         let until = Instant::now() + limit;
-        let (tcp, has_agreed_on_http2) =
-            (socket.tcp().connect_info(), socket.has_agreed_on_http2());
-        let certificate = socket.peer_certificate().and_then(id_of);
-        let (has_tls, open) = (matches!(socket, Socket::Tls(_)), Arc::new(open));
+        let (tcp, tls) = match &socket {
+            Socket::Left(tcp) => (tcp, None),
+            Socket::Right(tls) => (tls.get_ref().0, Some(tls.get_ref().1)),
+        };
         let info = ConnectInfo {
-            tcp,
+            tcp: tcp.connect_info(),
             caller,
-            certificate,
+            certificate: tls.and_then(|tls| tls.peer_certificates()?.first()).and_then(id_of),
             user: None,
-            has_tls,
-            has_agreed_on_http2,
-            open,
+            has_tls: tls.is_some(),
+            has_agreed_on_http2: tls.is_some_and(|tls| tls.alpn_protocol() == Some(b"h2")),
+            open: Arc::new(open),
         };
         Connection {
             socket: Coalesced::new(socket),
@@ -722,7 +722,7 @@ mod tests {
         let (tcp, _) = listener.accept().await.unwrap();
         let limits = Limits::new(1, 1, kind, None);
         let open = limits.enter(&caller, None).unwrap();
-        let mut connection = Connection::new(Socket::Plain(tcp), caller, open);
+        let mut connection = Connection::new(Socket::Left(tcp), caller, open);
         client.write_all(said).await.unwrap();
         connection.read_exact(&mut vec![0; said.len()]).await.unwrap();
         if is_proven {

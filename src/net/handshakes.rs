@@ -167,11 +167,11 @@ impl Handshakes {
 
 async fn accept(tls: &ServerTls, tcp: TcpStream, first_byte: u8) -> io::Result<Accepted> {
     if tls.is_optional && first_byte != TLS_HANDSHAKE {
-        return Ok(Accepted { socket: Socket::Plain(tcp), principal: None, user: None });
+        return Ok(Accepted { socket: Socket::Left(tcp), principal: None, user: None });
     }
     let (mut stream, principal) = tls.accept(tcp).await?;
     let user = read_user(&mut stream, principal.as_ref()).await?;
-    Ok(Accepted { socket: Socket::Tls(Box::new(stream.into())), principal, user })
+    Ok(Accepted { socket: Socket::Right(Box::new(stream.into())), principal, user })
 }
 
 fn overtaken() -> io::Error {

@@ -128,7 +128,7 @@ pub fn channel_to(
                     Ok(secured) => secured?,
                     Err(_) => return Err("the TLS handshake timed out".into()),
                 },
-                None => Socket::Plain(tcp),
+                None => Socket::Left(tcp),
             };
             Ok::<_, Box<dyn Error + Send + Sync>>(TokioIo::new(Coalesced::new(socket)))
         }
@@ -161,7 +161,7 @@ async fn secure(tls: &ClientTls, host: &str, tcp: TcpStream) -> io::Result<Socke
     let mut stream = tls.connect(host, tcp).await?;
     match stream.fill_buf().await?.is_empty() {
         true => Err(io::ErrorKind::UnexpectedEof.into()),
-        false => Ok(Socket::Tls(Box::new(stream.into()))),
+        false => Ok(Socket::Right(Box::new(stream.into()))),
     }
 }
 

@@ -4,12 +4,10 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::{fmt, fs, io};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::ClientConfig;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
@@ -21,6 +19,7 @@ use tokio_rustls::rustls::{
     ConfigBuilder, ConfigSide, Error, NamedGroup, RootCertStore, WantsVerifier, WantsVersions,
 };
 use tokio_rustls::{TlsConnector, TlsStream, client};
+use tokio_util::either::Either;
 use tracing::warn;
 
 use super::reloaded::Reloaded;
@@ -231,93 +230,5 @@ pub fn read_own(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
     Ok(own)
 }
 
-/// A TCP connection with or without TLS.
-#[derive(Debug)]
-pub enum Socket {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
-}
-
-impl Socket {
-    /// Returns the underlying TCP stream.
-    pub fn tcp(&self) -> &TcpStream {
-        match self {
-            Socket::Plain(tcp) => tcp,
-            Socket::Tls(tls) => tls.get_ref().0,
-        }
-    }
-
-    /// Returns whether both sides have agreed on HTTP/2 in the TLS handshake.
-    pub fn has_agreed_on_http2(&self) -> bool {
-        match self {
-            Socket::Plain(_) => false,
-            Socket::Tls(tls) => tls.get_ref().1.alpn_protocol() == Some(b"h2"),
-        }
-    }
-
-    /// Returns the certificate that the other side has shown.
-    pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
-        match self {
-            Socket::Plain(_) => None,
-            Socket::Tls(tls) => tls.get_ref().1.peer_certificates()?.first(),
-        }
-    }
-}
-
-impl AsyncRead for Socket {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Socket::Plain(tcp) => Pin::new(tcp).poll_read(cx, buf),
-            Socket::Tls(tls) => Pin::new(tls).poll_read(cx, buf),
-        }
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Socket::Plain(tcp) => Pin::new(tcp).poll_write(cx, buf),
-            Socket::Tls(tls) => Pin::new(tls).poll_write(cx, buf),
-        }
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Socket::Plain(tcp) => Pin::new(tcp).poll_write_vectored(cx, bufs),
-            Socket::Tls(tls) => Pin::new(tls).poll_write_vectored(cx, bufs),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        match self {
-            Socket::Plain(tcp) => tcp.is_write_vectored(),
-            Socket::Tls(tls) => tls.is_write_vectored(),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Socket::Plain(tcp) => Pin::new(tcp).poll_flush(cx),
-            Socket::Tls(tls) => Pin::new(tls).poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Socket::Plain(tcp) => Pin::new(tcp).poll_shutdown(cx),
-            Socket::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
-        }
-    }
-}
+/// A TCP connection without TLS (`Left`) or with it (`Right`).
+pub type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
