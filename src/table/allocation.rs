@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use strum::IntoStaticStr;
 
 use super::claim::{Claim, GpuShare};
 use super::limits::{
@@ -24,7 +25,8 @@ use super::queue::Owner;
 ///   an agent it is freed instead.
 /// - A release makes it `Lingering` too, if the instance may still use its GPUs or host memory.
 /// - A reported port conflict makes it `Reserved` again, with another port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[strum(serialize_all = "UPPERCASE")]
 pub enum Phase {
     /// The instance is starting. Its holder has to confirm the allocation within `confirm_within`.
     Reserved,
@@ -38,11 +40,7 @@ pub enum Phase {
 
 impl Phase {
     pub fn name(self) -> &'static str {
-        match self {
-            Phase::Reserved => "RESERVED",
-            Phase::Bound => "BOUND",
-            Phase::Lingering => "LINGERING",
-        }
+        self.into()
     }
 }
 
@@ -166,7 +164,8 @@ pub struct Stop {
 }
 
 /// The command that set a [`Stop`]. A mark replaces an earlier one only if its cause is later in this list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum StopCause {
     /// A waiting request needs the place of this preemptible allocation. The holder keeps it until it has ended.
     Preempted,
@@ -180,12 +179,7 @@ pub enum StopCause {
 
 impl StopCause {
     pub fn name(self) -> &'static str {
-        match self {
-            StopCause::Preempted => "preempted",
-            StopCause::Requested => "requested",
-            StopCause::Released => "released",
-            StopCause::Forced => "forced",
-        }
+        self.into()
     }
 }
 
@@ -337,7 +331,8 @@ pub(super) fn after_colon(reason: &str) -> String {
 }
 
 /// The reason why the system ended an allocation or made it `Lingering`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Cause {
     /// Another process used one of its ports, and there was no replacement.
     Conflict,
@@ -365,14 +360,7 @@ impl Cause {
 
     /// The name of the cause in metrics.
     pub fn name(self) -> &'static str {
-        match self {
-            Cause::Conflict => "conflict",
-            Cause::Unconfirmed => "unconfirmed",
-            Cause::LeaseEnded => "lease_ended",
-            Cause::Gone => "gone",
-            Cause::NamespaceEnded => "namespace_ended",
-            Cause::Released => "released",
-        }
+        self.into()
     }
 }
 

@@ -18,6 +18,7 @@
 use std::sync::Arc;
 
 use imbl::{OrdMap, Vector};
+use strum::IntoStaticStr;
 
 use super::limits::CONTIGUOUS_WINDOWS_MAX;
 use super::name::{COUNTER_MAX, InstanceName, Port, RangeName, Revision};
@@ -42,7 +43,8 @@ pub enum PastPortState {
 }
 
 /// The origin of a quarantine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Source {
     /// An operator set the quarantine, and only an operator can lift it.
     Operator,
@@ -54,11 +56,7 @@ pub enum Source {
 
 impl Source {
     pub fn name(self) -> &'static str {
-        match self {
-            Source::Operator => "operator",
-            Source::Conflict => "conflict",
-            Source::Observed => "observed",
-        }
+        self.into()
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 pub use portwarden_identity::WorkerIdentity;
 use smallvec::SmallVec;
+use strum::IntoStaticStr;
 
 use super::claim::GpuShare;
 use super::limits::*;
@@ -21,7 +22,8 @@ use super::name::{
 use super::ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 
 /// Whether a worker accepts new allocations. Its existing allocations keep their ports and GPUs in every phase.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, IntoStaticStr)]
+#[strum(serialize_all = "UPPERCASE")]
 pub enum WorkerPhase {
     #[default]
     Ready,
@@ -45,13 +47,7 @@ impl WorkerPhase {
     ];
 
     pub fn name(self) -> &'static str {
-        match self {
-            WorkerPhase::Ready => "READY",
-            WorkerPhase::Cordoned => "CORDONED",
-            WorkerPhase::Draining => "DRAINING",
-            WorkerPhase::Lost => "LOST",
-            WorkerPhase::Unverified => "UNVERIFIED",
-        }
+        self.into()
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use portwarden_planted::{self as planted, Bug};
+use strum::IntoStaticStr;
 
 use super::admission::check_priority;
 use super::owner::Owner;
@@ -37,7 +38,8 @@ pub struct Quota {
 }
 
 /// A resource that quotas limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Limit {
     Gpus,
     GpuMemory,
@@ -76,11 +78,7 @@ impl Limit {
     pub const ALL: [Limit; 3] = [Limit::Gpus, Limit::GpuMemory, Limit::Ports];
 
     pub fn name(self) -> &'static str {
-        match self {
-            Limit::Gpus => "gpus",
-            Limit::GpuMemory => "gpu_memory",
-            Limit::Ports => "ports",
-        }
+        self.into()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use portwarden_planted::{self as planted, Bug};
+use strum::IntoStaticStr;
 
 use super::owner::Owner;
 use super::quota::Limit;
@@ -119,7 +120,8 @@ impl Request {
 }
 
 /// The reason why a request has left the queue.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Departure {
     Granted,
     Cancelled,
@@ -132,11 +134,6 @@ pub enum Departure {
 
 impl Departure {
     pub fn name(&self) -> &'static str {
-        match self {
-            Departure::Granted => "granted",
-            Departure::Cancelled => "cancelled",
-            Departure::Stopped { .. } => "stopped",
-            Departure::LeaseEnded => "lease_ended",
-        }
+        self.into()
     }
 }
