@@ -103,17 +103,12 @@ impl PeerNetwork {
         &self,
         to: NodeId,
         peer_addr: &str,
-        request: proto::ProbeRequest,
+        mut request: proto::ProbeRequest,
         timeout: Duration,
     ) -> Result<proto::ProbeResponse, String> {
-        match self.send_probe(to, peer_addr, request, timeout).await? {
-            Some(Ok(response)) => Ok(response),
-            Some(Err(status)) => Err(self.note_error(to, peer_addr, &status)),
-            None => Err(format!(
-                "node {to} at {peer_addr} did not answer within {} ms",
-                timeout.as_millis()
-            )),
-        }
+        request.header = Some(self.identities.header(to));
+        let mut rpc = self.rpc(Lane::Probes, peer_addr)?;
+        self.call_member(to, peer_addr, timeout, async move { rpc.probe(request).await }).await
     }
 
     /// Asks the node at an address for its state, whichever id it has.
@@ -122,22 +117,22 @@ impl PeerNetwork {
         peer_addr: &str,
         timeout: Duration,
     ) -> Result<proto::ProbeResponse, String> {
-        match self.send_probe(0, peer_addr, Default::default(), timeout).await? {
+        match self.send_probe(0, peer_addr, timeout).await? {
             Some(Ok(response)) => Ok(response),
             Some(Err(status)) => Err(describe(&status)),
             None => Err(format!("no response within {} ms", timeout.as_millis())),
         }
     }
 
-    /// Sends a probe and returns the response as it is. `None`: there was no response in time.
+    /// Sends an empty probe and returns the response as it is. `None`: there was no response in time.
     async fn send_probe(
         &self,
         to: NodeId,
         peer_addr: &str,
-        mut request: proto::ProbeRequest,
         timeout: Duration,
     ) -> Result<Option<Result<proto::ProbeResponse, Status>>, String> {
-        request.header = Some(self.identities.header(to));
+        let header = Some(self.identities.header(to));
+        let request = proto::ProbeRequest { header, ..Default::default() };
         let mut rpc = self.rpc(Lane::Probes, peer_addr)?;
         Ok(self.call_with_limit(timeout, async move { rpc.probe(request).await }).await)
     }
@@ -147,7 +142,7 @@ impl PeerNetwork {
     pub async fn has_process_ended(&self, peer: NodeId, peer_addr: &str) -> bool {
         // The first attempt can fail only because the old connection is broken.
         for _ in 0..2 {
-            match self.send_probe(peer, peer_addr, Default::default(), GONE_TIMEOUT).await {
+            match self.send_probe(peer, peer_addr, GONE_TIMEOUT).await {
                 Ok(Some(Ok(answer))) => {
                     return self.identities.has_other_session(peer, &answer.session);
                 }
