@@ -160,8 +160,9 @@ impl Hooks {
         Hooks { calls, abandoned: AbandonedCalls::default(), node: OnceLock::new() }
     }
 
-    fn node(&self) -> Option<Node> {
-        Some(Node { inner: self.node.get().and_then(Weak::upgrade)? })
+    fn node(&self) -> Result<Node, tonic::Status> {
+        let node = self.node.get().and_then(Weak::upgrade).map(|inner| Node { inner });
+        node.ok_or_else(|| tonic::Status::unavailable("this node is starting"))
     }
 }
 
@@ -222,12 +223,12 @@ impl PeerHooks for Hooks {
     async fn probe(&self, request: peer::ProbeRequest) -> peer::ProbeResponse {
         let from = request.header.map_or(0, |header| header.from);
         match self.node() {
-            Some(node) => {
+            Ok(node) => {
                 let acknowledged = node.membership_view().acknowledged(from);
                 peer::ProbeResponse { acknowledged, ..node.own_state() }
             }
             // Without an incarnation in the response, the peer probes again.
-            None => peer::ProbeResponse::default(),
+            Err(_) => peer::ProbeResponse::default(),
         }
     }
 
@@ -236,8 +237,7 @@ impl PeerHooks for Hooks {
         request: peer::JoinRequest,
         certificate: Option<&CertificateId>,
     ) -> Result<peer::JoinResponse, tonic::Status> {
-        let starting = || tonic::Status::unavailable("this node is starting");
-        self.node().ok_or_else(starting)?.handle_join(request, certificate).await
+        self.node()?.handle_join(request, certificate).await
     }
 
     async fn certify(
@@ -246,20 +246,14 @@ impl PeerHooks for Hooks {
         certificate: &str,
         is_voter: bool,
     ) -> Result<peer::CertifyResponse, tonic::Status> {
-        let starting = || tonic::Status::unavailable("this node is starting");
-        self.node().ok_or_else(starting)?.handle_certify(request, certificate, is_voter).await
+        self.node()?.handle_certify(request, certificate, is_voter).await
     }
 
     async fn history(
         &self,
         request: peer::HistoryRequest,
     ) -> Result<peer::HistoryResponse, tonic::Status> {
-        let starting = || tonic::Status::unavailable("this node is starting");
-        self.node()
-            .ok_or_else(starting)?
-            .export_history(request)
-            .await
-            .map_err(tonic::Status::unavailable)
+        self.node()?.export_history(request).await.map_err(tonic::Status::unavailable)
     }
 }
 
