@@ -3,8 +3,7 @@
 //! Another program may use a port that the table considers free. [`Client::start_on`] reports such
 //! a port, which quarantines it, and tries again with its replacement.
 
-use std::fmt;
-
+use itertools::Itertools as _;
 use portwarden_proto::v1;
 
 use super::{Client, ClientError};
@@ -33,7 +32,8 @@ pub enum StartError<E> {
 }
 
 /// The ports that were tried, and the reason why there was no further attempt.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{name}: {reason}; tried {}", .tried.iter().map(|(port, why)| format!("{port} ({why})")).join(", "))]
 pub struct NoPortLeft {
     /// Name of the allocation.
     pub name: String,
@@ -43,20 +43,6 @@ pub struct NoPortLeft {
     /// True if the cluster reclaimed the allocation. Otherwise it still exists, with a port that
     /// was not tried.
     pub reclaimed: bool,
-}
-
-impl std::error::Error for NoPortLeft {}
-
-impl fmt::Display for NoPortLeft {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}; tried", self.name, self.reason)?;
-        let mut between = "";
-        for (port, why) in &self.tried {
-            write!(f, "{between} {port} ({why})")?;
-            between = ",";
-        }
-        Ok(())
-    }
 }
 
 impl Client {
