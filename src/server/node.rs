@@ -65,6 +65,14 @@ pub struct Node {
     pub(crate) inner: Arc<Inner>,
 }
 
+// The compiler would derive these two traits, but again for each future that holds a node, by visiting all types in it.
+// That takes 40 % of the time to compile `portwarden_grpc`. This constant lets it check the fields once.
+const _: fn(Node) -> Box<dyn Send + Sync> = |Node { inner }| Box::new(inner);
+// SAFETY: all fields are `Send`, or the constant above would not compile.
+unsafe impl Send for Node {}
+// SAFETY: all fields are `Sync`, or the constant above would not compile.
+unsafe impl Sync for Node {}
+
 pub(crate) struct Inner {
     pub config: NodeConfig,
     pub data: DataDir,
