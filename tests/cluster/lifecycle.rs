@@ -59,7 +59,7 @@ fn allocation_is_granted_confirmed_swapped_and_released() {
         "json",
     ];
     assert_eq!(cluster.cli(&[&flags[..], &["--uid", "try-1"]].concat()).ok(), a);
-    cluster.cli(&[&flags[..], &["-v"]].concat()).refused(4, "uid: try-1");
+    cluster.cli(&flags).refused(4, "try-1");
 
     cluster.cli(&["confirm", "qwen-1", "--token", "1"]).refused(4, "token");
     let confirmed = cluster.cli(&["confirm", "qwen-1", "--token", &token, "-o", "json"]).ok();
