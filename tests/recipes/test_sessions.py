@@ -11,12 +11,12 @@ from pages import ROOT, blocks
 
 # The binary of the tests takes the place of the build. The tests of Rust and the demo run anyway.
 CARGO = f"""
-[ "$*" != test ] || exit 0
-[ "$1 $2 $3" = "run --release --" ]
-shift 3
-mkdir -p target/release
-ln -s {PROGRAMS}/portwarden target/release
-target/release/portwarden "$@" --help >/dev/null
+case "$*" in
+    test) ;;
+    "run -- demo") {PROGRAMS}/portwarden demo --help >/dev/null ;;
+    "build --quiet --release") mkdir -p target/release && ln -s {PROGRAMS}/portwarden target/release ;;
+    *) exit 1 ;;
+esac
 """
 
 
