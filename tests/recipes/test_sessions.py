@@ -14,7 +14,8 @@ CARGO = f"""
 case "$*" in
     test) ;;
     "run -- demo") {PROGRAMS}/portwarden demo --help >/dev/null ;;
-    "build --quiet --release") mkdir -p target/release && ln -s {PROGRAMS}/portwarden target/release ;;
+    "build --quiet --release")
+        mkdir -p target/release && ln -s {PROGRAMS}/portwarden target/release ;;
     *) exit 1 ;;
 esac
 """
