@@ -232,7 +232,8 @@ fn history_leaves_the_rest_of_the_disk_to_the_log() {
     cluster.cli(&["release", "a", "--force"]).ok();
     let history = || cluster.cli(&["history", "-o", "json", "--timeout", "60s"]);
     history().refused(1, "it is unknown");
-    assert!(cluster.cli(&["status"]).stdout().contains("the disk has less than 64 MiB free"));
+    let status = cluster.cli(&["status", "-o", "json"]).stdout();
+    assert!(status.contains("the disk has less than 64 MiB free"), "{status}");
     disk.free_space();
     wait_for("the record", || history().stdout().contains("forced").then_some(()));
     cluster.kill_all();
