@@ -147,15 +147,16 @@ fn check_directory(node: &Node, probed: &Probed) -> Result<(), StartError> {
 
 async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
     let address = &node.inner.config.advertise_peer;
+    // If this node's log has the old address, only a voter can report the new one. Otherwise the silence of the voters
+    // would look like a committed move.
+    let has_old_record = node.membership_view().member(node.id()).is_ok_and(|own| own.peer == old);
     let mut logged_at: Option<Instant> = None;
     loop {
         // Voters that did not respond before may have seen an entry that this node lacks.
         let probed = node.probe_others(PROBE_TIMEOUT).await;
         check_directory(node, &probed)?;
-        let recorded = match earlier_address(node, &probed).await {
-            Some(_) => ask_to_record(node).await,
-            None => Ok(()),
-        };
+        let is_committed = has_old_record && earlier_address(node, &probed).await.is_none();
+        let recorded = if is_committed { Ok(()) } else { ask_to_record(node).await };
         let why = match recorded {
             Ok(()) => {
                 fail_point!("move-recorded");
