@@ -168,8 +168,8 @@ struct Holders {
 impl Holders {
     fn start(cluster: &Cluster, version: &str, program: &Path) -> Holders {
         let [leased, served] = ["leased", "served"].map(|kind| format!("{version}-{kind}"));
-        let lease =
-            cluster.cli(&["lease", "grant", LEASE_TTL, "-o", "json"]).ok()["id"].to_string();
+        let lease = cluster.cli(&["lease", "grant", "--ttl", LEASE_TTL, "-o", "json"]).ok()["id"]
+            .to_string();
         let allocate = ["allocate", &leased, "--worker", "w", "--ports", "1", "--bound"];
         cluster.cli(&[&allocate[..], &["--lease", &lease]].concat()).ok();
         let keeper = start_cli(cluster, program, &["lease", "keep-alive", &lease]);
