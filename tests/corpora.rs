@@ -172,8 +172,13 @@ mod seeds {
         let allocate = v1::AllocateRequest { claims, ..Default::default() };
         let name = || "a".to_string();
         let confirm = v1::ConfirmRequest { name: name(), token: 2, ..Default::default() };
-        let conflict =
-            v1::ReportConflictRequest { name: name(), token: 2, version: 0, port: 40_000 };
+        let conflict = v1::ReportConflictRequest {
+            name: name(),
+            token: 2,
+            version: 0,
+            port: 40_000,
+            or_keep: false,
+        };
         let release = v1::ReleaseRequest {
             name: name(),
             authority: Some(v1::release_request::Authority::Token(2)),

@@ -294,8 +294,8 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
              ports and GPUs, and which workers are not READY"
         }
         (_, Some(Reason::PortsClosing)) => {
-            "try again in a few seconds: the free ports were released just now, and the worker's agent has \
-             not reported them as closed yet; `portwarden run` retries automatically"
+            "try again in a few seconds, or add --wait: released ports are granted again shortly after the \
+             worker's agent has seen them closed"
         }
         (_, Some(Reason::Compacted)) => {
             "`portwarden status -o wide` shows the current revision, and `portwarden list` the state; then watch with \

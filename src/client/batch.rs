@@ -306,7 +306,10 @@ impl Batcher {
         deadline: Instant,
     ) -> Result<Answer, ClientError> {
         let uncertain = match error {
-            AttemptError::Refused(refused) => return Err(ClientError::Refused(refused)),
+            AttemptError::Refused(refused) => match refused.closing_delay() {
+                Some(delay) if self.client.has_time(delay, deadline) => None,
+                _ => return Err(ClientError::Refused(refused)),
+            },
             AttemptError::Uncertain { why } if command.method().writes() => Some(why),
             AttemptError::NotDone { why, .. } | AttemptError::Uncertain { why }
                 if !self.client.has_time(Duration::ZERO, deadline) =>

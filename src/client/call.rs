@@ -108,7 +108,12 @@ impl Client {
                     }
                     Err(AttemptError::Refused(refused)) => {
                         rotation.answered();
-                        return Err(resolve_refusal(effect, uncertain, refused));
+                        match refused.closing_delay().filter(|_| method.writes()) {
+                            // The retry needs ample time: if it timed out, its outcome would be unknown.
+                            Some(delay) if self.has_time(2 * delay, deadline) => sleep(delay).await,
+                            _ => return Err(resolve_refusal(effect, uncertain, refused)),
+                        }
+                        continue;
                     }
                     // An attempt that the deadline has cut short must not hide the earlier error of its endpoint.
                     Err(error)

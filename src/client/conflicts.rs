@@ -4,7 +4,7 @@
 //! a port, which quarantines it, and tries again with its replacement.
 
 use itertools::Itertools as _;
-use portwarden_proto::v1;
+use portwarden_proto::{methods, v1};
 
 use super::{Client, ClientError};
 
@@ -15,6 +15,9 @@ pub enum StartAttempt<T> {
     /// Binding `port` failed with "address in use". Do not return this for other errors, because
     /// the cluster quarantines the port.
     InUse { port: u32, why: String },
+    /// The instance prefers another port, but can use this one. If there is no other, the next attempt has the same
+    /// port. Below feature level 5, this is the same as `InUse`.
+    PrefersOther { port: u32, why: String },
 }
 
 /// The reason why [`Client::start_on`] failed. `E` is the error type of the start function.
@@ -87,13 +90,16 @@ impl Client {
     ) -> Result<(v1::Allocation, T), StartError<E>> {
         let mut tried = Vec::new();
         loop {
-            let (port, why) = match start(&held).await.map_err(StartError::Start)? {
+            let (port, why, or_keep) = match start(&held).await.map_err(StartError::Start)? {
                 StartAttempt::Started(started) => return Ok((held, started)),
-                StartAttempt::InUse { port, why } => (port, why),
+                StartAttempt::InUse { port, why } => (port, why, false),
+                StartAttempt::PrefersOther { port, why } => (port, why, true),
             };
             tried.push((port, why));
             // Also report the last port, so that no other instance gets it.
-            let answer = self.report_conflict(&held.name, held.token, held.version, port).await?;
+            let (name, token, version) = (held.name.clone(), held.token, held.version);
+            let request = v1::ReportConflictRequest { name, token, version, port, or_keep };
+            let answer = self.call(methods::REPORT_CONFLICT, request).await?;
             let reclaimed = answer.reclaimed;
             let reason = match reclaimed {
                 true => answer.reason,

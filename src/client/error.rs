@@ -58,6 +58,14 @@ impl Refused {
         let expired = own_reason(&self.details) == Some(Reason::UidExpired);
         self.details.error_info().filter(|_| expired)?.metadata.get("revision")?.parse().ok()
     }
+
+    /// If the request only has to wait for closing ports, returns the delay before its retry. A port that is kept for
+    /// another instance is not worth waiting for.
+    pub(super) fn closing_delay(&self) -> Option<Duration> {
+        let is_closing = own_reason(&self.details) == Some(Reason::PortsClosing);
+        let is_foreign = self.details.error_info()?.metadata.contains_key("kept_for");
+        self.details.retry_info().filter(|_| is_closing && !is_foreign)?.retry_delay
+    }
 }
 
 impl ClientError {
@@ -152,8 +160,7 @@ pub(super) fn classify(status: Status) -> AttemptError {
             let why = why.strip_prefix("outcome unknown: ").map_or(why.clone(), String::from);
             return AttemptError::Uncertain { why };
         }
-        // The cluster changed nothing. The caller decides whether to wait or to request other
-        // ports.
+        // The cluster changed nothing, although the code is `UNAVAILABLE`.
         Some(Reason::PortsClosing) => {
             return AttemptError::Refused(Box::new(Refused { status, details }));
         }

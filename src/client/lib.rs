@@ -88,6 +88,7 @@ mod history;
 mod keeper;
 mod leases;
 mod queue;
+mod release;
 mod rotation;
 mod saved_members;
 mod stop;
@@ -363,6 +364,8 @@ impl Client {
     /// call, so a retry cannot allocate twice. A caller that chooses uids itself must also set
     /// `known_revision` in its claims (see [`Client::known_revision`]).
     ///
+    /// If the claims lack only ports that are still closing, the call waits for them within its timeout.
+    ///
     /// Common reasons of a refusal ([`ClientError::reason`]) are [`Reason::Capacity`],
     /// [`Reason::PortsClosing`] and [`Reason::NameTaken`].
     pub async fn allocate(
@@ -524,6 +527,9 @@ impl Client {
     ///
     /// The response has `released: false` if the allocation no longer existed, for example because
     /// an earlier attempt of the same call released it.
+    ///
+    /// An allocation with a liveness handle keeps its GPUs until the worker's agent has seen the instance end.
+    /// [`Client::release_allocation`] avoids that wait.
     pub async fn release(
         &self,
         name: &str,
@@ -577,7 +583,8 @@ impl Client {
         version: u64,
         port: u32,
     ) -> Result<v1::ReportConflictResponse, ClientError> {
-        let request = v1::ReportConflictRequest { name: name.into(), token, version, port };
+        let request =
+            v1::ReportConflictRequest { name: name.into(), token, version, port, or_keep: false };
         self.call(methods::REPORT_CONFLICT, request).await
     }
 

@@ -679,6 +679,20 @@ async fn start_replaces_ports_in_use() {
 }
 
 #[tokio::test]
+async fn start_keeps_a_tolerable_port_if_there_is_no_other() {
+    let (_, address) = node().await;
+    let client = patient(&address);
+    let mut only = claim("b");
+    only.ports[0].ports = Some(v1::port_request::Ports::Specific(40010));
+    let held = client.allocate(vec![only]).await.unwrap().allocations.remove(0);
+    let why = "old connections".into();
+    let mut attempts =
+        [StartAttempt::PrefersOther { port: 40010, why }, StartAttempt::Started(())].into_iter();
+    let started = client.start_on(held.clone(), 1, async |_| attempts.next().ok_or(())).await;
+    assert_eq!(started.unwrap().0, held);
+}
+
+#[tokio::test]
 async fn failed_start_lists_the_tried_ports() {
     let (_, address) = node().await;
     let client = patient(&address);

@@ -12,8 +12,8 @@ use portwarden_proto::{DOMAIN, Precondition, Reason};
 use portwarden_server::leader::membership::NotChanged;
 use portwarden_server::{CallError, RETRY_AFTER};
 use portwarden_table::{
-    Allocation, InstanceName, Invalid, Lack, LackKind, Refusal, ReleaseReason, Request, Revision,
-    Shortage, Tombstone, WorkerName,
+    Allocation, InstanceName, Invalid, Lack, LackKind, PortUnavailable, Refusal, ReleaseReason,
+    Request, Revision, Shortage, Tombstone, WorkerName,
 };
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -143,6 +143,12 @@ pub fn refusal(refusal: Refusal) -> Status {
         Refusal::NothingFits { name, shortage } => {
             let mut facts = shortage_facts(shortage);
             facts.insert("claim".into(), name.to_string());
+            if let Shortage::OnWorker { lack: Lack::Port { taken, .. }, .. } = shortage
+                && let PortUnavailable::Kept(holder) = taken
+                && holder != name
+            {
+                facts.insert("kept_for".into(), holder.to_string());
+            }
             match shortage.is_temporary() {
                 true => ports_closing(text, facts),
                 false => capacity(text, facts),

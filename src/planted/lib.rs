@@ -40,6 +40,7 @@ bugs! {
     SweepWithoutEvidence = "sweep-without-evidence": "ports count as closed without evidence";
     LeaseLossFrees = "lease-loss-frees": "an expired lease frees ports despite an agent";
     ReleaseFreesBusyGpu = "release-frees-busy-gpu": "a release frees a GPU while its holder may run";
+    ReleaseIgnoresHandle = "release-ignores-handle": "a plain release frees the GPU of a live handle";
     SnapshotWithoutQuarantines = "snapshot-without-quarantines": "a snapshot has no quarantines";
     AppliedTwice = "applied-twice": "after a restart the last entry is applied a second time";
     HashOrder = "hash-order": "workers are tried in the order of a hash map";

@@ -193,6 +193,15 @@ impl Node {
         Ok(())
     }
 
+    /// Applies [`Command::lowered_to`] with the feature level of the cluster.
+    fn lower_to_level(&self, command: Command) -> Command {
+        // Most commands do not need the lock of the table.
+        if command.check_level(portwarden_table::FEATURE_LEVEL_MIN).is_ok() {
+            return command;
+        }
+        command.lowered_to(self.inner.view.with_table(|table| table.state.feature_level))
+    }
+
     /// Returns the refusal of a command whose feature level the cluster has not reached. The command must not
     /// enter the log, because members with an older version could not decode it.
     fn refuse_above_level(&self, command: &Command) -> Option<Written> {
@@ -230,6 +239,7 @@ impl Node {
         // The answer for each command that is refused without a proposal.
         let mut refused = Vec::with_capacity(commands.len());
         for (verdict, command) in self.admit(&commands).into_iter().zip(commands) {
+            let command = self.lower_to_level(command);
             let answer = verdict.map(|()| self.refuse_above_level(&command)).transpose();
             if answer.is_none() {
                 admitted.push(command);

@@ -90,6 +90,9 @@ pub struct Allocation {
     pub preemptible: Option<Revision>,
     /// The allocation has lingered or had its stop mark for too long. Waiting requests no longer reserve its resources.
     pub overdue: bool,
+    /// The worker's agent has seen one of the ports in use, so closed ports mean that the instance has ended. The
+    /// leader records this for confirmed allocations without a handle, so that it survives every restart (decision 7).
+    pub seen_open: bool,
     /// The time that the request spent in the queue, for the history.
     pub waited: Millis,
     /// The ports that were replaced after conflicts, oldest first, for the history.

@@ -13,6 +13,7 @@ use super::access::TokenHash;
 use super::allocation::Liveness;
 use super::certificates::CertificateRecord;
 use super::claim::Claim;
+use super::levels::{LEVEL_OPTIONAL_REPLACEMENT, LEVEL_SEEN_OPEN, LEVEL_STATED_END};
 use super::limits::{NAME_MAX_BYTES, REASON_MAX_BYTES};
 use super::name::{
     InstanceName, Invalid, Leader, LeaseId, Millis, Port, Revision, Token, Uid, WorkerName,
@@ -124,6 +125,8 @@ pub enum Command {
         token: Token,
         version: Revision,
         port: Port,
+        /// If there is no other port, the allocation keeps this one instead of ending.
+        or_keep: bool,
     },
     /// Takes an allocation back from its holder. The leader proposes this after a missed deadline or on
     /// evidence from an agent. It is refused if the allocation has changed since the leader decided.
@@ -144,7 +147,8 @@ pub enum Command {
     /// Puts quarantined and closing ports back into use.
     ///
     /// The leader proposes this when an agent has seen the ports closed. It cannot lift an operator's quarantine, nor
-    /// one that is newer than `seen`, the table revision that the agent had when it took its sample.
+    /// one that is newer than `seen`, the table revision that the agent had when it took its sample. For a
+    /// [`Kept`](super::Kept) port, the leader proposes it twice.
     LiftQuarantine {
         worker: WorkerName,
         ports: Vec<Port>,
@@ -240,6 +244,13 @@ pub enum Command {
     SetTeam {
         team: Owner,
         members: Vec<Owner>,
+    },
+    /// Sets [`Allocation::seen_open`](super::Allocation::seen_open).
+    MarkSeenOpen {
+        name: InstanceName,
+        token: Token,
+        version: Revision,
+        under: Leader,
     },
 }
 
@@ -348,8 +359,9 @@ impl Command {
                 (authority.feature_level(), Urgent, Steady, 0, None, Instance(name, None))
             }
             Command::Stop { name, .. } => (4, Urgent, Steady, 0, None, Instance(name, None)),
-            Command::ReportConflict { name, .. } => {
-                (2, Urgent, Steady, 0, None, Instance(name, None))
+            Command::ReportConflict { name, or_keep, .. } => {
+                let level = if *or_keep { LEVEL_OPTIONAL_REPLACEMENT } else { 2 };
+                (level, Urgent, Steady, 0, None, Instance(name, None))
             }
             Command::Reclaim { under, .. } | Command::ExpireLease { under, .. } => {
                 (2, Urgent, Steady, 0, Some(*under), Cluster)
@@ -380,6 +392,9 @@ impl Command {
             Command::MarkOverdue { under, .. } => (4, Urgent, Steady, 0, Some(*under), Cluster),
             Command::SetQuota { .. } => (4, Normal, Steady, 0, None, Cluster),
             Command::SetTeam { members, .. } => (4, Normal, Steady, members.len(), None, Cluster),
+            Command::MarkSeenOpen { under, .. } => {
+                (LEVEL_SEEN_OPEN, Normal, Steady, 0, Some(*under), Cluster)
+            }
         };
         let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
         Properties { feature_level, lane, growth, weight_bytes, under, target }
@@ -446,6 +461,7 @@ impl Command {
             | Command::Checkpoint(_)
             | Command::Dispatch
             | Command::MarkOverdue { .. }
+            | Command::MarkSeenOpen { .. }
             | Command::SetFeatureLevel { .. }
             | Command::CreateAccessToken { .. } => Ok(()),
             Command::RevokeAccessToken { name } => check_text("name", name, NAME_MAX_BYTES),
@@ -458,6 +474,25 @@ impl Command {
             needed if needed > held => Err(Refusal::NeedsFeatureLevel { needed, held }),
             _ => Ok(()),
         }
+    }
+
+    /// Removes the options that a cluster of this feature level ignores, so that clients need not know the level.
+    pub fn lowered_to(mut self, level: u32) -> Command {
+        match &mut self {
+            Command::Release { authority, .. } if level < LEVEL_STATED_END => {
+                if let Authority::HolderSawEnded { token, closed } = *authority {
+                    *authority = match closed {
+                        true => Authority::HolderSawClosed(token),
+                        false => Authority::Holder(token),
+                    };
+                }
+            }
+            Command::ReportConflict { or_keep, .. } if level < LEVEL_OPTIONAL_REPLACEMENT => {
+                *or_keep = false;
+            }
+            _ => {}
+        }
+        self
     }
 
     /// Passes the command to its rule.
@@ -487,8 +522,11 @@ impl Command {
             }
             Command::Release { name, authority } => change.release(name, authority),
             Command::Stop { name, token, reason } => change.stop(name, *token, reason),
-            Command::ReportConflict { name, token, version, port } => {
-                change.report_conflict(name, *token, *version, *port)
+            Command::ReportConflict { name, token, version, port, or_keep } => {
+                change.report_conflict(name, *token, *version, *port, *or_keep)
+            }
+            Command::MarkSeenOpen { name, token, version, under: _ } => {
+                change.mark_seen_open(name, *token, *version)
             }
             Command::Reclaim { name, token, version, ground, under: _ } => {
                 change.reclaim(name, *token, *version, ground)

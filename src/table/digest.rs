@@ -26,6 +26,7 @@ use super::place::Place;
 use super::ports::{PastPortState, Pool, Quarantine};
 use super::queue::{QueueRecord, Quota, Rank, Request, Reservation, Scan, Shape, Status, Terms};
 use super::sizing::Sizing;
+use super::slots::Kept;
 use super::state::State;
 use super::worker::{GpuSpec, RangeSpec, Worker, WorkerIdentity, WorkerSpec};
 
@@ -323,6 +324,13 @@ impl Sink {
         self.each(closing.into_iter(), |sink, (port, since)| {
             sink.number(u64::from(port));
             sink.number(since.0);
+            // This adds nothing to the digests of level 4, which has no kept ports.
+            if let Some(Kept { name, owner, seen_closed }) = pool.kept_for(port) {
+                sink.text("kept");
+                sink.text(name.as_str());
+                sink.text(owner.as_str());
+                sink.number(u64::from(*seen_closed));
+            }
         });
     }
 
@@ -357,6 +365,7 @@ impl Sink {
             owner,
             preemptible,
             overdue,
+            seen_open,
             waited,
             replaced,
         } = allocation;
@@ -407,6 +416,10 @@ impl Sink {
         self.text(owner.as_str());
         self.optional(*preemptible, |sink, gang| sink.number(gang.0));
         self.number(u64::from(*overdue));
+        // This adds nothing to the digests of level 4, where it is never set.
+        if *seen_open {
+            self.text("seen open");
+        }
         self.number(waited.0);
         self.each(replaced.iter(), |sink, Replacement { position, number, at }| {
             sink.number(u64::from(*position));

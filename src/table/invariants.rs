@@ -14,7 +14,7 @@ use super::allocation::{
 };
 use super::claim::{GpuChoice, GpuShare, Ports};
 use super::free::Free;
-use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
+use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, LEVEL_KEPT_PORTS, LEVEL_SEEN_OPEN};
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
@@ -104,6 +104,9 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
         }
         if pool.closing_count() > 0 && !worker.has_agent() {
             return fail("it has closing ports, but no agent".into());
+        }
+        if state.feature_level < LEVEL_KEPT_PORTS && pool.kept().next().is_some() {
+            return fail("it has kept ports, which its feature level lacks".into());
         }
         let bounds = (range.first.get(), range.last.get());
         if pool.name != range.name || (pool.first(), pool.last()) != bounds {
@@ -255,6 +258,9 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     }
     if held.overdue && held.stop.is_none() && held.phase != Phase::Lingering {
         return fail("it is overdue, but neither lingers nor was asked to end");
+    }
+    if held.seen_open && state.feature_level < LEVEL_SEEN_OPEN {
+        return fail("it is marked as seen open, which its feature level lacks");
     }
     let is_preempted = held.stop.as_ref().is_some_and(|stop| stop.cause == StopCause::Preempted);
     if held.preemptible.map_or(is_preempted, |gang| gang > granted) {

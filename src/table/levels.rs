@@ -7,3 +7,13 @@ pub const FEATURE_LEVEL: u32 = 5;
 /// The lowest feature level whose rules this build has, which is that of version 0.2.0. A node refuses a snapshot of a
 /// lower level, and a log that begins at one.
 pub const FEATURE_LEVEL_MIN: u32 = 4;
+
+/// From this level on, a holder's release frees the GPUs of an allocation with a handle only if it states that the
+/// instance has ended.
+pub const LEVEL_STATED_END: u32 = 5;
+/// From this level on, a closing port is kept for the name and the owner of its last holder.
+pub const LEVEL_KEPT_PORTS: u32 = 5;
+/// From this level on, a holder can request another port without the risk of losing its allocation.
+pub const LEVEL_OPTIONAL_REPLACEMENT: u32 = 5;
+/// From this level on, the table records that an agent has seen a port of an allocation in use.
+pub const LEVEL_SEEN_OPEN: u32 = 5;

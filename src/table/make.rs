@@ -352,6 +352,12 @@ pub fn release_exited(name: &str, token: Token, code: i32) -> Command {
     Command::Release { name: instance(name), authority }
 }
 
+/// A release by a holder that has seen its instance end.
+pub fn release_ended(name: &str, token: Token, closed: bool) -> Command {
+    let authority = Authority::HolderSawEnded { token, closed };
+    Command::Release { name: instance(name), authority }
+}
+
 /// Releases an allocation as an operator.
 pub fn force(name: &str, reason: &str) -> Command {
     let authority = Authority::Operator { reason: reason.into() };
@@ -376,7 +382,18 @@ pub fn stop(name: &str, token: Token, reason: &str) -> Command {
 /// Reports that another process uses a port of an allocation.
 pub fn report(name: &str, token: Token, version: u64, number: u16) -> Command {
     let (name, version) = (instance(name), Revision(version));
-    Command::ReportConflict { name, token, version, port: port(number) }
+    Command::ReportConflict { name, token, version, port: port(number), or_keep: false }
+}
+
+/// Requests another port instead of this one, if there is any.
+pub fn replace(name: &str, token: Token, version: u64, number: u16) -> Command {
+    let (name, version) = (instance(name), Revision(version));
+    Command::ReportConflict { name, token, version, port: port(number), or_keep: true }
+}
+
+/// Records that the agent has seen a port of an allocation in use.
+pub fn mark_seen_open(name: &str, token: Token, version: u64) -> Command {
+    Command::MarkSeenOpen { name: instance(name), token, version: Revision(version), under: LEADER }
 }
 
 /// Quarantines ports as an operator.
@@ -476,6 +493,7 @@ pub struct PoolPart {
     pub freed: Vec<(u64, u16)>,
     pub quarantines: Vec<(u16, Quarantine)>,
     pub closing: Vec<(u16, Revision)>,
+    pub kept: Vec<(u16, crate::Kept)>,
 }
 
 impl Parts {
@@ -510,8 +528,8 @@ impl Parts {
             let pool = |(part, range): (PoolPart, &RangeSpec)| {
                 let reserved = spec.reserved.iter().copied();
                 let empty = Pool::new(range.name.clone(), range.first, range.last, reserved);
-                let PoolPart { cursor, next_freed, freed, quarantines, closing } = part;
-                Pool::restore(empty, (cursor, next_freed), freed, quarantines, closing)
+                let PoolPart { cursor, next_freed, freed, quarantines, closing, kept } = part;
+                Pool::restore(empty, (cursor, next_freed), freed, quarantines, closing, kept)
             };
             let pools = pools.into_iter().zip(&spec.ranges).map(pool).collect::<Result<_, _>>()?;
             restore.worker(name.clone(), spec, phases, pools, revisions)?;
@@ -537,7 +555,8 @@ impl WorkerPart {
             let (cursor, next_freed) = pool.cursors();
             let quarantines = pool.quarantines().map(|(n, q)| (n, q.clone())).collect();
             let (freed, closing) = (pool.freed_order().collect(), pool.closing().collect());
-            PoolPart { cursor, next_freed, freed, quarantines, closing }
+            let kept = pool.kept().map(|(number, kept)| (number, kept.clone())).collect();
+            PoolPart { cursor, next_freed, freed, quarantines, closing, kept }
         };
         WorkerPart {
             name: worker.name.clone(),

@@ -51,6 +51,7 @@ pub enum Outcome {
     QuotaSet,
     Confirmed(Arc<Allocation>),
     Attached(Arc<Allocation>),
+    SeenOpen(Arc<Allocation>),
     /// The allocation is `Lingering`: it is without a holder, and its instance may still run.
     Lingers(Arc<Allocation>),
     /// The allocation with its stop mark; `None` if it no longer existed.
@@ -59,6 +60,11 @@ pub enum Outcome {
     Released(Option<Arc<Allocation>>),
     /// The allocation after the reported port was replaced.
     Swapped(Arc<Allocation>),
+    /// The reported port could not be replaced, and the allocation keeps it.
+    NotSwapped {
+        allocation: Arc<Allocation>,
+        reason: String,
+    },
     /// The reported port could not be replaced, so the whole allocation was freed.
     Reclaimed {
         allocation: Arc<Allocation>,
@@ -94,7 +100,9 @@ impl Outcome {
             | Outcome::Lingers(allocation)
             | Outcome::Stopping(Some(allocation))
             | Outcome::Released(Some(allocation))
+            | Outcome::SeenOpen(allocation)
             | Outcome::Swapped(allocation)
+            | Outcome::NotSwapped { allocation, .. }
             | Outcome::Reclaimed { allocation, .. } => std::slice::from_ref(allocation),
             Outcome::Worker(_)
             | Outcome::WorkerRemoved { .. }
@@ -160,6 +168,8 @@ pub enum Event {
     },
     /// An allocation should have ended by now.
     Overdue(Arc<Allocation>),
+    /// The worker's agent has seen a port of the allocation in use.
+    SeenOpen(Arc<Allocation>),
     /// A claim was cancelled before it arrived.
     UidFenced(InstanceName),
     /// The quota or the members of this owner changed, or the default quota.
@@ -174,6 +184,7 @@ impl Event {
             | Event::Changed(allocation)
             | Event::Stopping(allocation)
             | Event::Overdue(allocation)
+            | Event::SeenOpen(allocation)
             | Event::Released { allocation, .. } => Some(allocation),
             Event::Worker(_)
             | Event::WorkerRemoved(_)

@@ -5,7 +5,8 @@
 //! - *free*: it can be granted.
 //! - *held*: an allocation has it.
 //! - *closing*: it was released, but the worker's agent has not seen it closed yet. The last holder may still
-//!   be shutting down (field failure nomad-24904). Workers without an agent do not have this state.
+//!   be shutting down (field failure nomad-24904). The port stays in this state for as long as it is [`Kept`]. Workers
+//!   without an agent do not have this state.
 //! - *quarantined*: it is out of use, because an operator asked for it or because an unknown process uses it.
 //! - *reserved*: the spec of the worker excludes it.
 //!
@@ -22,7 +23,7 @@ use strum::IntoStaticStr;
 
 use super::limits::CONTIGUOUS_WINDOWS_MAX;
 use super::name::{COUNTER_MAX, InstanceName, Port, RangeName, Revision};
-use super::slots::{Slot, Slots};
+use super::slots::{Kept, Slot, Slots};
 
 /// The reason why a port or GPU is not granted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +70,8 @@ pub enum PortUnavailable {
     Reserved,
     /// The port was released, but the worker's agent has not seen it closed yet.
     Closing,
+    /// The port is closing, and [`Kept`] for the allocation of this name.
+    Kept(InstanceName),
     /// None of the worker's ranges contains the port.
     Unmanaged,
     /// The requested range does not contain the port.
@@ -155,7 +158,7 @@ impl Pool {
         }
         for (number, since) in old.closing() {
             if self.is_free(number) {
-                self.mark_closing(number, since);
+                self.put(number, Slot::Closing(since, old.kept_for(number).cloned().map(Arc::new)));
             }
         }
         for (_, number) in old.slots.queue() {
@@ -197,6 +200,7 @@ impl Pool {
         freed: impl IntoIterator<Item = (u64, u16)>,
         quarantined: impl IntoIterator<Item = (u16, Quarantine)>,
         closing: impl IntoIterator<Item = (u16, Revision)>,
+        kept: impl IntoIterator<Item = (u16, Kept)>,
     ) -> Result<Pool, String> {
         let mut pool = Pool { cursor, next_freed, ..unused };
         for (number, quarantine) in quarantined {
@@ -210,6 +214,11 @@ impl Pool {
                 return Err(format!("range {}: port {number} cannot be closing", pool.name));
             }
             pool.mark_closing(number, since);
+        }
+        for (number, kept) in kept {
+            if !pool.keep(number, Arc::new(kept)) {
+                return Err(format!("range {}: port {number} cannot be kept", pool.name));
+            }
         }
         let mut before = 0;
         for (at, number) in freed {
@@ -266,21 +275,39 @@ impl Pool {
         self.closing
     }
 
-    /// The closing ports with the revisions of their release. Costs nothing if there are none.
+    /// The closing ports, each with its [`Pool::closing_since`]. Costs nothing if there are none.
     pub fn closing(&self) -> impl Iterator<Item = (u16, Revision)> {
         let closing = self.slots.iter().filter_map(|(port, slot)| match slot {
-            Slot::Closing(since) => Some((port, *since)),
+            Slot::Closing(since, _) => Some((port, *since)),
             _ => None,
         });
         closing.take(self.closing as usize)
     }
 
-    /// The revision at which a closing port was released. `None` if the port is not closing.
+    /// The revision at which a closing port was released, or at which it was seen closed if it is still kept. `None`
+    /// if the port is not closing.
     pub fn closing_since(&self, number: u16) -> Option<Revision> {
         match self.slots.get(number) {
-            Some(Slot::Closing(since)) => Some(*since),
+            Some(Slot::Closing(since, _)) => Some(*since),
             _ => None,
         }
+    }
+
+    /// The closing ports that are kept for their last holders.
+    pub fn kept(&self) -> impl Iterator<Item = (u16, &Kept)> {
+        self.closing().filter_map(|(number, _)| Some((number, self.kept_for(number)?)))
+    }
+
+    pub fn kept_for(&self, number: u16) -> Option<&Kept> {
+        match self.slots.get(number) {
+            Some(Slot::Closing(_, kept)) => kept.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// Whether a closing port was seen closed already, so that it only waits for its last holder.
+    pub fn is_seen_closed(&self, number: u16) -> bool {
+        self.kept_for(number).is_some_and(|kept| kept.seen_closed)
     }
 
     pub fn contains(&self, number: u16) -> bool {
@@ -343,7 +370,8 @@ impl Pool {
                 Some(PortUnavailable::Quarantined(why.unwrap_or_default()))
             }
             Some(Slot::Reserved) => Some(PortUnavailable::Reserved),
-            Some(Slot::Closing(_)) => Some(PortUnavailable::Closing),
+            Some(Slot::Closing(_, None)) => Some(PortUnavailable::Closing),
+            Some(Slot::Closing(_, Some(kept))) => Some(PortUnavailable::Kept(kept.name.clone())),
             Some(Slot::Freed(_)) => None,
             None => (!self.contains(number)).then(|| PortUnavailable::OutOf(self.name.clone())),
         }
@@ -401,7 +429,24 @@ impl Pool {
 
     /// Makes a port closing. `since` is the revision at which it was released.
     pub fn mark_closing(&mut self, number: u16, since: Revision) {
-        self.put(number, Slot::Closing(since));
+        self.put(number, Slot::Closing(since, None));
+    }
+
+    /// Keeps a closing port for its last holder. Returns false and changes nothing if the port is not closing.
+    pub(super) fn keep(&mut self, number: u16, kept: Arc<Kept>) -> bool {
+        let Some(since) = self.closing_since(number) else { return false };
+        self.put(number, Slot::Closing(since, Some(kept)));
+        true
+    }
+
+    /// Like [`Pool::lift`], but a kept port needs two calls. The first one records that it is closed at this revision.
+    pub(super) fn lift_or_mark_closed(&mut self, number: u16, revision: Revision) -> bool {
+        let Some(kept) = self.kept_for(number).filter(|kept| !kept.seen_closed) else {
+            return self.lift(number);
+        };
+        let kept = Arc::new(Kept { seen_closed: true, ..kept.clone() });
+        self.put(number, Slot::Closing(revision, Some(kept)));
+        true
     }
 
     /// Quarantines a port, or replaces its quarantine. If the port was held, the caller has to update the
@@ -413,7 +458,7 @@ impl Pool {
     /// Frees a quarantined or closing port. It goes to the end of the queue of freed ports. Returns false if
     /// the port was in neither state.
     pub fn lift(&mut self, number: u16) -> bool {
-        let lifted = matches!(self.slots.get(number), Some(Slot::Quarantined | Slot::Closing(_)));
+        let lifted = matches!(self.slots.get(number), Some(Slot::Quarantined | Slot::Closing(..)));
         if lifted {
             self.enqueue(number);
         }
@@ -469,7 +514,7 @@ impl Pool {
         let count = match slot {
             Slot::Held(_) => &mut self.held,
             Slot::Reserved => &mut self.reserved,
-            Slot::Closing(_) => &mut self.closing,
+            Slot::Closing(..) => &mut self.closing,
             Slot::Quarantined | Slot::Freed(_) => return,
         };
         *count = count.wrapping_add_signed(change);

@@ -257,10 +257,12 @@ impl Lack {
         }
     }
 
-    /// Whether the shortage is transient: it ends as soon as the worker's agent has seen the released ports closed.
+    /// Whether the shortage is transient: it ends soon after the worker's agent has seen the released ports closed.
     pub fn is_temporary(&self) -> bool {
         match self {
-            Lack::Port { taken, .. } => *taken == PortUnavailable::Closing,
+            Lack::Port { taken, .. } => {
+                matches!(taken, PortUnavailable::Closing | PortUnavailable::Kept(_))
+            }
             Lack::Ports { wanted, free, closing, .. } => free + closing >= *wanted,
             Lack::Contiguous { wanted, longest_once_closed, .. } => longest_once_closed >= wanted,
             _ => false,
@@ -394,6 +396,9 @@ pub(super) fn describe_taken(taken: &PortUnavailable) -> String {
         PortUnavailable::Reserved => "reserved".into(),
         PortUnavailable::Closing => {
             "released, but not seen closed by the worker's agent yet".into()
+        }
+        PortUnavailable::Kept(name) => {
+            format!("kept for {name} until shortly after the worker's agent has seen it closed")
         }
         PortUnavailable::Unmanaged => "in none of the worker's ranges".into(),
         PortUnavailable::OutOf(range) => format!("not in range {range}"),

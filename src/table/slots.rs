@@ -12,6 +12,7 @@ use std::sync::Arc;
 use imbl::Vector;
 
 use super::name::{InstanceName, Revision};
+use super::owner::Owner;
 
 /// Slots in a block. A change copies a whole block if a clone shares it.
 const BLOCK: usize = 32;
@@ -27,8 +28,18 @@ pub(super) enum Slot {
     Quarantined,
     /// The spec of the worker excludes the port.
     Reserved,
-    /// The port was released at this revision, and the worker's agent has not seen it closed yet.
-    Closing(Revision),
+    /// The port was released, and the worker's agent has not seen it closed yet, or it is still kept. The revision is
+    /// that of the release, or that at which the port was seen closed.
+    Closing(Revision, Option<Arc<Kept>>),
+}
+
+/// The last holder of a closing port, for which the port is kept. `kept.rs` has the rules.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Kept {
+    pub name: InstanceName,
+    pub owner: Owner,
+    /// The worker's agent has seen the port closed, so the last holder can have it.
+    pub seen_closed: bool,
 }
 
 /// The links of a port in the queue of freed ports.

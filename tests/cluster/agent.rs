@@ -155,6 +155,37 @@ fn allocation_is_reclaimed_once_its_port_is_closed() {
     }
 }
 
+/// The program ends while both the leader and the agent are down, as during a restart of `up`.
+#[test]
+#[ignore = "slow"]
+fn zombie_is_reclaimed_after_a_restart_of_everything() {
+    let mut cluster = Cluster::start_with(1, &["--zombie-after", "1s"]);
+    worker_here(&cluster, 2);
+    let mut before = agent(&cluster, &[]);
+    let zombie = allocate(&cluster, "zombie", &["--ports", "1", "--bound"]);
+    allocate(&cluster, "unseen", &["--ports", "1", "--bound"]);
+    let listener = foreign_listener(port(&zombie));
+    let watch = Spawned::cli(&cluster, &["watch", "--from-revision", "1", "-o", "json"]);
+    wait_for("the agent to see the port open", || {
+        watch.json_lines().iter().any(|event| event["type"] == "seen_open").then_some(())
+    });
+    before.kill();
+    cluster.kill(0);
+    drop(listener);
+    cluster.spawn(0);
+    let _after = agent(&cluster, &[]);
+    wait_for("the zombie to be reclaimed", || {
+        (cluster.cli(&["get", "zombie"]).code() == 3).then_some(())
+    });
+    wait_for("the status to name the other one", || {
+        cluster
+            .cli(&["status", "-o", "json"])
+            .stdout()
+            .contains("have ended: unseen; ")
+            .then_some(())
+    });
+}
+
 /// Field failure nomad-1728: among sixty instances a static and a dynamic port collided, because the
 /// dynamic choice ignored other programs on the host. In portwarden the ports that an agent sees in use are
 /// quarantined.

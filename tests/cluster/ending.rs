@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::run::{child_of, get, run_server, wait_until_bound};
 use crate::spawned::{Spawned, foreign_listener, free_ports, is_listened_on, send};
-use crate::support::{CliOutput, Cluster, port, wait_for};
+use crate::support::{CliOutput, Cluster, connect_client, port, wait_for};
 
 /// Runs a command line whose words have no spaces.
 fn cli(cluster: &Cluster, line: &str) -> CliOutput {
@@ -49,6 +49,43 @@ fn gpu_is_granted_again_only_after_its_holder_has_ended() {
     wait_for("b to end", || get(&cluster, "b").is_none().then_some(()));
     cli(&cluster, "allocate c --gpus 1").ok();
     assert_eq!(cli(&cluster, "release c --force --now -o json").ok()["lingering"], false);
+}
+
+/// A server closes its port at once, and needs much longer to free its GPU.
+#[test]
+fn release_frees_the_gpu_of_a_handle_only_after_its_end() {
+    let (cluster, _agent, _) = cluster_with_agent();
+    let (runtime, client) = connect_client(&cluster);
+    let mut sleep = Command::new("sleep");
+    sleep.arg("600");
+    let mut server = Spawned::start(&cluster, "sleep".into(), sleep);
+    cli(&cluster, &format!("adopt a --worker w --pid {} --gpu 0", server.pid())).ok();
+    let held = runtime.block_on(client.get("a", None)).unwrap().allocation.unwrap();
+    assert!(runtime.block_on(client.release_allocation(&held)).unwrap().lingering);
+    cli(&cluster, "allocate b --gpus 1").refused(5, "");
+    server.kill();
+    assert!(!runtime.block_on(client.release_allocation(&held)).unwrap().lingering);
+    cli(&cluster, "allocate b --gpus 1").ok();
+}
+
+/// Field failure gpustack-4063: requests reached a port that another instance had taken over.
+#[test]
+#[ignore = "slow"]
+fn restarted_instance_gets_its_own_port_again() {
+    let (cluster, _agent, first) = cluster_with_agent();
+    let claim = |name| format!("allocate {name} --worker w --port {first} --timeout 60s -o json");
+    let before = cli(&cluster, &claim("a")).ok();
+    let shutting_down = foreign_listener(first);
+    cli(&cluster, &format!("release a --token {}", before["token"])).ok();
+    let mut restart = Spawned::cli(&cluster, &claim("a").split(' ').collect::<Vec<_>>());
+    cli(&cluster, &claim("sibling")).refused(6, "kept for a");
+    restart.assert_running();
+    drop(shutting_down);
+    assert_eq!(restart.ended(), 0, "{}", restart.stderr());
+
+    // If the instance does not return, a claim that needs the whole range only has to wait.
+    cli(&cluster, "release a --force").ok();
+    cli(&cluster, "allocate sibling --worker w --ports 2 --timeout 60s").ok();
 }
 
 /// The orphan has neither the process group nor the environment of the program, like a daemon below `sudo`.

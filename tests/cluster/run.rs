@@ -211,6 +211,27 @@ fn port_with_closing_connections_is_replaced_if_there_is_another() {
     port_of_program(&["--ports", "1"]);
 }
 
+/// Field failure web-1951: parallel test runners chose the same free port. Here every runner starts, although each
+/// leaves a closing connection behind, and all of them compete for the one spare port.
+#[test]
+#[ignore = "slow"]
+fn web_1951() {
+    const RUNNER: &str = "import os, socket
+server = socket.create_server(('', int(os.environ['PORT'])))
+client = socket.create_connection(('127.0.0.1', server.getsockname()[1]))
+server.accept()[0].close()
+client.recv(1)";
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 5);
+    for _ in 0..10 {
+        let start =
+            |name| run_program(&cluster, name, &["--ports", "1"], &["python3", "-c", RUNNER]);
+        for mut run in ["a", "b", "c", "d"].map(start) {
+            assert_eq!(run.ended(), 0, "{}", run.stderr());
+        }
+    }
+}
+
 /// Field failure llama-swap-804: a server that a script started without `exec` never got the signal to stop. Here
 /// the server gets one SIGTERM, whether the signal goes to `run` or to its process group, and outlives the script.
 #[test]

@@ -112,7 +112,8 @@ fn nomad_24904() {
     let shutting_down = foreign_listener(first);
     cluster.cli(&["release", "a", "--token", &held["token"].to_string()]).ok();
     let next = ["allocate", "b", "--worker", "w", "--ports", "1"];
-    cluster.cli(&next).refused(6, "1 released and not seen closed yet");
+    let impatient = [&next[..], &["--timeout", "2s"]].concat();
+    cluster.cli(&impatient).refused(6, "1 released and not seen closed yet");
     // `run` waits until the port is closed.
     let mut waits = run_server(&cluster, "b", &["--ports", "1"]);
     waits.wait_for_stderr("is number 1 in the queue");

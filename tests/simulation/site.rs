@@ -362,6 +362,10 @@ pub struct Supervisor {
     pub rng: StdRng,
     pub me: u32,
     pub rounds: u32,
+    /// Whether the allocation of the current instance has a liveness handle.
+    has_handle: bool,
+    /// The allocation that was released last.
+    last: Option<v1::Allocation>,
 }
 
 impl Supervisor {
@@ -387,6 +391,8 @@ impl Supervisor {
             rng: StdRng::seed_from_u64(seed),
             me,
             rounds: 0,
+            has_handle: false,
+            last: None,
         }
     }
 
@@ -468,7 +474,12 @@ impl Supervisor {
                 return;
             }
         }
-        let claim = self.claim(holding.as_ref().map_or(0, Holding::id));
+        let mut claim = self.claim(holding.as_ref().map_or(0, Holding::id));
+        // Some instances are restarts, which request their last port.
+        if let Some(last) = self.last.take().filter(|_| self.rng.random_bool(0.3)) {
+            claim.ports[0].ports = Some(v1::port_request::Ports::Specific(last.ports[0].number));
+            claim.name = last.name;
+        }
         let request = v1::AllocateRequest {
             wait_lease: claim.lease,
             preemptible: self.rng.random_bool(0.3),
@@ -506,6 +517,7 @@ impl Supervisor {
         match self.call_until_answered(Request::Allocate(request), 4).await {
             Some(Ok(Response::Allocate(granted))) => {
                 self.kernel.confirmed(pid, &granted.allocations[0]);
+                self.has_handle = true;
                 self.supervise(&granted.allocations[0], pid, None).await;
             }
             _ => self.kernel.end(pid),
@@ -534,7 +546,7 @@ impl Supervisor {
                 return Some((held, self.kernel.start(ports, of, None)));
             };
             let (name, token, version) = (held.name.clone(), held.token, held.version);
-            let report = v1::ReportConflictRequest { name, token, version, port };
+            let report = v1::ReportConflictRequest { name, token, version, port, or_keep: false };
             match self.call_until_answered(Request::ReportConflict(report), 4).await {
                 Some(Ok(Response::ReportConflict(r))) if !r.reclaimed => held = r.allocation?,
                 _ => break,
@@ -552,7 +564,10 @@ impl Supervisor {
         };
         let (name, token) = (held.name.clone(), held.token);
         let confirm = v1::ConfirmRequest { name, token, version: 0, lease, liveness };
-        matches!(self.call_until_answered(Request::Confirm(confirm), tries).await, Some(Ok(_)))
+        let answer = self.call_until_answered(Request::Confirm(confirm), tries).await;
+        let Some(Ok(Response::Confirm(confirmed))) = answer else { return false };
+        self.has_handle = confirmed.allocation.is_some_and(|held| held.liveness.is_some());
+        true
     }
 
     /// Lets the instance run for a while, and reacts to the loss of its lease. At the end the instance
@@ -597,7 +612,9 @@ impl Supervisor {
             3..=6 if !held.gpus.is_empty() => {
                 let lives = Duration::from_millis(self.rng.random_range(1_000..6_000));
                 self.kernel.ends_in(pid, lives);
-                let request = v1::ReleaseRequest { may_run: true, ..release_request(held) };
+                // With a handle, the holder need not mention that the instance may still run.
+                let may_run = !self.has_handle || self.rng.random_bool(0.3);
+                let request = v1::ReleaseRequest { may_run, ..release_request(held) };
                 self.call_until_answered(Request::Release(request), 3).await;
             }
             _ => {
@@ -616,8 +633,12 @@ impl Supervisor {
         Some(lease)
     }
 
+    /// Releases the allocation of an instance that has ended. Not every holder states that.
     async fn release(&mut self, held: &v1::Allocation) {
-        self.call_until_answered(Request::Release(release_request(held)), 3).await;
+        let request =
+            v1::ReleaseRequest { now: self.rng.random_bool(0.8), ..release_request(held) };
+        self.call_until_answered(Request::Release(request), 3).await;
+        self.last = Some(held.clone());
     }
 }
 

@@ -16,8 +16,8 @@ use portwarden_storage::codec::*;
 use portwarden_table::make::{self, Ask as _};
 use portwarden_table::{
     CertificateRecord, Claim, Command, FEATURE_LEVEL, FEATURE_LEVEL_MIN, GpuFilter, GpuLinks,
-    Leader, LeaseId, Link, Millis, Placement, Ports, Quota, Sizing, State, Status, Terms, Token,
-    WorkerPatch, WorkerSpec, digest,
+    Leader, LeaseId, Link, Millis, Placement, Ports, Quota, Revision, Sizing, State, Status, Terms,
+    Token, WorkerPatch, WorkerSpec, digest,
 };
 use proptest::prelude::*;
 
@@ -55,6 +55,9 @@ fn later_commands() -> Vec<(Command, &'static str)> {
         (overdue, "450401fd0068e5cf8b010000011e016107010200"),
         (make::set_quota(Some("a"), quota), "450401fd0068e5cf8b010000011f01016101040000000000"),
         (make::set_team("@t", &["a"]), "450401fd0068e5cf8b010000012002407401016100"),
+        (make::release_ended("a", Token(7), true), "450501fd0068e5cf8b0100000108016106070100"),
+        (make::replace("a", Token(7), 8, 9), "450501fd0068e5cf8b010000010901610708090100"),
+        (make::mark_seen_open("a", Token(7), 8), "450501fd0068e5cf8b010000012101610708010200"),
     ]
 }
 
@@ -299,6 +302,24 @@ fn snapshot_keeps_waiting_times_and_replaced_ports() {
     let held = state.allocation(&make::instance("b")).unwrap();
     assert_eq!((held.waited, held.replaced.len()), (Millis(500), 1));
     assert_snapshot_matches("waited", &state);
+}
+
+#[test]
+fn snapshot_keeps_kept_ports_and_ports_that_were_seen_open() {
+    let spec = make::spec(&[("s", 1, 9)], &[]);
+    let mut state = State::at_level(5);
+    for command in [
+        make::register("w", WorkerSpec { identity: Some(make::booted("b")), ..spec }),
+        make::allocate(&[make::claim("a", "w").count(2)]),
+        make::release("a", Token(2)),
+        make::clear("w", &[1], Revision(3)),
+        make::allocate(&[make::claim("b", "w").count(1)]),
+        make::mark_seen_open("b", Token(5), 5),
+    ] {
+        portwarden_table::apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
+    }
+    assert_eq!(state.worker(&make::worker("w")).unwrap().pools[0].kept().count(), 2);
+    assert_snapshot_matches("kept", &state);
 }
 
 #[test]

@@ -281,9 +281,9 @@ impl Hold {
     }
 }
 
-/// Releases an allocation, and reports whether its ports are closed: if so, the cluster can grant them again at once.
-/// A restored cluster may have another token for the allocation; then the release is retried with that one. Returns
-/// the allocation as it was, unless it had already ended.
+/// Releases an allocation whose processes have all ended, and reports whether its ports are closed: if so, the cluster
+/// can grant them again at once. A restored cluster may have another token for the allocation; then the release is
+/// retried with that one. Returns the allocation as it was, unless it had already ended.
 pub async fn release_allocation(
     client: &Client,
     held: &v1::Allocation,
@@ -296,6 +296,7 @@ pub async fn release_allocation(
             name: held.name.clone(),
             authority: Some(v1::release_request::Authority::Token(token)),
             closed,
+            now: true,
             exit_code: exit_code.map(i32::from),
             ..Default::default()
         })

@@ -31,6 +31,8 @@ pub fn port_numbers(held: &v1::Allocation) -> Vec<u16> {
 pub struct Conflict {
     pub port: u16,
     pub why: String,
+    /// The port only has closing connections, so the allocation keeps it if there is no other.
+    pub is_tolerable: bool,
 }
 
 /// The result of probing the ports of an allocation by binding them.
@@ -57,7 +59,7 @@ pub fn probe_ports(ports: &[u16]) -> Probed {
             Probe::Free => {}
             Probe::Closing { reusable } => drop(probed.closing.insert(port, reusable)),
             Probe::InUse(why) => {
-                probed.in_use = Some(Conflict { port, why });
+                probed.in_use = Some(Conflict { port, why, is_tolerable: false });
                 break;
             }
             Probe::Unknown(why) => {
@@ -84,12 +86,12 @@ pub async fn prepare(
         if probed.in_use.is_some() {
             return Ok(probed);
         }
-        // A port is replaced only once. If the cluster has granted it again, the range has no better one.
+        // A port is reported only once. If the allocation still has it, the range has no better one.
         let has_retries = replaced.len() < job.retries as usize;
         for port in probed.closing.keys().copied().filter(|port| !replaced.contains(port)) {
             if has_retries && has_replacement(client, &job.claim, held, port).await {
                 let why = "connections of its last user are still closing".into();
-                probed.in_use = Some(Conflict { port, why });
+                probed.in_use = Some(Conflict { port, why, is_tolerable: true });
                 return Ok(probed);
             }
         }
@@ -107,8 +109,8 @@ pub async fn prepare(
     }
 }
 
-/// Whether the cluster would grant another port instead of this one. If not, a report of the port would end the
-/// allocation.
+/// Whether the cluster would grant another port instead of this one now. Another claim can still take that port first.
+/// The check protects the allocation below feature level 5, where a report without a replacement ends it.
 async fn has_replacement(
     client: &Client,
     claim: &v1::Claim,

@@ -78,12 +78,16 @@ impl<'a> Supervisor<'a> {
         let (client, held) = (hold.client(), hold.held.clone());
         let ended = client.start_on(held, self.job.retries, async |held| {
             hold.held = held.clone();
-            let Conflict { port, why } = match self.attempt(hold).await? {
+            let Conflict { port, why, is_tolerable } = match self.attempt(hold).await? {
                 Ok(code) => return Ok(StartAttempt::Started(code)),
                 Err(conflict) => conflict,
             };
             info!(port, why, "port is in use; trying the next one");
             self.replaced.push(port);
+            if is_tolerable {
+                // If the port stays, so does the cluster's deadline for the confirmation.
+                return Ok(StartAttempt::PrefersOther { port: port.into(), why });
+            }
             hold.restart_confirm_time();
             Ok(StartAttempt::InUse { port: port.into(), why })
         });
@@ -136,11 +140,14 @@ impl<'a> Supervisor<'a> {
             Outcome::PortTaken(conflict) => conflict,
             // All processes of the program have ended, so any socket with an owner is a foreign one.
             Outcome::Failed(code) if may_restart => {
-                let Some(Conflict { port, why }) = probe_ports(&readiness.unused()).in_use else {
+                let Some(conflict) = probe_ports(&readiness.unused()).in_use else {
                     warn_of_closing_ports(probed.closing.keys().collect(), &readiness.unused());
                     return Ok(Ok(code));
                 };
-                Conflict { port, why: format!("the program ended with {code}; {why}") }
+                Conflict {
+                    why: format!("the program ended with {code}; {}", conflict.why),
+                    ..conflict
+                }
             }
             Outcome::Exited(code) | Outcome::Failed(code) => return Ok(Ok(code)),
         };
@@ -210,7 +217,8 @@ impl<'a> Supervisor<'a> {
                     Stage::Ready => return Ok(None),
                     Stage::Foreign { port, pid } => {
                         let why = format!("process {pid} listens on it");
-                        return Ok(Some(Outcome::PortTaken(Conflict { port, why })));
+                        let conflict = Conflict { port, why, is_tolerable: false };
+                        return Ok(Some(Outcome::PortTaken(conflict)));
                     }
                     Stage::Waiting => {}
                 },

@@ -179,6 +179,13 @@ impl Write for Release {
             Some(v1::release_request::Authority::Token(token)) => {
                 let token = Token(*token);
                 match (request.closed, request.exit_code, request.may_run) {
+                    (closed, None, false) if request.now => {
+                        Authority::HolderSawEnded { token, closed }
+                    }
+                    (_, _, true) if request.now => {
+                        let error = Invalid::new("now", true, "false with may_run");
+                        return Err(errors::invalid(error));
+                    }
                     (false, None, false) => Authority::Holder(token),
                     (true, None, false) => Authority::HolderSawClosed(token),
                     (closed, Some(code), false) => Authority::HolderSawExit { token, closed, code },
@@ -261,6 +268,7 @@ impl Write for ReportConflict {
             token: Token(request.token),
             version: Revision(request.version),
             port: convert::port("port", request.port)?,
+            or_keep: request.or_keep,
         })
     }
 
@@ -269,13 +277,14 @@ impl Write for ReportConflict {
         outcome: Outcome,
         specs: &impl FindSpec,
     ) -> Option<v1::ReportConflictResponse> {
-        let (allocation, reclaimed, reason) = match outcome {
-            Outcome::Swapped(allocation) => (allocation, false, String::new()),
-            Outcome::Reclaimed { allocation, reason } => (allocation, true, reason),
+        let (allocation, reclaimed, kept, reason) = match outcome {
+            Outcome::Swapped(allocation) => (allocation, false, false, String::new()),
+            Outcome::Reclaimed { allocation, reason } => (allocation, true, false, reason),
+            Outcome::NotSwapped { allocation, reason } => (allocation, false, true, reason),
             _ => return None,
         };
         let allocation = Some(convert::allocation(&allocation, specs));
-        Some(v1::ReportConflictResponse { allocation, reclaimed, reason, revision })
+        Some(v1::ReportConflictResponse { allocation, reclaimed, reason, revision, kept })
     }
 }
 

@@ -190,7 +190,7 @@ fn write_answer(revision: u64, outcome: Outcome, specs: &Specs) -> Option<Answer
         Outcome::Released(_) | Outcome::Lingers(_) => {
             Release::answer(revision, outcome, specs).map(Answer::Release)
         }
-        Outcome::Swapped(_) | Outcome::Reclaimed { .. } => {
+        Outcome::Swapped(_) | Outcome::NotSwapped { .. } | Outcome::Reclaimed { .. } => {
             ReportConflict::answer(revision, outcome, specs).map(Answer::ReportConflict)
         }
         _ => None,

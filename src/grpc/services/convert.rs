@@ -682,9 +682,10 @@ fn range_use(pool: &Pool, budget: &mut PortBudget) -> v1::RangeUse {
         })
         .collect();
     budget.quarantined -= quarantined.len();
-    let closing: Vec<_> =
+    let closing: Vec<u32> =
         pool.closing().take(budget.closing).map(|(number, _)| number.into()).collect();
     budget.closing -= closing.len();
+    let kept = closing.iter().copied().filter(|port| pool.is_seen_closed(*port as u16)).collect();
     v1::RangeUse {
         name: pool.name.to_string(),
         first: pool.first().into(),
@@ -697,6 +698,7 @@ fn range_use(pool: &Pool, budget: &mut PortBudget) -> v1::RangeUse {
         quarantined_count: pool.quarantined_count(),
         closing,
         closing_count: pool.closing_count(),
+        kept,
     }
 }
 

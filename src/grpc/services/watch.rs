@@ -115,6 +115,7 @@ pub(crate) fn watch_event(
             of(kind, allocation, why.to_string())
         }
         Event::Overdue(allocation) => of("overdue", allocation, String::new()),
+        Event::SeenOpen(allocation) => of("seen_open", allocation, String::new()),
         Event::Queued(request) => of_request("queued", request, ""),
         Event::RequestChanged(request) => {
             let status = match request.status {

@@ -20,6 +20,9 @@ use crate::outcome::CallError;
 pub const TICK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an allocation can linger or have a stop mark until waiting requests no longer count on its end.
 const OVERDUE_TIMEOUT: Millis = Millis(60_000);
+/// How long a closed port stays kept for its last holder. A waiting client retries every second. With the 5 s between
+/// two reports of an agent, any other claim still gets the port within the default timeout of 10 s.
+const KEPT_PORT_TTL: Millis = Millis(3_000);
 /// Maximum number of timers that are handled in one tick.
 const DUE_MAX: usize = 1024;
 
@@ -36,6 +39,8 @@ pub enum TimerKey {
     Silent(WorkerName),
     /// The quarantine of a port ends, on a worker without an agent.
     Quarantine(WorkerName, u16),
+    /// The ports that were seen closed at this revision are no longer kept for their last holders.
+    Kept(WorkerName, Revision),
 }
 
 /// A running timer.
@@ -187,8 +192,10 @@ impl TimerQueue {
         }
     }
 
-    /// Updates the timers of a worker: for its silent agent, and for each quarantined port if it has no agent.
+    /// Updates the timers of a worker: for its kept ports, for its silent agent, and for each quarantined port if it
+    /// has no agent.
     fn track_worker(&mut self, worker: &Worker) {
+        self.track_kept_ports(worker);
         let key = TimerKey::Silent(worker.name.clone());
         match expects_reports(worker) {
             true if self.deadlines.contains_key(&key) => {}
@@ -222,6 +229,32 @@ impl TimerQueue {
             });
             if !timed {
                 self.start(key, millis(within), lift);
+            }
+        }
+    }
+
+    /// Starts the timers for kept ports that were seen closed. They are never stopped: the table ignores the ports
+    /// whose state has changed since.
+    fn track_kept_ports(&mut self, worker: &Worker) {
+        let mut ports_by_revision = BTreeMap::<Revision, Vec<Port>>::new();
+        for pool in &worker.pools {
+            for (number, seen) in pool.closing().filter(|(number, _)| pool.is_seen_closed(*number))
+            {
+                ports_by_revision.entry(seen).or_default().extend(Port::new("port", number.into()));
+            }
+        }
+        // The table would refuse the whole command if one of its ports has left the ranges of the worker.
+        let is_valid = |deadline: &Deadline| {
+            matches!(&deadline.command, Command::LiftQuarantine { ports, .. }
+                if ports.iter().all(|port| worker.pool_of(port.get()).is_some()))
+        };
+        for (seen, ports) in ports_by_revision {
+            let key = TimerKey::Kept(worker.name.clone(), seen);
+            if !self.deadlines.get(&key).is_some_and(is_valid) {
+                self.start(key, KEPT_PORT_TTL, |leader| {
+                    let (worker, by) = (worker.name.clone(), Actor::Leader(leader));
+                    Command::LiftQuarantine { worker, ports, by, seen }
+                });
             }
         }
     }
@@ -274,6 +307,7 @@ impl TimerQueue {
             Event::Queued(_)
             | Event::RequestChanged(_)
             | Event::Dequeued { .. }
+            | Event::SeenOpen(_)
             | Event::UidFenced(_)
             | Event::Quota(_)
             | Event::FeatureLevel(_)
@@ -439,6 +473,35 @@ mod tests {
         let mut timers = TimerQueue::default();
         timers.begin(LEADER);
         timers
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn closed_ports_are_kept_for_a_moment() {
+        let (mut timers, mut state) = (leading(), State::default());
+        let mut run = |timers: &mut TimerQueue, command: Command| {
+            let (applied, events) = apply(&mut state, &make::ORIGIN, &command);
+            applied.outcome.unwrap();
+            events.iter().for_each(|event| timers.on_event(event));
+        };
+        let spec = |last| {
+            let identity = Some(make::booted("b"));
+            WorkerSpec { identity, ..make::spec(&[("s", 1, last)], &[]) }
+        };
+        run(&mut timers, make::register("w", spec(3)));
+        run(&mut timers, make::allocate(&[make::claim("a", "w").count(3)]));
+        run(&mut timers, make::release("a", portwarden_table::Token(2)));
+        run(&mut timers, make::clear("w", &[2, 3], Revision(3)));
+        run(&mut timers, make::register("w", spec(2)));
+        pass(KEPT_PORT_TTL.0 - 1).await;
+        run(&mut timers, make::phase("w", WorkerPhase::Cordoned));
+        assert!(!timers.is_due());
+        pass(1).await;
+        // Port 1 was not seen closed, and port 3 has left the range.
+        let (worker, ports) = (make::worker("w"), make::ports(&[2]));
+        let (by, seen) = (Actor::Leader(LEADER), Revision(4));
+        let due = timers.take_due(&mut Instant::now());
+        let commands = Vec::from_iter(due.into_iter().map(|(_, command)| command));
+        assert_eq!(commands, [Command::LiftQuarantine { worker, ports, by, seen }]);
     }
 
     async fn pass(ms: u64) {

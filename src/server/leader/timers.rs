@@ -1,6 +1,6 @@
 //! Timers that run on the leader. They end leases that are not renewed, allocations that are not confirmed, and
 //! quarantines on workers without an agent. They also mark workers lost whose agent has stopped reporting, and
-//! allocations overdue that do not end.
+//! allocations overdue that do not end. They free the kept ports that their last holders have not claimed.
 //!
 //! When a timer expires, the leader proposes a command for it, such as `ExpireLease`. The timer itself proves nothing:
 //! the command names the leader's term and the state that the leader has seen. The table refuses it if another node

@@ -14,7 +14,7 @@
 //! Until then, nodes of the last release read everything that upgraded nodes write, and each node can be downgraded.
 //! Afterwards, an older program reports an unsupported version or level, and not corruption.
 //!
-//! The bytes of a released version never change; `tests/storage/fixtures` has examples. Feature level 5 could add:
+//! The bytes of a released version never change; `tests/storage/fixtures` has examples. Feature level 5 can add:
 //!
 //! - **A field** to any mirror struct or variant, as one line: `priority: Since<5, u32>`. Older versions have no bytes
 //!   for it. The default of its type must mean "as before level 5", because any other content makes the value one of

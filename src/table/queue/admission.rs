@@ -61,7 +61,7 @@ impl Change<'_> {
             && (queue.scans.lowest_cursor().is_some_and(|cursor| cursor < to.rank)
                 || queue.head_of_line(shape(claims, terms), &to.owner).is_some()
                 || self.with_budget(|state, budget| {
-                    QueueSearch { state, claims, rank: to.rank }.fit(None, budget).is_none()
+                    to.search(state, claims).fit(None, budget).is_none()
                 }))
     }
 

@@ -6,12 +6,12 @@ use imbl::{OrdMap, OrdSet};
 use smallvec::SmallVec;
 
 use super::index::Index;
-use super::owner::Owner;
 use super::quota::Limit;
 use super::request::{Rank, Request, Shape, Status};
 use super::scans::{PendingScans, Scan};
 use crate::claim::Claim;
 use crate::name::{InstanceName, LeaseId, Revision, WorkerName};
+use crate::owner::Owner;
 use crate::state::{State, count_down};
 
 /// The worker that a claim names. `None` stands for all claims with selectors.

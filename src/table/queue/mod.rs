@@ -35,7 +35,7 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `request`, `owner` | the records |
+//! | `request`, `teams` | the records |
 //! | `lines`, `index` | the waiting requests and their indexes |
 //! | `scans` | the heads that `Dispatch` has yet to examine |
 //! | `admission` | the arrival and departure of requests |
@@ -49,7 +49,6 @@ mod admission;
 mod dispatch;
 mod index;
 mod lines;
-mod owner;
 mod preemption;
 mod quota;
 mod reason;
@@ -58,11 +57,10 @@ mod reservation;
 mod scans;
 mod search;
 mod snapshot;
+mod teams;
 
 pub(crate) use self::admission::{check_cancelled, check_terms};
 pub(crate) use self::lines::Queue;
-pub use self::owner::Owner;
-pub(crate) use self::owner::check_team;
 pub(crate) use self::quota::Quotas;
 pub use self::quota::{Excess, Limit, Quota, Usage};
 pub use self::reason::{Busy, WaitReason};
@@ -73,3 +71,5 @@ pub use self::scans::Scan;
 pub(crate) use self::search::QueueSearch;
 pub use self::snapshot::QueueRecord;
 pub(crate) use self::snapshot::check_queue;
+pub(crate) use self::teams::check_team;
+pub use crate::owner::Owner;

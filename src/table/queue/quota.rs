@@ -13,7 +13,6 @@ use portwarden_planted::{self as planted, Bug};
 use strum::IntoStaticStr;
 
 use super::admission::check_priority;
-use super::owner::Owner;
 use super::request::Rank;
 use super::scans::Scan;
 use crate::allocation::Allocation;
@@ -21,6 +20,7 @@ use crate::claim::{Claim, GpuChoice, GpuShare};
 use crate::limits::{GPU_KINDS_MAX, QUEUE_MAX, QUOTAS_MAX};
 use crate::name::{InstanceName, Invalid};
 use crate::outcome::{Event, Outcome};
+use crate::owner::Owner;
 use crate::refusal::Refusal;
 use crate::rules::change::{Change, check_room};
 use crate::shortage::rounded_size;

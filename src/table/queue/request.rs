@@ -5,12 +5,12 @@ use std::sync::Arc;
 use portwarden_planted::{self as planted, Bug};
 use strum::IntoStaticStr;
 
-use super::owner::Owner;
 use super::quota::Limit;
 use super::reservation::Reservation;
 use crate::claim::Claim;
 use crate::limits::PRIORITY_MAX;
 use crate::name::{InstanceName, LeaseId, Millis, Revision, Token};
+use crate::owner::Owner;
 
 /// The conditions under which claims compete with others. The default is that of `Allocate`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -84,9 +84,10 @@ impl Worker {
 
     /// Whether all GPUs and ports of a place exist, and are not quarantined.
     fn can_provide(&self, place: &Place) -> bool {
+        use PortUnavailable::{Closing, Held, Kept};
         let has_port = |number| {
             let taken = self.pool_of(number).map(|pool| pool.taken(number));
-            matches!(taken, Some(None | Some(PortUnavailable::Held(_) | PortUnavailable::Closing)))
+            matches!(taken, Some(None | Some(Held(_) | Closing | Kept(_))))
         };
         self.phase == WorkerPhase::Ready
             && place.ports.iter().all(|port| has_port(port.number))

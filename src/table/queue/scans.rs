@@ -7,11 +7,11 @@
 use imbl::{OrdMap, OrdSet};
 
 use super::lines::ResourceKind;
-use super::owner::Owner;
 use super::request::Rank;
 use crate::allocation::Phase;
 use crate::name::{Revision, WorkerName};
 use crate::outcome::Event;
+use crate::owner::Owner;
 use crate::rules::change::Change;
 use crate::state::State;
 use crate::worker::Worker;

@@ -14,8 +14,10 @@ use portwarden_planted::{self as planted, Bug};
 use super::request::{Rank, Request};
 use crate::allocation::Allocation;
 use crate::claim::Claim;
+use crate::levels::LEVEL_KEPT_PORTS;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::name::WorkerName;
+use crate::owner::Owner;
 use crate::place::{Budget, COPY_STEPS, Names, Order, Place, have_ports, place_among};
 use crate::place::{candidates_for, suitable, usable_gpus};
 use crate::refusal::Refusal;
@@ -29,6 +31,7 @@ use crate::worker::{Worker, WorkerPhase};
 pub(crate) struct QueueSearch<'a> {
     pub state: &'a State,
     pub claims: &'a [Arc<Claim>],
+    pub owner: &'a Owner,
     pub rank: Rank,
 }
 
@@ -42,7 +45,7 @@ type Copies = OrdMap<WorkerName, Arc<Worker>>;
 
 impl<'a> QueueSearch<'a> {
     pub(super) fn of(state: &'a State, request: &'a Request) -> Self {
-        QueueSearch { state, claims: &request.claims, rank: request.rank() }
+        QueueSearch { state, claims: &request.claims, owner: &request.owner, rank: request.rank() }
     }
 
     /// The earlier heads whose reservations on this worker the request must respect. A preemptible request respects
@@ -77,9 +80,10 @@ impl<'a> QueueSearch<'a> {
         })
     }
 
-    /// The worker as this request sees it: the resources that earlier heads have reserved are marked as held.
+    /// The worker as this request sees it: the ports that are kept for it are free, and the resources that earlier
+    /// heads have reserved are marked as held.
     pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
-        let mut view = Cow::Borrowed(worker);
+        let mut view = worker.with_kept_ports(self.claims, self.owner);
         for head in self.ahead_on(&worker.name) {
             for (claim, place) in head.reserved_on(&worker.name) {
                 budget.spend(COPY_STEPS + place.ports.len() as u64);
@@ -122,12 +126,12 @@ impl<'a> QueueSearch<'a> {
     /// Finds places that are free now. The worker `first` is tried first.
     pub fn fit(self, first: Option<&'a WorkerName>, budget: &mut Budget) -> Option<Vec<Place>> {
         let names = |claim: &'a Claim, budget: &mut Budget| -> Names<'a> {
-            Box::new(first.into_iter().chain(candidates_for(
-                self.state,
-                claim,
-                Order::Policy,
-                budget,
-            )))
+            let with_room = candidates_for(self.state, claim, Order::Policy, budget);
+            // The index of free capacity does not count kept ports.
+            let may_be_kept = claim.names_ports() && self.state.feature_level >= LEVEL_KEPT_PORTS;
+            let all =
+                may_be_kept.then(|| candidates_for(self.state, claim, Order::Installed, budget));
+            Box::new(first.into_iter().chain(with_room).chain(all.into_iter().flatten()))
         };
         let view = |worker, budget: &mut _| self.view(worker, budget);
         let workers = suitable(self.state, self.claims, names, view, budget).ok()?;

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use super::admission::check_terms;
 use super::lines::Queue;
-use super::owner::{Owner, check_team};
 use super::quota::Quota;
 use super::request::{Rank, Request, Status};
 use super::scans::{PendingScans, Scan};
+use super::teams::check_team;
 use crate::digest::shape;
 use crate::limits::{LEASE_ALLOCATIONS_MAX, QUEUE_MAX, QUOTAS_MAX, TEAM_MEMBERS_MAX};
+use crate::owner::Owner;
 use crate::rules::allocate::check_claims;
 use crate::state::State;
 

@@ -12,12 +12,14 @@ use super::access::may_change;
 use super::change::{Change, PORTS_PER_UNIT, check_room};
 use crate::allocation::{Allocation, Phase};
 use crate::claim::Claim;
+use crate::levels::LEVEL_KEPT_PORTS;
 use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
 use crate::name::{Invalid, Millis, Revision, Token, check_count};
 use crate::outcome::{Event, Outcome};
 use crate::place::{Budget, Place, Plan};
 use crate::queue::{Owner, QueueSearch, Rank, Terms};
 use crate::refusal::Refusal;
+use crate::state::State;
 use crate::worker::Worker;
 
 /// The sender of a request, and the rank that the request has or would have in the queue.
@@ -31,11 +33,17 @@ pub(crate) struct Grantee {
     pub waited: Millis,
 }
 
+impl Grantee {
+    pub fn search<'a>(&'a self, state: &'a State, claims: &'a [Arc<Claim>]) -> QueueSearch<'a> {
+        QueueSearch { state, claims, owner: &self.owner, rank: self.rank }
+    }
+}
+
 /// The resources that the claims of a request get.
 #[allow(clippy::large_enum_variant)] // one exists at a time, and most are plans
 enum Decision {
     Plan(Plan),
-    /// The ordinary plan might take resources that a waiting request has reserved. These places avoid them.
+    /// The ordinary plan considers neither the reservations of waiting requests nor kept ports. These places do.
     Detour(Vec<Place>),
 }
 
@@ -112,11 +120,18 @@ impl Change<'_> {
         if let Some(excess) = self.state.excess(&to.owner, claims, to.rank) {
             return Err(Refusal::OverQuota(excess));
         }
-        let plan = self.plan(claims, budget)?;
+        let plan = match self.plan(claims, budget) {
+            Err(refusal) if self.may_lack_kept_ports(claims, &refusal) => {
+                let places = to.search(self.state, claims).fit(None, budget).ok_or(refusal)?;
+                self.check_leases(claims)?;
+                return self.detour(claims, places, to);
+            }
+            plan => plan?,
+        };
         if self.state.queue.is_empty() {
             return Ok(Decision::Plan(plan));
         }
-        let search = QueueSearch { state: self.state, claims, rank: to.rank };
+        let search = to.search(self.state, claims);
         let rival =
             plan.workers().find_map(|(i, worker)| Some((i, search.rival_on(worker, &claims[i])?)));
         let Some((i, rival)) = rival else {
@@ -126,7 +141,22 @@ impl Change<'_> {
         };
         let reserved =
             || Refusal::Reserved { name: claims[i].name.clone(), request: rival.clone() };
-        let places = search.fit(None, budget).ok_or_else(reserved)?;
+        self.detour(claims, search.fit(None, budget).ok_or_else(reserved)?, to)
+    }
+
+    /// Whether the ordinary plan may have failed only because it cannot grant [`Kept`](crate::Kept) ports.
+    fn may_lack_kept_ports(&self, claims: &[Arc<Claim>], refusal: &Refusal) -> bool {
+        matches!(refusal, Refusal::NothingFits { shortage, .. } if shortage.is_temporary())
+            && claims.iter().any(|claim| claim.names_ports())
+            && self.state.feature_level >= LEVEL_KEPT_PORTS
+    }
+
+    fn detour(
+        &self,
+        claims: &[Arc<Claim>],
+        places: Vec<Place>,
+        to: &Grantee,
+    ) -> Result<Decision, Refusal> {
         claims
             .iter()
             .zip(&places)
@@ -140,13 +170,18 @@ impl Change<'_> {
         // If a claim does not fit, only the leases up to that claim are checked. So the error is that of the earliest
         // claim.
         let checked = plan.as_ref().map_or_else(|refused| refused.0 + 1, |_| claims.len());
-        for (i, claim) in claims[..checked].iter().enumerate() {
+        self.check_leases(&claims[..checked])?;
+        plan.map_err(|refused| refused.1)
+    }
+
+    fn check_leases(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
+        for (i, claim) in claims.iter().enumerate() {
             if claim.lease.is_some() {
                 let planned = claims[..i].iter().filter(|other| other.lease == claim.lease).count();
                 self.check_lease(claim.lease, planned)?;
             }
         }
-        plan.map_err(|refused| refused.1)
+        Ok(())
     }
 
     /// Carries out a decision, and returns the new allocations in the order of the claims. This cannot fail.
@@ -173,7 +208,10 @@ impl Change<'_> {
         to: &Grantee,
     ) -> Vec<Arc<Allocation>> {
         let grant = |(claim, place): (&Arc<Claim>, Place)| {
-            let hold = |worker: &mut Worker| worker.hold(claim, &place.ports, &place.gpus);
+            let hold = |worker: &mut Worker| {
+                worker.free_kept_ports(&place.ports);
+                worker.hold(claim, &place.ports, &place.gpus)
+            };
             let held = self.state.change_worker(&place.worker, hold);
             assert_eq!(held, Some(Ok(())), "the place is free on the real worker too");
             self.create_allocation(claim, place, to)
@@ -265,6 +303,7 @@ impl Change<'_> {
             owner: to.owner.clone(),
             preemptible: to.rank.preemptible.then_some(self.revision),
             overdue: false,
+            seen_open: false,
             waited: to.waited,
             replaced: Box::default(),
         });

@@ -89,13 +89,14 @@ impl Change<'_> {
 
     /// Quarantines a port that is in use by a process outside the table, and gives the allocation another port
     /// of the same range. The allocation becomes `Reserved` again, because the instance has to start on the new
-    /// port. If no port is left, the allocation is freed.
+    /// port. If no port is left, the allocation is freed, or with `or_keep` nothing changes.
     pub(crate) fn report_conflict(
         &mut self,
         name: &InstanceName,
         token: Token,
         version: Revision,
         port: Port,
+        or_keep: bool,
     ) -> Result<Outcome, Refusal> {
         let held = self.allocation_with_token(name, token)?;
         check_not_released(&held)?;
@@ -125,7 +126,10 @@ impl Change<'_> {
         }
         worker.version = self.revision;
         let closing = worker.has_agent().then_some(self.revision);
-        let moved = replace_port(&mut worker, &held, reported, closing);
+        let moved = match replace_port(&mut worker, &held, reported, closing) {
+            Err(reason) if or_keep => return Ok(Outcome::NotSwapped { allocation: held, reason }),
+            moved => moved,
+        };
         if let Some(pool) = worker.pool_of_mut(number)
             && exceeds_budget(&held, pool)
         {
@@ -141,6 +145,7 @@ impl Change<'_> {
                 ports: ports.into(),
                 phase: Phase::Reserved,
                 confirmed: false,
+                seen_open: false,
                 overdue: held.overdue && held.stop.is_some(),
                 reason: None,
                 liveness: None,

@@ -41,7 +41,12 @@ impl Change<'_> {
                 return Ok(false);
             }
             match pool.taken(number) {
-                None | Some(PortUnavailable::Quarantined(_) | PortUnavailable::Closing) => {
+                None
+                | Some(
+                    PortUnavailable::Quarantined(_)
+                    | PortUnavailable::Closing
+                    | PortUnavailable::Kept(_),
+                ) => {
                     pool.quarantine(number, Quarantine { reason: reason.into(), source, since });
                     Ok(true)
                 }
@@ -53,7 +58,7 @@ impl Change<'_> {
     }
 
     /// Puts quarantined and closing ports back into use. Ports that the actor may not lift are skipped (see
-    /// `may_lift`).
+    /// `may_lift`). Only an operator frees a [`Kept`](crate::Kept) port in one step.
     pub(crate) fn lift(
         &mut self,
         name: &WorkerName,
@@ -61,20 +66,19 @@ impl Change<'_> {
         by: Actor,
         seen: Revision,
     ) -> Result<Outcome, Refusal> {
-        let known = self.state.revision;
+        let (known, revision) = (self.state.revision, self.revision);
         self.change_each(name, ports, |worker, port| {
             let number = port.get();
             let pool = worker.pool_of_mut(number);
             let pool = pool.ok_or_else(|| not_free(name, *port, PortUnavailable::Unmanaged))?;
-            let may = match pool.quarantine_of(number) {
-                Some(quarantine) => may_lift(quarantine, by, seen, known),
+            Ok(match pool.quarantine_of(number) {
+                Some(quarantine) => may_lift(quarantine, by, seen, known) && pool.lift(number),
+                None if by == Actor::Operator => pool.lift(number),
                 None => {
-                    let closing = pool.closing_since(number);
-                    by == Actor::Operator
-                        || closing.is_some_and(|since| (since..=known).contains(&seen))
+                    pool.closing_since(number).is_some_and(|since| (since..=known).contains(&seen))
+                        && pool.lift_or_mark_closed(number, revision)
                 }
-            };
-            Ok(may && pool.lift(number))
+            })
         })
     }
 

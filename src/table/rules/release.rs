@@ -9,6 +9,7 @@ use super::change::{Change, check_token};
 use crate::allocation::{
     Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
 };
+use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_STATED_END};
 use crate::name::{InstanceName, Revision, Token};
 use crate::outcome::{Event, Outcome};
 use crate::queue::Departure;
@@ -17,23 +18,24 @@ use crate::worker::{Worker, WorkerIdentity, WorkerPhase};
 
 /// The authority for a release.
 ///
-/// A GPU must not get a new holder while the last one still runs. So after `Operator` and `HolderMayRun`, an
-/// allocation with GPUs or host memory lingers until the worker's agent has seen its instance end (decision 22).
+/// A GPU must not get a new holder while the last one still runs. So an allocation with GPUs or host memory lingers
+/// until the worker's agent has seen its instance end, unless the release states that it has ended (decision 22).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Authority {
-    /// The holder reports that the instance has ended.
+    /// The holder is done with the allocation. If that has a handle, the instance may still run.
     Holder(Token),
     /// An operator overrides the holder. The table keeps the reason in a tombstone.
     Operator { reason: String },
-    /// The holder reports that the instance has ended and that its ports are closed. The ports are free immediately,
-    /// without a check by the agent.
+    /// Like `Holder`, and the holder has checked that the ports are closed. They need no check by the agent.
     HolderSawClosed(Token),
     /// A caller with the token gives the allocation up, although the instance may still run.
     HolderMayRun(Token),
     /// An operator overrides the holder, and reports that the instance has ended.
     OperatorSawEnded { reason: String },
-    /// Like `HolderSawClosed` if `closed`, and else like `Holder`. The exit code of the instance is for the history.
+    /// Like `HolderSawEnded`, with the exit code of the instance for the history.
     HolderSawExit { token: Token, closed: bool, code: i32 },
+    /// The holder reports that the instance has ended. With `closed`, it has also checked that the ports are closed.
+    HolderSawEnded { token: Token, closed: bool },
 }
 
 impl Authority {
@@ -48,6 +50,7 @@ impl Authority {
             Authority::HolderMayRun(_)
             | Authority::OperatorSawEnded { .. }
             | Authority::HolderSawExit { .. } => 4,
+            Authority::HolderSawEnded { .. } => LEVEL_STATED_END,
         }
     }
 
@@ -55,7 +58,9 @@ impl Authority {
     pub(crate) fn saw_closed(&self) -> bool {
         matches!(
             self,
-            Authority::HolderSawClosed(_) | Authority::HolderSawExit { closed: true, .. }
+            Authority::HolderSawClosed(_)
+                | Authority::HolderSawExit { closed: true, .. }
+                | Authority::HolderSawEnded { closed: true, .. }
         )
     }
 }
@@ -132,6 +137,7 @@ impl Change<'_> {
             Authority::Holder(token)
             | Authority::HolderSawClosed(token)
             | Authority::HolderSawExit { token, .. }
+            | Authority::HolderSawEnded { token, .. }
             | Authority::HolderMayRun(token) => {
                 let token = if planted::is(Bug::ReleaseIgnoresToken) { &held.token } else { token };
                 check_token(&held, *token)?;
@@ -141,15 +147,13 @@ impl Change<'_> {
                 ReleaseReason::Forced { reason: reason.clone() }
             }
         };
+        if !(self.may_still_run(&held, authority) && self.needs_evidence(&held)?) {
+            self.free(&held, why, authority.saw_closed());
+            return Ok(Outcome::Released(Some(held)));
+        }
         let (cause, reason) = match authority {
-            Authority::HolderMayRun(_) if self.needs_evidence(&held)? => (StopCause::Released, ""),
-            Authority::Operator { reason } if self.needs_evidence(&held)? => {
-                (StopCause::Forced, reason.as_str())
-            }
-            _ => {
-                self.free(&held, why, authority.saw_closed());
-                return Ok(Outcome::Released(Some(held)));
-            }
+            Authority::Operator { reason } => (StopCause::Forced, reason.as_str()),
+            _ => (StopCause::Released, ""),
         };
         let Some(marked) = self.marked(&held, cause, reason) else {
             return Ok(Outcome::Lingers(held));
@@ -158,12 +162,59 @@ impl Change<'_> {
         self.linger_or_free(&Arc::new(marked), Cause::Released, reason)
     }
 
+    /// Whether the instance may still run after a release with this authority.
+    fn may_still_run(&self, held: &Allocation, authority: &Authority) -> bool {
+        match authority {
+            Authority::HolderMayRun(_) | Authority::Operator { .. } => true,
+            // Closed ports prove nothing: a server closes them before it frees its GPUs.
+            Authority::Holder(_) | Authority::HolderSawClosed(_) => {
+                held.liveness.is_some()
+                    && self.state.feature_level >= LEVEL_STATED_END
+                    && !planted::is(Bug::ReleaseIgnoresHandle)
+            }
+            Authority::HolderSawEnded { .. }
+            | Authority::HolderSawExit { .. }
+            | Authority::OperatorSawEnded { .. } => false,
+        }
+    }
+
     /// Whether the allocation must outlast its release if the instance may still run. Ports do not need that, because
     /// they are closing until the agent has seen them closed.
     fn needs_evidence(&self, held: &Allocation) -> Result<bool, Refusal> {
         Ok((!held.gpus.is_empty() || held.claim.memory_bytes > 0)
             && self.worker(&held.worker)?.has_agent()
             && !planted::is(Bug::ReleaseFreesBusyGpu))
+    }
+
+    /// Records that the worker's agent has seen a port of this version of the allocation in use. The version does not
+    /// change, because the holder has no part in this.
+    pub(crate) fn mark_seen_open(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        version: Revision,
+    ) -> Result<Outcome, Refusal> {
+        let mut held = self.allocation_at_version(name, token, version)?;
+        if !held.seen_open {
+            held = self.state.put_allocation(Allocation { seen_open: true, ..(*held).clone() });
+            self.events.push(Event::SeenOpen(held.clone()));
+        }
+        Ok(Outcome::SeenOpen(held))
+    }
+
+    /// The allocation, if it has not changed since the leader made a decision about it.
+    fn allocation_at_version(
+        &self,
+        name: &InstanceName,
+        token: Token,
+        version: Revision,
+    ) -> Result<Arc<Allocation>, Refusal> {
+        let held = self.allocation_with_token(name, token)?;
+        if held.version != version {
+            let name = name.clone();
+            return Err(Refusal::WrongVersion { name, given: version, held: held.version });
+        }
+        Ok(held)
     }
 
     /// Takes an allocation back at the request of the leader.
@@ -178,11 +229,7 @@ impl Change<'_> {
         version: Revision,
         ground: &ReclaimReason,
     ) -> Result<Outcome, Refusal> {
-        let held = self.allocation_with_token(name, token)?;
-        if held.version != version {
-            let name = name.clone();
-            return Err(Refusal::WrongVersion { name, given: version, held: held.version });
-        }
+        let held = self.allocation_at_version(name, token, version)?;
         let worker = self.worker_of(&held)?;
         if let Some(what) = self.reclaim_objection(&held, &worker, ground) {
             return Err(Refusal::NotProven { name: name.clone(), what: what.into() });
@@ -264,13 +311,18 @@ impl Change<'_> {
     /// Removes an allocation and gives back all ports and GPUs that it holds. Every path that ends an
     /// allocation leads here (field failure kubernetes-120536).
     ///
-    /// On a worker with an agent, the ports become closing, and are free once the agent has seen them closed. With
-    /// `seen_closed`, the holder has already checked this, and the ports are free immediately.
+    /// On a worker with an agent, the ports become closing, and are [`Kept`](crate::Kept) for the same name and owner.
+    /// With `seen_closed`, the holder has checked that they are closed, and they are free immediately.
     pub(super) fn free(&mut self, held: &Arc<Allocation>, why: ReleaseReason, seen_closed: bool) {
         let name = held.name();
         let closing = (!seen_closed).then_some(self.revision);
+        let keeps_ports = self.state.feature_level >= LEVEL_KEPT_PORTS;
         self.state.change_worker(&held.worker, |worker| {
-            worker.free(held, closing.filter(|_| worker.has_agent()));
+            let closing = closing.filter(|_| worker.has_agent());
+            worker.free(held, closing);
+            if keeps_ports && closing.is_some() {
+                worker.keep_ports(held);
+            }
         });
         self.state.drop_allocation(held.name());
         self.state.fence.record(name, &held.claim.uid, self.revision);

@@ -256,6 +256,7 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
             ("stops and adoptions", stops_and_adoptions()),
             ("certificates", certificates()),
         ],
+        5 => vec![("stated ends, kept ports and replacements", ends_and_kept_ports())],
         _ => Vec::new(),
     }
 }
@@ -319,6 +320,29 @@ fn stops_and_adoptions() -> Vec<Command> {
         observe("e1", &[42005]),
         allocate(&[claim("ed", "e1").specific(42005).adopts("b-2")]),
         allocate(&[claim("ed", "e1").specific(42005).adopts("b-1")]),
+    ]
+}
+
+fn ends_and_kept_ports() -> Vec<Command> {
+    // The token of the first allocation.
+    const TOKEN: u64 = 97;
+    let server = |name: &str, uid: &str| [claim(name, "k1").specific(43000).gpus_alone(1).uid(uid)];
+    let identity = Some(golden_identity("b-5"));
+    vec![
+        register("k1", WorkerSpec { identity, ..spec(&[("service", 43000, 43001)], &[24]) }),
+        allocate(&server("ka", "u1")),
+        confirm_with("ka", Token(TOKEN), TOKEN, process("b-5", 7), None),
+        release_closed("ka", Token(TOKEN)),
+        release_ended("ka", Token(TOKEN), false),
+        allocate(&server("ka", "u2")),
+        clear("k1", &[43000], Revision(TOKEN + 3)),
+        allocate(&server("kb", "u1")),
+        allocate(&server("ka", "u2")),
+        allocate(&[claim("kc", "k1").count(1)]),
+        replace("kc", Token(TOKEN + 6), 0, 43001),
+        mark_seen_open("kc", Token(TOKEN + 6), TOKEN + 6),
+        release("ka", Token(TOKEN + 5)),
+        clear("k1", &[43000], Revision(TOKEN + 8)),
     ]
 }
 

@@ -213,6 +213,10 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
         Ok(Outcome::QuotaSet) => "quota set".into(),
         Ok(Outcome::Confirmed(a)) => format!("confirmed {}", describe_allocation(a)),
         Ok(Outcome::Attached(a)) => format!("attached {}", describe_allocation(a)),
+        Ok(Outcome::SeenOpen(a)) => format!("marked {}", a.name()),
+        Ok(Outcome::NotSwapped { allocation, reason }) => {
+            format!("kept {}: {reason}", describe_allocation(allocation))
+        }
         Ok(Outcome::Lingers(a)) => format!("lingers {}", describe_allocation(a)),
         Ok(Outcome::Stopping(a)) => format!("stopping {}", a.is_some()),
         Ok(Outcome::Lease(lease)) => format!("lease {}", lease.id),

@@ -57,6 +57,8 @@ pub enum Slot {
     Reserved,
     /// Released at this revision, but no agent has reported it as closed yet.
     Closing(u64),
+    /// Closing, and kept for this name. With `true`, an agent has reported it as closed at this revision.
+    Kept(u64, InstanceName, bool),
 }
 
 /// An allocation.
@@ -76,6 +78,7 @@ pub struct Held {
     pub last: Option<LastChange>,
     pub swaps: u32,
     pub stop: Option<StopCause>,
+    pub seen_open: bool,
 }
 
 /// The result of a command as a short word, or the name of the refusal. [`shown`](Model::shown) contains
@@ -124,6 +127,7 @@ impl Model {
         match command {
             Command::Reclaim { under, .. }
             | Command::ExpireLease { under, .. }
+            | Command::MarkSeenOpen { under, .. }
             | Command::SetWorkerPhase { by: Actor::Leader(under), .. }
             | Command::VerifyWorker { by: Actor::Leader(under), .. }
             | Command::Quarantine { by: Actor::Leader(under), .. }
@@ -172,7 +176,7 @@ impl Model {
                     if (1..self.oldest).contains(&known.0) || claims.iter().any(ended) {
                         return Err("UidExpired");
                     }
-                    return self.place_all(claims);
+                    return self.place_with_kept_ports(claims);
                 };
                 let mut held = claims.iter().map(|c| Some((c, self.held.get(&c.name)?)));
                 let same = |(c, h): (&Arc<Claim>, &Held)| h.claim == **c && h.token == first.token;
@@ -211,18 +215,27 @@ impl Model {
                     self.owned(name, token.0)?;
                     self.release_running(name, StopCause::Released, "released")
                 }
+                Authority::Holder(token) | Authority::HolderSawClosed(token)
+                    if self.held[name].liveness.is_some() && self.waits_for_agent(name) =>
+                {
+                    self.owned(name, token.0)?;
+                    self.release_running(name, StopCause::Released, "released")
+                }
                 Authority::Holder(token)
+                | Authority::HolderSawEnded { token, closed: false }
                 | Authority::HolderSawExit { token, closed: false, .. } => {
                     self.owned(name, token.0)?;
                     self.drop(name, "released", "released true")
                 }
                 Authority::HolderSawClosed(token)
+                | Authority::HolderSawEnded { token, closed: true }
                 | Authority::HolderSawExit { token, closed: true, .. } => {
                     let held = self.owned(name, token.0)?.clone();
                     let short = self.drop(name, "released", "released true");
                     let now = self.revision;
                     let host = self.host(&held.worker)?;
-                    held.ports.iter().flatten().for_each(|n| host.free(*n, Slot::Closing(now)));
+                    let kept = Slot::Kept(now, name.clone(), false);
+                    held.ports.iter().flatten().for_each(|n| host.free(*n, kept.clone()));
                     short
                 }
             },
@@ -231,8 +244,20 @@ impl Model {
                 self.owned(name, token.0)?.stop.get_or_insert(StopCause::Requested);
                 Ok("stopping true")
             }
-            Command::ReportConflict { name, token, version, port } => {
-                self.report(name, token.0, version.0, port.get())
+            Command::ReportConflict { name, token, version, port, or_keep } => {
+                let before = self.clone();
+                match self.report(name, token.0, version.0, port.get())? {
+                    "reclaimed" if *or_keep => {
+                        *self = before;
+                        Ok("kept")
+                    }
+                    short => Ok(short),
+                }
+            }
+            Command::MarkSeenOpen { name, token, version, .. } => {
+                let held = self.owned(name, token.0)?;
+                held.seen_open = true;
+                if held.version == version.0 { Ok("marked") } else { Err("WrongVersion") }
             }
             Command::Reclaim { name, token, version, ground, .. } => {
                 let held = self.owned(name, token.0)?.clone();
@@ -259,11 +284,17 @@ impl Model {
                     let (_, slot) = host.ports.get(&port.get()).ok_or("PortNotFree")?.clone();
                     let (by_operator, since) = match slot {
                         Slot::Quarantined(source, since) => (source == Source::Operator, since),
-                        Slot::Closing(since) => (false, since),
+                        Slot::Closing(since) | Slot::Kept(since, ..) => (false, since),
                         _ => continue,
                     };
-                    if *by == Actor::Operator || !by_operator && (since..now).contains(&seen.0) {
-                        host.free(port.get(), slot);
+                    match slot {
+                        _ if *by == Actor::Operator => host.free(port.get(), slot),
+                        _ if by_operator || !(since..now).contains(&seen.0) => {}
+                        Slot::Kept(_, name, false) => {
+                            host.ports.get_mut(&port.get()).unwrap().1 =
+                                Slot::Kept(now, name, true);
+                        }
+                        _ => host.free(port.get(), slot),
                     }
                 }
                 Ok("worker")
@@ -366,16 +397,22 @@ impl Model {
         stop: StopCause,
         cause: &'static str,
     ) -> ShortResult {
-        let held = self.held.get_mut(name).unwrap();
-        let only_ports = held.gpus.is_empty() && held.claim.memory_bytes == 0;
-        if only_ports || self.workers[&held.worker].spec.identity.is_none() {
+        if !self.waits_for_agent(name) {
             return self.drop(name, cause, "released true");
         }
+        let held = self.held.get_mut(name).unwrap();
         if held.stop == Some(stop) || held.stop == Some(StopCause::Forced) {
             return Ok("lingers");
         }
         held.stop = Some(stop);
         self.linger_or_free(name, "released")
+    }
+
+    /// True if the allocation has GPUs or host memory, on a worker with an agent.
+    fn waits_for_agent(&self, name: &InstanceName) -> bool {
+        let held = &self.held[name];
+        let only_ports = held.gpus.is_empty() && held.claim.memory_bytes == 0;
+        !only_ports && self.workers[&held.worker].spec.identity.is_some()
     }
 
     /// Grants the named ports and GPUs to a running instance, unless an allocation or an operator has taken them.
@@ -394,7 +431,7 @@ impl Model {
             for port in first.run_of(count) {
                 match host.ports.get(&port.get()).map(|(_, slot)| slot.clone()) {
                     Some(Slot::Quarantined(Source::Operator, _)) => {}
-                    Some(slot @ (Slot::Quarantined(..) | Slot::Closing(_))) => {
+                    Some(slot @ (Slot::Quarantined(..) | Slot::Closing(_) | Slot::Kept(..))) => {
                         host.free(port.get(), slot)
                     }
                     _ => {}
@@ -471,11 +508,14 @@ impl Model {
             let (_, slot) = host.ports.get_mut(&port.get()).ok_or("PortNotFree")?;
             match (by, &*slot) {
                 (Actor::Operator, Slot::Quarantined(Source::Operator, _)) => {}
-                (Actor::Operator, Slot::Free(_) | Slot::Quarantined(..) | Slot::Closing(_)) => {
+                (
+                    Actor::Operator,
+                    Slot::Free(_) | Slot::Quarantined(..) | Slot::Closing(_) | Slot::Kept(..),
+                ) => {
                     *slot = Slot::Quarantined(Source::Operator, now);
                 }
                 (Actor::Operator, _) => return Err("PortNotFree"),
-                (_, Slot::Free(_) | Slot::Closing(_)) => {
+                (_, Slot::Free(_) | Slot::Closing(_) | Slot::Kept(..)) => {
                     *slot = Slot::Quarantined(Source::Observed, now);
                 }
                 _ => {}
@@ -530,7 +570,10 @@ impl Model {
         let (mut ports, mut clock, mut past) = (BTreeMap::new(), old.clock, old.past.clone());
         let was_used = |slot: &Slot| !matches!(slot, Slot::Held | Slot::Reserved | Slot::Free(0));
         let used = old.ports.iter().filter(|(_, (_, slot))| was_used(slot));
-        past.extend(used.map(|(n, (_, slot))| (*n, slot.clone())));
+        past.extend(used.map(|(n, (_, slot))| match slot {
+            Slot::Kept(since, ..) => (*n, Slot::Closing(*since)),
+            _ => (*n, slot.clone()),
+        }));
         for range in &spec.ranges {
             for n in range.first.get()..=range.last.get() {
                 let slot = match old.ports.get(&n) {
@@ -639,6 +682,37 @@ impl Model {
             }
         }
         Ok("worker")
+    }
+
+    /// Places the claims on free ports if they fit there, and else also on the closed ports that are kept for them.
+    fn place_with_kept_ports(&mut self, claims: &[Arc<Claim>]) -> ShortResult {
+        let (mut opened, mut kept) = (self.clone(), Vec::new());
+        let short = self.place_all(claims);
+        if short != Err("NothingFits") {
+            return short;
+        }
+        for (worker, host) in &mut opened.workers {
+            for (number, (_, slot)) in &mut host.ports {
+                let Slot::Kept(_, name, true) = slot else { continue };
+                let own = claims.iter().filter(|claim| claim.name == *name);
+                let names_it = own.flat_map(|claim| &claim.ports).any(|asked| {
+                    matches!(asked.ports, Ports::Specific(first, count)
+                        if first.run_of(count).any(|port| port.get() == *number))
+                });
+                if names_it {
+                    kept.push((worker.clone(), *number, std::mem::replace(slot, Slot::Free(0))));
+                }
+            }
+        }
+        opened.place_all(claims)?;
+        for (worker, number, slot) in kept {
+            let (_, now) = opened.host(&worker)?.ports.get_mut(&number).unwrap();
+            if *now != Slot::Held {
+                *now = slot;
+            }
+        }
+        *self = opened;
+        Ok("granted")
     }
 
     /// Places the most constrained claim first. The model does not backtrack (see [`Model::follow`]).
@@ -790,6 +864,7 @@ impl Model {
             last: None,
             swaps: 0,
             stop: None,
+            seen_open: false,
         };
         self.held.insert(claim.name.clone(), held);
         self.gone.remove(&claim.name);
@@ -853,7 +928,7 @@ impl Model {
         places.zip(given).for_each(|(old, new)| *old = new);
         (held.phase, held.confirmed, held.liveness) = (Phase::Reserved, false, None);
         (held.version, held.last) = (now, Some(LastChange { from, kind }));
-        held.swaps += 1;
+        (held.swaps, held.seen_open) = (held.swaps + 1, false);
         self.held.insert(name.clone(), held);
         Ok("swapped")
     }
@@ -873,6 +948,9 @@ impl Model {
             if host.ports[number].1 == Slot::Held {
                 host.free(*number, Slot::Held);
                 host.mark_closing(*number, now);
+            }
+            if let Some((_, slot @ Slot::Closing(_))) = host.ports.get_mut(number) {
+                *slot = Slot::Kept(now, name.clone(), false);
             }
         }
         let cause = if held.stop == Some(StopCause::Forced) { "forced" } else { cause };

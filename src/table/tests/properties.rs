@@ -27,7 +27,7 @@ const CASES: u32 = 1000;
 const STEPS: usize = 80;
 
 /// Results that must occur at least ten times in a full run. Otherwise the test would not cover them.
-const RESULTS: [&str; 34] = [
+const RESULTS: [&str; 36] = [
     "worker",
     "removed true",
     "granted",
@@ -39,6 +39,8 @@ const RESULTS: [&str; 34] = [
     "released false",
     "stopping true",
     "swapped",
+    "kept",
+    "marked",
     "reclaimed",
     "lease",
     "ended true",
@@ -119,14 +121,21 @@ enum Op {
     Attach(Target, Option<usize>),
     /// Releases an allocation. `true` if the holder has seen its ports closed.
     Release(Target, bool),
+    /// The same, and the holder states that the instance has ended.
+    ReleaseEnded(Target, bool),
     /// Releases an allocation whose instance may still run. `true` does it by force.
     ReleaseRunning(Target, bool),
     Stop(Target),
     /// Adopts an instance. `true` if its handle is of the current boot of the worker.
     Adopt(Claim, bool, Option<usize>),
     /// Reports a conflict on the n-th port of an allocation. `None` stands for the port that was replaced
-    /// last, or a foreign one.
-    Report(Target, Option<usize>),
+    /// last, or a foreign one. `true` keeps the port if there is no other.
+    Report(Target, Option<usize>, bool),
+    SeenOpen(Target, Leader),
+    /// Reports the n-th kept port as closed.
+    ClearKept(usize),
+    /// Requests the n-th kept port by its number, with this uid. `true` does it under the name of its last holder.
+    ClaimKept(usize, u32, bool),
     Revoke(usize),
     Expire(usize, Leader),
     Miss(Target, Leader),
@@ -187,6 +196,23 @@ impl Op {
                 let (name, token, _) = target.choose(model);
                 release_closed(name.as_str(), token)
             }
+            Op::ReleaseEnded(target, closed) => {
+                let (name, token, _) = target.choose(model);
+                release_ended(name.as_str(), token, *closed)
+            }
+            Op::SeenOpen(target, under) => {
+                let (name, token, version) = target.choose(model);
+                Command::MarkSeenOpen { name, token, version, under: *under }
+            }
+            Op::ClearKept(n) => {
+                let (on, number, _) = nth_kept(model, *n)?;
+                clear(on.as_str(), &[number], Revision(model.revision))
+            }
+            Op::ClaimKept(n, uid, is_own) => {
+                let (on, number, name) = nth_kept(model, *n)?;
+                let name = if *is_own { name.as_str() } else { "sibling" };
+                allocate(&[claim(name, on.as_str()).uid(&format!("u{uid}")).specific(number)])
+            }
             Op::ReleaseRunning(target, forced) => {
                 let (name, token, _) = target.choose(model);
                 match forced {
@@ -204,7 +230,7 @@ impl Op {
                 let boot = identity.filter(|_| *here).map_or("b9", |identity| &identity.boot_id);
                 allocate_knowing(1, &[Claim { lease: on(*lease), ..claim.clone().adopts(boot) }])
             }
-            Op::Report(target, which) => {
+            Op::Report(target, which, or_keep) => {
                 let (name, token, version) = target.choose(model);
                 let held = model.held.get(&name)?;
                 let number = match (which, &held.last) {
@@ -212,7 +238,13 @@ impl Op {
                     (None, Some(LastChange { kind: ChangeKind::Swapped { port }, .. })) => *port,
                     (None, _) => 41005,
                 };
-                report(name.as_str(), token, version.0, number)
+                Command::ReportConflict {
+                    name,
+                    token,
+                    version,
+                    port: port(number),
+                    or_keep: *or_keep,
+                }
             }
             Op::Revoke(n) => revoke(lease(*n)),
             Op::Expire(n, under) => Command::ExpireLease { id: lease(*n), under: *under },
@@ -276,6 +308,17 @@ const SOME: usize = 24;
 
 fn nth<K, V>(map: &BTreeMap<K, V>, n: usize) -> Option<&K> {
     (n < SOME).then(|| map.keys().nth(n % map.len().max(1))).flatten()
+}
+
+/// A kept port with its worker and its last holder.
+fn nth_kept(model: &Model, n: usize) -> Option<(&WorkerName, u16, &InstanceName)> {
+    let kept = model.workers.iter().flat_map(|(worker, host)| {
+        host.ports.iter().filter_map(move |(number, (_, slot))| match slot {
+            Slot::Kept(_, name, _) => Some((worker, *number, name)),
+            _ => None,
+        })
+    });
+    kept.cycle().nth(n)
 }
 
 fn pick(model: &Model, n: usize) -> InstanceName {
@@ -505,8 +548,13 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         2 => any_target().prop_map(Op::Stop),
         4 => (any_adoption(), proptest::bool::weighted(0.9), lease())
             .prop_map(|(claim, here, on)| Op::Adopt(claim, here, on)),
-        7 => (any_target(), proptest::option::weighted(0.8, 0..6usize))
-            .prop_map(|(target, which)| Op::Report(target, which)),
+        8 => (any_target(), proptest::option::weighted(0.8, 0..6usize), proptest::bool::weighted(0.2))
+            .prop_map(|(target, which, or_keep)| Op::Report(target, which, or_keep)),
+        1 => (any_target(), any::<bool>()).prop_map(|(target, closed)| Op::ReleaseEnded(target, closed)),
+        1 => (any_judged(), any_leader()).prop_map(|(target, under)| Op::SeenOpen(target, under)),
+        3 => (0..2usize).prop_map(Op::ClearKept),
+        3 => (0..2usize, 3..1000u32, proptest::bool::weighted(0.7))
+            .prop_map(|(n, uid, is_own)| Op::ClaimKept(n, uid, is_own)),
         3 => Just(Op::As(grant_lease(1_000))),
         1 => (0..=SOME).prop_map(Op::Revoke),
         2 => (0..=SOME, any_leader()).prop_map(|(n, under)| Op::Expire(n, under)),
@@ -545,6 +593,7 @@ fn is_in_table(
         | Command::Reclaim { name, .. }
         | Command::Release { name, .. }
         | Command::Stop { name, .. }
+        | Command::MarkSeenOpen { name, .. }
         | Command::ReportConflict { name, .. } => vec![name],
         _ => vec![],
     };
@@ -557,10 +606,13 @@ fn is_in_table(
             Outcome::Confirmed(a)
             | Outcome::Attached(a)
             | Outcome::Lingers(a)
+            | Outcome::SeenOpen(a)
             | Outcome::Swapped(a),
         ) => vec![a],
         Ok(Outcome::Released(a) | Outcome::Stopping(a)) => a.iter().collect(),
-        Ok(Outcome::Reclaimed { allocation, .. }) => vec![allocation],
+        Ok(Outcome::Reclaimed { allocation, .. } | Outcome::NotSwapped { allocation, .. }) => {
+            vec![allocation]
+        }
         Ok(Outcome::FeatureLevel(level)) => return after.feature_level == *level,
         Ok(Outcome::Sizing(sizing)) => return after.sizing() == Some(*sizing),
         Ok(
@@ -631,6 +683,7 @@ fn held(a: &Allocation) -> Held {
         last: a.last_change.clone(),
         swaps: a.swaps,
         stop: a.stop.as_ref().map(|stop| stop.cause),
+        seen_open: a.seen_open,
     }
 }
 
@@ -641,6 +694,9 @@ fn host(w: &Worker) -> Host {
         Some(PortUnavailable::Held(_)) => Slot::Held,
         Some(PortUnavailable::Reserved) => Slot::Reserved,
         Some(PortUnavailable::Closing) => Slot::Closing(pool.closing_since(number).unwrap().0),
+        Some(PortUnavailable::Kept(name)) => {
+            Slot::Kept(pool.closing_since(number).unwrap().0, name, pool.is_seen_closed(number))
+        }
         Some(taken @ (PortUnavailable::Unmanaged | PortUnavailable::OutOf(_))) => {
             panic!("{number}: {taken:?}")
         }

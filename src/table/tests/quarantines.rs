@@ -198,6 +198,9 @@ fn released_port_is_free_once_the_agent_has_seen_it_closed() {
     }
     t.noop(clear("w", &[40000, 40001], Revision(released.0 - 1)));
     t.ok(clear("w", &[40001], released));
+    // A second copy of the same evidence does not end the time for which the port is kept.
+    t.noop(clear("w", &[40001], released));
+    t.ok(clear("w", &[40001], t.state.revision));
     assert_eq!(numbers(&t.grant(claim("b", "w").count(1))), [40001]);
     // An operator can free a closing port without the agent.
     t.ok(lift("w", &[40000]));

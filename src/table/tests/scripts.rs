@@ -162,7 +162,9 @@ enum Line {
     },
     Stop(String, #[arg(key = "token")] Option<u64>),
     Quarantine(String, #[arg(key = "port")] u16),
-    ReportConflict(String, #[arg(key = "port")] u16),
+    /// The leader's sample is of the current revision.
+    LiftQuarantine(String, #[arg(key = "port")] u16),
+    ReportConflict(String, #[arg(key = "port")] u16, #[arg(key = "or_keep", optional)] bool),
     /// Reclaims an allocation that was not confirmed in time.
     Reclaim(String),
     GrantLease(#[arg(key = "ttl_ms")] u64),
@@ -338,6 +340,7 @@ impl goldenscript::Runner for Runner {
             }
             Line::Release { name, force: reason, may_run, now } => match reason {
                 None if *may_run => release_may_run(name, token_of(name, None)),
+                None if *now => release_ended(name, token_of(name, None), false),
                 None => release(name, token_of(name, None)),
                 Some(reason) if *now => force_now(name, reason),
                 Some(reason) => force(name, reason),
@@ -345,7 +348,10 @@ impl goldenscript::Runner for Runner {
             Line::Stop(name, token) => stop(name, token_of(name, *token), ""),
             Line::Quarantine(name, port) if by == Actor::Operator => quarantine(name, &[*port]),
             Line::Quarantine(name, port) => observe(name, &[*port]),
-            Line::ReportConflict(name, port) => report(name, token_of(name, None), 0, *port),
+            Line::LiftQuarantine(name, port) if by == Actor::Operator => lift(name, &[*port]),
+            Line::LiftQuarantine(name, port) => clear(name, &[*port], state.revision),
+            Line::ReportConflict(name, port, false) => report(name, token_of(name, None), 0, *port),
+            Line::ReportConflict(name, port, true) => replace(name, token_of(name, None), 0, *port),
             Line::Reclaim(name) => Command::Reclaim {
                 name: instance(name),
                 token: token_of(name, None),

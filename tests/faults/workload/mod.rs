@@ -357,7 +357,8 @@ async fn conflicts(a: &mut Actor) {
         let Some(port) = held.ports.first().map(|port| port.number) else { break };
         let version = if a.rng.random() { held.version } else { 0 };
         let (name, token) = (held.name.clone(), held.token);
-        let request = v1::ReportConflictRequest { name, token, version, port };
+        let or_keep = a.rng.random_bool(0.3);
+        let request = v1::ReportConflictRequest { name, token, version, port, or_keep };
         let request = Request::ReportConflict(request);
         let mut ended = a.call(request.clone()).await;
         if matches!(ended, Ended::Lost) || a.rng.random_bool(0.2) {

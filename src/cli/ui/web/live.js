@@ -22,7 +22,7 @@ export const live = {
   error: undefined,
 };
 
-/** The names of workers whose closing ports may have changed. A release has no event for its worker. */
+/** The names of workers whose closing ports may have changed. Releases and grants have no event for their worker. */
 const outdated = new Set();
 
 let startedAtMs = 0;
@@ -85,7 +85,9 @@ function applyToWorker(type, worker, revision) {
 
 function applyToAllocation(type, allocation, isNew) {
   const hasEnded = type === "released" || type === "reclaimed";
-  if (hasEnded && live.workers.get(allocation.worker)?.hasAgent) outdated.add(allocation.worker);
+  const worker = live.workers.get(allocation.worker);
+  const mayTakeKeptPort = type === "allocated" && worker?.ranges.some(({ closingCount }) => closingCount > 0);
+  if ((hasEnded && worker?.hasAgent) || mayTakeKeptPort) outdated.add(allocation.worker);
   if (!isNew) return;
   if (hasEnded) live.allocations.delete(allocation.name);
   else live.allocations.set(allocation.name, toAllocation(allocation));

@@ -16,7 +16,7 @@
 //! 6         gone        closed      1 of 3 samples
 //! 6         gone        closed      2 of 3 samples
 //! 6         gone        closed      `Reclaim` ends the allocation at revision 7; its port is closing
-//! 7                     closed      `LiftQuarantine` frees the port
+//! 7                     closed      `LiftQuarantine` records that the port is closed; a timer frees it
 //! ```
 //!
 //! # Rules
@@ -31,6 +31,7 @@
 //! | the ports are closed | an allocation that was not confirmed by its confirm deadline | reclaimed | [`GONE_SAMPLES`] |
 //! | its `run` has ended, the ports are closed, and no process is on its whole GPUs | an unconfirmed allocation that lingers | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an unconfirmed allocation whose lease expired before its confirm deadline | reclaimed | its whole `confirm_within` |
+//! | a port is in use | an allocation that was confirmed without a handle | marked as seen open | one sample |
 //! | the ports are closed, and one of them was in use before | an allocation that was confirmed without a handle of this boot | reclaimed | `zombie_after` |
 //! | no process is on the GPUs | the same, without ports | reclaimed | `zombie_after` |
 //! | the ports were never in use, and the GPUs are vacant | the same, without a lease; if it was granted as `bound`, its claim must set `confirm_within` | reclaimed | its whole `confirm_within` |
@@ -41,7 +42,7 @@
 //! | a GPU has much more memory in use than is allocated, and a foreign process | any GPU | quarantined | one sample |
 //! | a GPU fails, or has much more memory in use than is allocated | any GPU | quarantined | [`UNFIT_GPU_SAMPLES`] |
 //! | a quarantined GPU responds and has free memory | a quarantine that no operator has set | lifted | [`FREE_SAMPLES`] |
-//! | the port is closed | a released port that has not been granted again | free to be granted | one sample |
+//! | the port is closed | a released port that has not been granted again | free for its last holder, and shortly afterwards for all | one sample |
 //! | the port is in use | a released port that has not been granted again | quarantined | [`CLOSING_TIMEOUT`] |
 //!
 //! # Limits of the evidence
@@ -55,6 +56,8 @@
 //! - The leader detects a boot when the agent reports it. An allocation that was confirmed shortly before may have been
 //!   started after the boot.
 //! - A process that is alive while its port is closed counts as drift. The allocation is never reclaimed for that.
+//! - An allocation without a lease is *unprovable* if it shows no sign of life for `zombie_after`, and no rule applies
+//!   to it. Only a release can end it, so `status` names it.
 //! - A sample leads to at most [`COMMANDS_MAX`] commands.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -65,8 +68,8 @@ use portwarden_proto::v1;
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
     Actor, Allocation, Cause, ChangeKind, Command, Gpu, GpuShare, GpuSpec, HeldGpu, InstanceName,
-    Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State, SuspectGpu, Token,
-    Worker, WorkerIdentity, WorkerName, WorkerPhase,
+    LEVEL_SEEN_OPEN, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State,
+    SuspectGpu, Token, Worker, WorkerIdentity, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
@@ -195,9 +198,11 @@ pub(super) struct WorkerEvidence {
     gone: BTreeMap<InstanceName, Streak>,
     /// Ports in use that no allocation holds: the number of consecutive samples that showed it, and since when.
     foreign_ports: BTreeMap<u16, (u32, Instant)>,
-    /// Allocations of which a port was seen in use, with their tokens. The agent keeps this too, because either
-    /// side may have restarted.
+    /// Allocations of which a port was seen in use, with their tokens. This covers the time until the table has
+    /// [`Allocation::seen_open`], and clusters below [`LEVEL_SEEN_OPEN`].
     seen_open: BTreeMap<InstanceName, Token>,
+    /// Allocations that show no sign of life and to which no rule applies, with their tokens and since when.
+    unprovable: BTreeMap<InstanceName, (Token, Instant)>,
     /// For each quarantined port that is closed: when its quarantine began, and the number of consecutive samples.
     free: BTreeMap<u16, (Revision, u32)>,
     gpus: BTreeMap<u32, GpuStreak>,
@@ -334,6 +339,15 @@ fn end_evidence(
     }
 }
 
+/// Whether anything suggests that the instance runs or starts, or that its holder is alive.
+fn shows_life(held: &Allocation, sample: &Sample) -> bool {
+    held.phase == Phase::Reserved
+        || held.lease.is_some()
+        || sample.handles.get(held.name()) == Some(&(held.token, true))
+        || held.ports.iter().any(|port| sample.in_use.contains_key(&port.number))
+        || held.gpus.iter().any(|gpu| is_vacant(held, gpu, sample) == Some(false))
+}
+
 /// Whether the instance does not use one of its GPUs. `None` if the sample has no data for the GPU.
 fn is_vacant(held: &Allocation, gpu: &HeldGpu, sample: &Sample) -> Option<bool> {
     let seen = sample.gpus.get(&gpu.index)?;
@@ -421,6 +435,13 @@ impl WorkerEvidence {
         Ok(self.count(context))
     }
 
+    /// The allocations that would have been reclaimed by now if the samples could prove their end.
+    pub fn unprovable(&self, context: SampleContext<'_>) -> Vec<InstanceName> {
+        let is_old = |since| context.now.duration_since(since) >= context.lifecycle.zombie_after;
+        let old = self.unprovable.iter().filter(|(_, (_, since))| is_old(*since));
+        old.map(|(name, _)| name.clone()).collect()
+    }
+
     /// Switches to a new agent process. Samples of the earlier one no longer count.
     fn switch_run(&mut self, run: &str) {
         self.reset_streaks();
@@ -472,8 +493,22 @@ impl WorkerEvidence {
             let (name, by) = (worker.name.clone(), Actor::Leader(under));
             commands.push(Command::VerifyWorker { name, by });
         }
+        commands.extend(self.marks_of_open_ports(context).take(COMMANDS_MAX));
         commands.truncate(COMMANDS_MAX);
         commands
+    }
+
+    /// The commands that record in the table which allocations were seen open. Only those without a handle need it.
+    fn marks_of_open_ports(&self, context: SampleContext<'_>) -> impl Iterator<Item = Command> {
+        let SampleContext { state, under, .. } = context;
+        let names = self.seen_open.keys().filter(move |_| state.feature_level >= LEVEL_SEEN_OPEN);
+        names
+            .filter_map(move |name| state.allocation(name))
+            .filter(|held| held.confirmed && held.liveness.is_none() && !held.seen_open)
+            .map(move |held| {
+                let (name, token, version) = (held.name().clone(), held.token, held.version);
+                Command::MarkSeenOpen { name, token, version, under }
+            })
     }
 
     /// Allocations whose instances have ended.
@@ -481,15 +516,23 @@ impl WorkerEvidence {
         let SampleContext { state, worker, sample, under, now, .. } = context;
         let before = std::mem::take(&mut self.gone);
         let seen_open = std::mem::take(&mut self.seen_open);
+        let unprovable = std::mem::take(&mut self.unprovable);
         let mut commands = Vec::new();
         for held in state.allocations_on(worker, None) {
-            let was_open = seen_open.get(held.name()) == Some(&held.token)
+            let was_open = held.seen_open
+                || seen_open.get(held.name()) == Some(&held.token)
                 || sample.closed.contains(held.name())
                 || held.ports.iter().any(|port| sample.in_use.contains_key(&port.number));
             if was_open {
                 self.seen_open.insert(held.name().clone(), held.token);
             }
             let Some((proof, reason)) = end_evidence(held, context, was_open) else {
+                if !shows_life(held, sample) {
+                    let known =
+                        unprovable.get(held.name()).filter(|(token, _)| *token == held.token);
+                    self.unprovable
+                        .insert(held.name().clone(), *known.unwrap_or(&(held.token, now)));
+                }
                 continue;
             };
             let streak = match before.get(held.name()) {
@@ -620,11 +663,15 @@ impl WorkerEvidence {
             }
         }
         let proven = self.free.iter().filter(|(_, (_, samples))| *samples >= FREE_SAMPLES);
-        // Only samples that the agent began after it had received the release count.
-        let closed =
-            worker.pools.iter().flat_map(|pool| pool.closing()).filter(|(number, since)| {
-                *since <= sample.revision && !sample.in_use.contains_key(number)
-            });
+        // Only samples that the agent began after it had received the release count. A kept port that was seen closed
+        // already is freed by a timer.
+        let closed = worker.pools.iter().flat_map(|pool| {
+            pool.closing().filter(move |(number, since)| {
+                *since <= sample.revision
+                    && !sample.in_use.contains_key(number)
+                    && !pool.is_seen_closed(*number)
+            })
+        });
         let numbers = proven.map(|(number, _)| *number).chain(closed.map(|(number, _)| number));
         let ports: Vec<Port> =
             numbers.filter_map(|number| Port::new("port", u64::from(number)).ok()).collect();

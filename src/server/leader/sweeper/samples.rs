@@ -14,6 +14,8 @@ use super::usage::Measurement;
 
 /// Maximum number of allocations with closed ports that the status names.
 const NAMED_MAX: usize = 8;
+/// Maximum number of allocations that the status names because no evidence can end them.
+const UNPROVABLE_NAMED_MAX: usize = 100;
 
 /// The evidence from all samples. Clones share it.
 #[derive(Clone, Default)]
@@ -28,6 +30,8 @@ pub(crate) struct Sweeps {
     pub(super) drift: Drift,
     /// The first `Bound` allocations that do not listen at their address, for each worker that has any.
     closed: BTreeMap<WorkerName, Vec<InstanceName>>,
+    /// The allocations that no evidence can end, for each worker that has any.
+    unprovable: BTreeMap<WorkerName, Vec<InstanceName>>,
 }
 
 /// The samples of one worker.
@@ -78,7 +82,20 @@ impl Sweeps {
         .into_iter()
         .filter(|(count, _)| *count > 0)
         .map(|(count, what)| format!("drift: agents report {count} managed ports that are {what}"))
+        .chain(self.describe_unprovable())
         .collect()
+    }
+
+    fn describe_unprovable(&self) -> Option<String> {
+        let mut names = self.unprovable.values().flatten();
+        let named = names.by_ref().take(UNPROVABLE_NAMED_MAX).join(", ");
+        let more = if names.next().is_some() { " and more" } else { "" };
+        (!named.is_empty()).then(|| {
+            format!(
+                "these allocations show no sign of life, but their agents cannot prove that they have ended: \
+                 {named}{more}; if an instance has ended, run `portwarden release NAME --force --now`"
+            )
+        })
     }
 
     /// Counts a sample. Returns the commands to propose, or the reason why the sample does not count.
@@ -94,6 +111,10 @@ impl Sweeps {
             self.workers.entry(name).or_default();
         let taken = evidence.take(context);
         if taken.is_ok() {
+            match evidence.unprovable(context) {
+                names if names.is_empty() => self.unprovable.remove(&context.worker.name),
+                names => self.unprovable.insert(context.worker.name.clone(), names),
+            };
             let (revision, gpus) = (context.sample.revision, context.sample.gpus.clone());
             *measurement = Some(Arc::new(Measurement { received: context.now, revision, gpus }));
         }
@@ -137,6 +158,7 @@ impl Sweeps {
 
     fn remove_worker(&mut self, worker: &WorkerName) {
         self.closed.remove(worker);
+        self.unprovable.remove(worker);
         if let Some(samples) = self.workers.remove(worker) {
             self.change_drift(samples.drift, Drift::default());
         }

@@ -277,7 +277,7 @@ async fn example_of_the_module_documentation() {
         assert_eq!(Vec::from_iter(commands.iter().map(Command::kind)), expected.as_slice());
         commands.into_iter().for_each(|command| drop(s.ok(command)));
     }
-    assert_eq!(s.state.worker(&held.worker).unwrap().free_ports(), 10);
+    assert!(s.state.worker(&held.worker).unwrap().pools[0].is_seen_closed(number));
 }
 
 #[tokio::test(start_paused = true)]
@@ -320,6 +320,50 @@ async fn port_never_seen_open_does_not_count_as_closed() {
     s.sample.in_use.clear();
     s.report(61).await;
     assert!(!s.is_held("b"));
+}
+
+/// Below feature level 5, only the memory of the agent and of the leader has the fact that the port was open.
+#[tokio::test(start_paused = true)]
+async fn zombie_is_reclaimed_after_the_agent_and_the_leader_have_restarted() {
+    for (level, is_reclaimed) in [(4, false), (5, true)] {
+        let mut s = Scene::new();
+        s.state.feature_level = level;
+        s.ok(make::allocate(&[Claim { bound: true, ..make::claim("a", "w").count(1) }]));
+        s.open(40_000, true);
+        s.report(3).await;
+        assert_eq!(s.done.len(), usize::from(is_reclaimed), "one mark is enough");
+        (s.sweeps, s.sample) = (Sweeps::default(), Sample { run: "second".into(), ..sample() });
+        s.report(61).await;
+        assert_eq!(!s.is_held("a"), is_reclaimed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_names_the_allocations_that_no_evidence_can_end() {
+    let mut s = Scene::new();
+    let Outcome::Lease(lease) = s.ok(make::grant_lease(1_000)) else { panic!("no lease") };
+    let bound = |name| Claim { bound: true, ..make::claim(name, "w") };
+    s.ok(make::allocate(&[
+        bound("never-open").specific(40_000),
+        bound("no-driver").gpus_alone(1),
+        bound("listening").specific(40_001),
+        bound("leased").specific(40_002).on(lease.id),
+        make::claim("starting", "w").specific(40_003),
+    ]));
+    s.open(40_001, true);
+    s.report(60).await;
+    assert_eq!(s.sweeps.problems(), [""; 0]);
+    s.report(1).await;
+    let [problem] = &s.sweeps.problems()[..] else { panic!("not one problem") };
+    assert!(
+        problem.contains(": never-open, no-driver; if an instance has ended, run"),
+        "{problem}"
+    );
+
+    s.open(40_000, true);
+    s.ok(make::force_now("no-driver", "it has ended"));
+    s.report(1).await;
+    assert_eq!(s.sweeps.problems(), [""; 0]);
 }
 
 /// The program has crashed before the first sample. The scene's `confirm_within` is 600 s.
@@ -953,7 +997,7 @@ async fn port_released_after_sample_is_not_quarantined() {
     (s.sample.number, s.sample.revision) = (s.sample.number + 1, seen);
     assert_eq!(s.evaluate(), Ok(vec![]));
     s.report(1).await;
-    assert!(s.done.is_empty(), "the holder may still be shutting down: {:?}", s.done);
+    assert_eq!(s.done, ["mark_seen_open"], "the holder may still be shutting down");
 }
 
 /// Field failure nomad-24904: a port was granted while its last holder was still shutting down. Here, a released
@@ -967,17 +1011,17 @@ async fn nomad_24904() {
     let seen = s.state.revision;
     let authority = portwarden_table::Authority::Holder(s.held("a").token);
     s.ok(Command::Release { name: "a".parse().unwrap(), authority });
-    let is_free = |s: &Scene| s.state.worker(&s.sample.worker).unwrap().pools[0].is_free(number);
     s.report(20).await;
-    assert!(s.done.is_empty() && !is_free(&s), "{:?}", s.done);
+    assert_eq!(s.done, ["mark_seen_open"]);
     // The port closes. A sample that was taken before the agent received the release proves nothing.
     s.sample.in_use.clear();
     tokio::time::advance(Duration::from_secs(1)).await;
     (s.sample.number, s.sample.revision) = (s.sample.number + 1, seen);
     assert_eq!(s.evaluate(), Ok(vec![]));
-    s.report(1).await;
-    assert_eq!(s.done, ["lift_quarantine"]);
-    assert!(is_free(&s));
+    // Further samples do not shorten the time for which the port is kept.
+    s.report(5).await;
+    assert_eq!(s.done, ["mark_seen_open", "lift_quarantine"]);
+    assert!(s.state.worker(&s.sample.worker).unwrap().pools[0].is_seen_closed(number));
 }
 
 #[tokio::test(start_paused = true)]

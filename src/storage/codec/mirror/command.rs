@@ -11,6 +11,7 @@ use super::claim::{Claim, Liveness, restore_claims};
 use super::convert::{Checked, each, optional, port};
 use super::queue::{Quota, Terms};
 use super::worker::{WorkerIdentity, WorkerPatch, WorkerPhase, WorkerSpec};
+use crate::codec::version::Since;
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub enum Command<'a> {
@@ -59,6 +60,7 @@ pub enum Command<'a> {
         name: &'a str,
         guard: Guard,
         port: u16,
+        or_keep: Since<5, bool>,
     },
     Reclaim {
         name: &'a str,
@@ -153,6 +155,12 @@ pub enum Command<'a> {
     SetTeam {
         team: &'a str,
         members: Vec<&'a str>,
+    },
+    /// Written from feature level 5 on.
+    MarkSeenOpen {
+        name: &'a str,
+        guard: Guard,
+        under: Leader,
     },
 }
 
@@ -337,6 +345,11 @@ pub enum Authority<'a> {
         closed: bool,
         code: i32,
     },
+    /// Written from feature level 5 on.
+    HolderSawEnded {
+        token: u64,
+        closed: bool,
+    },
 }
 
 impl<'a> From<&'a table::Command> for Command<'a> {
@@ -389,16 +402,20 @@ impl<'a> From<&'a table::Command> for Command<'a> {
                     &table::Authority::HolderSawExit { token, closed, code } => {
                         Authority::HolderSawExit { token: token.0, closed, code }
                     }
+                    &table::Authority::HolderSawEnded { token, closed } => {
+                        Authority::HolderSawEnded { token: token.0, closed }
+                    }
                 },
             },
             table::Command::Stop { name, token, reason } => {
                 Command::Stop { name: name.as_str(), token: token.0, reason }
             }
-            table::Command::ReportConflict { name, token, version, port } => {
+            table::Command::ReportConflict { name, token, version, port, or_keep } => {
                 Command::ReportConflict {
                     name: name.as_str(),
                     guard: Guard::of(*token, *version),
                     port: port.get(),
+                    or_keep: Since(*or_keep),
                 }
             }
             table::Command::Reclaim { name, token, version, ground, under } => Command::Reclaim {
@@ -479,6 +496,11 @@ impl<'a> From<&'a table::Command> for Command<'a> {
             table::Command::MarkOverdue { name, token, under } => {
                 Command::MarkOverdue { name: name.as_str(), token: token.0, under: (*under).into() }
             }
+            table::Command::MarkSeenOpen { name, token, version, under } => Command::MarkSeenOpen {
+                name: name.as_str(),
+                guard: Guard::of(*token, *version),
+                under: (*under).into(),
+            },
             table::Command::SetQuota { owner, quota } => {
                 Command::SetQuota(Quota::of(owner.as_ref(), *quota))
             }
@@ -552,6 +574,9 @@ impl Command<'_> {
                     Authority::HolderSawExit { token, closed, code } => {
                         table::Authority::HolderSawExit { token: Token(token), closed, code }
                     }
+                    Authority::HolderSawEnded { token, closed } => {
+                        table::Authority::HolderSawEnded { token: Token(token), closed }
+                    }
                 },
             },
             Command::Stop { name, token, reason } => table::Command::Stop {
@@ -559,14 +584,18 @@ impl Command<'_> {
                 token: Token(token),
                 reason: reason.into(),
             },
-            Command::ReportConflict { name, guard: Guard { token, version }, port: number } => {
-                table::Command::ReportConflict {
-                    name: instance(name)?,
-                    token: Token(token),
-                    version: Revision(version),
-                    port: port(number)?,
-                }
-            }
+            Command::ReportConflict {
+                name,
+                guard: Guard { token, version },
+                port: number,
+                or_keep,
+            } => table::Command::ReportConflict {
+                name: instance(name)?,
+                token: Token(token),
+                version: Revision(version),
+                port: port(number)?,
+                or_keep: or_keep.0,
+            },
             Command::Reclaim { name, guard: Guard { token, version }, ground, under } => {
                 table::Command::Reclaim {
                     name: instance(name)?,
@@ -649,6 +678,12 @@ impl Command<'_> {
             Command::MarkOverdue { name, token, under } => table::Command::MarkOverdue {
                 name: instance(name)?,
                 token: Token(token),
+                under: under.into(),
+            },
+            Command::MarkSeenOpen { name, guard, under } => table::Command::MarkSeenOpen {
+                name: instance(name)?,
+                token: Token(guard.token),
+                version: Revision(guard.version),
                 under: under.into(),
             },
             Command::SetQuota(quota) => {

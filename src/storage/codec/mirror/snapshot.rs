@@ -219,6 +219,9 @@ struct Pool<'a> {
     quarantined: Vec<Quarantined<'a>>,
     /// Ports that were released but may still be open, each with the revision of its release.
     closing: Vec<(u16, u64)>,
+    /// Closing ports that are kept, each with the name and the owner of its last holder, and whether it was seen
+    /// closed.
+    kept: Since<5, Vec<(u16, &'a str, &'a str, bool)>>,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -283,6 +286,7 @@ pub struct Allocation<'a> {
     waited: Since<4, u64>,
     /// The position, the old port number and the time of each replacement.
     replaced: Since<4, Vec<(u16, u16, u64)>>,
+    seen_open: Since<5, bool>,
 }
 
 #[derive(Debug, PartialEq, Encode, BorrowDecode)]
@@ -494,6 +498,9 @@ impl<'a> From<&'a table::Pool> for Pool<'a> {
         let (cursor, next_freed) = pool.cursors();
         let quarantines = pool.quarantines();
         let quarantines = quarantines.filter(|_| !planted::is(Bug::SnapshotWithoutQuarantines));
+        let kept = pool.kept().map(|(port, table::Kept { name, owner, seen_closed })| {
+            (port, name.as_str(), owner.as_str(), *seen_closed)
+        });
         Pool {
             cursor,
             next_freed,
@@ -502,13 +509,14 @@ impl<'a> From<&'a table::Pool> for Pool<'a> {
                 .map(|(port, quarantine)| Quarantined { port, why: quarantine.into() })
                 .collect(),
             closing: pool.closing().map(|(port, since)| (port, since.0)).collect(),
+            kept: Since(kept.collect()),
         }
     }
 }
 
 impl Pool<'_> {
     fn restore(self, range: &table::RangeSpec, spec: &table::WorkerSpec) -> Checked<table::Pool> {
-        let Pool { cursor, next_freed, freed, quarantined, closing } = self;
+        let Pool { cursor, next_freed, freed, quarantined, closing, kept } = self;
         let unused = table::Pool::new(
             range.name.clone(),
             range.first,
@@ -517,7 +525,11 @@ impl Pool<'_> {
         );
         let quarantined = quarantined.into_iter().map(|q| (q.port, q.why.restore()));
         let closing = closing.into_iter().map(|(port, since)| (port, Revision(since)));
-        table::Pool::restore(unused, (cursor, next_freed), freed, quarantined, closing)
+        let kept = each(kept.0, |(port, name, owner, seen_closed)| {
+            let (name, owner) = (table::InstanceName::parse(name)?, table::Owner::parse(owner)?);
+            Ok((port, table::Kept { name, owner, seen_closed }))
+        })?;
+        table::Pool::restore(unused, (cursor, next_freed), freed, quarantined, closing, kept)
             .map_err(InvalidData)
     }
 }
@@ -603,6 +615,7 @@ impl<'a> From<&'a table::Allocation> for Allocation<'a> {
             ),
             preemptible: Since(held.preemptible.map(|gang| gang.0)),
             overdue: Since(held.overdue),
+            seen_open: Since(held.seen_open),
             waited: Since(held.waited.0),
             replaced: Since(held.replaced.iter().map(|r| (r.position, r.number, r.at.0)).collect()),
         }
@@ -652,6 +665,7 @@ impl Allocation<'_> {
                 .map_or(Ok(table::Owner::of(self.granted_by)), table::Owner::parse)?,
             preemptible: self.preemptible.0.map(Revision),
             overdue: self.overdue.0,
+            seen_open: self.seen_open.0,
             waited: Millis(self.waited.0),
             replaced: self
                 .replaced

@@ -21,6 +21,7 @@ pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Comm
         {
             commands.extend(unconfirmed(state, &name));
             commands.extend(overdue(state, &name).filter(|_| event.r#type == "overdue"));
+            commands.extend(seen_open(state, &name).filter(|_| event.r#type == "seen_open"));
             commands.extend(gone(state, &name, &event.reason));
         }
         if let Some(lease) = event.lease.as_ref().filter(|_| event.r#type == "lease_ended") {
@@ -76,6 +77,13 @@ fn overdue(state: &State, name: &InstanceName) -> Option<Command> {
     Some(Command::MarkOverdue { name: name.clone(), token, under: Leader::default() })
 }
 
+/// The command that records that the agent has seen a port of an allocation in use.
+fn seen_open(state: &State, name: &InstanceName) -> Option<Command> {
+    let held = state.allocation(name)?;
+    let (token, version) = (held.token, held.version);
+    Some(Command::MarkSeenOpen { name: name.clone(), token, version, under: Leader::default() })
+}
+
 /// The command that reclaims an allocation on evidence, with the reason from the watch event.
 fn gone(state: &State, name: &InstanceName, reason: &str) -> Option<Command> {
     let reason = reason.strip_prefix("reclaimed: ")?.to_string();
@@ -125,13 +133,19 @@ fn quarantines(state: &State, seen: &v1::Worker) -> Vec<Command> {
     lift(&seen.name, lifted, state.revision).into_iter().chain(quarantined).collect()
 }
 
-/// Ports that were closing before, and are neither closing nor quarantined in the watch event: the agent
-/// reported them as closed. In ascending order.
+/// Closing ports that the leader has lifted, in ascending order. In the watch event they are free, or newly seen
+/// closed.
 fn closed(worker: &Worker, seen: &v1::Worker, quarantined: &BTreeMap<u32, &str>) -> Vec<u32> {
     let left: BTreeSet<u32> = seen.ranges.iter().flat_map(|r| &r.closing).copied().collect();
-    let before = worker.pools.iter().flat_map(|pool| pool.closing());
-    let before = before.map(|(number, _)| u32::from(number));
-    before.filter(|number| !left.contains(number) && !quarantined.contains_key(number)).collect()
+    let kept: BTreeSet<u32> = seen.ranges.iter().flat_map(|r| &r.kept).copied().collect();
+    let before = worker.pools.iter().flat_map(|pool| {
+        pool.closing().map(|(number, _)| (u32::from(number), pool.is_seen_closed(number)))
+    });
+    let is_lifted = |(number, was_kept): &(u32, bool)| match left.contains(number) {
+        true => kept.contains(number) && !was_kept,
+        false => !quarantined.contains_key(number),
+    };
+    before.filter(is_lifted).map(|(number, _)| number).collect()
 }
 
 /// The command that lifts the quarantine of these ports; `None` without ports.

@@ -1,71 +1,16 @@
-//! Owners, which take turns and have quotas, and the teams that make one owner of several callers.
+//! Finds the owner of a caller, and keeps the teams that make one owner of several callers.
 
-use std::fmt;
-
-use portwarden_identity::{Principal, Role, Scope};
-use smol_str::SmolStr;
+use portwarden_identity::Principal;
 
 use crate::limits::TEAM_MEMBERS_MAX;
-use crate::name::{InstanceName, Invalid, check_count};
+use crate::name::{Invalid, check_count};
 use crate::outcome::{Event, Outcome};
+use crate::owner::{Owner, TEAM, USER};
 use crate::refusal::Refusal;
 use crate::rules::change::{Change, check_room};
 use crate::state::State;
 
-const TEAM: char = '@';
-const USER: &str = "unix:";
 const CREDENTIAL: &str = "token:";
-
-/// The name of a caller, such as `unix:alice` or that of a token, or a team such as `@vision`. The name of a caller
-/// cannot contain `@`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Owner(SmolStr);
-
-impl Owner {
-    /// All callers without an identity.
-    pub const ANONYMOUS: Owner = Owner(SmolStr::new_inline("@anonymous"));
-
-    pub fn parse(text: &str) -> Result<Owner, Invalid> {
-        let name = text.strip_prefix(TEAM).unwrap_or(text);
-        match Principal::new(name, Role::Reader, Scope::default()) {
-            Ok(_) => Ok(Owner(text.into())),
-            Err((_, _, limit)) => Err(Invalid::new("owner", text, limit)),
-        }
-    }
-
-    /// The owner of a caller's requests, without regard to teams.
-    pub fn of(caller: Option<&str>) -> Owner {
-        caller.map_or(Owner::ANONYMOUS, |name| Owner(name.into()))
-    }
-
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
-    /// The name for messages, without the prefix `unix:`. A user and a token can therefore have the same one.
-    pub fn short(&self) -> &str {
-        self.0.strip_prefix(USER).unwrap_or(&self.0)
-    }
-
-    /// `alice/train-7`, or only the name if there is no identity.
-    pub(crate) fn qualify(&self, name: &InstanceName) -> String {
-        if *self == Owner::ANONYMOUS {
-            name.to_string()
-        } else {
-            format!("{}/{name}", self.short())
-        }
-    }
-
-    pub fn is_team(&self) -> bool {
-        self.0.starts_with(TEAM)
-    }
-}
-
-impl fmt::Display for Owner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
-    }
-}
 
 impl State {
     /// The owner of the requests that this caller sends now.

@@ -1,0 +1,60 @@
+//! Releases an allocation, and states that its instance has ended if its liveness handle shows that.
+
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+use rustix::io::Errno;
+use rustix::process::{Pid, getpid, test_kill_process};
+
+use super::{Client, ClientError};
+
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
+
+impl Client {
+    /// Releases an allocation, as its last confirmation returned it.
+    ///
+    /// Its GPUs are free at once if its handle is a process of this machine that no longer exists, or the calling
+    /// process. With any other handle, the allocation lingers until the worker's agent has seen the instance end.
+    pub async fn release_allocation(
+        &self,
+        held: &v1::Allocation,
+    ) -> Result<v1::ReleaseResponse, ClientError> {
+        self.release_with(v1::ReleaseRequest {
+            name: held.name.clone(),
+            authority: Some(v1::release_request::Authority::Token(held.token)),
+            now: held.liveness.as_ref().is_some_and(has_certainly_ended),
+            ..Default::default()
+        })
+        .await
+    }
+}
+
+/// A holder's own process counts as ended: it has finished its work, but it cannot exit before the release.
+fn has_certainly_ended(liveness: &v1::Liveness) -> bool {
+    let Some(Handle::Process(process)) = &liveness.handle else { return false };
+    let Some(pid) = i32::try_from(process.pid).ok().and_then(Pid::from_raw) else { return false };
+    std::fs::read_to_string(BOOT_ID_PATH).is_ok_and(|id| id.trim() == liveness.boot_id)
+        && (pid == getpid() || test_kill_process(pid) == Err(Errno::SRCH))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn only_an_ended_or_own_process_of_this_boot_counts_as_ended() {
+        let this_boot = std::fs::read_to_string(BOOT_ID_PATH).unwrap();
+        let has_ended = |boot: &str, handle| {
+            has_certainly_ended(&v1::Liveness { boot_id: boot.trim().into(), handle: Some(handle) })
+        };
+        let process = |pid| Handle::Process(v1::Process { pid, start_ticks: 1 });
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        assert!(!has_ended(&this_boot, process(child.id())));
+        child.wait().unwrap();
+        assert!(has_ended(&this_boot, process(child.id())));
+        assert!(has_ended(&this_boot, process(std::process::id())));
+        assert!(!has_ended("another machine", process(child.id())));
+        assert!(!has_ended(&this_boot, Handle::Container("0123456789ab".into())));
+    }
+}

@@ -1,0 +1,62 @@
+//! Owners, which take turns in the queue, have quotas, and get their kept ports again.
+
+use std::fmt;
+
+use portwarden_identity::{Principal, Role, Scope};
+use smol_str::SmolStr;
+
+use crate::name::{InstanceName, Invalid};
+
+pub(crate) const TEAM: char = '@';
+pub(crate) const USER: &str = "unix:";
+
+/// The name of a caller, such as `unix:alice` or that of a token, or a team such as `@vision`. The name of a caller
+/// cannot contain `@`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Owner(SmolStr);
+
+impl Owner {
+    /// All callers without an identity.
+    pub const ANONYMOUS: Owner = Owner(SmolStr::new_inline("@anonymous"));
+
+    pub fn parse(text: &str) -> Result<Owner, Invalid> {
+        let name = text.strip_prefix(TEAM).unwrap_or(text);
+        match Principal::new(name, Role::Reader, Scope::default()) {
+            Ok(_) => Ok(Owner(text.into())),
+            Err((_, _, limit)) => Err(Invalid::new("owner", text, limit)),
+        }
+    }
+
+    /// The owner of a caller's requests, without regard to teams.
+    pub fn of(caller: Option<&str>) -> Owner {
+        caller.map_or(Owner::ANONYMOUS, |name| Owner(name.into()))
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The name for messages, without the prefix `unix:`. A user and a token can therefore have the same one.
+    pub fn short(&self) -> &str {
+        self.0.strip_prefix(USER).unwrap_or(&self.0)
+    }
+
+    /// `alice/train-7`, or only the name if there is no identity.
+    pub(crate) fn qualify(&self, name: &InstanceName) -> String {
+        if *self == Owner::ANONYMOUS {
+            name.to_string()
+        } else {
+            format!("{}/{name}", self.short())
+        }
+    }
+
+    pub fn is_team(&self) -> bool {
+        self.0.starts_with(TEAM)
+    }
+}
+
+impl fmt::Display for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
