@@ -1,5 +1,5 @@
 //! Checks the structure of the source code: the layers of the crates, and that no import cycle within a crate has more
-//! than three files.
+//! than three files. Also checks that no probe of the host discards its error unnoticed.
 //!
 //! A file imports another one if it names an item that the other one defines, in a `use` or in a path such as
 //! `crate::a::b`. A re-export is followed to the definition. Tests, comments and `mod` declarations do not count.
@@ -47,6 +47,86 @@ fn cli_depends_on_neither_raft_nor_storage() {
         let advice = "move the code that needs it into src/machine";
         assert!(manifest["dependencies"].get(name).is_none(), "cli depends on {name}: {advice}");
     }
+}
+
+/// Calls that read the host, and calls that discard an error.
+const PROBES: &[&str] = &[
+    "fs::",
+    "Proc::",
+    "processes(",
+    "sockets(",
+    "published(",
+    "owners(",
+    ".look(",
+    ".spawn(",
+    ".stat(",
+    "device.",
+    "text(&",
+    "number(&",
+    "waitid(",
+];
+const DISCARDS: &[&str] = &[".ok()", ".is_ok", ".unwrap_or", "letOk("];
+
+/// The functions that may discard the error of a probe, by the reason why that frees nothing and stops no program.
+const MAY_DISCARD: &[(&str, &[&str])] = &[
+    (
+        "the result says that it is unknown",
+        &[
+            "host/amd.rs seen",
+            "host/cgroups.rs is_populated",
+            "host/child.rs scan",
+            "host/gpus.rs seen_one",
+            "host/identity.rs host_name",
+            "host/processes.rs name",
+            "host/processes.rs sees_other_users",
+            "host/processes.rs user_of",
+        ],
+    ),
+    ("the port counts as in use", &["host/probe.rs is_closing"]),
+    (
+        "the owner of a port is unknown",
+        &[
+            "host/probe.rs describe_owner",
+            "host/proxies.rs addresses",
+            "host/proxies.rs inode",
+            "host/proxies.rs served_by",
+        ],
+    ),
+    ("the probe is repeated", &["host/cgroups.rs processes", "lib.rs find_gpus"]),
+    ("only a warning depends on it", &["host/firewall.rs blind_spot"]),
+    (
+        "only job control and the order of signals depend on it",
+        &[
+            "host/child.rs stop_status",
+            "host/processes.rs foreground_group",
+            "host/processes.rs ignores",
+        ],
+    ),
+];
+
+#[test]
+fn errors_of_probes_are_not_discarded() {
+    let agent = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/agent");
+    let mut sources = Vec::new();
+    read_sources(&agent, &agent, &mut sources);
+    let mut found = BTreeSet::new();
+    for (file, text) in &sources {
+        let product = text.split("#[cfg(test)]\nmod tests").next().unwrap();
+        found.extend(discarding_functions(product).map(|name| format!("{file} {name}")));
+    }
+    let allowed = MAY_DISCARD.iter().flat_map(|(_, functions)| *functions);
+    let advice = "pass the error on (src/agent/host/absence.rs), or update MAY_DISCARD";
+    assert_eq!(found, allowed.map(|function| function.to_string()).collect(), "{advice}");
+}
+
+/// The names of the functions with a statement that has both a probe and a call that discards an error.
+fn discarding_functions(text: &str) -> impl Iterator<Item = &str> {
+    let discards = |statement: &str| {
+        let code: String = statement.split_whitespace().collect();
+        [PROBES, DISCARDS].iter().all(|calls| calls.iter().any(|call| code.contains(call)))
+    };
+    let functions = text.split("fn ").skip(1).filter(move |code| code.split(';').any(discards));
+    functions.filter_map(|code| code.split(['(', '<']).next())
 }
 
 /// Collects the path below `src` and the text of each Rust file in `dir`, except for tests and benchmarks.

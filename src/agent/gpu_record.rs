@@ -22,7 +22,7 @@ use portwarden_proto::v1;
 use portwarden_table::GpuLinks;
 use portwarden_table::limits::{GPU_INDEX_MAX, GPUS_PER_WORKER_MAX, REASON_MAX_BYTES};
 
-use super::host::gpus::{GpuSeen, Look};
+use super::host::gpus::{GpuSeen, Look, gpu_of_slice};
 
 /// Maximum number of holders of one GPU whose memory a report lists. A node refuses more.
 const GPU_HOLDERS_MAX: usize = 64;
@@ -94,7 +94,8 @@ pub fn find<'a>(look: &'a Look, index: u32, uuid: &str) -> Option<&'a GpuSeen> {
 
 /// Returns the reason for which an unresponsive GPU is unusable, if that is certain.
 fn fault(look: &Look, index: u32, uuid: &str) -> Option<String> {
-    if let Some(why) = look.failed.get(&index) {
+    let whole = gpu_of_slice(index).filter(|_| uuid.starts_with("MIG-"));
+    if let Some(why) = look.failed.get(&whole.unwrap_or(index)) {
         return Some(format!("the driver reports: {why}"));
     }
     // A missing GPU proves no fault if it may be among the pending ones, or if an operator has described it without a

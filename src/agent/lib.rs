@@ -16,6 +16,7 @@
 //! - At most one report is in flight, and old samples are not queued. An agent that loses the cluster for a day uses
 //!   no more memory, and continues with a new sample.
 //! - The agent reports a process or cgroup as gone only if it would have seen it ([`Host::blind_spots`]).
+//! - If a probe fails, the report proves nothing that depends on it. If that lasts, `status` shows the reason.
 //! - An agent on another boot or in another network namespace can take a worker over only after the previous agent
 //!   has been silent for `--worker-lost-after`. Until then the new agent waits.
 //! - If the worker is removed, or another agent takes it over, the agent exits with an error. It does not register
@@ -57,7 +58,7 @@ use self::idle::IdlePeriods;
 pub use self::processes::{Process, Processes};
 pub use self::ranges::LocalPorts;
 pub use self::register::WorkerOptions;
-use self::sample::{Plan, ReportHeader, SeenOpen};
+use self::sample::{Plan, SeenOpen};
 use self::warning::{REPEAT_WARNING_AFTER, RepeatedWarning};
 use self::worker_view::WorkerView;
 
@@ -70,8 +71,9 @@ const REPORT_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 const REPORTS_BEFORE_LOST: u32 = 3;
 /// The leader does not count reports that arrive faster than this.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Number of consecutive samples with an unreadable process after which the agent logs a warning.
-const UNREADABLE_SAMPLES_MAX: u32 = 3;
+/// Number of consecutive samples with an unknown after which the agent reports and logs it. A single one is normal: a
+/// process that is just exiting can be unreadable for a moment.
+const UNKNOWN_SAMPLES_MAX: u32 = 3;
 
 /// Watches one worker host and reports it to the cluster. [`Agent::run`] drives it until it is stopped or has no
 /// worker any more.
@@ -96,14 +98,13 @@ pub struct Agent {
     range_warning: Option<String>,
     report_failure: RepeatedWarning,
     ignored_reports: RepeatedWarning,
-    gpu_driver_failure: RepeatedWarning,
     gpu_update_failure: RepeatedWarning,
     link_update_failure: RepeatedWarning,
     /// The links that the driver showed when they were last written to the record.
     recorded_links: Vec<v1::GpuLink>,
-    unreadable_processes: RepeatedWarning,
-    /// Number of consecutive samples in which a process could not be read.
-    unreadable_samples: u32,
+    unknown: RepeatedWarning,
+    /// Number of consecutive samples with an unknown.
+    unknown_samples: u32,
 }
 
 /// Whether a retry of the same request may succeed.
@@ -137,12 +138,11 @@ impl Agent {
             range_warning: None,
             report_failure: RepeatedWarning::default(),
             ignored_reports: RepeatedWarning::default(),
-            gpu_driver_failure: RepeatedWarning::default(),
             gpu_update_failure: RepeatedWarning::default(),
             link_update_failure: RepeatedWarning::default(),
             recorded_links: Vec::new(),
-            unreadable_processes: RepeatedWarning::default(),
-            unreadable_samples: 0,
+            unknown: RepeatedWarning::default(),
+            unknown_samples: 0,
         })
     }
 
@@ -290,44 +290,17 @@ impl Agent {
             return Err(AgentError::Removed { worker: self.worker.clone() });
         }
         let findings = self.answer_inquiries(view).await;
-        let plan = Plan::of(view, &self.identity.boot_id);
-        let (kernel, seen) = match self.look(&plan).await {
-            Ok(seen) => seen,
-            Err(error) => {
-                self.report_failure.warn(&format!("cannot sample this host: {error}"));
-                return Ok(());
-            }
-        };
-        self.warn_of_exposed_ranges(view, &kernel);
-        match &seen.gpu_error {
-            Some(why) => self.gpu_driver_failure.warn(why),
-            None => self.gpu_driver_failure.resolve("the GPU driver responds again"),
-        }
-        match &seen.processes.unread {
-            // A process that is just exiting can be unreadable for a moment.
-            Some(why) => {
-                self.unreadable_samples += 1;
-                if self.unreadable_samples >= UNREADABLE_SAMPLES_MAX {
-                    self.unreadable_processes
-                        .warn(&format!("cannot read all processes of this host: {why}"));
-                }
-            }
-            None => {
-                self.unreadable_samples = 0;
-                self.unreadable_processes.resolve("all processes of this host are readable again");
-            }
-        }
+        let (report, gpus) = self.take_sample(view).await;
         self.sample_number += 1;
-        let header = ReportHeader {
-            worker: &self.worker,
-            identity: &self.identity,
-            run: &self.run_id,
-            number: self.sample_number,
-            kernel: &kernel,
-        };
-        let mut report = sample::report(&header, view, &plan, &seen, &mut self.seen_open);
-        self.idle_periods.count(&mut report.gpus, view, Instant::now());
-        let report = sample::trimmed(v1::ReportRequest { findings, ..report });
+        let report = sample::trimmed(v1::ReportRequest {
+            worker: self.worker.clone(),
+            identity: Some(self.identity.clone()),
+            run: self.run_id.clone(),
+            sample: self.sample_number,
+            unknown: self.lasting_unknown(report.unknown),
+            findings,
+            ..report
+        });
         self.differences.log_changes(&report.drift);
         let timeout = REPORT_TIMEOUT_MAX.min(self.interval.max(Duration::from_secs(2)));
         match self.client.with_timeout(timeout).worker_report(report).await {
@@ -341,7 +314,7 @@ impl Agent {
                 }
                 self.report_failure.resolve("the cluster accepts reports again");
                 self.limit_interval(Duration::from_millis(lost_after_ms));
-                if let Some(look) = &seen.gpus {
+                if let Some(look) = &gpus {
                     self.follow_gpus(view, look, timeout).await;
                     self.follow_links(view, look, timeout).await;
                 }
@@ -349,6 +322,30 @@ impl Agent {
             }
             Err(error) => self.handle_refusal(error).await,
         }
+    }
+
+    /// Samples the host. Returns the report without its header, and the GPUs.
+    async fn take_sample(&mut self, view: &WorkerView) -> (v1::ReportRequest, Option<Look>) {
+        let plan = Plan::of(view, &self.identity.boot_id);
+        let (kernel, seen) = match self.look(&plan).await {
+            Ok(sampled) => sampled,
+            Err(error) => return (sample::failed(&error), None),
+        };
+        self.warn_of_exposed_ranges(view, &kernel);
+        let mut report = sample::report(&kernel, view, &plan, &seen, &mut self.seen_open);
+        self.idle_periods.count(&mut report.gpus, view, Instant::now());
+        (report, seen.gpus)
+    }
+
+    /// Returns and logs the unknown of a sample if the previous samples had one, too. Else the text is empty.
+    fn lasting_unknown(&mut self, unknown: String) -> String {
+        self.unknown_samples = if unknown.is_empty() { 0 } else { self.unknown_samples + 1 };
+        if self.unknown_samples < UNKNOWN_SAMPLES_MAX {
+            self.unknown.resolve("the samples of this host are complete again");
+            return String::new();
+        }
+        self.unknown.warn(&unknown);
+        unknown
     }
 
     /// Answers the inquiries of the last response. If the host cannot be sampled, there are no findings, and the leader

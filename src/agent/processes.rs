@@ -50,6 +50,11 @@ impl FromIterator<Process> for Processes {
 }
 
 impl Processes {
+    /// The result of a scan that has failed as a whole.
+    pub fn unknown(why: String) -> Self {
+        Processes { by_pid: BTreeMap::new(), unread: Some(why) }
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = &Process> {
         self.by_pid.values()
     }

@@ -10,6 +10,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::ops::RangeInclusive;
 
 use itertools::Itertools as _;
@@ -34,6 +35,9 @@ const REPORT_MAX_BYTES: usize = 1_000_000;
 const FOREIGN_PROCESSES_MAX: usize = 8;
 /// Smaller foreign processes are not reported. A display server has a few MiB on every GPU.
 const FOREIGN_PROCESS_MIN_BYTES: u64 = 128 << 20;
+
+/// The way out if the agent cannot read the host.
+const RESTART_ADVICE: &str = "check the limits and privileges of the agent, and restart it";
 
 /// The ports and handles to look at in one sample. `names` has the allocation of each handle, in the same order.
 #[derive(Default)]
@@ -119,26 +123,22 @@ fn in_use(seen: &Seen, kernel: &LocalPorts) -> BTreeMap<u16, PortUse> {
     ports
 }
 
-/// The header of a report: its worker, its agent and its number.
-pub struct ReportHeader<'a> {
-    pub worker: &'a str,
-    pub identity: &'a v1::Identity,
-    /// Random id of this run of the agent.
-    pub run: &'a str,
-    /// The sequence number of the report.
-    pub number: u64,
-    pub kernel: &'a LocalPorts,
+/// The report of a sample that has failed. It lists no ports, so it must not count as evidence. Revision 0 ensures that,
+/// because every allocation and quarantine is newer.
+pub fn failed(error: &io::Error) -> v1::ReportRequest {
+    let unknown = format!("cannot sample the host: {error}; {RESTART_ADVICE}");
+    v1::ReportRequest { revision: 0, unknown, ..Default::default() }
 }
 
-/// Builds the report. `seen` is the result of the sample that `plan` describes.
+/// Builds the report, without the fields that identify the agent and the sample. `seen` is the result of the sample that `plan` describes.
 pub fn report(
-    header: &ReportHeader<'_>,
+    kernel: &LocalPorts,
     view: &WorkerView,
     plan: &Plan,
     seen: &Seen,
     seen_open: &mut SeenOpen,
 ) -> v1::ReportRequest {
-    let ports = in_use(seen, header.kernel);
+    let ports = in_use(seen, kernel);
     let handles = plan.names.iter().zip(&seen.alive).filter_map(|(name, alive)| {
         let held = view.allocations.get(name)?;
         let alive = (*alive)? || has_orphans(held, view, seen)?;
@@ -151,11 +151,7 @@ pub fn report(
     };
     let (gpus, gpu_faults) = gpus(view, seen);
     v1::ReportRequest {
-        worker: header.worker.into(),
-        identity: Some(header.identity.clone()),
         revision: view.revision,
-        sample: header.number,
-        run: header.run.into(),
         ports: ports.iter().map(port).collect(),
         handles: handles.collect(),
         gpus,
@@ -164,8 +160,24 @@ pub fn report(
         gpus_pending: seen.gpu_error.is_some()
             || seen.gpus.as_ref().is_some_and(|look| !look.pending.is_empty()),
         closed: seen_open.newly_closed(view, &ports),
-        findings: Vec::new(),
+        unknown: unknown(plan, seen).unwrap_or_default(),
+        ..Default::default()
     }
+}
+
+/// Describes the first thing that the sample could not determine, and the way out.
+fn unknown(plan: &Plan, seen: &Seen) -> Option<String> {
+    if let Some(why) = &seen.gpu_error {
+        return Some(format!("{why}; repair the driver until `nvidia-smi` or `rocminfo` works"));
+    }
+    if let Some(why) = &seen.processes.unread {
+        return Some(format!("cannot read all processes: {why}; {RESTART_ADVICE}"));
+    }
+    let (name, _) = plan.names.iter().zip(&seen.alive).find(|(_, alive)| alive.is_none())?;
+    Some(format!(
+        "cannot see whether {name} is running; start the agent in the PID and cgroup namespaces of \
+         the host, or run `portwarden release {name} --force --now` once it has ended"
+    ))
 }
 
 /// Whether processes that the process of a handle may have started are still running. `None` if that is unknown.
@@ -374,10 +386,7 @@ mod tests {
     }
 
     fn report_of(view: &WorkerView, seen: &Seen) -> v1::ReportRequest {
-        let identity = v1::Identity { boot_id: "boot".into(), ..Default::default() };
-        let header =
-            ReportHeader { worker: "w", identity: &identity, run: "r", number: 3, kernel: &KERNEL };
-        trimmed(report(&header, view, &Plan::of(view, "boot"), seen, &mut SeenOpen::default()))
+        trimmed(report(&KERNEL, view, &Plan::of(view, "boot"), seen, &mut SeenOpen::default()))
     }
 
     fn kinds(report: &v1::ReportRequest) -> Vec<(v1::DriftKind, &str, u32)> {
@@ -385,14 +394,14 @@ mod tests {
     }
 
     #[test]
-    fn report_has_a_header_and_lists_each_port_once() {
+    fn report_has_the_revision_and_lists_each_port_once() {
         let sockets = vec![
             tcp(20001, SocketState::Other, &[50]),
             tcp(20001, SocketState::Listening, &[50]),
             tcp(20002, SocketState::Other, &[]),
         ];
         let report = report_of(&view([]), &Seen { sockets, ..Seen::default() });
-        assert_eq!((report.revision, report.sample, report.worker.as_str()), (41, 3, "w"));
+        assert_eq!((report.revision, report.unknown.as_str()), (41, ""));
         let port = |number, listening, pid| v1::PortInUse { number, listening, pid };
         assert_eq!(report.ports, [port(20001, true, 50), port(20002, false, 0)]);
     }
@@ -429,6 +438,7 @@ mod tests {
         let report = report_of(&view, &seen);
         let state = |name: &str, alive| v1::HandleState { name: name.into(), token: 7, alive };
         assert_eq!(report.handles, [state("a", true), state("c", false)]);
+        assert!(report.unknown.contains("`portwarden release b --force --now`"), "{report:?}");
         assert!(Plan::of(&view, "an earlier boot").wanted.handles.is_empty());
     }
 

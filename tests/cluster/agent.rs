@@ -565,3 +565,25 @@ fn agent_logs_and_leader_counts_drift() {
     sleep.wait().expect("it ends");
     wait_for("both to be reclaimed", || cluster.list().is_empty().then_some(()));
 }
+
+/// An agent without free file descriptors can read nothing, but keeps its connection to the cluster.
+#[test]
+fn status_names_an_agent_that_cannot_sample_its_host() {
+    use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 1);
+    let agent = agent(&cluster, &[]);
+    agent.wait_for_stderr("listed the worker's allocations");
+    let set_limit = |current| {
+        let limit = Rlimit { current, ..getrlimit(Resource::Nofile) };
+        prlimit(Pid::from_raw(agent.pid().cast_signed()), Resource::Nofile, limit)
+            .expect("a child");
+    };
+    let problems = || cluster.cli(&["status", "-o", "json"]).ok()["problems"].to_string();
+    let is_named = || problems().contains("the agent of worker w cannot sample the host");
+    set_limit(Some(3));
+    wait_for("the problem", || is_named().then_some(()));
+    assert!(problems().contains("Too many open files"), "{}", problems());
+    set_limit(Some(1024));
+    wait_for("the end of the problem", || (!is_named()).then_some(()));
+}

@@ -38,6 +38,12 @@ fn wait_until(cluster: &Cluster, expected: &Value) {
     wait_for(&format!("the GPUs to be {expected}"), || (gpus(cluster) == *expected).then_some(()));
 }
 
+/// Waits until a problem in the status contains this text.
+fn wait_for_problem(cluster: &Cluster, text: &str) {
+    let problems = || cluster.cli(&["status", "-o", "json"]).ok()["problems"].to_string();
+    wait_for(&format!("the problem {text:?}"), || problems().contains(text).then_some(()));
+}
+
 /// Allocates a whole GPU, and returns its UUID.
 fn allocate(cluster: &Cluster, name: &str) -> Value {
     let flags = ["--worker", "w", "--gpus", "1", "--bound", "-o", "json"];
@@ -118,6 +124,18 @@ fn mig_slices_and_gpus_without_memory_size_are_offered() {
     cluster.cli(&any).refused(5, "only if requested by model, size or index");
     let sized = cluster.cli(&[&any[..], &["--gpu-min-memory", "4GiB", "-o", "json"]].concat()).ok();
     assert_eq!(sized["gpus"][0]["uuid"], "MIG-1");
+}
+
+#[test]
+fn gpu_is_not_offered_whole_while_its_mig_mode_is_unknown() {
+    let library = StandIn::new("mig GPU-a\nslice MIG-1 4096 0\n");
+    let (cluster, _agent) = cluster_with_gpus(&library);
+    wait_until(&cluster, &json!([[16, "MIG-1", false]]));
+    assert_eq!(allocate(&cluster, "a"), "MIG-1");
+    library.shows("migerror GPU-a 8192 0\nslice MIG-1 4096 0\n");
+    wait_until(&cluster, &json!([[16, "MIG-1", true]]));
+    assert_eq!(cluster.cli(&["allocate", "b", "--worker", "w", "--gpus", "1"]).code(), 5);
+    wait_for_problem(&cluster, "an internal driver error occurred");
 }
 
 /// Field failure k8s-device-plugin-546: the two GPUs of a job had no NVLink, although a linked pair was free.

@@ -295,6 +295,39 @@ fn moby_4469() {
     assert!(cluster.list().is_empty());
 }
 
+/// The engine starts a detached container, and then its daemon cannot be reached for a while.
+#[test]
+#[ignore = "needs root"]
+fn container_keeps_its_allocation_while_its_engine_cannot_be_asked() {
+    let cluster = Cluster::start(1);
+    let first = worker_here(&cluster, 1);
+    let cgroup = Cgroup::new(3);
+    let [docker, started, id] = ["docker", "started", "id"].map(|name| cluster.dir().join(name));
+    let script = format!(
+        "#!/bin/sh\n[ $1 = run ] && exec sh -c 'echo $PORT > {}'\n\
+         cat {} 2>/dev/null || ! echo Cannot connect to the Docker daemon >&2\n",
+        started.display(),
+        id.display()
+    );
+    // A child of a parallel test could inherit a descriptor for writing, and `exec` would fail with ETXTBSY.
+    let mut write = Command::new("sh");
+    write.args(["-c", r#"printf %s "$1" > "$0" && chmod +x "$0""#]).arg(&docker).arg(script);
+    assert!(write.status().expect("sh runs").success());
+    let docker = docker.to_str().expect("a path in UTF-8");
+    let mut run = run(&cluster, "a", &["--container", "web"], &[docker, "run"]);
+    run.wait_for_stderr("the allocation is kept, because its container may be running");
+    assert!(run.stderr().contains("Cannot connect to the Docker daemon"), "{}", run.stderr());
+    let mut container = cgroup.start(&cluster, &server(), &requested_port(&started));
+    wait_for("the container to listen", || is_listened_on(first).then_some(()));
+    assert_eq!(get(&cluster, "a").expect("it is held")["phase"], "RESERVED");
+
+    fs::write(id, &cgroup.id).expect("a file");
+    assert_eq!(port(&wait_until_bound(&cluster, "a")), first);
+    container.kill();
+    assert_eq!(run.ended(), 0, "{}", run.stderr());
+    assert!(cluster.list().is_empty());
+}
+
 /// The proxy of an engine listens before anything shows that it works for the container. So only the failure of the
 /// engine proves that a port is taken.
 #[test]

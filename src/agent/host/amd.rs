@@ -26,6 +26,7 @@ use std::sync::Mutex;
 
 use portwarden_runtime::guard;
 
+use super::absence::{GONE, absent_if};
 use super::gpus::{AMD, ANSWER_MAX, GpuCalls, GpuSeen, Gpus, HANG_MAX, Look, collect};
 
 const NODES: &str = "class/kfd/kfd/topology/nodes";
@@ -101,8 +102,8 @@ fn nodes(sys: &Path) -> io::Result<BTreeMap<u32, Node>> {
 
 fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
     let device = sys.join(format!("class/drm/renderD{}/device", node.render_minor));
-    let partition = text(&device.join("current_compute_partition"));
-    if partition.is_ok_and(|mode| ["DPX", "TPX", "QPX", "CPX"].contains(&mode.as_str())) {
+    let partition = optional_text(&device.join("current_compute_partition"))?;
+    if partition.is_some_and(|mode| ["DPX", "TPX", "QPX", "CPX"].contains(&mode.as_str())) {
         return Err(io::Error::other("it is divided into partitions, which are not supported"));
     }
     let memory_bytes = number(&device.join("mem_info_vram_total"))?;
@@ -141,22 +142,22 @@ fn is_lost(config: &Path) -> io::Result<bool> {
 /// Bytes that each process uses on a GPU. The driver lists only processes that use ROCm.
 fn processes(sys: &Path, gpu_id: u64) -> io::Result<BTreeMap<u32, u64>> {
     let dir = sys.join(PROCESSES);
-    let used = |pid: u32| {
-        // The process may have ended meanwhile.
-        let bytes = number(&dir.join(format!("{pid}/vram_{gpu_id}"))).ok()?;
-        // A ROCm process is listed for all GPUs, also for those that it does not use.
-        (bytes > 0).then_some((pid, bytes))
-    };
-    Ok(numbered(&dir)?.into_iter().filter_map(used).collect())
+    let mut used = BTreeMap::new();
+    for pid in numbered(&dir)? {
+        // The process may have ended meanwhile. It is listed for all GPUs, also for those that it does not use.
+        let text = optional_text(&dir.join(format!("{pid}/vram_{gpu_id}")))?;
+        if let Some(bytes) = text.filter(|bytes| bytes != "0") {
+            used.insert(pid, bytes.parse().map_err(io::Error::other)?);
+        }
+    }
+    Ok(used)
 }
 
 /// The entries of a directory whose names are numbers. A directory that does not exist has none.
 fn numbered(dir: &Path) -> io::Result<BTreeSet<u32>> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        entries => entries.map_err(|error| with_path(dir, &error))?,
-    };
-    let names = entries.filter_map(|entry| Some(entry.ok()?.file_name()));
+    let entries = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let entries = absent_if(&[GONE], entries).map_err(|error| with_path(dir, &error))?;
+    let names = entries.into_iter().flatten().map(|entry| entry.file_name());
     Ok(names.filter_map(|name| name.to_str()?.parse().ok()).collect())
 }
 
@@ -167,8 +168,13 @@ fn number(file: &Path) -> io::Result<u64> {
 }
 
 fn text(file: &Path) -> io::Result<String> {
-    let text = fs::read_to_string(file).map_err(|error| with_path(file, &error))?;
-    Ok(text.trim().to_string())
+    optional_text(file)?.ok_or_else(|| with_path(file, &ErrorKind::NotFound.into()))
+}
+
+/// Reads a file; `None` if it does not exist.
+fn optional_text(file: &Path) -> io::Result<Option<String>> {
+    let text = absent_if(&[GONE], fs::read_to_string(file));
+    Ok(text.map_err(|error| with_path(file, &error))?.map(|text| text.trim().to_string()))
 }
 
 fn with_path(path: &Path, error: &io::Error) -> io::Error {
@@ -261,13 +267,16 @@ mod tests {
     #[test]
     fn gpu_that_does_not_respond_has_failed() {
         let sysfs = Sysfs::new();
-        for node in 1..=4 {
+        for node in 1..=6 {
             sysfs.add_gpu(node, node.into());
         }
         sysfs.write(&device(1, "config"), [0xff; 64]);
         sysfs.write(&device(2, "current_compute_partition"), "CPX\n");
         sysfs.write(&device(3, "mem_info_vram_used"), "");
         sysfs.write(&device(4, "current_compute_partition"), "SPX\n");
+        // Reading a directory as a file fails for every user, also for root.
+        sysfs.write(&device(5, "current_compute_partition/unreadable"), "");
+        sysfs.write("class/kfd/kfd/proc/77/vram_1006/unreadable", "");
         let look = sysfs.look().unwrap();
         assert_eq!(look.gpus.iter().map(|gpu| gpu.index).collect::<Vec<_>>(), [3]);
         for (index, why) in [(0, "off the bus"), (1, "partitions"), (2, "mem_info_vram_used")] {

@@ -11,8 +11,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use portwarden_proto::v1::liveness::Handle;
-use rustix::io::Errno;
 
+use super::absence::{GONE, absent_if};
 use crate::processes::names_container;
 
 /// `CGROUP_NS_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial cgroup namespace. In other
@@ -144,23 +144,14 @@ fn any(each: impl Iterator<Item = Option<bool>>) -> Option<bool> {
 
 /// Reads a file; `None` if it does not exist.
 fn text(path: &Path) -> io::Result<Option<String>> {
-    present(fs::read_to_string(path))
+    absent_if(&[GONE], fs::read_to_string(path))
 }
 
 /// The directories in a directory. A directory that does not exist has none.
 fn children(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let Some(entries) = present(fs::read_dir(dir))? else { return Ok(Vec::new()) };
+    let Some(entries) = absent_if(&[GONE], fs::read_dir(dir))? else { return Ok(Vec::new()) };
     let dir = |entry: fs::DirEntry| Ok(entry.file_type()?.is_dir().then(|| entry.path()));
     entries.filter_map(|entry| entry.and_then(dir).transpose()).collect()
-}
-
-/// Maps "not found" to `None`. A cgroup that is removed while it is read returns "no such device".
-fn present<T>(read: io::Result<T>) -> io::Result<Option<T>> {
-    match read {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) if e.raw_os_error() == Some(Errno::NODEV.raw_os_error()) => Ok(None),
-        read => read.map(Some),
-    }
 }
 
 #[cfg(test)]

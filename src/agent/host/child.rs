@@ -27,12 +27,15 @@ use rustix::process::{
     set_parent_process_death_signal, wait, waitid,
 };
 use tokio::signal::unix::{self, SignalKind};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::freeze::{Frozen, freeze};
 use super::processes::{self, AllocationId};
 use super::signals::{self, Received, SUSPENDING, Sender, TERMINATING};
 use crate::processes::{Process, Processes};
+
+/// Longest time between two checks whether the program has ended, because a scan of `/proc` can fail.
+const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A program to start.
 #[derive(Debug, Clone)]
@@ -89,9 +92,13 @@ pub fn start(program: Program) -> io::Result<Child> {
         if getppid() == Some(supervisor) { Ok(()) } else { Err(Errno::SRCH.into()) }
     };
     // SAFETY: between fork and exec, the closure only makes two system calls.
-    let process = unsafe { command.pre_exec(die_with_supervisor) }.spawn()?;
+    let mut process = unsafe { command.pre_exec(die_with_supervisor) }.spawn()?;
     // The entry in /proc exists until the process has been reaped.
-    let start_ticks = processes::start_ticks(process.id()).map_err(io::Error::other)?;
+    let start_ticks = processes::start_ticks(process.id()).map_err(|error| {
+        // The caller releases the allocation of a program that has not started.
+        let _ = process.kill().and_then(|()| process.wait());
+        io::Error::other(error)
+    })?;
     Ok(Child {
         pid: Pid::from_child(&process),
         handle: v1::Process { pid: process.id(), start_ticks },
@@ -156,14 +163,13 @@ impl Child {
     pub async fn wait_until_all_ended(&mut self) {
         loop {
             self.reap();
-            let only_siblings = || {
-                let is_last = |all: Processes| self.members(&all).next().is_none();
-                self.has_siblings && processes::processes(&[]).is_ok_and(is_last)
-            };
+            let is_last =
+                |all: Processes| all.unread.is_none() && self.members(&all).next().is_none();
+            let only_siblings = || self.has_siblings && is_last(scan());
             if self.has_ended() && (!has_children() || only_siblings()) {
                 return;
             }
-            self.child_signals.recv().await;
+            let _ = timeout(RESCAN_INTERVAL, self.child_signals.recv()).await;
         }
     }
 
@@ -210,7 +216,8 @@ impl Child {
 
     /// Keeps all processes of the program stopped, also after `fg`.
     pub fn freeze(&self) -> io::Result<Frozen> {
-        freeze(self.members(&scan()).map(|process| process.pid))
+        let all = processes::processes(&[]).map_err(io::Error::other)?;
+        freeze(self.members(&all).map(|process| process.pid))
     }
 
     /// Continues a stopped program. After `fg` or `bg`, the shell has already done that.
@@ -280,11 +287,15 @@ impl Child {
         // reused while the group has a member.
         let (group, others): (Vec<_>, Vec<_>) =
             members.into_iter().partition(|process| process.group == self.handle.pid);
+        // If the scan has missed the program, its pid is still valid until it is reaped.
+        let is_missed = !self.has_ended() && !all.lives(self.handle.pid);
         // A stopped process handles a signal only after it has continued.
         let wake = TERMINATING.contains(&signal).then_some(Signal::CONT);
         for signal in std::iter::once(signal).chain(wake) {
-            if !group.is_empty() {
+            if !group.is_empty() || (is_missed && !self.has_terminal) {
                 let _ = kill_process_group(self.pid, signal); // they may have ended
+            } else if is_missed {
+                let _ = kill_process(self.pid, signal);
             }
             others.iter().for_each(|process| send(process, signal));
         }
@@ -292,12 +303,13 @@ impl Child {
 
     /// Whether a process is the program or was started by it. Children that the supervisor had before the program, such
     /// as a `tee` of the shell, and their orphans are below it too. Only the program's processes have the allocation in
-    /// their environment.
+    /// their environment. A process whose environment is unknown counts as the program's.
     pub fn has_started(&self, pid: u32, all: &Processes) -> bool {
+        let is_own = |named: Option<AllocationId>| named.as_ref() == Some(&self.instance);
         all.is_below(pid, std::process::id())
             && (!self.has_siblings
                 || all.belongs(pid, &Handle::Process(self.handle))
-                || processes::instance_of(pid).as_ref() == Some(&self.instance))
+                || processes::instance_of(pid).map_or(true, is_own))
     }
 
     /// Whether the program has a process whose sockets this user may not see, for example below `sudo`.
@@ -323,7 +335,7 @@ fn has_children() -> bool {
 fn scan() -> Processes {
     processes::processes(&[]).unwrap_or_else(|error| {
         tracing::warn!("cannot find the processes of the program: {error}");
-        Processes::default()
+        Processes::unknown(error.to_string())
     })
 }
 

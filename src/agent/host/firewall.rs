@@ -27,6 +27,7 @@ use std::ops::RangeInclusive;
 use netlink_sys::{Socket as Netlink, SocketAddr, protocols::NETLINK_NETFILTER};
 use rustix::io::Errno;
 
+use super::absence::{FORBIDDEN, UNSUPPORTED, absent_if};
 use super::sockets::{DATAGRAM_MAX_BYTES, DATAGRAMS_MAX};
 
 /// The rules are read again when they have changed, and also after this many samples, because the addresses of the
@@ -40,6 +41,7 @@ const GET_SET_ELEMENTS: u16 = SUBSYSTEM | 13;
 const GET_GENERATION: u16 = SUBSYSTEM | 16;
 const REQUEST: u16 = 1;
 const DUMP: u16 = 0x300;
+const DUMP_INTERRUPTED: u16 = 0x10;
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
 const FAMILY_IPV4: u8 = 2;
@@ -63,11 +65,11 @@ pub struct Firewall {
 }
 
 impl Firewall {
-    /// Returns the published ports, and reads the rules again if necessary.
+    /// Returns the published ports, and reads the rules again if necessary. There are none if the kernel has no
+    /// nf_tables, or if this process may not read the rules ([`blind_spot`]).
     pub fn published(&mut self) -> io::Result<&[Published]> {
-        let generation = match generation() {
-            Err(error) if has_no_rules(&error) => return Ok(&[]),
-            generation => generation?,
+        let Some(generation) = absent_if(&[UNSUPPORTED, FORBIDDEN], generation())? else {
+            return Ok(&[]);
         };
         self.samples += 1;
         if self.generation != Some(generation) || self.samples >= RULES_KEPT_SAMPLES {
@@ -78,17 +80,9 @@ impl Firewall {
     }
 }
 
-/// Whether an error means that the kernel has no nf_tables, and so no rules.
-fn has_no_rules(error: &io::Error) -> bool {
-    let kinds = [Errno::INVAL, Errno::PROTONOSUPPORT, Errno::AFNOSUPPORT, Errno::OPNOTSUPP];
-    kinds.iter().any(|kind| error.raw_os_error() == Some(kind.raw_os_error()))
-}
-
 /// Returns the reason if some rules cannot be read.
 pub fn blind_spot() -> Option<String> {
-    if let Err(error) = generation()
-        && !has_no_rules(&error)
-    {
+    if let Err(error) = absent_if(&[UNSUPPORTED], generation()) {
         return Some(format!(
             "cannot read the firewall rules (CAP_NET_ADMIN is required): {error}"
         ));
@@ -170,11 +164,14 @@ fn published(effects: &[Effect]) -> Vec<Published> {
 fn read_effects() -> io::Result<Vec<Effect>> {
     let mut rules = Vec::new();
     ask(GET_RULES, 0, &[], |family, rule| rules.push((family, rule.to_vec())))?;
-    let mut known = BTreeMap::new();
-    Ok(effects(&rules, &mut |table, set| {
-        let read = || read_elements(table, set).unwrap_or_default();
-        known.entry((table.clone(), set.to_vec())).or_insert_with(read).clone()
-    }))
+    let mut sets = BTreeMap::new();
+    let effects = effects(&rules, &mut |table, set| {
+        let read = || read_elements(table, set);
+        let elements = sets.entry((table.clone(), set.to_vec())).or_insert_with(read);
+        elements.iter().flatten().cloned().collect()
+    });
+    // The effects are incomplete if a set could not be read.
+    sets.into_values().find_map(Result::err).map_or(Ok(effects), Err)
 }
 
 /// The effects of rules, each with its address family, in the kernel's format.
@@ -508,9 +505,12 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 }
 
 /// Whether this host has an address, which is found out by binding it. A network prefix has fewer bytes than an
-/// address, and counts as local.
+/// address, and counts as local. So does an address for which the answer is unknown.
 fn is_local(bytes: &[u8]) -> bool {
-    address(bytes).is_none_or(|address| UdpSocket::bind((address, 0)).is_ok())
+    let Some(address) = address(bytes) else { return true };
+    let bound =
+        absent_if(&[&[Errno::ADDRNOTAVAIL, Errno::AFNOSUPPORT]], UdpSocket::bind((address, 0)));
+    !matches!(bound, Ok(None))
 }
 
 fn be16(bytes: &[u8]) -> Option<u16> {
@@ -570,7 +570,10 @@ fn ask(kind: u16, family: u8, request: &[u8], mut each: impl FnMut(u8, &[u8])) -
         while let Some(header) = rest.get(..16) {
             let length = u32::from_ne_bytes([header[0], header[1], header[2], header[3]]) as usize;
             let kind = u16::from_ne_bytes([header[4], header[5]]);
-            let Some(body) = rest.get(16..length) else { break };
+            if u16::from_ne_bytes([header[6], header[7]]) & DUMP_INTERRUPTED != 0 {
+                return Err(io::Error::other("the rules have changed while they were read"));
+            }
+            let body = rest.get(16..length).ok_or(io::ErrorKind::UnexpectedEof)?;
             match kind {
                 ERROR | DONE => {
                     let code = body.get(..4).and_then(|code| code.try_into().ok());

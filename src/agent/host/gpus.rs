@@ -31,6 +31,7 @@ use nvml_wrapper::{Device, Nvml};
 use portwarden_runtime::guard;
 use tracing::warn;
 
+use super::absence::if_supported;
 use super::amd::Amd;
 use super::links::{self, Links};
 
@@ -156,6 +157,8 @@ struct Nvidia {
 #[derive(Default)]
 struct Asked {
     open: Option<Open>,
+    /// The library exists, so a failure to load it again does not mean that the host has no driver.
+    was_open: bool,
     opening: Call<Result<(Nvml, u32), NvmlError>>,
     gpus: GpuCalls<NvmlError>,
     links: Call<Result<Links, NvmlError>>,
@@ -185,10 +188,10 @@ impl Visible {
     fn hidden(&mut self, gpus: &[GpuSeen]) -> BTreeSet<String> {
         for gpu in gpus {
             let (index, uuid) = match &gpu.slice_of {
-                Some(whole) => (gpu.index / SLICES_PER_GPU - 1, whole),
-                None => (gpu.index, &gpu.uuid),
+                Some(whole) => (gpu_of_slice(gpu.index), whole),
+                None => (Some(gpu.index), &gpu.uuid),
             };
-            let with_index = self.names.iter_mut().filter(|name| name.parse() == Ok(index));
+            let with_index = self.names.iter_mut().filter(|name| name.parse().ok() == index);
             with_index.for_each(|name| name.clone_from(uuid));
         }
         let is_listed = |uuid: &String| self.names.iter().any(|name| uuid.starts_with(name));
@@ -257,7 +260,7 @@ impl Nvidia {
 
 impl Gpus for Nvidia {
     fn look(&self) -> Result<Option<Look>, String> {
-        let Asked { open, opening, gpus, links, visible } = &mut *guard(&self.asked);
+        let Asked { open, was_open, opening, gpus, links, visible } = &mut *guard(&self.asked);
         open.take_if(|open| {
             let lasts = if open.has_failed { REOPEN_AFTER_FAILURE } else { REOPEN_AFTER };
             open.since.elapsed() >= lasts
@@ -285,15 +288,17 @@ impl Gpus for Nvidia {
                         links: None,
                     })
                 }
-                CallResult::Returned(Err(
-                    NvmlError::LibloadingError(_) | NvmlError::DriverNotLoaded,
-                )) => return Ok(None),
+                CallResult::Returned(Err(NvmlError::DriverNotLoaded)) => return Ok(None),
+                CallResult::Returned(Err(NvmlError::LibloadingError(_))) if !*was_open => {
+                    return Ok(None);
+                }
                 CallResult::Returned(Err(error)) => return Err(error.to_string()),
                 CallResult::Pending(since) => return Err(no_response(since)),
                 CallResult::Panicked => return Err(PANICKED.into()),
             };
         }
         let Some(open) = open else { return Ok(None) };
+        *was_open = true;
         gpus.retain(|index, _| *index < open.count);
         for index in 0..open.count {
             let nvml = open.nvml.clone();
@@ -346,11 +351,15 @@ fn slice_index(gpu: u32, slice: u32) -> u32 {
     SLICES_PER_GPU * (gpu + 1) + slice
 }
 
+/// The index of the GPU to which the slice with this index belongs.
+pub(crate) fn gpu_of_slice(index: u32) -> Option<u32> {
+    (index / SLICES_PER_GPU).checked_sub(1)
+}
+
 /// The GPU with this index, or its slices.
 fn seen(nvml: &Nvml, index: u32) -> Result<Vec<GpuSeen>, NvmlError> {
     let device = nvml.device_by_index(index)?;
-    // GPUs without MIG do not support the query.
-    if !device.mig_mode().is_ok_and(|mode| mode.current == MIG_ENABLED) {
+    if if_supported(device.mig_mode())?.is_none_or(|mode| mode.current != MIG_ENABLED) {
         return Ok(vec![seen_one(&device, index)?]);
     }
     let parent = device.uuid()?;
@@ -545,6 +554,23 @@ mod tests {
         assert_eq!(parents, [Some("GPU-a"), Some("GPU-a"), None]);
         let utilizations: Vec<_> = look.gpus.iter().map(|gpu| gpu.utilization_percent).collect();
         assert_eq!(utilizations, [None, None, Some(0)]);
+    }
+
+    #[test]
+    fn gpu_whose_mig_mode_is_unknown_has_failed() {
+        let library = StandIn::new("migerror GPU-a 8 0\nslice MIG-1 8 0\ngpu GPU-b 8 0\n");
+        let look = sample_until(&driver(&library), |look| look.pending.is_empty());
+        assert_eq!(uuids(&look), [(1, "GPU-b")]);
+        assert!(look.failed.contains_key(&0), "{look:?}");
+    }
+
+    #[test]
+    fn library_that_cannot_be_loaded_again_is_an_error() {
+        let library = StandIn::new("gpu GPU-a 8 0\n");
+        let mut driver = driver(&library);
+        sample(&driver);
+        (driver.library, guard(&driver.asked).open) = ("/nowhere/libnvidia-ml.so.1".into(), None);
+        assert!(driver.look().is_err());
     }
 
     #[test]

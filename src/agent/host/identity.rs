@@ -8,6 +8,8 @@ use std::os::unix::fs::MetadataExt as _;
 use portwarden_proto::v1;
 use rustix::net::{AddressFamily, SocketType, socket};
 
+use super::absence::{FORBIDDEN, GONE, absent_if};
+
 /// The files that may contain the machine's id, in order of preference. systemd writes the first one at the first
 /// boot. The last one comes from the firmware, and only root can read it.
 const MACHINE_ID_FILES: [&str; 3] =
@@ -24,12 +26,16 @@ pub fn identity() -> io::Result<v1::Identity> {
 }
 
 fn machine_id() -> io::Result<String> {
-    let read = |path: &&str| fs::read_to_string(path).ok().map(|text| text.trim().to_string());
-    let ids = MACHINE_ID_FILES.iter().filter_map(read);
-    // systemd writes "uninitialized" until the first boot is complete.
-    let mut ids = ids.filter(|id| !id.is_empty() && id != "uninitialized");
-    let named = || Some(format!("host:{}", host_name().filter(|name| name != "localhost")?));
-    ids.next().or_else(named).ok_or_else(|| {
+    for path in MACHINE_ID_FILES {
+        let text = absent_if(&[GONE, FORBIDDEN], fs::read_to_string(path))?;
+        match text.as_deref().map(str::trim) {
+            // systemd writes "uninitialized" until the first boot is complete.
+            None | Some("" | "uninitialized") => {}
+            Some(id) => return Ok(id.into()),
+        }
+    }
+    let name = host_name().filter(|name| name != "localhost");
+    name.map(|name| format!("host:{name}")).ok_or_else(|| {
         let files = MACHINE_ID_FILES.join(", ");
         io::Error::other(format!("no machine id in {files}, and no host name"))
     })

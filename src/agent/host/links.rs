@@ -8,6 +8,8 @@ use nvml_wrapper::struct_wrappers::device::PciInfo;
 use nvml_wrapper::{Device, Nvml};
 use portwarden_table::Link;
 
+use super::absence::if_supported;
+
 /// The library numbers the NVLinks of a GPU from 0 to below this.
 const NVLINKS_PER_GPU: u32 = 18;
 
@@ -36,7 +38,7 @@ pub(super) fn read(nvml: &Nvml, count: u32) -> Result<Links, NvmlError> {
         for (j, b) in (0..).zip(&gpus).filter(|(j, _)| i < *j) {
             let direct = a.remotes.iter().filter(|end| end.is_some() && **end == b.address).count();
             let link = match direct + switched(a).min(switched(b)) {
-                0 => pcie_link(&nvml.device_by_index(i)?, nvml.device_by_index(j)?),
+                0 => pcie_link(&nvml.device_by_index(i)?, nvml.device_by_index(j)?)?,
                 count => Link::NvLink(count as u8),
             };
             links.insert((a.uuid.clone(), b.uuid.clone()), link);
@@ -47,21 +49,28 @@ pub(super) fn read(nvml: &Nvml, count: u32) -> Result<Links, NvmlError> {
 
 fn describe(device: &Device<'_>) -> Result<Gpu, NvmlError> {
     let address = |pci: PciInfo| (pci.domain, pci.bus, pci.device);
-    let nvlinks = (0..NVLINKS_PER_GPU).map(|number| device.link_wrapper_for(number));
-    let active = nvlinks.filter(|nvlink| nvlink.is_active().unwrap_or(false));
+    let mut remotes = Vec::new();
+    for nvlink in (0..NVLINKS_PER_GPU).map(|number| device.link_wrapper_for(number)) {
+        match if_supported(nvlink.is_active()) {
+            Ok(Some(true)) => remotes.push(if_supported(nvlink.remote_pci_info())?.map(address)),
+            // The number is invalid if the GPU has fewer links.
+            Ok(_) | Err(NvmlError::InvalidArg) => {}
+            Err(error) => return Err(error),
+        }
+    }
     Ok(Gpu {
         uuid: device.uuid()?,
-        address: device.pci_info().ok().map(address),
-        remotes: active.map(|nvlink| nvlink.remote_pci_info().ok().map(address)).collect(),
+        address: if_supported(device.pci_info())?.map(address),
+        remotes,
     })
 }
 
-fn pcie_link(a: &Device<'_>, b: Device<'_>) -> Link {
-    match a.topology_common_ancestor(b) {
-        Ok(TopologyLevel::Internal | TopologyLevel::Single) => Link::Pix,
-        Ok(TopologyLevel::Multiple) => Link::Pxb,
-        Ok(TopologyLevel::HostBridge) => Link::Phb,
-        Ok(TopologyLevel::Node) => Link::Node,
-        Ok(TopologyLevel::System) | Err(_) => Link::Sys,
-    }
+fn pcie_link(a: &Device<'_>, b: Device<'_>) -> Result<Link, NvmlError> {
+    Ok(match if_supported(a.topology_common_ancestor(b))? {
+        Some(TopologyLevel::Internal | TopologyLevel::Single) => Link::Pix,
+        Some(TopologyLevel::Multiple) => Link::Pxb,
+        Some(TopologyLevel::HostBridge) => Link::Phb,
+        Some(TopologyLevel::Node) => Link::Node,
+        Some(TopologyLevel::System) | None => Link::Sys,
+    })
 }

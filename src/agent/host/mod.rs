@@ -3,12 +3,15 @@
 //! The agent and `run` read the host only through the trait [`Host`]. The rest of the agent consists of rules over a
 //! sample ([`Seen`]), so tests can run the rules over a fake host. [`Linux`] is the real implementation.
 //!
+//! An error of a probe means "unknown", and never "absent" ([`absence`]).
+//!
 //! All functions here block, because they read `/proc` and wait for the kernel. Asynchronous callers use
 //! `portwarden_runtime::spawn_blocking`.
 
 #![expect(clippy::disallowed_types, reason = "this module is the adapter to the host")]
 #![cfg_attr(test, expect(clippy::disallowed_methods, reason = "a test polls the GPU driver"))]
 
+mod absence;
 mod amd;
 mod cgroups;
 pub(crate) mod child;
@@ -38,6 +41,7 @@ use portwarden_proto::v1::liveness::Handle;
 use portwarden_runtime::guard;
 use rustix::process::{Pid, Signal, kill_process};
 
+pub(crate) use self::absence::{GONE, absent_if};
 pub use self::clock::{boot_clock, wall_clock_ms};
 use self::firewall::Firewall;
 use self::gpus::Gpus;
@@ -151,18 +155,19 @@ struct SocketOwners {
 }
 
 impl SocketOwners {
-    fn of(&mut self, inodes: &BTreeSet<u64>) -> &BTreeMap<u64, BTreeSet<u32>> {
+    fn of(&mut self, inodes: &BTreeSet<u64>) -> io::Result<&BTreeMap<u64, BTreeSet<u32>>> {
         self.samples += 1;
         // An owner may have passed its socket to a child and exited.
         let lives = |pid: &u32| processes::lives(*pid);
         let is_known = |pids: &BTreeSet<u32>| pids.is_empty() || pids.iter().any(lives);
         let known = inodes.iter().all(|inode| self.of.get(inode).is_some_and(is_known));
         if !known || self.samples >= OWNERS_RESCAN_SAMPLES {
+            let found = processes::owners(inodes).map_err(io::Error::other)?;
             self.samples = 0;
             self.of = inodes.iter().map(|inode| (*inode, BTreeSet::new())).collect();
-            self.of.extend(processes::owners(inodes));
+            self.of.extend(found);
         }
-        &self.of
+        Ok(&self.of)
     }
 }
 
@@ -178,21 +183,21 @@ impl Linux {
         });
         let inodes = found.iter().map(|socket| socket.inode).filter(|inode| *inode != 0).collect();
         let mut owners = guard(&self.owners);
-        let owners = owners.of(&inodes);
+        let owners = owners.of(&inodes)?;
         let owned = |s: Socket| (s, owners.get(&s.inode).cloned().unwrap_or_default());
         Ok(found.into_iter().map(owned).collect())
     }
 
     /// The requested ports that a firewall rule publishes, each with the address that the rule sends connections to, if
     /// it is known.
-    fn published(&self, wanted: &[RangeInclusive<u16>]) -> Vec<(u16, Option<IpAddr>)> {
+    fn published(&self, wanted: &[RangeInclusive<u16>]) -> io::Result<Vec<(u16, Option<IpAddr>)>> {
         let mut firewall = guard(&self.firewall);
-        // The agent warns about unreadable rules when it starts.
-        let published = firewall.published().unwrap_or_default();
+        let in_rules = |error| io::Error::other(format!("firewall rules: {error}"));
+        let published = firewall.published().map_err(in_rules)?;
         let is_wanted = |port: &u16| wanted.iter().any(|ports| ports.contains(port));
         let ports =
             published.iter().flat_map(|rule| rule.ports.clone().map(|port| (port, rule.to)));
-        ports.filter(|(port, _)| is_wanted(port)).collect()
+        Ok(ports.filter(|(port, _)| is_wanted(port)).collect())
     }
 }
 
@@ -223,7 +228,7 @@ impl Host for Linux {
 
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen> {
         let mut sockets = self.sockets(&wanted.ports)?;
-        let published = self.published(&wanted.ports);
+        let published = self.published(&wanted.ports)?;
         let (gpus, gpu_error) = match self.gpus.look() {
             Ok(gpus) => (gpus, None),
             Err(why) => (None, Some(format!("cannot read the GPUs from the driver: {why}"))),
@@ -263,12 +268,12 @@ impl Host for Linux {
         let gpu_programs = on_gpus.iter().filter_map(program).collect();
         if named.len() < wanted.handles.len() {
             owners.extend(on_gpus);
-            processes::read_cgroups(&mut processes, &owners);
+            processes::read_cgroups(&mut processes, &owners)?;
         }
         let liveness = LivenessCheck::new(&processes, &wanted.handles);
         let alive: Vec<_> = wanted.handles.iter().map(|handle| liveness.alive(handle)).collect();
         let ended = wanted.handles.iter().zip(&alive).filter(|(_, alive)| **alive == Some(false));
-        let instances = instances_after(ended.filter_map(|(h, _)| process_of(h)), &processes);
+        let instances = instances_after(ended.filter_map(|(h, _)| process_of(h)), &processes)?;
         Ok(Seen { sockets, alive, processes, instances, gpus, gpu_programs, gpu_error })
     }
 }
@@ -277,12 +282,12 @@ impl Host for Linux {
 fn instances_after<'a>(
     ended: impl Iterator<Item = &'a v1::Process>,
     all: &Processes,
-) -> BTreeSet<AllocationId> {
+) -> io::Result<BTreeSet<AllocationId>> {
     let Some(first) = ended.map(|process| process.start_ticks).min() else {
-        return BTreeSet::new();
+        return Ok(BTreeSet::new());
     };
     let later = all.iter().filter(|process| process.start_ticks >= first);
-    later.filter_map(|process| instance_of(process.pid)).collect()
+    later.filter_map(|process| instance_of(process.pid).transpose()).collect()
 }
 
 fn process_of(handle: &Handle) -> Option<&v1::Process> {

@@ -46,13 +46,14 @@ const KINDS: [(SocketType, AddressFamily, &str); 4] = [
 
 /// Probes ports, one after the other. This blocks: it makes system calls, and may scan all processes for an owner.
 pub(crate) fn probe_each(ports: &[u16]) -> impl Iterator<Item = (u16, Probe)> {
-    // Without the permission to read the rules, the probe assumes that there are none.
-    let rules = Firewall::default().published().unwrap_or_default().to_vec();
-    ports.iter().map(move |&port| match probe(port) {
-        Probe::Free | Probe::Closing { .. } if rules.iter().any(|r| r.ports.contains(&port)) => {
+    let rules = Firewall::default().published().map(<[_]>::to_vec);
+    ports.iter().map(move |&port| match (probe(port), &rules) {
+        (probed @ (Probe::InUse(_) | Probe::Unknown(_)), _) => (port, probed),
+        (_, Err(error)) => (port, Probe::Unknown(format!("firewall rules: {error}"))),
+        (_, Ok(rules)) if rules.iter().any(|rule| rule.ports.contains(&port)) => {
             (port, Probe::InUse("a firewall rule redirects its connections".into()))
         }
-        probed => (port, probed),
+        (probed, Ok(_)) => (port, probed),
     })
 }
 
@@ -92,7 +93,7 @@ fn try_bind(kind: SocketType, family: AddressFamily, port: u16, reuse: bool) -> 
     bind(&socket, &SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
 }
 
-/// Whether the port has sockets, and all of them are closed connections.
+/// Whether the port certainly has sockets, and all of them are closed connections.
 fn is_closing(port: u16) -> bool {
     let sockets = sockets().unwrap_or_default();
     let mut on_it = sockets.iter().filter(|socket| socket.port == port).peekable();
@@ -104,7 +105,7 @@ pub fn describe_owner(port: u16) -> String {
     let sockets = sockets().unwrap_or_default();
     let inodes: BTreeSet<u64> =
         sockets.iter().filter(|s| s.port == port && s.inode != 0).map(|s| s.inode).collect();
-    let owner = processes::owners(&inodes).into_values().flatten().next();
+    let owner = processes::owners(&inodes).unwrap_or_default().into_values().flatten().next();
     owner.map_or_else(String::new, |pid| format!(" by {}", processes::describe(pid)))
 }
 

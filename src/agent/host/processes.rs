@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
+use itertools::Itertools as _;
 use nix::unistd::User;
 use portwarden_identity::user_name;
 use portwarden_proto::v1;
@@ -15,6 +16,7 @@ use procfs::{ProcError, ProcResult};
 use rustix::io::Errno;
 use rustix::process::Signal;
 
+use super::absence::{FORBIDDEN, GONE, absent_if};
 use crate::processes::{Process, Processes};
 
 /// `PROC_PID_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial PID namespace.
@@ -38,7 +40,10 @@ pub fn processes(handles: &[&v1::Process]) -> ProcResult<Processes> {
         all_processes()?.map(|process| read(&process?, handles)).filter_map(|read| match read {
             Ok(process) => Some(process),
             Err(error) => {
-                if !has_ended(&error) {
+                // Processes that `hidepid` protects are a blind spot, and no error.
+                let is_hidden =
+                    matches!(error, ProcError::PermissionDenied(_)) && !sees_other_users();
+                if !has_ended(&error) && !is_hidden {
                     unread = Some(error.to_string());
                 }
                 None
@@ -61,6 +66,16 @@ fn has_ended(error: &ProcError) -> bool {
     }
 }
 
+/// Maps the errors to `None` that mean that the process has ended, or that it belongs to another user.
+fn if_visible<T>(read: ProcResult<T>) -> ProcResult<Option<T>> {
+    match read {
+        Err(error) if has_ended(&error) || matches!(error, ProcError::PermissionDenied(_)) => {
+            Ok(None)
+        }
+        read => read.map(Some),
+    }
+}
+
 fn read(process: &Proc, handles: &[&v1::Process]) -> ProcResult<Process> {
     let stat = process.stat()?;
     let number = |n: i32| u32::try_from(n).unwrap_or(0);
@@ -73,7 +88,7 @@ fn read(process: &Proc, handles: &[&v1::Process]) -> ProcResult<Process> {
         group: number(stat.pgrp),
         session: number(stat.session),
         start_ticks: stat.starttime,
-        dead: has_ended_completely(process, stat.state),
+        dead: has_ended_completely(process, stat.state)?,
         inner_pids,
         cgroups: Vec::new(),
         serves: BTreeSet::new(),
@@ -81,8 +96,8 @@ fn read(process: &Proc, handles: &[&v1::Process]) -> ProcResult<Process> {
 }
 
 /// Whether all threads of the process have ended.
-fn has_ended_completely(process: &Proc, state: char) -> bool {
-    is_dead(state) && !has_live_thread(process)
+fn has_ended_completely(process: &Proc, state: char) -> ProcResult<bool> {
+    Ok(is_dead(state) && !has_live_thread(process)?)
 }
 
 fn is_dead(state: char) -> bool {
@@ -90,9 +105,9 @@ fn is_dead(state: char) -> bool {
 }
 
 /// Whether another thread is still running although the first one has ended.
-fn has_live_thread(process: &Proc) -> bool {
-    let Ok(tasks) = process.tasks() else { return false };
-    tasks.flatten().any(|task| task.stat().is_ok_and(|stat| !is_dead(stat.state)))
+fn has_live_thread(process: &Proc) -> ProcResult<bool> {
+    let stats = process.tasks()?.map(|task| if_visible(task.and_then(|task| task.stat())));
+    stats.flatten_ok().process_results(|mut stats| stats.any(|stat| !is_dead(stat.state)))
 }
 
 /// The pids of a process in the PID namespaces below this one.
@@ -113,11 +128,13 @@ fn numbers_in(status: &[u8], key: &[u8]) -> Vec<u32> {
 }
 
 /// Reads the cgroups of the processes in `of`, one path for each hierarchy.
-pub fn read_cgroups(processes: &mut Processes, of: &BTreeSet<u32>) {
+pub fn read_cgroups(processes: &mut Processes, of: &BTreeSet<u32>) -> io::Result<()> {
     for process in processes.iter_mut().filter(|process| of.contains(&process.pid)) {
-        let text = fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).unwrap_or_default();
+        let text = absent_if(&[GONE], fs::read(format!("/proc/{}/cgroup", process.pid)))?;
+        let text = String::from_utf8_lossy(text.as_deref().unwrap_or_default());
         process.cgroups = text.lines().filter_map(cgroup_of_line).map(String::from).collect();
     }
+    Ok(())
 }
 
 /// Returns the path of a line `hierarchy:controllers:path`.
@@ -126,14 +143,15 @@ fn cgroup_of_line(line: &str) -> Option<&str> {
 }
 
 /// Finds the processes that have these sockets open. This scans the file descriptors of all processes.
-pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, BTreeSet<u32>> {
+pub fn owners(inodes: &BTreeSet<u64>) -> ProcResult<BTreeMap<u64, BTreeSet<u32>>> {
     let mut owners: BTreeMap<u64, BTreeSet<u32>> = BTreeMap::new();
     if inodes.is_empty() {
-        return owners;
+        return Ok(owners);
     }
-    let processes = all_processes().into_iter().flatten().flatten();
-    for process in processes {
-        let (Ok(pid), Ok(fds)) = (u32::try_from(process.pid()), process.fd()) else { continue };
+    for process in all_processes()? {
+        let opened = process.and_then(|process| Ok((process.pid().unsigned_abs(), process.fd()?)));
+        let Some((pid, fds)) = if_visible(opened)? else { continue };
+        // A descriptor can be closed while it is read.
         for fd in fds.flatten() {
             if let FDTarget::Socket(inode) = fd.target
                 && inodes.contains(&inode)
@@ -142,21 +160,22 @@ pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, BTreeSet<u32>> {
             }
         }
     }
-    owners
+    Ok(owners)
 }
 
-/// Whether the process exists and has not ended.
+/// Whether the process certainly exists and has not ended.
 pub fn lives(pid: u32) -> bool {
-    let process = i32::try_from(pid).ok().and_then(|pid| Proc::new(pid).ok());
-    process.is_some_and(|process| {
-        process.stat().is_ok_and(|stat| !has_ended_completely(&process, stat.state))
-    })
+    let process = Proc::new(pid.cast_signed());
+    matches!(process.and_then(|process| read(&process, &[])), Ok(Process { dead: false, .. }))
 }
 
 /// The allocation that the environment of a process names. All processes that a program of `run` starts inherit it.
 /// The environments of other users' processes may be unreadable.
-pub fn instance_of(pid: u32) -> Option<AllocationId> {
-    let environment = environment_of(pid)?;
+pub fn instance_of(pid: u32) -> io::Result<Option<AllocationId>> {
+    Ok(absent_if(&[GONE, FORBIDDEN], environment_of(pid))?.as_deref().and_then(instance_in))
+}
+
+fn instance_in(environment: &[u8]) -> Option<AllocationId> {
     let value = |name: &str| {
         let mut variables = environment.split(|byte| *byte == 0);
         let value = variables.find_map(|v| v.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
@@ -166,15 +185,15 @@ pub fn instance_of(pid: u32) -> Option<AllocationId> {
 }
 
 /// Reads the environment of a process. It seems empty during `exec`, so this function waits for the end of that call.
-fn environment_of(pid: u32) -> Option<Vec<u8>> {
-    let read = || fs::read(format!("/proc/{pid}/environ")).ok();
+fn environment_of(pid: u32) -> io::Result<Vec<u8>> {
+    let read = || fs::read(format!("/proc/{pid}/environ"));
     let environment = read()?;
     if !environment.is_empty() {
-        return Some(environment);
+        return Ok(environment);
     }
-    let (process, began) = (Proc::new(pid.try_into().ok()?).ok()?, Instant::now());
+    let (stat, began) = (|| Proc::new(pid.cast_signed())?.stat(), Instant::now());
     // Kernel threads and zombies have no environment either, but also no memory.
-    let is_in_exec = || process.stat().is_ok_and(|stat| stat.vsize > 0 && stat.env_end == Some(0));
+    let is_in_exec = || stat().is_ok_and(|stat| stat.vsize > 0 && stat.env_end == Some(0));
     while is_in_exec() && began.elapsed() < EXEC_TIMEOUT {
         std::thread::yield_now();
     }
@@ -261,10 +280,11 @@ pub fn blind_spot() -> Option<String> {
     }
 }
 
-/// Whether this process is in a time namespace with a boot time other than the host's.
+/// Whether this process may be in a time namespace with a boot time other than the host's.
 pub fn in_time_namespace() -> bool {
-    let offsets = fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
-    offsets.lines().any(|line| {
+    let offsets = absent_if(&[GONE], fs::read_to_string("/proc/self/timens_offsets"));
+    let Ok(offsets) = offsets else { return true };
+    offsets.unwrap_or_default().lines().any(|line| {
         let mut words = line.split_whitespace();
         words.next() == Some("boottime") && words.any(|offset| offset != "0")
     })
@@ -296,7 +316,7 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let sockets = super::super::sockets::sockets().unwrap();
         let inode = sockets.iter().find(|s| s.port == port && !s.udp).unwrap().inode;
-        assert!(owners(&[inode].into()).get(&inode).is_some_and(|pids| pids.contains(&pid)));
+        assert!(owners(&[inode].into()).unwrap()[&inode].contains(&pid));
     }
 
     #[test]

@@ -18,8 +18,10 @@ use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
 use netlink_sys::{Socket as Netlink, SocketAddr, protocols::NETLINK_SOCK_DIAG};
-use procfs::ProcError;
 use procfs::net::{TcpNetEntry, TcpState, UdpNetEntry};
+use procfs::{ProcError, ProcResult};
+
+use super::absence::{FORBIDDEN, UNSUPPORTED, absent_if};
 
 /// `TCP_BOUND_INACTIVE` of the kernel's `tcp_states.h`. Older kernels return no sockets for this state.
 const BOUND_INACTIVE: u32 = 1 << 13;
@@ -53,15 +55,16 @@ pub enum SocketState {
 /// Lists all sockets, including those of the kernel itself.
 pub fn sockets() -> io::Result<Vec<Socket>> {
     let mut found = Vec::new();
-    for entries in [procfs::net::tcp(), procfs::net::tcp6()] {
-        found.extend(present(entries)?.iter().map(tcp));
+    for entries in [procfs::net::tcp(), of_ipv6(procfs::net::tcp6())] {
+        found.extend(entries.map_err(io::Error::other)?.iter().map(tcp));
     }
-    for entries in [procfs::net::udp(), procfs::net::udp6()] {
-        found.extend(present(entries)?.iter().map(udp));
+    for entries in [procfs::net::udp(), of_ipv6(procfs::net::udp6())] {
+        found.extend(entries.map_err(io::Error::other)?.iter().map(udp));
     }
     for family in [AF_INET, AF_INET6] {
         // Without socket diagnostics, sockets that are only bound are missing.
-        found.extend(bound_inactive(family).unwrap_or_default());
+        let bound = absent_if(&[UNSUPPORTED, FORBIDDEN], bound_inactive(family))?;
+        found.extend(bound.into_iter().flatten());
     }
     found.sort_unstable();
     found.dedup();
@@ -69,10 +72,10 @@ pub fn sockets() -> io::Result<Vec<Socket>> {
 }
 
 /// Returns no entries if the file does not exist, as on a kernel without IPv6.
-fn present<T>(entries: Result<Vec<T>, ProcError>) -> io::Result<Vec<T>> {
+fn of_ipv6<T>(entries: ProcResult<Vec<T>>) -> ProcResult<Vec<T>> {
     match entries {
         Err(ProcError::NotFound(_)) => Ok(Vec::new()),
-        entries => entries.map_err(io::Error::other),
+        entries => entries,
     }
 }
 

@@ -8,7 +8,7 @@
 #include <string.h>
 #include <unistd.h>
 
-enum { OK = 0, INVALID = 2, NOT_SUPPORTED = 3, NOT_FOUND = 6, TOO_SMALL = 7, NOT_LOADED = 9, LOST = 15 };
+enum { OK = 0, INVALID = 2, NOT_SUPPORTED = 3, NOT_FOUND = 6, TOO_SMALL = 7, NOT_LOADED = 9, LOST = 15, UNKNOWN = 999 };
 enum { LINES_MAX = 64, SLICES_MAX = 7 };
 
 struct line {
@@ -94,7 +94,8 @@ int nvmlDeviceGetMigMode(void *device, unsigned *current, unsigned *pending) {
     struct line line = {0};
     int result = find(device, &line);
     *current = *pending = is(&line, "mig");
-    return result;
+    if (result != OK || is(&line, "mig")) return result;
+    return is(&line, "migerror") ? UNKNOWN : is(&line, "gpu") ? OK : NOT_SUPPORTED;
 }
 
 int nvmlDeviceGetMaxMigDeviceCount(void *device, unsigned *count) {

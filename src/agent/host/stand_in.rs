@@ -7,6 +7,7 @@
 //! gpu UUID MEMORY USED [PID USED [PERCENT]]
 //! sizeless UUID 0 0 [PID USED]     reports no memory size
 //! mig UUID                         is divided into the slices that follow
+//! migerror UUID MEMORY USED        fails only the query for MIG
 //! slice UUID MEMORY USED [PID USED]
 //! lost                             has fallen off the bus
 //! hang                             does not respond while the line is there

@@ -5,7 +5,8 @@
 //! a job names its container, `run` watches the container instead of the client's processes:
 //!
 //! - A socket belongs to the program if its process is in the cgroup of the container.
-//! - The allocation is released only after the container has ended.
+//! - The allocation is released only after the container has ended. If the engine cannot be asked, the container may
+//!   still run, so `run` keeps the allocation and asks again.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -26,14 +27,17 @@ use tracing::warn;
 
 use crate::host::child::{Child, ChildEvent, Program, start};
 use crate::host::signals::{Received, TERMINATING};
-use crate::host::{Host, SampleRequest, liveness_of, signal_contained};
+use crate::host::{GONE, Host, SampleRequest, absent_if, liveness_of, signal_contained};
 use crate::processes::Processes;
+use crate::warning::RepeatedWarning;
 
 /// Shortest and longest pause between two checks of a container whose client has ended.
 const CHECK_PAUSE_MIN: Duration = Duration::from_millis(5);
 const CHECK_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Container engines that support `inspect --format {{.Id}}`.
 const ENGINES: [&str; 3] = ["docker", "podman", "nerdctl"];
+/// The errors of these engines for a container that does not exist, in lower case.
+const NOT_FOUND: [&str; 2] = ["no such container", "no such object"];
 
 /// How to find the container of a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,20 +63,40 @@ struct ContainerLookup {
 
 impl ContainerLookup {
     /// Returns `None` while the container does not exist.
-    fn find(&self) -> Option<Handle> {
+    fn find(&self) -> io::Result<Option<Handle>> {
         match &self.how {
-            ContainerSource::Cidfile => container(&fs::read_to_string(&self.cidfile).ok()?),
-            ContainerSource::Cgroup(path) => Some(Handle::Cgroup(path.clone())),
-            ContainerSource::Container(name) => container(name).or_else(|| {
-                let format = ["inspect", "--type", "container", "--format", "{{.Id}}", name];
-                let mut inspect = Command::new(&self.engine);
-                inspect.args(format).stdin(Stdio::null()).stderr(Stdio::null());
-                // The supervisor reaps all children of this process, so the exit status is not available here.
-                let output = inspect.stdout(Stdio::piped()).spawn().ok()?.stdout?;
-                container(&io::read_to_string(output).ok()?)
+            ContainerSource::Cidfile => {
+                let id = absent_if(&[GONE], fs::read_to_string(&self.cidfile))?;
+                Ok(id.as_deref().and_then(container))
+            }
+            ContainerSource::Cgroup(path) => Ok(Some(Handle::Cgroup(path.clone()))),
+            ContainerSource::Container(id) if container(id).is_some() => Ok(container(id)),
+            ContainerSource::Container(name) => inspect(&self.engine, name).map_err(|error| {
+                io::Error::other(format!("`{} inspect {name}`: {error}", self.engine.display()))
             }),
         }
     }
+}
+
+/// Asks an engine for the container with this name. Only the output counts: the supervisor reaps all children of this
+/// process, so the exit status is not available here.
+fn inspect(engine: &OsStr, name: &str) -> io::Result<Option<Handle>> {
+    let (reader, writer) = io::pipe()?;
+    Command::new(engine)
+        .args(["inspect", "--type", "container", "--format", "{{.Id}}", name])
+        .stdin(Stdio::null())
+        .stdout(writer.try_clone()?)
+        .stderr(writer)
+        .spawn()?;
+    inspected(&io::read_to_string(reader)?)
+}
+
+/// Parses the output and the errors of `inspect`.
+fn inspected(output: &str) -> io::Result<Option<Handle>> {
+    let found = output.lines().find_map(container);
+    let is_answer =
+        found.is_some() || NOT_FOUND.iter().any(|it| output.to_lowercase().contains(it));
+    if is_answer { Ok(found) } else { Err(io::Error::other(format!("{:?}", output.trim()))) }
 }
 
 /// A handle to the container with this id; `None` if the text is not a full or shortened id.
@@ -100,6 +124,7 @@ pub struct Running {
     /// The last signal that requested termination. The client of an engine may end without forwarding it, so it may
     /// have to be sent to the container.
     termination_signal: Option<Signal>,
+    check_failure: RepeatedWarning,
 }
 
 impl Running {
@@ -127,6 +152,7 @@ impl Running {
             found: None,
             container_outlives: false,
             termination_signal: None,
+            check_failure: RepeatedWarning::default(),
         })
     }
 
@@ -137,20 +163,21 @@ impl Running {
 
     /// Returns the container if the job names one and it exists. The search is repeated with each call until it has
     /// succeeded.
-    pub async fn find(&mut self) -> Option<Handle> {
+    pub async fn find(&mut self) -> io::Result<Option<Handle>> {
         if let (None, Some(lookup)) = (&self.found, self.lookup.clone()) {
-            self.found = spawn_blocking(move || lookup.find()).await.ok().flatten();
+            self.found =
+                spawn_blocking(move || lookup.find()).await.map_err(io::Error::other)??;
         }
-        self.found.clone()
+        Ok(self.found.clone())
     }
 
-    /// Whether the container has a process; `None` if that cannot be determined on this host.
-    async fn container_lives(&mut self) -> Option<bool> {
-        let Some(handle) = self.find().await else { return Some(false) };
+    /// Whether the container has a process; `None` if its cgroup is not visible to this process.
+    async fn container_lives(&mut self) -> io::Result<Option<bool>> {
+        let Some(handle) = self.find().await? else { return Ok(Some(false)) };
         let host = self.host.clone();
         let wanted = SampleRequest { ports: vec![], handles: vec![handle] };
-        let look = move || host.look(&wanted).ok()?.alive.first().copied().flatten();
-        spawn_blocking(look).await.ok().flatten()
+        let seen = spawn_blocking(move || host.look(&wanted)).await.map_err(io::Error::other)??;
+        Ok(seen.alive.first().copied().flatten())
     }
 
     /// The processes that were started, without the container.
@@ -166,10 +193,19 @@ impl Running {
     }
 
     /// Waits until the program is suspended, or until it and its container have ended. Cancel-safe.
+    ///
+    /// The wait continues after a failed check, unless the job has to end anyway: it was asked to, or the program has
+    /// failed before its container was found.
     pub async fn next_event(&mut self) -> ChildEvent {
         let event = self.child.next_event().await;
-        if let ChildEvent::Ended(_) = event {
-            self.wait_for_container(|lives| lives == Some(true)).await;
+        if let ChildEvent::Ended(code) = event {
+            let is_ending =
+                self.termination_signal.is_some() || (code != 0 && self.found.is_none());
+            let counts = |lives: &io::Result<_>| match lives {
+                Ok(lives) => *lives == Some(true),
+                Err(_) => !is_ending,
+            };
+            self.wait_for_container(counts).await;
         }
         event
     }
@@ -177,15 +213,20 @@ impl Running {
     /// Waits until no process of the program or of its container can be running. Cancel-safe.
     pub async fn wait_until_all_ended(&mut self) {
         self.child.wait_until_all_ended().await;
-        self.wait_for_container(|lives| lives != Some(false)).await;
+        self.wait_for_container(|lives| !matches!(lives, Ok(Some(false)))).await;
     }
 
     /// Waits for a container whose client has ended, while `counts` accepts the result of `container_lives`.
-    async fn wait_for_container(&mut self, counts: fn(Option<bool>) -> bool) {
+    async fn wait_for_container(&mut self, counts: impl Fn(&io::Result<Option<bool>>) -> bool) {
         let mut pause = CHECK_PAUSE_MIN;
-        while counts(self.container_lives().await) {
-            if let (Some(signal), Some(container)) = (self.termination_signal.take(), &self.found) {
+        while let Some(lives) = Some(self.container_lives().await).filter(&counts) {
+            if let Some(container) = &self.found
+                && let Some(signal) = self.termination_signal.take()
+            {
                 signal_contained(container, signal);
+            } else if let Err(error) = lives {
+                let kept = "the allocation is kept, because its container may be running";
+                self.check_failure.warn(&format!("{kept}: {error}"));
             } else if !self.container_outlives {
                 warn!("the program has ended; its container is still running and keeps the ports");
             }
@@ -245,6 +286,19 @@ mod tests {
         for other in ["", "web", "0123456789a", "0123456789AB", &format!("{id}0")] {
             assert_eq!(container(other), None, "{other}");
         }
+    }
+
+    #[test]
+    fn container_is_absent_only_if_the_engine_says_so() {
+        let found = inspected("WARNING: the config file is unreadable\n0123456789ab\n").unwrap();
+        assert_eq!(found, Some(Handle::Container("0123456789ab".into())));
+        for absent in ["\nError: No such container: web", "Error: no such object: \"web\""] {
+            assert_eq!(inspected(absent).unwrap(), None, "{absent}");
+        }
+        for unknown in ["", "dial unix /run/docker.sock: connect: no such file or directory"] {
+            assert!(inspected(unknown).is_err(), "{unknown}");
+        }
+        assert!(inspect(OsStr::new("/nowhere/docker"), "web").is_err());
     }
 
     #[test]

@@ -116,13 +116,18 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
         return Ok(Predecessor::Unknown);
     }
     // All descendants of the program inherit its environment, including those that left its process group.
-    let is_orphan = |pid: &u32| instance_of(*pid).is_some_and(|named| is_instance(&named, held));
+    for pid in seen.processes.iter().map(|process| process.pid) {
+        if instance_of(pid)?.is_some_and(|named| is_instance(&named, held)) {
+            return Ok(Predecessor::Remains(describe_process(pid)));
+        }
+    }
     if !held.gpus.is_empty() {
         // The driver is slow to load, so `run` does not use it otherwise.
         seen.gpus = Driver::of_all_gpus().look().map_err(io::Error::other)?;
+        // A single failed query does not show that a GPU is lost, and its processes with it.
+        seen.gpus.iter_mut().for_each(|look| look.pending.extend(look.failed.keys()));
     }
-    let orphan = seen.processes.iter().map(|process| process.pid).find(is_orphan);
-    if let Some(pid) = orphan.or_else(|| seen.orphan_on_gpus(held)) {
+    if let Some(pid) = seen.orphan_on_gpus(held) {
         return Ok(Predecessor::Remains(describe_process(pid)));
     }
     if seen.may_miss_orphan(held) {

@@ -112,7 +112,9 @@ impl ReadinessCheck {
                 }
                 Stage::Waiting
             }
-            Stage::Foreign { .. } if !is_repeated => Stage::Waiting,
+            Stage::Foreign { .. } if !is_repeated || seen.processes.unread.is_some() => {
+                Stage::Waiting
+            }
             Stage::Ready => {
                 self.warn_of_loopback(&seen);
                 stage
@@ -126,7 +128,7 @@ impl ReadinessCheck {
 
     async fn look(&self, child: &mut Running) -> io::Result<Seen> {
         let program = Handle::Process(child.process().handle());
-        let handles: Vec<_> = std::iter::once(program).chain(child.find().await).collect();
+        let handles: Vec<_> = std::iter::once(program).chain(child.find().await?).collect();
         let ports: Vec<_> = self.ports.iter().map(|port| *port..=*port).collect();
         let host = self.host.clone();
         let look = move || {

@@ -25,6 +25,7 @@ use super::{Job, RunError, SUMMARY_TARGET, program};
 use crate::host::child::ChildEvent;
 use crate::host::signals::Signals;
 use crate::host::{Host, liveness_of};
+use crate::warning::RepeatedWarning;
 
 /// Time in which orphaned child processes may end without a signal. A `tee` in a script still has output to write.
 const ORPHAN_DELAY: Duration = Duration::from_millis(500);
@@ -200,6 +201,7 @@ impl<'a> Supervisor<'a> {
         }
         let mut deadline = Instant::now() + self.job.start_timeout;
         let mut lost = pin!(hold.wait_until_lost());
+        let mut check_failure = RepeatedWarning::default();
         loop {
             tokio::select! {
                 event = self.next_event(child) => match event {
@@ -213,14 +215,15 @@ impl<'a> Supervisor<'a> {
                 },
                 () = hold.wait_until_ending() => return Err(announce(StopReason::LeaseEnds)),
                 lost = &mut lost => return Err(announce(lost)),
-                () = sleep(readiness.pause()) => match readiness.run(child).await? {
-                    Stage::Ready => return Ok(None),
-                    Stage::Foreign { port, pid } => {
+                () = sleep(readiness.pause()) => match readiness.run(child).await {
+                    Ok(Stage::Ready) => return Ok(None),
+                    Ok(Stage::Foreign { port, pid }) => {
                         let why = format!("process {pid} listens on it");
                         let conflict = Conflict { port, why, is_tolerable: false };
                         return Ok(Some(Outcome::PortTaken(conflict)));
                     }
-                    Stage::Waiting => {}
+                    Ok(Stage::Waiting) => {}
+                    Err(error) => check_failure.warn(&format!("cannot check whether the program is ready: {error}")),
                 },
                 () = sleep_until(deadline) => return Err(self.not_listening(&hold.held)),
             }

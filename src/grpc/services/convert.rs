@@ -41,6 +41,8 @@ pub const HOLDERS_SHOWN_MAX: usize = 64;
 /// Maximum number of foreign processes of one GPU in a report, and the length to which their users and names are cut.
 pub(crate) const REPORTED_FOREIGN_MAX: usize = 8;
 const FOREIGN_NAME_MAX_BYTES: usize = 64;
+/// The length to which the text about the unknown of an agent is cut.
+const UNKNOWN_MAX_BYTES: usize = 512;
 
 // Requests.
 
@@ -278,6 +280,7 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         gpus: gpus.into_iter().collect(),
         gpu_faults: gpu_faults.into_iter().collect(),
         gpus_pending: request.gpus_pending,
+        unknown: printable(&request.unknown, UNKNOWN_MAX_BYTES),
         drift: drift(&request.drift)?,
         not_listening: (request.drift.iter())
             .filter(|drift| drift.kind() == v1::DriftKind::BoundButClosed)
@@ -286,19 +289,20 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
     })
 }
 
+/// Shortens a text, and replaces the characters that are not printable ASCII.
+fn printable(text: &str, max_bytes: usize) -> String {
+    text.chars().take(max_bytes).map(|c| if (' '..='~').contains(&c) { c } else { '?' }).collect()
+}
+
 fn gpu_in_use(gpu: &v1::GpuInUse) -> Result<GpuUse, Invalid> {
     let holders = parse_each("holders", &gpu.holders, |holder| {
         Ok((InstanceName::parse(&holder.name)?, holder.used_bytes))
     })?;
     // A process chooses its own name. Its text is shortened and made printable, so that it cannot make the report or
     // the reason of a quarantine invalid.
-    let printable = |text: &str| {
-        let kept = text.chars().take(FOREIGN_NAME_MAX_BYTES);
-        kept.map(|c| if (' '..='~').contains(&c) { c } else { '?' }).collect()
-    };
     let foreign = gpu.foreign.iter().map(|process| v1::ForeignProcess {
-        user: printable(&process.user),
-        program: printable(&process.program),
+        user: printable(&process.user, FOREIGN_NAME_MAX_BYTES),
+        program: printable(&process.program, FOREIGN_NAME_MAX_BYTES),
         ..*process
     });
     Ok(GpuUse {

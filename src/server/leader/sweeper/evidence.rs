@@ -124,6 +124,8 @@ pub struct Sample {
     pub gpu_faults: BTreeMap<u32, String>,
     /// The driver has not responded for some GPUs.
     pub gpus_pending: bool,
+    /// What the agent has been unable to determine for a while, and the way out. Empty if there is nothing.
+    pub unknown: String,
     pub drift: Drift,
     /// The allocations with a port that counts in [`Drift::bound_but_closed`].
     pub not_listening: BTreeSet<InstanceName>,

@@ -12,7 +12,7 @@ use portwarden_table::{Applied, Command, Event, InstanceName, Leader, Origin, Wo
 use super::evidence::{Drift, SampleContext, WorkerEvidence};
 use super::usage::Measurement;
 
-/// Maximum number of allocations with closed ports that the status names.
+/// Maximum number of allocations with closed ports that the status names, and of problems of single workers.
 const NAMED_MAX: usize = 8;
 /// Maximum number of allocations that the status names because no evidence can end them.
 const UNPROVABLE_NAMED_MAX: usize = 100;
@@ -32,6 +32,8 @@ pub(crate) struct Sweeps {
     closed: BTreeMap<WorkerName, Vec<InstanceName>>,
     /// The allocations that no evidence can end, for each worker that has any.
     unprovable: BTreeMap<WorkerName, Vec<InstanceName>>,
+    /// The problems that the last sample shows, for each worker that has any.
+    reported: BTreeMap<WorkerName, Vec<String>>,
 }
 
 /// The samples of one worker.
@@ -83,6 +85,7 @@ impl Sweeps {
         .filter(|(count, _)| *count > 0)
         .map(|(count, what)| format!("drift: agents report {count} managed ports that are {what}"))
         .chain(self.describe_unprovable())
+        .chain(self.reported.values().flatten().take(NAMED_MAX).cloned())
         .collect()
     }
 
@@ -125,6 +128,10 @@ impl Sweeps {
             let names = context.sample.not_listening.iter().take(NAMED_MAX + 1).cloned();
             self.closed.insert(context.worker.name.clone(), names.collect());
         }
+        match reported_problems(context) {
+            problems if problems.is_empty() => self.reported.remove(&context.worker.name),
+            problems => self.reported.insert(context.worker.name.clone(), problems),
+        };
         taken.map(|commands| if proposing { Vec::new() } else { commands })
     }
 
@@ -159,10 +166,18 @@ impl Sweeps {
     fn remove_worker(&mut self, worker: &WorkerName) {
         self.closed.remove(worker);
         self.unprovable.remove(worker);
+        self.reported.remove(worker);
         if let Some(samples) = self.workers.remove(worker) {
             self.change_drift(samples.drift, Drift::default());
         }
     }
+}
+
+/// Describes the problems of a worker that its sample shows.
+fn reported_problems(SampleContext { worker, sample, .. }: SampleContext<'_>) -> Vec<String> {
+    let unknown = Some(&sample.unknown).filter(|unknown| !unknown.is_empty());
+    let unknown = unknown.map(|what| format!("the agent of worker {} {what}", worker.name));
+    unknown.into_iter().collect()
 }
 
 impl ApplyObserver for Sweeper {

@@ -54,6 +54,7 @@ fn sample() -> Sample {
         gpus: BTreeMap::new(),
         gpu_faults: BTreeMap::new(),
         gpus_pending: false,
+        unknown: String::new(),
         drift: Drift::default(),
         not_listening: BTreeSet::new(),
     }
@@ -399,6 +400,28 @@ async fn status_names_an_allocation_that_listens_only_on_loopback() {
     s.report(1).await;
     let [problem] = &s.sweeps.problems()[..] else { panic!("not one problem") };
     assert!(problem.ends_with("at the worker's address: a"), "{problem}");
+}
+
+/// An agent that cannot sample its host reports revision 0, and no ports.
+#[tokio::test(start_paused = true)]
+async fn failed_sample_frees_nothing_and_is_named_in_the_status() {
+    let mut s = Scene::new();
+    s.allocate_port("a", false);
+    s.miss_deadline("a");
+    s.ok(make::observe("w", &[40_005]));
+    let (state, lifecycle) = (&s.state, &lifecycle());
+    let worker = state.worker(&s.sample.worker).unwrap();
+    for number in 1..200 {
+        tokio::time::advance(Duration::from_secs(5)).await;
+        let sample = &Sample { number, unknown: "cannot sample the host".into(), ..sample() };
+        let now = Instant::now();
+        let context = SampleContext { state, worker, sample, lifecycle, under: LEADER, now };
+        assert_eq!(s.sweeps.evaluate(context), Ok(vec![]));
+    }
+    assert_eq!(s.sweeps.problems(), ["the agent of worker w cannot sample the host"]);
+    s.sample.number = 200;
+    s.report(3).await;
+    assert!(s.sweeps.problems().is_empty() && !s.is_held("a"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,6 +10,7 @@ const PROBLEM_WORKERS = href("fleet", { show: "problems" });
 
 /** The first pattern that matches the text of a problem selects its advice, and a link. */
 const ADVICE = [
+  [/^the agent of worker /, "Nothing that depends on this is freed meanwhile. The log of the agent has the details."],
   [
     / (is|are) LINGERING/,
     "Check on the worker whether the program still runs. If it does not, run `portwarden release NAME --force --now`.",
