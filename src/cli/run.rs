@@ -60,13 +60,14 @@ listens, and releases it when all processes of the program have ended.
 If the ports or GPUs are busy, `run` waits for its turn, and prints its place
 and the reason. Ctrl-C leaves the queue; `portwarden queue` shows it.
 
-{port}, {ports}, {port:NAME}, {address} and {cidfile} are replaced in the
-arguments, except after a $. The environment has PORT (the first port), PORTS,
-PORT_<NAME>, PORTWARDEN_NAME, PORTWARDEN_TOKEN, PORTWARDEN_WORKER and
+{port}, {ports}, {port:NAME}, {gpus}, {address} and {cidfile} are replaced in
+the arguments, except after a $. The environment has PORT (the first port),
+PORTS, PORT_<NAME>, PORTWARDEN_NAME, PORTWARDEN_TOKEN, PORTWARDEN_WORKER and
 PORTWARDEN_ADDRESS. The granted GPUs are in CUDA_VISIBLE_DEVICES,
 NVIDIA_VISIBLE_DEVICES and CUDA_DEVICE_ORDER (NVIDIA), or ROCR_VISIBLE_DEVICES,
 HIP_VISIBLE_DEVICES and AMD_VISIBLE_DEVICES (AMD). Set other variables before
-`portwarden`, and not after `--`.
+`portwarden`, and not after `--`. {gpus} and CUDA_VISIBLE_DEVICES have indexes,
+or UUIDs where an index could name another GPU.
 
 A container is not a child of `docker run` or `podman run`. With {cidfile},
 --container or --cgroup, the allocation is held until the container has ended.
@@ -217,7 +218,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let mut claim = args.claim.or_worker(default_worker)?.claim(name)?;
     claim.program = program_name(&args.command[0]);
-    run::check_command(&args.command, &claim.ports).map_err(usage)?;
+    run::check_command(&args.command, &claim).map_err(usage)?;
     if let Some(within) = confirm_within
         && within < args.start_timeout
     {

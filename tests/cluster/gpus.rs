@@ -1,13 +1,15 @@
 //! GPUs as the agent reports them. A replacement for NVIDIA's management library (`stand_in`) simulates the
 //! GPUs, so these tests need no GPU.
 
+use std::process::Command;
+
 use portwarden_proto::v1;
 use serde_json::{Value, json};
 
 use self::stand_in::StandIn;
 use crate::run::worker_here;
 use crate::spawned::Spawned;
-use crate::support::{Cluster, connect_client, wait_for};
+use crate::support::{BINARY, Cluster, connect_client, wait_for};
 
 #[path = "../../src/agent/host/stand_in.rs"]
 mod stand_in;
@@ -136,6 +138,35 @@ fn gpu_is_not_offered_whole_while_its_mig_mode_is_unknown() {
     wait_until(&cluster, &json!([[16, "MIG-1", true]]));
     assert_eq!(cluster.cli(&["allocate", "b", "--worker", "w", "--gpus", "1"]).code(), 5);
     wait_for_problem(&cluster, "an internal driver error occurred");
+}
+
+/// Field failures DeepSpeed-5278 and vllm-20939: a launcher read `CUDA_VISIBLE_DEVICES` as integers, and crashed on
+/// UUIDs.
+#[test]
+fn deepspeed_5278_and_vllm_20939() {
+    let all = "gpu GPU-a 8192 0\ngpu GPU-b 8192 0\ngpu GPU-c 8192 0\n";
+    let library = StandIn::new(all);
+    let (cluster, _agent) = cluster_with_gpus(&library);
+    wait_until(&cluster, &json!([[0, "GPU-a", false], [1, "GPU-b", false], [2, "GPU-c", false]]));
+    let of_run = StandIn::new(all);
+    for (visible, expected) in [
+        (all, "1 1 GPU-b\n"),
+        ("lost\ngpu GPU-b 8192 0\ngpu GPU-c 8192 0\n", "GPU-b GPU-b GPU-b\n"),
+        ("gpu GPU-b 8192 0\ngpu GPU-c 8192 0\n", "GPU-b GPU-b GPU-b\n"),
+    ] {
+        of_run.shows(visible);
+        let mut command = Command::new(BINARY);
+        command.env("LD_LIBRARY_PATH", of_run.path().parent().expect("a directory"));
+        command.args(["--endpoints", &cluster.endpoints(), "run", "--worker", "w", "--gpu", "1"]);
+        command.args([
+            "--",
+            "sh",
+            "-c",
+            "echo {gpus} $CUDA_VISIBLE_DEVICES $NVIDIA_VISIBLE_DEVICES",
+        ]);
+        let mut run = Spawned::start(&cluster, "run".into(), command);
+        assert_eq!((run.ended(), run.stdout()), (0, expected.into()), "{}", run.stderr());
+    }
 }
 
 /// Field failure k8s-device-plugin-546: the two GPUs of a job had no NVLink, although a linked pair was free.

@@ -37,6 +37,8 @@ use super::links::{self, Links};
 
 /// How long one sample waits for the driver.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// The same for a caller that takes a single sample, and so has to wake the GPUs.
+const SINGLE_SAMPLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a GPU may take to answer before it counts as failed.
 pub(super) const HANG_MAX: Duration = Duration::from_secs(60);
 /// If a GPU failed, the library is opened again this long after it was last opened.
@@ -129,9 +131,10 @@ impl Driver {
         Driver { nvidia: Nvidia::new(library, visible.as_deref()), amd: Amd::new("/sys".into()) }
     }
 
-    /// A driver that ignores `CUDA_VISIBLE_DEVICES`.
+    /// A driver for a single sample, which ignores `CUDA_VISIBLE_DEVICES`.
     pub(crate) fn of_all_gpus() -> Self {
-        Driver { nvidia: Nvidia::new(None, None), amd: Amd::new("/sys".into()) }
+        let nvidia = Nvidia { answer_max: SINGLE_SAMPLE_TIMEOUT, ..Nvidia::new(None, None) };
+        Driver { nvidia, amd: Amd::new("/sys".into()) }
     }
 }
 

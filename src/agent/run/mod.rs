@@ -27,6 +27,7 @@
 
 mod container;
 mod error;
+mod gpu_names;
 mod hold;
 mod job;
 mod monitor;

@@ -122,7 +122,7 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
         }
     }
     if !held.gpus.is_empty() {
-        // The driver is slow to load, so `run` does not use it otherwise.
+        // The driver is slow to load, so `host` does not read it.
         seen.gpus = Driver::of_all_gpus().look().map_err(io::Error::other)?;
         // A single failed query does not show that a GPU is lost, and its processes with it.
         seen.gpus.iter_mut().for_each(|look| look.pending.extend(look.failed.keys()));

@@ -5,8 +5,9 @@
 //! | `PORT`, `{port}` | the first port |
 //! | `PORT_<NAME>`, `{port:name}` | the port with this name; the variable is in capitals, with `_` for other signs |
 //! | `PORTS`, `{ports}` | all ports, separated by commas |
-//! | `CUDA_VISIBLE_DEVICES` | NVIDIA's GPUs by UUID, or by index if one of them has no UUID; empty without such GPUs |
-//! | `NVIDIA_VISIBLE_DEVICES` | the same for container runtimes; `void` without such GPUs |
+//! | `CUDA_VISIBLE_DEVICES` | NVIDIA's GPUs by index where that is safe ([`Indexes`]), else by UUID; empty without them |
+//! | `{gpus}` | all GPUs by index where that is safe, else by UUID |
+//! | `NVIDIA_VISIBLE_DEVICES` | NVIDIA's GPUs for container runtimes, by UUID if they have one; `void` without them |
 //! | `ROCR_VISIBLE_DEVICES` | AMD's GPUs in the same form; empty without such GPUs |
 //! | `HIP_VISIBLE_DEVICES` | the positions of these GPUs in `ROCR_VISIBLE_DEVICES`: `0,1` for two |
 //! | `AMD_VISIBLE_DEVICES` | AMD's GPUs for its container runtime, in the form `0xab12`; `none` without such GPUs |
@@ -30,6 +31,7 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use super::RunError;
+use super::gpu_names::Indexes;
 use crate::host::child::Program;
 use crate::host::gpus::AMD;
 use crate::host::{NAME_VARIABLE, TOKEN_VARIABLE};
@@ -40,13 +42,15 @@ enum Placeholder<'a> {
     First,
     Named(&'a [u8]),
     All,
+    Gpus,
     Address,
     Cidfile,
 }
 
-/// Checks a command before anything is allocated. Returns an error if a placeholder names a port that is not
-/// requested, or if two port names map to the same environment variable.
-pub fn check(command: &[OsString], ports: &[v1::PortRequest]) -> Result<(), String> {
+/// Checks a command before anything is allocated. Returns an error if a placeholder names a port or GPUs that are
+/// not requested, or if two port names map to the same environment variable.
+pub fn check(command: &[OsString], claim: &v1::Claim) -> Result<(), String> {
+    let ports = &claim.ports;
     let named = || ports.iter().map(|p| &p.name).filter(|name| !name.is_empty());
     for name in named() {
         let rival = |other: &&String| *other != name && variable(other) == variable(name);
@@ -63,6 +67,7 @@ pub fn check(command: &[OsString], ports: &[v1::PortRequest]) -> Result<(), Stri
         fill(argument.as_bytes(), |placeholder| {
             let known = match placeholder {
                 Placeholder::First | Placeholder::All => !ports.is_empty(),
+                Placeholder::Gpus => claim.gpus.is_some(),
                 Placeholder::Address | Placeholder::Cidfile => true,
                 Placeholder::Named(name) => ports.iter().any(|p| p.name.as_bytes() == name),
             };
@@ -73,8 +78,8 @@ pub fn check(command: &[OsString], ports: &[v1::PortRequest]) -> Result<(), Stri
         });
         if let Some(argument) = wrong {
             return Err(format!(
-                "argument {argument:?} uses a port that is not requested; add it with --port or \
-                 --ports"
+                "argument {argument:?} uses a port or GPU that is not requested; add it with --port, \
+                 --ports or --gpus"
             ));
         }
     }
@@ -136,11 +141,15 @@ pub fn program(
     held: &v1::Allocation,
     cidfile: Option<&Path>,
     all_gpus_visible: bool,
+    indexes: Indexes,
 ) -> Program {
     let mut words = command.iter().map(|argument| {
         OsString::from_vec(fill(argument.as_bytes(), |placeholder| match placeholder {
             Placeholder::Cidfile => {
                 cidfile.map_or(Vec::new(), |file| file.as_os_str().as_bytes().to_vec())
+            }
+            Placeholder::Gpus => {
+                gpu_ids(&Vec::from_iter(&held.gpus), indexes != Indexes::Nowhere).join(",").into()
             }
             placeholder => text(placeholder, held).into_bytes(),
         }))
@@ -148,7 +157,7 @@ pub fn program(
     Program {
         path: words.next().unwrap_or_default(),
         args: words.collect(),
-        env: environment(held, all_gpus_visible),
+        env: environment(held, all_gpus_visible, indexes),
         instance: (held.name.clone(), held.token),
     }
 }
@@ -196,13 +205,18 @@ fn placeholder(inside: &[u8]) -> Option<Placeholder<'_>> {
     match inside {
         b"port" => Some(Placeholder::First),
         b"ports" => Some(Placeholder::All),
+        b"gpus" => Some(Placeholder::Gpus),
         b"address" => Some(Placeholder::Address),
         b"cidfile" => Some(Placeholder::Cidfile),
         _ => inside.strip_prefix(b"port:").map(Placeholder::Named),
     }
 }
 
-fn environment(held: &v1::Allocation, all_gpus_visible: bool) -> Vec<(String, String)> {
+fn environment(
+    held: &v1::Allocation,
+    all_gpus_visible: bool,
+    indexes: Indexes,
+) -> Vec<(String, String)> {
     let mut env = Vec::new();
     let mut set = |key: &str, value: String| env.push((key.to_string(), value));
     if let Some(first) = held.ports.first() {
@@ -215,9 +229,8 @@ fn environment(held: &v1::Allocation, all_gpus_visible: bool) -> Vec<(String, St
     }
     let (amd, nvidia): (Vec<_>, Vec<_>) = held.gpus.iter().partition(|gpu| gpu.vendor == AMD);
     if !nvidia.is_empty() {
-        let shown = gpu_ids(&nvidia);
-        set("CUDA_VISIBLE_DEVICES", shown.join(","));
-        set("NVIDIA_VISIBLE_DEVICES", shown.join(","));
+        set("CUDA_VISIBLE_DEVICES", gpu_ids(&nvidia, indexes == Indexes::Everywhere).join(","));
+        set("NVIDIA_VISIBLE_DEVICES", gpu_ids(&nvidia, false).join(","));
         // Without this, CUDA numbers the fastest GPU first.
         set("CUDA_DEVICE_ORDER", "PCI_BUS_ID".into());
     } else if !all_gpus_visible {
@@ -227,7 +240,7 @@ fn environment(held: &v1::Allocation, all_gpus_visible: bool) -> Vec<(String, St
     }
     let may_have_others = all_gpus_visible || nvidia.iter().any(|gpu| gpu.vendor.is_empty());
     if !amd.is_empty() || !may_have_others {
-        let shown = gpu_ids(&amd);
+        let shown = gpu_ids(&amd, false);
         set("ROCR_VISIBLE_DEVICES", shown.join(","));
         // Ray refuses to start if only ROCR_VISIBLE_DEVICES is set. Without this variable, AMD's programs would also
         // look for their GPUs in CUDA_VISIBLE_DEVICES.
@@ -242,9 +255,9 @@ fn environment(held: &v1::Allocation, all_gpus_visible: bool) -> Vec<(String, St
     env
 }
 
-/// The UUIDs of GPUs, or their indexes if one of them has no UUID.
-fn gpu_ids(gpus: &[&v1::Gpu]) -> Vec<String> {
-    let by_uuid = gpus.iter().all(|gpu| !gpu.uuid.is_empty());
+/// The UUIDs of GPUs, or their indexes with `by_index` or if one of them has no UUID.
+fn gpu_ids(gpus: &[&v1::Gpu], by_index: bool) -> Vec<String> {
+    let by_uuid = !by_index && gpus.iter().all(|gpu| !gpu.uuid.is_empty());
     let id = |gpu: &&v1::Gpu| if by_uuid { gpu.uuid.clone() } else { gpu.index.to_string() };
     gpus.iter().map(id).collect()
 }
@@ -313,7 +326,9 @@ mod tests {
 
     fn filled(argument: &str) -> String {
         let (command, file) = (["x".into(), argument.into()], Some(Path::new("/tmp/cid")));
-        program(&command, &held(), file, false).args[0].to_string_lossy().into_owned()
+        program(&command, &held(), file, false, Indexes::InPlaceholder).args[0]
+            .to_string_lossy()
+            .into_owned()
     }
 
     #[test]
@@ -364,7 +379,7 @@ mod tests {
 
     #[test]
     fn environment_has_ports_and_gpus() {
-        let env = program(&["x".into()], &held(), None, false).env;
+        let env = program(&["x".into()], &held(), None, false, Indexes::Nowhere).env;
         let value = |key: &str| {
             let found = env.iter().find(|(k, _)| k == key);
             found.map(|(_, value)| value.as_str())
@@ -382,8 +397,23 @@ mod tests {
         }
         let mut unnamed = held();
         unnamed.gpus.push(v1::Gpu { index: 3, ..Default::default() });
-        let env = program(&["x".into()], &unnamed, None, false).env;
+        let env = program(&["x".into()], &unnamed, None, false, Indexes::Nowhere).env;
         assert!(env.contains(&("CUDA_VISIBLE_DEVICES".into(), "1,3".into())), "{env:?}");
+    }
+
+    #[test]
+    fn container_runtimes_always_get_uuids() {
+        for (indexes, expected) in [
+            (Indexes::Nowhere, ["GPU-1", "GPU-1", "GPU-1"]),
+            (Indexes::InPlaceholder, ["1", "GPU-1", "GPU-1"]),
+            (Indexes::Everywhere, ["1", "1", "GPU-1"]),
+        ] {
+            let Program { path, env, .. } =
+                program(&["{gpus}".into()], &held(), None, false, indexes);
+            let value = |key| &*env.iter().find(|(k, _)| k == key).unwrap().1;
+            let (cuda, nvidia) = (value("CUDA_VISIBLE_DEVICES"), value("NVIDIA_VISIBLE_DEVICES"));
+            assert_eq!([path.to_str().unwrap(), cuda, nvidia], expected);
+        }
     }
 
     /// Field failure k8s-device-plugin-61: an instance that asked for no GPU saw all of them.
@@ -399,7 +429,7 @@ mod tests {
 
     /// The variables `…_VISIBLE_DEVICES` of a program, as text.
     fn visible(held: &v1::Allocation, all_gpus_visible: bool) -> String {
-        let env = program(&["x".into()], held, None, all_gpus_visible).env;
+        let env = program(&["x".into()], held, None, all_gpus_visible, Indexes::Nowhere).env;
         let gpus = env.iter().filter_map(|(key, value)| {
             Some(format!("{}={value} ", key.strip_suffix("_VISIBLE_DEVICES")?))
         });
@@ -433,7 +463,10 @@ mod tests {
     #[test]
     fn placeholder_of_a_port_that_is_not_requested_is_an_error() {
         let ports = [v1::PortRequest { name: "http".into(), ..Default::default() }];
-        let check = |argument: &str, ports| check(&[argument.into()], ports);
+        let check = |argument: &str, ports: &[v1::PortRequest]| {
+            check(&[argument.into()], &v1::Claim { ports: ports.into(), ..Default::default() })
+        };
+        assert!(check("{gpus}", &ports).unwrap_err().contains("--gpus"));
         assert!(check("{port} {port:http} {ports} {other}", &ports).is_ok());
         assert!(check("{port:htpp}", &ports).unwrap_err().contains("htpp"));
         assert!(check("{port}", &[]).is_err());

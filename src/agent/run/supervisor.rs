@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::container::Running;
+use super::gpu_names::{self, Indexes};
 use super::hold::{Hold, StopReason};
 use super::monitor::{own_process, stop_reason};
 use super::ports::{self, Conflict, port_numbers, probe_ports};
@@ -104,11 +105,15 @@ impl<'a> Supervisor<'a> {
     async fn attempt(&mut self, hold: &mut Hold) -> Result<Result<u8, Conflict>, RunError> {
         let (client, held) = (hold.client(), hold.held.clone());
         let lost = hold.wait_until_lost();
-        let probed = tokio::select! {
+        let prepare = async {
+            let indexes = gpu_names::choose(&client, &held, self.job.contained.is_some()).await;
+            (ports::prepare(&client, self.job, &held, &self.replaced).await, indexes)
+        };
+        let (probed, indexes) = tokio::select! {
             // The probe is polled first. If the ports are free, it is ready at once, and the watch in `lost` is never
             // started.
             biased;
-            probed = ports::prepare(&client, self.job, &held, &self.replaced) => probed?,
+            (probed, indexes) = prepare => (probed?, indexes),
             signal = self.signals.next_termination() => return Err(RunError::Stopped(signal)),
             () = hold.wait_until_ending() => return Err(RunError::LeaseEnds),
             lost = lost => return Err(lost.into()),
@@ -116,7 +121,7 @@ impl<'a> Supervisor<'a> {
         if let Some(conflict) = probed.in_use {
             return Ok(Err(conflict));
         }
-        let mut child = self.start(hold)?;
+        let mut child = self.start(hold, indexes)?;
         let mut readiness = ReadinessCheck::new(self.host.clone(), self.job.ready, &held);
         let started = self.wait_until_ready(&mut child, &mut readiness, hold).await;
         let was_ready = matches!(started, Ok(None));
@@ -156,7 +161,7 @@ impl<'a> Supervisor<'a> {
         Ok(Err(conflict))
     }
 
-    fn start(&mut self, hold: &Hold) -> Result<Running, RunError> {
+    fn start(&mut self, hold: &Hold, indexes: Indexes) -> Result<Running, RunError> {
         if let Some(received) = self.signals.last_termination() {
             return Err(RunError::Stopped(received.signal));
         }
@@ -180,7 +185,7 @@ impl<'a> Supervisor<'a> {
         info!(target: SUMMARY_TARGET, "{}", program::summary(&hold.held));
         info!(program = program::display(command), "starting the program");
         let make = |cidfile: Option<&Path>| {
-            program::program(command, &hold.held, cidfile, *all_gpus_visible)
+            program::program(command, &hold.held, cidfile, *all_gpus_visible, indexes)
         };
         Running::start(self.host.clone(), contained.clone(), make).map_err(|error| {
             let code = program::exit_code_of(&error);
