@@ -20,7 +20,7 @@ use prost::Message as _;
 use super::gpu_record;
 use super::host::gpus::GpuSeen;
 use super::host::sockets::SocketState;
-use super::host::{SampleRequest, Seen, is_instance};
+use super::host::{GpuProgram, SampleRequest, Seen, is_instance};
 use super::ranges::LocalPorts;
 use super::run::supervisor_handle;
 use super::worker_view::WorkerView;
@@ -33,8 +33,11 @@ const HANDLES_MAX: usize = 16_384;
 const REPORT_MAX_BYTES: usize = 1_000_000;
 /// Maximum number of foreign processes of one GPU in a report. A node refuses more.
 const FOREIGN_PROCESSES_MAX: usize = 8;
-/// Smaller foreign processes are not reported. A display server has a few MiB on every GPU.
-const FOREIGN_PROCESS_MIN_BYTES: u64 = 128 << 20;
+/// Smaller processes that only render are not reported. A display server has a few MiB on every GPU.
+const GRAPHICS_PROCESS_MIN_BYTES: u64 = 128 << 20;
+/// The name of NVIDIA's MPS server, as the kernel shortens it. It computes on behalf of other processes, which the
+/// driver lists too.
+const MPS_SERVER: &str = "nvidia-cuda-mps";
 
 /// The way out if the agent cannot read the host.
 const RESTART_ADVICE: &str = "check the limits and privileges of the agent, and restart it";
@@ -237,21 +240,29 @@ fn foreign_processes(
     holders: &[&v1::Allocation],
     seen: &Seen,
 ) -> Vec<v1::ForeignProcess> {
-    let is_foreign_to = |held: &v1::Allocation, pid| {
-        held.handle()
-            .is_some_and(|handle| seen.processes.lives(pid) && !seen.processes.belongs(pid, handle))
+    let foreign = |(&pid, &used_bytes): (&u32, &u64)| {
+        let GpuProgram { user, name, instance } =
+            seen.gpu_programs.get(&pid).cloned().unwrap_or_default();
+        let is_visible = seen.processes.lives(pid) && seen.processes.unread.is_none();
+        // A daemon of the holder has left its process tree, but still has its environment.
+        let is_foreign_to = |held: &&v1::Allocation| {
+            held.handle().is_some_and(|handle| is_visible && !seen.processes.belongs(pid, handle))
+                && !instance.as_ref().is_some_and(|instance| is_instance(instance, held))
+        };
+        let graphics_only = gpu.graphics_only.contains(&pid);
+        let is_small = (1..GRAPHICS_PROCESS_MIN_BYTES).contains(&used_bytes); // 0 is unknown
+        let is_harmless = (graphics_only && is_small) || name == MPS_SERVER;
+        (!is_harmless && holders.iter().all(is_foreign_to)).then_some(v1::ForeignProcess {
+            pid,
+            used_bytes,
+            user,
+            program: name,
+            graphics_only,
+        })
     };
-    let describe = |(pid, used_bytes)| {
-        let (user, program) = seen.gpu_programs.get(&pid).cloned().unwrap_or_default();
-        v1::ForeignProcess { pid, used_bytes, user, program }
-    };
-    (gpu.processes.iter().map(|(pid, bytes)| (*pid, *bytes)))
-        .filter(|(_, bytes)| !(1..FOREIGN_PROCESS_MIN_BYTES).contains(bytes)) // 0 is unknown
-        .filter(|(pid, _)| holders.iter().all(|held| is_foreign_to(held, *pid)))
-        .sorted_by_key(|(_, bytes)| Reverse(*bytes))
-        .take(FOREIGN_PROCESSES_MAX)
-        .map(describe)
-        .collect()
+    let largest =
+        gpu.processes.iter().filter_map(foreign).sorted_by_key(|it| Reverse(it.used_bytes));
+    largest.take(FOREIGN_PROCESSES_MAX).collect()
 }
 
 /// Lists the differences between the table and the host, for operators:
@@ -502,16 +513,30 @@ mod tests {
     #[test]
     fn process_on_a_gpu_is_foreign_only_if_it_cannot_belong_to_a_holder() {
         // Process 51 is a child of 50, 90 is a stranger, 91 is not visible, and 92 is a display server.
-        let processes = [(51, 1 << 30), (90, 3 << 30), (91, 0), (92, 4 << 20)].into();
-        let gpu = GpuSeen { processes, ..GpuSeen::default() };
+        // Process 93 is a small daemon of the holder, and 94 is the MPS server.
+        let small = [92, 93, 94].map(|pid| (pid, 4 << 20));
+        let processes = [(51, 1 << 30), (90, 3 << 30), (91, 0)].into_iter().chain(small).collect();
+        let gpu = GpuSeen { processes, graphics_only: [92].into(), ..GpuSeen::default() };
+        let program = |name: &str, instance| GpuProgram {
+            user: "unix:bob".into(),
+            name: name.into(),
+            instance,
+        };
         let seen = Seen {
-            processes: [process(50, 1), process(51, 50), process(90, 1)].into_iter().collect(),
-            gpu_programs: [(90, ("unix:bob".into(), "python".into()))].into(),
+            processes: [process(50, 1), process(51, 50), process(90, 1), process(93, 1)]
+                .into_iter()
+                .collect(),
+            gpu_programs: [
+                (90, program("python", None)),
+                (93, program("raylet", Some(("a".into(), 7)))),
+                (94, program(MPS_SERVER, None)),
+            ]
+            .into(),
             ..Seen::default()
         };
         let [started, starting] = [50, 0].map(|pid| held("a", v1::Phase::Bound, &[], pid).1);
         for (holders, expected) in
-            [(&[][..], &[90, 51, 91][..]), (&[&started], &[90]), (&[&started, &starting], &[])]
+            [(&[][..], &[90, 51, 93, 91][..]), (&[&started], &[90]), (&[&started, &starting], &[])]
         {
             let found = foreign_processes(&gpu, holders, &seen);
             assert_eq!(Vec::from_iter(found.iter().map(|process| process.pid)), expected);

@@ -164,7 +164,7 @@ json_objects! {
         uuid: non_empty(&spec.uuid),
         model: non_empty(&spec.model),
         vendor: non_empty(&spec.vendor),
-        memory_bytes, held_bytes, exclusive, holder_count, holders,
+        memory_bytes, held_bytes, exclusive, holder_count, holders, foreign_use,
         quarantined: g.quarantine.as_ref().map(QuarantinedGpu),
     }
 
@@ -354,10 +354,11 @@ fn phases(worker: &v1::Worker) -> String {
     }
 }
 
-/// The table of `worker list`. A free GPU has neither a holder nor a quarantine.
+/// The table of `worker list`. A free GPU has no holder, quarantine or foreign process.
 pub fn workers<'a>(workers: impl IntoIterator<Item = &'a v1::Worker>) -> Table<'a, v1::Worker> {
     let ports = |w: &v1::Worker, of: fn(&v1::RangeUse) -> u32| w.ranges.iter().map(of).sum::<u32>();
-    let is_free = |gpu: &&v1::GpuUse| gpu.holder_count == 0 && gpu.quarantine.is_none();
+    let is_free =
+        |gpu: &&v1::GpuUse| gpu.holder_count == 0 && gpu.quarantine.is_none() && !gpu.foreign_use;
     let models =
         |w: &v1::Worker| spec(w).gpus.iter().flat_map(|g| non_empty(&g.model)).unique().join(", ");
     Table::of(workers)

@@ -5,6 +5,7 @@
 
 mod bytes_codec;
 mod discovery;
+mod foreign;
 mod history;
 mod identity;
 mod liveness;

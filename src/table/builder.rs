@@ -67,6 +67,13 @@ impl StateBuilder {
         }
     }
 
+    /// Restores the marks of foreign use of a worker that was added before.
+    pub fn foreign_use(&mut self, worker: &WorkerName, gpus: Vec<u32>) {
+        if let Some(worker) = self.state.workers.get_mut(worker) {
+            Arc::make_mut(worker).foreign_use = gpus.into_iter().collect();
+        }
+    }
+
     /// Adds the quarantine of a GPU. Its worker must have been added before.
     pub fn gpu_quarantine(
         &mut self,

@@ -13,11 +13,13 @@ use super::access::TokenHash;
 use super::allocation::Liveness;
 use super::certificates::CertificateRecord;
 use super::claim::Claim;
-use super::levels::{LEVEL_OPTIONAL_REPLACEMENT, LEVEL_SEEN_OPEN, LEVEL_STATED_END};
-use super::limits::{NAME_MAX_BYTES, REASON_MAX_BYTES};
+use super::levels::{
+    LEVEL_FOREIGN_USE, LEVEL_OPTIONAL_REPLACEMENT, LEVEL_SEEN_OPEN, LEVEL_STATED_END,
+};
+use super::limits::{GPUS_PER_WORKER_MAX, NAME_MAX_BYTES, REASON_MAX_BYTES};
 use super::name::{
     InstanceName, Invalid, Leader, LeaseId, Millis, Port, Revision, Token, Uid, WorkerName,
-    check_text,
+    check_count, check_text,
 };
 use super::outcome::Outcome;
 use super::queue::{Owner, Quota, Terms, check_cancelled, check_team, check_terms};
@@ -168,6 +170,13 @@ pub enum Command {
         gpus: Vec<u32>,
         by: Actor,
         seen: Revision,
+    },
+    /// Replaces the set of GPUs that foreign processes use. New allocations get these GPUs only if no others fit.
+    MarkForeignUse {
+        worker: WorkerName,
+        /// GPU indexes. The list is empty to remove all marks.
+        gpus: Vec<u32>,
+        under: Leader,
     },
     GrantLease {
         ttl: Millis,
@@ -376,6 +385,10 @@ impl Command {
             Command::LiftGpuQuarantine { worker, gpus, by, .. } => {
                 (2, Urgent, Steady, gpus.len() / NUMBERS_PER_ITEM, by.leader(), Worker(worker))
             }
+            Command::MarkForeignUse { gpus, under, .. } => {
+                let items = gpus.len() / NUMBERS_PER_ITEM;
+                (LEVEL_FOREIGN_USE, Urgent, Steady, items, Some(*under), Cluster)
+            }
             Command::GrantLease { .. } => (2, Normal, Steady, 0, None, Cluster),
             Command::RevokeLease { id } => (2, Urgent, Steady, 0, None, Lease(*id)),
             Command::Checkpoint(_) => (2, Normal, Steady, 0, None, Cluster),
@@ -431,6 +444,9 @@ impl Command {
             Command::LiftQuarantine { ports, .. } => check_port_count(ports),
             Command::QuarantineGpus { gpus, .. } => check_suspect_gpus(gpus),
             Command::LiftGpuQuarantine { gpus, .. } => check_gpu_indexes(gpus.iter().copied()),
+            Command::MarkForeignUse { gpus, .. } => {
+                check_count("gpus", gpus.len(), GPUS_PER_WORKER_MAX)
+            }
             Command::Confirm { liveness: Some(liveness), .. } => liveness.validate(),
             Command::GrantLease { ttl } => Millis::span("ttl", ttl.0).map(drop),
             Command::RemoveWorker { force: Some(reason), .. }
@@ -542,6 +558,9 @@ impl Command {
             }
             Command::LiftGpuQuarantine { worker, gpus, by, seen } => {
                 change.lift_gpus(worker, gpus, *by, *seen)
+            }
+            Command::MarkForeignUse { worker, gpus, under: _ } => {
+                change.mark_foreign_use(worker, gpus)
             }
             Command::GrantLease { ttl } => change.grant_lease(*ttl),
             Command::RevokeLease { id } => change.end_lease(*id, false),

@@ -230,6 +230,7 @@ impl Sink {
             held_memory_bytes: _,
             past,
             quarantined_gpus: _,
+            foreign_use,
             allocations: _,
             created,
             version,
@@ -261,6 +262,11 @@ impl Sink {
             sink.number(u64::from(index));
             sink.quarantine(quarantine);
         });
+        // A worker without marks has the same digest as at level 4.
+        for index in foreign_use {
+            self.text("foreign use");
+            self.number(u64::from(*index));
+        }
     }
 
     fn spec(&mut self, spec: &WorkerSpec) {

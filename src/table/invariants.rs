@@ -14,7 +14,9 @@ use super::allocation::{
 };
 use super::claim::{GpuChoice, GpuShare, Ports};
 use super::free::Free;
-use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN, LEVEL_KEPT_PORTS, LEVEL_SEEN_OPEN};
+use super::levels::{
+    FEATURE_LEVEL, FEATURE_LEVEL_MIN, LEVEL_FOREIGN_USE, LEVEL_KEPT_PORTS, LEVEL_SEEN_OPEN,
+};
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
@@ -146,6 +148,12 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
         let is_there = worker.gpus.iter().any(|gpu| gpu.index == index);
         if !is_there && (quarantine.source != Source::Operator || index > GPU_INDEX_MAX) {
             return fail(format!("GPU {index} is quarantined, but does not exist"));
+        }
+    }
+    for index in &worker.foreign_use {
+        if state.feature_level < LEVEL_FOREIGN_USE || worker.gpus.iter().all(|g| g.index != *index)
+        {
+            return fail(format!("GPU {index} cannot have a mark of foreign use"));
         }
     }
     let mut gpu_holders = BTreeSet::new();

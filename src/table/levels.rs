@@ -17,3 +17,5 @@ pub const LEVEL_KEPT_PORTS: u32 = 5;
 pub const LEVEL_OPTIONAL_REPLACEMENT: u32 = 5;
 /// From this level on, the table records that an agent has seen a port of an allocation in use.
 pub const LEVEL_SEEN_OPEN: u32 = 5;
+/// From this level on, the leader marks the GPUs that foreign processes use, and placement chooses them last.
+pub const LEVEL_FOREIGN_USE: u32 = 5;

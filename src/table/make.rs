@@ -451,6 +451,11 @@ pub fn clear_gpus(name: &str, indexes: &[u32], seen: Revision) -> Command {
     Command::LiftGpuQuarantine { worker: worker(name), gpus: indexes.into(), by, seen }
 }
 
+/// Marks exactly these GPUs as used by foreign processes.
+pub fn mark_foreign_use(name: &str, indexes: &[u32]) -> Command {
+    Command::MarkForeignUse { worker: worker(name), gpus: indexes.into(), under: LEADER }
+}
+
 /// Sets the number of voters, which are replaced after a minute.
 pub fn size(voters: u32, initial: bool) -> Command {
     Command::SetSizing { sizing: Sizing { voters, replace_after: Millis(60_000) }, initial }
@@ -482,6 +487,7 @@ pub struct WorkerPart {
     pub pools: Vec<PoolPart>,
     pub past: Vec<(u16, PastPortState)>,
     pub gpu_quarantines: Vec<(u32, Quarantine)>,
+    pub foreign_use: Vec<u32>,
     /// The revisions `created`, `version` and `booted` of the worker.
     pub revisions: [Revision; 3],
 }
@@ -522,8 +528,16 @@ impl Parts {
         let lease = |(id, ttl, owner)| restore.lease(id, ttl, owner);
         self.leases.into_iter().try_for_each(lease)?;
         restore.access_tokens(self.access_tokens);
-        for WorkerPart { name, spec, phases, pools, past, gpu_quarantines, revisions } in
-            self.workers
+        for WorkerPart {
+            name,
+            spec,
+            phases,
+            pools,
+            past,
+            gpu_quarantines,
+            foreign_use,
+            revisions,
+        } in self.workers
         {
             let pool = |(part, range): (PoolPart, &RangeSpec)| {
                 let reserved = spec.reserved.iter().copied();
@@ -534,6 +548,7 @@ impl Parts {
             let pools = pools.into_iter().zip(&spec.ranges).map(pool).collect::<Result<_, _>>()?;
             restore.worker(name.clone(), spec, phases, pools, revisions)?;
             restore.past(&name, past);
+            restore.foreign_use(&name, foreign_use);
             for (index, quarantine) in gpu_quarantines {
                 restore.gpu_quarantine(&name, index, quarantine)?;
             }
@@ -565,6 +580,7 @@ impl WorkerPart {
             pools: worker.pools.iter().map(pool).collect(),
             past: worker.past.iter().map(|(n, past)| (*n, past.clone())).collect(),
             gpu_quarantines: worker.gpu_quarantines().map(|(i, q)| (i, q.clone())).collect(),
+            foreign_use: worker.foreign_use.iter().copied().collect(),
             revisions: [worker.created, worker.version, worker.booted],
         }
     }

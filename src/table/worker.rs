@@ -341,11 +341,14 @@ pub struct Worker {
     /// An operator's quarantine stays even if the GPU is removed or replaced. Other quarantines describe one
     /// particular GPU, and are removed with it.
     pub quarantined_gpus: OrdMap<u32, Arc<Quarantine>>,
+    /// The indexes of the GPUs on which the agent has seen a compute process without an allocation. Placement chooses
+    /// them last. A mark is removed with its GPU.
+    pub foreign_use: BTreeSet<u32>,
     /// The names of the allocations on this worker.
     pub allocations: OrdMap<InstanceName, ()>,
     /// The revision at which the worker was registered.
     pub created: Revision,
-    /// The revision of the last change of the spec, phase or quarantines.
+    /// The revision of the last change of the spec, phase, quarantines or marks.
     pub version: Revision,
     /// The revision at which the agent first reported the current boot. An instance that was confirmed before
     /// it cannot have survived the reboot.
@@ -380,6 +383,7 @@ impl Worker {
             held_memory_bytes: 0,
             past: OrdMap::new(),
             quarantined_gpus: OrdMap::new(),
+            foreign_use: BTreeSet::new(),
             allocations: OrdMap::new(),
             created: revision,
             version: revision,
@@ -416,6 +420,8 @@ impl Worker {
             .filter(|(index, q)| q.source == Source::Operator || is_same(**index))
             .map(|(index, quarantine)| (*index, quarantine.clone()))
             .collect();
+        let foreign_use =
+            self.foreign_use.iter().copied().filter(|index| is_same(*index)).collect();
         let booted = match (&self.spec.identity, &spec.identity) {
             (_, None) => Revision(0),
             // The earlier boots are unknown, because the worker had no agent.
@@ -424,7 +430,15 @@ impl Worker {
             (Some(_), Some(_)) => revision,
         };
         let spec = Arc::new(spec);
-        Worker { spec, gpus, quarantined_gpus, version: revision, booted, ..self.clone() }
+        Worker {
+            spec,
+            gpus,
+            quarantined_gpus,
+            foreign_use,
+            version: revision,
+            booted,
+            ..self.clone()
+        }
     }
 
     /// Replaces the pools with those of the current spec. Holders, quarantines and the order of freed ports stay.
@@ -571,6 +585,10 @@ impl Worker {
     /// Whether a GPU of this worker may be granted to new allocations, which a quarantine prevents.
     pub fn offers(&self, gpu: &Gpu) -> bool {
         !self.quarantined_gpus.contains_key(&gpu.index)
+    }
+
+    pub fn has_foreign_use(&self, gpu: &Gpu) -> bool {
+        self.foreign_use.contains(&gpu.index)
     }
 
     /// Whether any part of a GPU of this worker can be granted.

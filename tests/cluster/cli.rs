@@ -86,6 +86,7 @@ fn worker() -> Value {
             "index": "number", "uuid": "string?", "model": "string?", "memory_bytes": "number",
             "vendor": "string?",
             "held_bytes": "number", "exclusive": "bool", "holder_count": "number",
+            "foreign_use": "bool",
             "holders": ["string"], "quarantined": "map?",
         }],
         "allocations": "number", "created": "number", "version": "number", "identity": "map?",

@@ -200,6 +200,23 @@ fn k8s_device_plugin_546() {
 }
 
 #[test]
+fn gpu_with_a_small_foreign_process_is_the_last_choice_and_its_holder_is_told() {
+    let pid = std::process::id();
+    let library = StandIn::new(&format!("gpu GPU-a 24576 900 {pid} 900 100\ngpu GPU-b 24576 0\n"));
+    let (cluster, _agent) = cluster_with_gpus(&library);
+    wait_for("the mark", || {
+        let worker = cluster.cli(&["worker", "get", "w", "-o", "json"]).ok();
+        (worker["gpus"][0]["foreign_use"] == true).then_some(())
+    });
+    assert_eq!(cluster.cli(&["status", "-o", "json"]).ok()["load"]["free_gpus"], 1);
+    assert_eq!(allocate(&cluster, "a"), "GPU-b");
+    let line: Vec<_> = "run b --worker w --gpus 1 -- sleep 1000".split(' ').collect();
+    let run = Spawned::cli(&cluster, &line);
+    run.wait_for_stderr(&format!("GPU 0 is also used by process {pid} ("));
+    wait_for_problem(&cluster, "uses GPU 0 of worker w, which is granted to b;");
+}
+
+#[test]
 fn foreign_processes_and_reservations_are_shown() {
     let pid = std::process::id();
     let library = StandIn::new(&format!(

@@ -16,9 +16,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use portwarden_agent::host::gpus::{GpuSeen, Look};
 use portwarden_agent::host::sockets::{Socket, SocketState};
 use portwarden_agent::host::{Host, SampleRequest, Seen};
 use portwarden_agent::{Agent, LocalPorts, Process, WorkerOptions};
@@ -37,8 +39,10 @@ use crate::world::HostId;
 /// The port range of each site: the first port and the number of ports.
 const FIRST_PORT: u32 = 41_000;
 const PORTS: u32 = 24;
-/// The number of GPUs of a site with an agent. They have no driver.
+/// The number of GPUs of a site with an agent. The driver shows only the last one.
 const GPUS: u32 = 2;
+/// A foreign process computes on that GPU during this time of a run.
+const FOREIGN_USE: Range<Duration> = Duration::from_secs(4)..Duration::from_secs(8);
 /// Start of the message with which an agent exits if the table has another boot id for its worker. This can
 /// happen when a request arrives late after a reboot. The simulation then restarts the agent.
 pub const WORKER_TAKEN: &str = "another agent has taken over worker";
@@ -331,7 +335,13 @@ impl Host for Kernel {
             start_ticks: process.start_ticks,
             ..Process::default()
         };
+        let index = GPUS - 1;
+        let on_gpu = machine.processes.iter().filter(|(_, process)| process.gpu == Some(index));
+        let foreign = FOREIGN_USE.contains(&machine.now).then_some(u32::MAX);
+        let processes = on_gpu.map(|(pid, _)| *pid).chain(foreign).map(|pid| (pid, 1)).collect();
+        let gpus = vec![GpuSeen { index, processes, ..GpuSeen::default() }];
         Ok(Seen {
+            gpus: Some(Look { gpus, ..Look::default() }),
             sockets: sockets.collect(),
             alive: wanted.handles.iter().map(alive).collect(),
             processes: machine.processes.iter().map(shown).collect(),

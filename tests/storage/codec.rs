@@ -42,6 +42,7 @@ fn later_commands() -> Vec<(Command, &'static str)> {
             register,
             "450401fd0068e5cf8b01000001000177093132372e302e302e31000000020000025434fd0000000004000000000100025434fd000000000400000000000000000100010350495800",
         ),
+        (make::mark_foreign_use("w", &[3]), "450501fd0068e5cf8b010000012101770103"),
         (update, "450401fd0068e5cf8b0100000101017700000000000000000001010001034e563200"),
         (
             allocate,
@@ -226,6 +227,16 @@ fn snapshot_keeps_links_filters_and_demand() {
     let state = samples::state_of(&choice_of_gpus());
     assert_eq!(state.demand().by_model.len(), 1);
     assert_snapshot_matches("gpus", &state);
+}
+
+#[test]
+fn snapshot_keeps_foreign_use() {
+    let register = make::register("w", make::spec(&[], &[8, 8]));
+    let mut state = State::default();
+    for command in [register, make::mark_foreign_use("w", &[1])] {
+        portwarden_table::apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
+    }
+    assert_eq!(decode(&blocks(&state)), Ok(state));
 }
 
 #[test]

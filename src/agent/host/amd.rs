@@ -126,7 +126,7 @@ fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
         used_bytes,
         utilization_percent: busy_percent.and_then(|percent| percent.try_into().ok()),
         processes: processes(sys, node.gpu_id)?,
-        slice_of: None,
+        ..GpuSeen::default()
     })
 }
 

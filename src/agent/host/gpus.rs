@@ -100,6 +100,8 @@ pub struct GpuSeen {
     pub utilization_percent: Option<u32>,
     /// Bytes that each process uses, by its id.
     pub processes: BTreeMap<u32, u64>,
+    /// Those of the processes that only render, such as a display server.
+    pub graphics_only: BTreeSet<u32>,
     /// The GPU that a slice is a part of.
     pub slice_of: Option<String>,
 }
@@ -385,9 +387,12 @@ const MIG_ENABLED: u32 = 1;
 
 fn seen_one(device: &Device<'_>, index: u32) -> Result<GpuSeen, NvmlError> {
     let mut processes = BTreeMap::new();
-    for process in
-        [device.running_compute_processes()?, device.running_graphics_processes()?].concat()
-    {
+    let (compute, graphics) =
+        (device.running_compute_processes()?, device.running_graphics_processes()?);
+    let graphics_only = graphics.iter().map(|process| process.pid);
+    let graphics_only =
+        graphics_only.filter(|pid| compute.iter().all(|it| it.pid != *pid)).collect();
+    for process in [compute, graphics].concat() {
         let bytes = match process.used_gpu_memory {
             UsedGpuMemory::Used(bytes) => bytes,
             UsedGpuMemory::Unavailable => 0,
@@ -412,6 +417,7 @@ fn seen_one(device: &Device<'_>, index: u32) -> Result<GpuSeen, NvmlError> {
         used_bytes,
         utilization_percent: device.utilization_rates().ok().map(|rates| rates.gpu),
         processes,
+        graphics_only,
         slice_of: None,
     })
 }
@@ -504,6 +510,7 @@ mod tests {
         assert_eq!((gpu.memory_bytes >> 20, gpu.used_bytes >> 20), (24_576, 1_024));
         assert_eq!(gpu.processes, [(77, 1_000 << 20)].into());
         assert_eq!(gpu.utilization_percent, Some(85));
+        assert_eq!(gpu.graphics_only, [].into());
         assert_eq!(Nvidia::new(Some("/nowhere/libnvidia-ml.so.1".into()), None).look(), Ok(None));
     }
 
@@ -616,6 +623,12 @@ mod tests {
         assert_eq!(hidden(&first), "GPU-bb MIG-1 MIG-2");
         library.shows("gpu GPU-bb 8 0\n");
         assert_eq!(hidden(&first), "GPU-bb", "the driver has renumbered the GPUs");
+    }
+
+    #[test]
+    fn display_server_only_renders() {
+        let look = sample(&driver(&StandIn::new("desktop GPU-a 8192 300 77 300\n")));
+        assert_eq!(look.gpus[0].graphics_only, [77].into());
     }
 
     #[test]

@@ -80,10 +80,20 @@ pub struct Seen {
     pub instances: BTreeSet<AllocationId>,
     /// `None` if the host has no GPU driver, or if the GPUs cannot be read.
     pub gpus: Option<gpus::Look>,
-    /// The user and the name of each visible process on a GPU.
-    pub gpu_programs: BTreeMap<u32, (String, String)>,
+    /// The processes on GPUs, by their pids.
+    pub gpu_programs: BTreeMap<u32, GpuProgram>,
     /// The reason for which the GPUs cannot be read.
     pub gpu_error: Option<String>,
+}
+
+/// A process on a GPU.
+#[derive(Debug, Clone, Default)]
+pub struct GpuProgram {
+    /// The user and the name are empty if they are unknown.
+    pub user: String,
+    pub name: String,
+    /// The allocation that its environment names.
+    pub instance: Option<AllocationId>,
 }
 
 impl Seen {
@@ -264,8 +274,12 @@ impl Host for Linux {
         let devices = gpus.iter().flat_map(|look| &look.gpus);
         let on_gpus: BTreeSet<u32> =
             devices.flat_map(|gpu| gpu.processes.keys().copied()).collect();
-        let program = |pid: &u32| Some((*pid, (processes::user_of(*pid)?, processes::name(*pid)?)));
-        let gpu_programs = on_gpus.iter().filter_map(program).collect();
+        let mut gpu_programs = BTreeMap::new();
+        for &pid in &on_gpus {
+            let (user, name) =
+                processes::user_of(pid).zip(processes::name(pid)).unwrap_or_default();
+            gpu_programs.insert(pid, GpuProgram { user, name, instance: instance_of(pid)? });
+        }
         if named.len() < wanted.handles.len() {
             owners.extend(on_gpus);
             processes::read_cgroups(&mut processes, &owners)?;

@@ -143,9 +143,10 @@ int nvmlDeviceGetUtilizationRates(void *device, unsigned rates[2]) {
     return is(&line, "slice") ? NOT_SUPPORTED : result;
 }
 
-int nvmlDeviceGetComputeRunningProcesses_v3(void *device, unsigned *count, struct process *processes) {
+static int list_processes(void *device, int of_compute, unsigned *count, struct process *processes) {
     struct line line = {0};
     int result = find(device, &line);
+    if (of_compute && is(&line, "desktop")) line.pid = 0;
     unsigned room = *count;
     *count = line.pid != 0;
     if (result != OK || !line.pid) return result;
@@ -154,9 +155,13 @@ int nvmlDeviceGetComputeRunningProcesses_v3(void *device, unsigned *count, struc
     return OK;
 }
 
-/* The process also renders. */
+int nvmlDeviceGetComputeRunningProcesses_v3(void *device, unsigned *count, struct process *processes) {
+    return list_processes(device, 1, count, processes);
+}
+
+/* Every process also renders. */
 int nvmlDeviceGetGraphicsRunningProcesses_v3(void *device, unsigned *count, struct process *processes) {
-    return nvmlDeviceGetComputeRunningProcesses_v3(device, count, processes);
+    return list_processes(device, 0, count, processes);
 }
 
 /* The bus of a GPU is its handle. That of a switch is 200. */

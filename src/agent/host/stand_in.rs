@@ -6,6 +6,7 @@
 //! ```text
 //! gpu UUID MEMORY USED [PID USED [PERCENT]]
 //! sizeless UUID 0 0 [PID USED]     reports no memory size
+//! desktop UUID MEMORY USED PID USED   has a process that only renders
 //! mig UUID                         is divided into the slices that follow
 //! migerror UUID MEMORY USED        fails only the query for MIG
 //! slice UUID MEMORY USED [PID USED]

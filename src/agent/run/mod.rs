@@ -27,6 +27,7 @@
 
 mod container;
 mod error;
+mod foreign;
 mod gpu_names;
 mod hold;
 mod job;
@@ -124,9 +125,14 @@ async fn run_job(
         ?on_lease_lost,
         "allocated ports and GPUs"
     );
+    let may_see_foreign_use = has_agent && !held.gpus.is_empty();
+    let foreign_use = foreign::warn_of_processes(client.clone(), held.clone());
     let mut hold = Hold::new(client, keeper, lease, on_lease_lost, requested_at, held);
     let mut supervisor = Supervisor::new(host, job, signals);
-    let ended = supervisor.supervise(&mut hold).await;
+    let ended = tokio::select! {
+        ended = supervisor.supervise(&mut hold) => ended,
+        never = foreign_use, if may_see_foreign_use => match never {},
+    };
     if supervisor.processes_left {
         warn!("cannot end all processes of the program; its allocation is not released");
         return ended.map(Ended::Exited);

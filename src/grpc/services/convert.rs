@@ -728,6 +728,7 @@ fn gpu_use(worker: &Worker, gpu: &Gpu) -> v1::GpuUse {
             since: quarantine.since.0,
             source: quarantine_source(quarantine.source).into(),
         }),
+        foreign_use: worker.has_foreign_use(gpu),
     }
 }
 

@@ -94,7 +94,10 @@ impl TableStats {
                     stats.quarantined_gpu.get_or_insert_with(|| {
                         format!("GPU {} of worker {} ({reason})", gpu.index, worker.name)
                     });
-                } else if gpu.is_idle() && worker.phase == WorkerPhase::Ready {
+                } else if gpu.is_idle()
+                    && !worker.has_foreign_use(gpu)
+                    && worker.phase == WorkerPhase::Ready
+                {
                     stats.load.free_gpus += 1;
                 }
             }

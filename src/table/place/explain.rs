@@ -126,8 +126,14 @@ impl Choice<'_> {
                 self.name(&self.set)
             )];
         }
-        let reasons =
-            [self.unsuitable(), self.models(), self.links(), self.scarcity(), self.spared()];
+        let reasons = [
+            self.unsuitable(),
+            self.foreign_use(),
+            self.models(),
+            self.links(),
+            self.scarcity(),
+            self.spared(),
+        ];
         reasons.into_iter().flatten().chain([self.fullness()]).collect()
     }
 
@@ -149,6 +155,12 @@ impl Choice<'_> {
             others.iter().map(|at| &kinds[*at]).sorted().dedup().take(KINDS_SHOWN).join(", ");
         (!others.is_empty())
             .then(|| format!("the request does not accept {}: {kinds}", self.name(&others)))
+    }
+
+    fn foreign_use(&self) -> Option<String> {
+        let used =
+            (0..self.worker.gpus.len()).filter(|at| self.offer.has_foreign_use(*at)).collect_vec();
+        (!used.is_empty()).then(|| format!("the last choice, in foreign use: {}", self.name(&used)))
     }
 
     fn models(&self) -> Option<String> {

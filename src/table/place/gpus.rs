@@ -3,7 +3,8 @@
 //! [`offer`] finds the GPUs that can serve a request, which is cheap. [`Offer::choose`] then ranks sets of them, only on
 //! the worker that gets the claim. These criteria apply in order:
 //!
-//! 1. The GPUs are of one model, and minor ones are used last ([`GpuRequest::avoids`]).
+//! 1. GPUs that foreign processes use come last. The GPUs are of one model, and minor ones come after the others
+//!    ([`GpuRequest::avoids`]).
 //! 2. The set is as well connected as possible ([`super::connected`]).
 //! 3. `Binpack` prefers GPUs that are shared already, then the least scarce model.
 //! 4. Whole GPUs have as few links to the remaining idle GPUs as possible, so well connected sets stay free.
@@ -35,6 +36,7 @@ type Cost = [i64; 4];
 /// The drawbacks of the best set of GPUs on a worker. If there are any, the search also tries the next workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct Flaws {
+    pub has_foreign_use: bool,
     pub has_mixed_models: bool,
     pub lacks_nvlink: bool,
 }
@@ -79,7 +81,13 @@ pub(super) fn offer<'a>(
         groups: Vec::new(),
         flaws: Flaws::default(),
     };
-    offer.find_groups()?;
+    // GPUs that foreign processes use are left out, unless the request needs them.
+    let unused =
+        offer.usable.iter().copied().filter(|at| !offer.has_foreign_use(*at)).collect_vec();
+    if unused.len() < offer.count() || offer.find_groups(&unused).is_err() {
+        offer.find_groups(&offer.usable.clone())?;
+        offer.flaws.has_foreign_use = true;
+    }
     Ok(Some(offer))
 }
 
@@ -162,29 +170,33 @@ impl Offer<'_> {
         self.request.avoids(&self.kinds[at])
     }
 
-    fn find_groups(&mut self) -> Result<(), Lack> {
+    pub fn has_foreign_use(&self, at: usize) -> bool {
+        self.worker.has_foreign_use(&self.worker.gpus[at])
+    }
+
+    fn find_groups(&mut self, gpus: &[usize]) -> Result<(), Lack> {
         let (count, must_be_linked) = (self.count(), self.request.filter.linked);
         if count == 1 {
-            self.groups = vec![self.usable.clone()];
+            self.groups = vec![gpus.into()];
             return Ok(());
         }
         let if_enough = |gpus: &[usize]| {
             let gpus = if must_be_linked { self.topology.linked(gpus, count) } else { gpus.into() };
             (gpus.len() >= count).then_some(gpus)
         };
-        let by_model =
-            self.usable.iter().copied().sorted_by_key(|at| self.model(*at)).collect_vec();
+        let by_model = gpus.iter().copied().sorted_by_key(|at| self.model(*at)).collect_vec();
         let models = by_model.chunk_by(|a, b| self.model(*a) == self.model(*b));
         let mut groups = models.filter_map(if_enough).collect_vec();
         let has_mixed_models = groups.is_empty();
         if has_mixed_models {
             let preferred = by_model.iter().copied().filter(|at| !self.is_avoided(*at));
             let mixed = if_enough(&preferred.collect_vec()).or_else(|| if_enough(&by_model));
-            let (wanted, fitting) = (count as u32, self.usable.len() as u32);
+            let (wanted, fitting) = (count as u32, gpus.len() as u32);
             groups.push(mixed.ok_or(Lack::GpuLinks { wanted, fitting })?);
         }
         let lacks_nvlink = groups.iter().all(|gpus| self.topology.linked(gpus, count).is_empty());
-        (self.groups, self.flaws) = (groups, Flaws { has_mixed_models, lacks_nvlink });
+        (self.groups, self.flaws) =
+            (groups, Flaws { has_mixed_models, lacks_nvlink, ..self.flaws });
         Ok(())
     }
 
@@ -219,12 +231,15 @@ impl Offer<'_> {
             let cost: Cost = std::array::from_fn(|i| set.iter().map(|at| costs[*at][i]).sum());
             let avoided = set.iter().filter(|at| self.is_avoided(**at)).count();
             let indexes: u32 = set.iter().map(|at| index(*at)).sum();
-            (avoided, Reverse(self.topology.score(set)), cost, indexes)
+            let foreign = set.iter().filter(|at| self.has_foreign_use(**at)).count();
+            (foreign, avoided, Reverse(self.topology.score(set)), cost, indexes)
         };
         let (mut best, mut ranked) = (None::<(_, GpuSet)>, 0);
         for group in &self.groups {
             let mut gpus = group.clone();
-            gpus.sort_by_key(|at| (self.is_avoided(*at), costs[*at], index(*at)));
+            gpus.sort_by_key(|at| {
+                (self.has_foreign_use(*at), self.is_avoided(*at), costs[*at], index(*at))
+            });
             self.topology.visit_sets(&gpus, self.count(), budget, |set| {
                 ranked += 1;
                 let (rank, is_valid) = (rank(set), self.is_valid(set));
@@ -255,7 +270,8 @@ impl Offer<'_> {
             let gpu = &self.worker.gpus[*at];
             (&self.kinds[*at], gpu.free_bytes(), gpu.is_idle(), links_matter.then_some(*at))
         };
-        let usable = self.usable.iter().copied().sorted_by_key(class).collect_vec();
+        let order = |at: &usize| (class(at), self.has_foreign_use(*at));
+        let usable = self.usable.iter().copied().sorted_by_key(order).collect_vec();
         let (count, mut rest) = (self.count(), usable.len());
         let mut sets = vec![GpuSet::new()];
         for equal in usable.chunk_by(|a, b| class(a) == class(b)) {

@@ -1,4 +1,4 @@
-//! Rules for taking ports and GPUs out of use, and for putting them back.
+//! Rules for taking ports and GPUs out of use, and for putting them back. Also the marks of GPUs in foreign use.
 
 use std::sync::Arc;
 
@@ -128,6 +128,26 @@ impl Change<'_> {
             }
             _ => Ok(false),
         })
+    }
+
+    /// Replaces the marks of foreign use. GPUs that were removed after the agent's sample are skipped. A mark on a GPU
+    /// that was replaced is harmless, and a later sample removes it.
+    pub(crate) fn mark_foreign_use(
+        &mut self,
+        name: &WorkerName,
+        gpus: &[u32],
+    ) -> Result<Outcome, Refusal> {
+        let worker = self.worker(name)?;
+        let existing = worker.gpus.iter().map(|gpu| gpu.index);
+        let foreign_use = existing.filter(|index| gpus.contains(index)).collect();
+        if foreign_use == worker.foreign_use {
+            return Ok(Outcome::Worker(worker));
+        }
+        Ok(self.put_worker(Worker {
+            foreign_use,
+            version: self.revision,
+            ..Worker::clone(&worker)
+        }))
     }
 
     /// Calls `change` with a copy of the worker for each of these ports or GPUs. `change` returns whether it has

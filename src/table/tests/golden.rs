@@ -256,7 +256,10 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
             ("stops and adoptions", stops_and_adoptions()),
             ("certificates", certificates()),
         ],
-        5 => vec![("stated ends, kept ports and replacements", ends_and_kept_ports())],
+        5 => vec![
+            ("stated ends, kept ports and replacements", ends_and_kept_ports()),
+            ("foreign use", foreign_use()),
+        ],
         _ => Vec::new(),
     }
 }
@@ -343,6 +346,17 @@ fn ends_and_kept_ports() -> Vec<Command> {
         mark_seen_open("kc", Token(TOKEN + 6), TOKEN + 6),
         release("ka", Token(TOKEN + 5)),
         clear("k1", &[43000], Revision(TOKEN + 8)),
+    ]
+}
+
+fn foreign_use() -> Vec<Command> {
+    vec![
+        register("f1", machine(&[(3, "L4", 24)])),
+        mark_foreign_use("f1", &[0, 1, 9]),
+        mark_foreign_use("f1", &[0, 1]),
+        allocate(&[claim("fa", "f1").gpus_alone(1)]),
+        allocate(&[claim("fb", "f1").gpus_alone(1)]),
+        mark_foreign_use("f1", &[1]),
     ]
 }
 

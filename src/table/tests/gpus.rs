@@ -49,6 +49,33 @@ fn quarantined_gpu_is_not_granted() {
 }
 
 #[test]
+fn gpu_in_foreign_use_is_the_last_choice() {
+    let mut t = with_gpus();
+    t.ok(mark_foreign_use("w", &[0, 9]));
+    t.noop(mark_foreign_use("w", &[0]));
+    assert_eq!(rebuilt(&t.state).unwrap(), t.state, "a snapshot keeps the mark");
+    assert_eq!(gpus(&t.grant(claim("a", "w").gpus_alone(1))), [1]);
+    assert_eq!(gpus(&t.grant(claim("b", "w").gpus_alone(2))), [2, 3]);
+    // Binpack would prefer the fuller worker.
+    t.ok(register("x", machine(&[(2, "L4", 24)])));
+    let anywhere = |name| claim(name, "w").gpus_alone(1).select("", Policy::Binpack);
+    let workers = ["c", "d", "e"].map(|name| t.grant(anywhere(name)).worker.to_string());
+    assert_eq!(workers, ["x", "x", "w"]);
+}
+
+#[test]
+fn foreign_use_counts_before_links_unless_the_request_needs_them() {
+    let gpu_links = GpuLinks::new([(0, 1, Link::NvLink(12))]).unwrap();
+    for (linked, expected) in [(false, [2, 3]), (true, [0, 1])] {
+        let mut t = Table::default();
+        t.ok(register("w", WorkerSpec { gpu_links: gpu_links.clone(), ..four_gpus("GPU-") }));
+        t.ok(mark_foreign_use("w", &[0, 1]));
+        let pair = claim("a", "w").gpus_alone(2).filter(GpuFilter { linked, ..Default::default() });
+        assert_eq!(gpus(&t.grant(pair)), expected);
+    }
+}
+
+#[test]
 fn holder_keeps_a_quarantined_gpu() {
     let mut t = with_gpus();
     let a = t.grant(claim("a", "w").gpu_gib(1, 8));

@@ -215,6 +215,7 @@ fn quarantine_and_reason_limits_are_enforced() {
     let gpus = |n: usize| (0..n as u32).collect::<Vec<_>>();
     holds("gpus", GPUS_PER_WORKER_MAX, |n| quarantine_gpus("w", &gpus(n)));
     holds("gpus", GPUS_PER_WORKER_MAX, |n| lift_gpus("w", &gpus(n)));
+    holds("gpus", GPUS_PER_WORKER_MAX, |n| mark_foreign_use("w", &gpus(n)));
     holds("gpus.index", GPU_INDEX_MAX as usize, |n| quarantine_gpus("w", &[n as u32]));
     holds("gpus.index", GPU_INDEX_MAX as usize, |n| lift_gpus("w", &[n as u32]));
     let suspect = |uuid: usize, reason: usize| Command::QuarantineGpus {

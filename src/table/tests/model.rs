@@ -41,6 +41,8 @@ pub struct Host {
     pub past: BTreeMap<u16, Slot>,
     /// Quarantined GPUs, with the source and the revision of the quarantine.
     pub bad_gpus: BTreeMap<u32, (Source, u64)>,
+    /// GPUs that foreign processes use.
+    pub foreign: BTreeSet<u32>,
     /// Counts freed ports, so that the longest free port can be found.
     pub clock: u64,
 }
@@ -128,6 +130,7 @@ impl Model {
             Command::Reclaim { under, .. }
             | Command::ExpireLease { under, .. }
             | Command::MarkSeenOpen { under, .. }
+            | Command::MarkForeignUse { under, .. }
             | Command::SetWorkerPhase { by: Actor::Leader(under), .. }
             | Command::VerifyWorker { by: Actor::Leader(under), .. }
             | Command::Quarantine { by: Actor::Leader(under), .. }
@@ -314,6 +317,12 @@ impl Model {
                         _ => drop(host.bad_gpus.remove(index)),
                     }
                 }
+                Ok("worker")
+            }
+            Command::MarkForeignUse { worker, gpus, .. } => {
+                let host = self.host(worker)?;
+                host.foreign =
+                    gpus.iter().copied().filter(|index| host.gpu(*index).is_some()).collect();
                 Ok("worker")
             }
             Command::GrantLease { ttl } => {
@@ -560,6 +569,7 @@ impl Model {
             ports: BTreeMap::new(),
             past: BTreeMap::new(),
             bad_gpus: BTreeMap::new(),
+            foreign: BTreeSet::new(),
             clock: 0,
         });
         let booted = match boot(&old.spec) {
@@ -666,14 +676,16 @@ impl Model {
             }
             namespace_ended = was.boot_id == is.boot_id;
         }
-        let mut bad_gpus = old.bad_gpus.clone();
-        bad_gpus.retain(|index, (source, _)| {
+        let is_same = |index: &u32| {
             let uuid = |spec: &WorkerSpec| {
                 spec.gpus.iter().find(|g| g.index == *index).map(|g| g.uuid.clone())
             };
-            *source == Source::Operator || uuid(&spec).is_some() && uuid(&spec) == uuid(&old.spec)
-        });
-        let host = Host { spec, ports, past, bad_gpus, clock, booted, ..old };
+            uuid(&spec).is_some() && uuid(&spec) == uuid(&old.spec)
+        };
+        let mut bad_gpus = old.bad_gpus.clone();
+        bad_gpus.retain(|index, (source, _)| *source == Source::Operator || is_same(index));
+        let foreign = old.foreign.iter().copied().filter(is_same).collect();
+        let host = Host { spec, ports, past, bad_gpus, foreign, clock, booted, ..old };
         self.workers.insert(name.clone(), host);
         if namespace_ended {
             let started = self.names(|held| held.worker == *name && held.phase != Phase::Reserved);
@@ -791,7 +803,8 @@ impl Model {
         by_gpu.min().unwrap_or([2, 0, key(idle().count() as u64), 0])
     }
 
-    /// Tries all matching workers in the order of the policy, and takes the first that fits.
+    /// Tries all matching workers in the order of the policy, and takes the first that fits without a GPU in
+    /// foreign use, or else the first that fits.
     fn place(&mut self, claim: &Claim) -> ShortResult {
         self.check_lease(claim.lease)?;
         let (workers, policy) = match &claim.placement {
@@ -812,7 +825,11 @@ impl Model {
             let mut next = self.clone();
             next.give(claim, worker, policy).map(|()| next)
         };
-        *self = workers.iter().find_map(give).ok_or("NothingFits")?;
+        let has_foreign_use = |next: &Model| {
+            let held = &next.held[&claim.name];
+            !held.gpus.is_disjoint(&next.workers[&held.worker].foreign)
+        };
+        *self = workers.iter().filter_map(give).min_by_key(has_foreign_use).ok_or("NothingFits")?;
         Ok("granted")
     }
 
@@ -835,7 +852,8 @@ impl Model {
             });
             let opens = |gpu| policy == Policy::Binpack && !self.is_held(worker, gpu);
             fit.sort_by_key(|gpu| {
-                (opens(*gpu), sort_key(policy, self.free(worker, gpu)), gpu.index)
+                let is_foreign = host.foreign.contains(&gpu.index);
+                (is_foreign, opens(*gpu), sort_key(policy, self.free(worker, gpu)), gpu.index)
             });
             gpus.extend(fit.get(..which.count())?.iter().map(|gpu| gpu.index));
         }

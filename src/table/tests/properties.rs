@@ -526,6 +526,8 @@ fn any_worker_op() -> impl Strategy<Value = Op> {
         1 => (host(), some_gpus()).prop_map(|(w, gpus)| Op::As(quarantine_gpus(w, &gpus))),
         2 => (host(), some_gpus(), select(vec!["", "", "GPU-0"])).prop_map(bad),
         2 => (host(), some_gpus()).prop_map(|(w, gpus)| Op::As(lift_gpus(w, &gpus))),
+        3 => (host(), proptest::collection::vec(0..4_u32, 0..3))
+            .prop_map(|(w, gpus)| Op::As(mark_foreign_use(w, &gpus))),
         2 => (host(), some_gpus(), -1..6i64, any_leader())
             .prop_map(|(w, gpus, ago, under)| Op::ClearGpus(w, gpus, ago, under)),
     ]
@@ -717,6 +719,7 @@ fn host(w: &Worker) -> Host {
         ports: ports.collect(),
         past: w.past.iter().map(|(n, past)| (*n, remembered(past))).collect(),
         bad_gpus: w.gpu_quarantines().map(|(index, q)| (index, (q.source, q.since.0))).collect(),
+        foreign: w.foreign_use.clone(),
         clock: 0,
     }
 }

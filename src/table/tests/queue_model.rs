@@ -127,6 +127,7 @@ fn any_setting() -> impl Strategy<Value = Command> {
         2 => name().prop_map(|w| phase(w, WorkerPhase::Ready)),
         1 => (name(), 0..2_u32).prop_map(|(w, gpu)| quarantine_gpus(w, &[gpu])),
         1 => name().prop_map(|w| lift_gpus(w, &[0, 1])),
+        1 => (name(), 0..3_u32).prop_map(|(w, gpu)| mark_foreign_use(w, &[gpu])),
         1 => name().prop_map(|w| quarantine(w, &[40001])),
         1 => name().prop_map(|w| lift(w, &[40001])),
         1 => Just(evict("w1", "")),

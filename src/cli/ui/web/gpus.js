@@ -9,7 +9,7 @@ import { href } from "./route.js";
  * Joins the GPUs of a worker with their holders and their usage. `usage` is absent where it is unknown.
  *
  * The `state` is "quarantined", "held", "free", "reserved" for a waiting request, or "unavailable" if the worker accepts
- * no allocations.
+ * no allocations or a foreign process uses the GPU.
  */
 export function gpusOf(worker, allocations, workerUsage) {
   const shares = allocations.flatMap((allocation) => allocation.gpus.map((share) => ({ ...share, allocation })));
@@ -26,7 +26,8 @@ export function gpusOf(worker, allocations, workerUsage) {
       usedBytes: usage?.holders.find(({ name }) => name === allocation.name)?.usedBytes,
     }));
     const reservedFor = workerUsage?.reservedFor?.[gpu.index];
-    const vacant = worker.phase !== "READY" ? "unavailable" : reservedFor ? "reserved" : "free";
+    const unheld = reservedFor ? "reserved" : gpu.foreignUse ? "unavailable" : "free";
+    const vacant = worker.phase === "READY" ? unheld : "unavailable";
     const state = gpu.quarantine ? "quarantined" : holders.length > 0 ? "held" : vacant;
     return { ...gpu, holders, usage, state, reservedFor, grantedBytes: sum(holders, (holder) => holder.grantedBytes) };
   });
@@ -63,6 +64,7 @@ export function gpuRows(worker, gpus, owner) {
       h("div.bars", grantBar(gpu, owner), usageBar(gpu)),
       memory(gpu),
       activity(gpu),
+      foreignProcesses(gpu),
     );
   return h("div.gpus", head, gpus.map(row));
 }
@@ -74,7 +76,7 @@ function index({ index }, group) {
   return h("span.index.linked", { class: ends, title: `NVLink connects GPUs ${spans([...group])}` }, index);
 }
 
-function grantBar({ state, holders, quarantine, reservedFor }, owner) {
+function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner) {
   const grant = ({ allocation, fraction, grantedBytes, usedBytes }) => {
     const { name, program = "unknown program", grantedAtMs } = allocation;
     const used = usedBytes === undefined ? "usage unknown" : `${gib(usedBytes)} GiB used`;
@@ -95,6 +97,7 @@ function grantBar({ state, holders, quarantine, reservedFor }, owner) {
   const texts = {
     quarantined: `quarantined: ${quarantine?.reason ?? "no reason"}`,
     reserved: `reserved for ${reservedFor}`,
+    unavailable: foreignUse ? "in foreign use: granted last" : "unavailable",
   };
   const text = texts[state] ?? state;
   return h(
@@ -128,6 +131,13 @@ function activity({ usage, state, holders, quarantine }) {
     return h("span.flag.bad", { title: quarantine.reason }, "quarantined");
   if (usage?.idle) return h("span.flag.warning", { title: "Held, but not used" }, `idle ${duration(usage.idleMs)}`);
   return h("span", usage?.utilizationPercent === undefined ? "?" : `${usage.utilizationPercent} %`);
+}
+
+/** Names the processes that compute on the GPU without an allocation. */
+function foreignProcesses({ usage }) {
+  if (!usage?.foreign.length) return;
+  const text = ({ pid, user, program }) => (user ? `${program} of ${ownerName(user)} (pid ${pid})` : `pid ${pid}`);
+  return h("div.foreign.flag.warning", `foreign: ${usage.foreign.map(text).join(", ")}`);
 }
 
 /** Shows a GPU as a square in the colour of `owner` if it is a holder, and else of its first holder. */

@@ -41,6 +41,7 @@ export function toWorker({ name, phase, phaseBefore, spec, gpus, ranges }) {
       model: gpu.model ?? "GPU",
       grantableBytes: uses[at].memoryBytes,
       quarantine: uses[at].quarantine,
+      foreignUse: Boolean(uses[at].foreignUse),
     })),
     ranges: each(ranges, "quarantinedCount", "closingCount", "reserved").map((range) => ({
       quarantined: [],
@@ -52,7 +53,12 @@ export function toWorker({ name, phase, phaseBefore, spec, gpus, ranges }) {
 
 export function toUsage(json) {
   const gpus = each(json.gpus, "index", "usedBytes", "idleMs");
-  return { ...json, gpus: gpus.map((gpu) => ({ ...gpu, holders: each(gpu.holders, "usedBytes") })) };
+  const withLists = (gpu) => ({
+    ...gpu,
+    holders: each(gpu.holders, "usedBytes"),
+    foreign: each(gpu.foreign, "pid").filter(({ graphicsOnly }) => !graphicsOnly),
+  });
+  return { ...json, gpus: gpus.map(withLists) };
 }
 
 export function toRequest(json) {

@@ -42,6 +42,8 @@
 //! | a GPU has much more memory in use than is allocated, and a foreign process | any GPU | quarantined | one sample |
 //! | a GPU fails, or has much more memory in use than is allocated | any GPU | quarantined | [`UNFIT_GPU_SAMPLES`] |
 //! | a quarantined GPU responds and has free memory | a quarantine that no operator has set | lifted | [`FREE_SAMPLES`] |
+//! | a foreign compute process | any GPU | marked as the last choice | one sample |
+//! | no foreign compute process | a GPU with that mark | the mark is removed | [`UNMARK_SAMPLES`] |
 //! | the port is closed | a released port that has not been granted again | free for its last holder, and shortly afterwards for all | one sample |
 //! | the port is in use | a released port that has not been granted again | quarantined | [`CLOSING_TIMEOUT`] |
 //!
@@ -68,8 +70,8 @@ use portwarden_proto::v1;
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
     Actor, Allocation, Cause, ChangeKind, Command, Gpu, GpuShare, GpuSpec, HeldGpu, InstanceName,
-    LEVEL_SEEN_OPEN, Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State,
-    SuspectGpu, Token, Worker, WorkerIdentity, WorkerName, WorkerPhase,
+    LEVEL_FOREIGN_USE, LEVEL_SEEN_OPEN, Leader, Liveness, Phase, Port, ReclaimReason, Revision,
+    Source, State, SuspectGpu, Token, Worker, WorkerIdentity, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
@@ -88,6 +90,9 @@ const FREE_SAMPLES: u32 = 3;
 /// Consecutive samples that prove that a GPU is unusable. In a single sample, the memory may still belong to a holder
 /// that has just released the GPU, unless the agent has found a foreign process.
 const UNFIT_GPU_SAMPLES: u32 = 2;
+/// Consecutive samples without a foreign process after which a GPU loses its mark. A mark costs little, so it stays
+/// between the jobs of a script, which would otherwise cause two log entries each.
+const UNMARK_SAMPLES: u32 = 12;
 /// Memory that may be in use on a GPU without being allocated: once for each holder, and once more. A CUDA context
 /// takes a few hundred MiB, and so does a desktop.
 pub(super) const GPU_OVERHEAD_BYTES: u64 = 1 << 30;
@@ -155,6 +160,13 @@ pub struct GpuUse {
     pub foreign: Vec<v1::ForeignProcess>,
 }
 
+impl GpuUse {
+    /// The largest foreign process that computes on the GPU.
+    pub(super) fn foreign_compute(&self) -> Option<&v1::ForeignProcess> {
+        self.foreign.iter().find(|process| !process.graphics_only)
+    }
+}
+
 /// The number of differences between the host and the table, by kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Drift {
@@ -208,6 +220,8 @@ pub(super) struct WorkerEvidence {
     /// For each quarantined port that is closed: when its quarantine began, and the number of consecutive samples.
     free: BTreeMap<u16, (Revision, u32)>,
     gpus: BTreeMap<u32, GpuStreak>,
+    /// For each GPU with a mark of foreign use: the number of consecutive samples without a foreign process.
+    unused: BTreeMap<u32, u32>,
 }
 
 /// The number of consecutive samples in which a GPU worked, or did not.
@@ -380,13 +394,23 @@ pub(super) fn excess_memory(gpu: &Gpu, seen: &GpuUse) -> Option<String> {
     }
     let (used, held) = (seen.used_bytes >> 20, held >> 20);
     let by = match seen.foreign.first() {
-        Some(v1::ForeignProcess { pid, user, program, .. }) if !user.is_empty() => {
-            format!(", process {pid} ({program} of {user}) holds none of them")
-        }
+        Some(process) => format!(", {process} holds none of them"),
         _ if seen.pid != 0 => format!(", process {} holds none of them", seen.pid),
         _ => String::new(),
     };
     Some(format!("{used} MiB are in use and {held} MiB are held{by}"))
+}
+
+/// The GPUs of which the sample lists the foreign processes. Either no process is on them, or the agent had a handle of
+/// each holder.
+pub(super) fn attributed_gpus(context: SampleContext<'_>) -> impl Iterator<Item = (&Gpu, &GpuUse)> {
+    let SampleContext { state, worker, sample, .. } = context;
+    let had_handle = |(name, _)| {
+        let held = state.allocation(name);
+        held.is_some_and(|held| held.liveness.is_some() && held.version <= sample.revision)
+    };
+    let sampled = worker.gpus.iter().filter_map(|gpu| Some((gpu, sample.gpus.get(&gpu.index)?)));
+    sampled.filter(move |(gpu, seen)| seen.processes == 0 || gpu.holders().all(had_handle))
 }
 
 /// The evidence needed to reclaim a start that was not confirmed. It is never reclaimed before its deadline.
@@ -464,6 +488,7 @@ impl WorkerEvidence {
         self.foreign_ports.clear();
         self.free.clear();
         self.gpus.clear();
+        self.unused.clear();
     }
 
     /// Compares a sample with the table, and returns the commands for everything that it completes the proof for.
@@ -471,6 +496,7 @@ impl WorkerEvidence {
         let SampleContext { worker, sample, under, .. } = context;
         let mut commands = self.count_gone(context);
         commands.extend(self.count_gpus(context));
+        commands.extend(self.count_foreign_use(context));
         commands.extend(self.count_foreign_ports(context));
         commands.extend(self.count_free(context));
         // A restored worker is verified only if the agent has received the restored table and all ports and GPUs in
@@ -607,6 +633,31 @@ impl WorkerEvidence {
             seen,
         });
         quarantine.into_iter().chain(lift).collect()
+    }
+
+    /// GPUs that foreign processes have begun or ceased to use.
+    fn count_foreign_use(&mut self, context: SampleContext<'_>) -> Option<Command> {
+        let SampleContext { state, worker, sample, under, .. } = context;
+        if state.feature_level < LEVEL_FOREIGN_USE || sample.revision < worker.version {
+            return None;
+        }
+        let before = std::mem::take(&mut self.unused);
+        let mut marked = worker.foreign_use.clone();
+        for (gpu, seen) in attributed_gpus(context) {
+            let samples = before.get(&gpu.index).map_or(1, |samples| samples + 1);
+            if seen.foreign_compute().is_some() {
+                marked.insert(gpu.index);
+            } else if samples >= UNMARK_SAMPLES {
+                marked.remove(&gpu.index);
+            } else if worker.has_foreign_use(gpu) {
+                self.unused.insert(gpu.index, samples);
+            }
+        }
+        (marked != worker.foreign_use).then(|| Command::MarkForeignUse {
+            worker: worker.name.clone(),
+            gpus: marked.into_iter().collect(),
+            under,
+        })
     }
 
     /// Ports in use that no allocation holds.

@@ -9,7 +9,7 @@ use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
 use portwarden_table::{Applied, Command, Event, InstanceName, Leader, Origin, WorkerName};
 
-use super::evidence::{Drift, SampleContext, WorkerEvidence};
+use super::evidence::{Drift, SampleContext, WorkerEvidence, attributed_gpus};
 use super::usage::Measurement;
 
 /// Maximum number of allocations with closed ports that the status names, and of problems of single workers.
@@ -173,11 +173,20 @@ impl Sweeps {
     }
 }
 
-/// Describes the problems of a worker that its sample shows.
-fn reported_problems(SampleContext { worker, sample, .. }: SampleContext<'_>) -> Vec<String> {
+/// Describes the problems of a worker that its sample shows: a lasting unknown, and foreign processes on granted GPUs.
+fn reported_problems(context: SampleContext<'_>) -> Vec<String> {
+    let SampleContext { worker, sample, .. } = context;
     let unknown = Some(&sample.unknown).filter(|unknown| !unknown.is_empty());
     let unknown = unknown.map(|what| format!("the agent of worker {} {what}", worker.name));
-    unknown.into_iter().collect()
+    let foreign = attributed_gpus(context).filter_map(|(gpu, seen)| {
+        let ((holder, _), process) = (gpu.holders().next()?, seen.foreign_compute()?);
+        Some(format!(
+            "foreign {process} uses GPU {} of worker {}, which is granted to {holder}; ask its user \
+             to end it, and to start it with `portwarden run`",
+            gpu.index, worker.name
+        ))
+    });
+    unknown.into_iter().chain(foreign).collect()
 }
 
 impl ApplyObserver for Sweeper {

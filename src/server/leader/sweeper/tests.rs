@@ -806,13 +806,62 @@ async fn gpu_filled_by_foreign_process_is_quarantined() {
 async fn first_sample_quarantines_a_gpu_that_a_certainly_foreign_process_fills() {
     let mut s = Scene::new();
     let (user, program) = ("unix:bob".into(), "python".into());
-    let foreign = vec![v1::ForeignProcess { pid: 77, used_bytes: 0, user, program }];
+    let foreign = vec![v1::ForeignProcess { pid: 77, user, program, ..Default::default() }];
     s.sample
         .gpus
         .insert(0, GpuUse { used_bytes: 20 << 30, foreign: foreign.clone(), ..gpu_use(1) });
     s.report(1).await;
     assert!(reason(&s).unwrap().contains("process 77 (python of unix:bob)"), "{:?}", reason(&s));
     assert_eq!(usage_of(&s).gpus[0].foreign, foreign);
+}
+
+/// A GPU with one foreign process of 900 MiB, which is too little for a quarantine.
+fn foreign_use(graphics_only: bool) -> GpuUse {
+    let foreign = vec![v1::ForeignProcess { pid: 77, graphics_only, ..Default::default() }];
+    GpuUse { used_bytes: 900 << 20, foreign, ..gpu_use(1) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn foreign_use_is_marked_at_once_and_the_mark_does_not_flap() {
+    let mut s = Scene::new();
+    let is_marked = |s: &Scene| s.state.worker(&s.sample.worker).unwrap().foreign_use.contains(&0);
+    s.sample.gpus.insert(0, foreign_use(true));
+    s.report(3).await;
+    assert!(!is_marked(&s), "a desktop does not compute");
+    for _ in 0..3 {
+        s.sample.gpus.insert(0, foreign_use(false));
+        s.report(1).await;
+        s.sample.gpus.insert(0, gpu_use(0));
+        s.report(11).await;
+    }
+    assert_eq!((is_marked(&s), &s.done[..]), (true, &["mark_foreign_use"][..]));
+    s.report(1).await;
+    assert!(!is_marked(&s));
+
+    s.state.feature_level = 4;
+    s.sample.gpus.insert(0, foreign_use(false));
+    s.report(3).await;
+    assert_eq!(s.done.len(), 2, "level 4 has no marks");
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_names_a_foreign_process_only_on_a_granted_gpu() {
+    let mut s = Scene::new();
+    s.sample.gpus.insert(0, foreign_use(false));
+    s.report(1).await;
+    assert_eq!(s.sweeps.problems(), [""; 0]);
+    // The agent lists no foreign process while the holder has no handle.
+    let held = s.grant("a", Vec::new(), Some(SHARED.into()));
+    s.sample.gpus.insert(0, gpu_use(1));
+    s.report(20).await;
+    assert_eq!(s.done, ["mark_foreign_use"]);
+    s.confirm(&held, process("b"));
+    s.sample.gpus.insert(0, foreign_use(false));
+    s.report(1).await;
+    let [problem] = &s.sweeps.problems()[..] else { panic!("not one problem") };
+    assert!(
+        problem.starts_with("foreign process 77 uses GPU 0 of worker w, which is granted to a;")
+    );
 }
 
 /// Field failure volcano-1818: a GPU that had fallen off the bus was granted again and again.

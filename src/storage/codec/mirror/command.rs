@@ -162,6 +162,11 @@ pub enum Command<'a> {
         guard: Guard,
         under: Leader,
     },
+    MarkForeignUse {
+        worker: &'a str,
+        gpus: Vec<u32>,
+        under: Leader,
+    },
 }
 
 /// The number of voters that the leader keeps.
@@ -449,6 +454,11 @@ impl<'a> From<&'a table::Command> for Command<'a> {
                     seen: seen.0,
                 }
             }
+            table::Command::MarkForeignUse { worker, gpus, under } => Command::MarkForeignUse {
+                worker: worker.as_str(),
+                gpus: gpus.clone(),
+                under: (*under).into(),
+            },
             table::Command::GrantLease { ttl } => Command::GrantLease { ttl: ttl.0 },
             table::Command::RevokeLease { id } => Command::RevokeLease { id: id.0 },
             table::Command::ExpireLease { id, under } => {
@@ -630,6 +640,11 @@ impl Command<'_> {
                     seen: Revision(seen),
                 }
             }
+            Command::MarkForeignUse { worker, gpus, under } => table::Command::MarkForeignUse {
+                worker: worker_name(worker)?,
+                gpus,
+                under: under.into(),
+            },
             Command::GrantLease { ttl } => table::Command::GrantLease { ttl: Millis(ttl) },
             Command::RevokeLease { id } => table::Command::RevokeLease { id: LeaseId(id) },
             Command::ExpireLease { id, under } => {

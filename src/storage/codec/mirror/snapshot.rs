@@ -171,6 +171,7 @@ pub struct Worker<'a> {
     booted: u64,
     past: Vec<PastPortState<'a>>,
     quarantined_gpus: Vec<QuarantinedGpu<'a>>,
+    foreign_use: Since<5, Vec<u32>>,
 }
 
 /// The last state of a port that was used before, and is now reserved or in no range.
@@ -470,6 +471,7 @@ impl<'a> From<&'a table::Worker> for Worker<'a> {
             held_memory_bytes: _,
             past,
             quarantined_gpus: _,
+            foreign_use,
             allocations: _,
             created,
             version,
@@ -489,6 +491,7 @@ impl<'a> From<&'a table::Worker> for Worker<'a> {
                 .gpu_quarantines()
                 .map(|(index, quarantine)| QuarantinedGpu { index, why: quarantine.into() })
                 .collect(),
+            foreign_use: Since(foreign_use.iter().copied().collect()),
         }
     }
 }
@@ -547,6 +550,7 @@ impl Worker<'_> {
             booted,
             past,
             quarantined_gpus,
+            foreign_use: Since(foreign_use),
         } = self;
         let name = table::WorkerName::parse(name)?;
         let spec = spec.restore()?;
@@ -562,6 +566,7 @@ impl Worker<'_> {
         let phases = (phase.into(), phase_before.into());
         into.worker(name.clone(), spec, phases, pools, [created, version, booted].map(Revision))?;
         into.past(&name, past.into_iter().map(PastPortState::restore));
+        into.foreign_use(&name, foreign_use);
         for QuarantinedGpu { index, why } in quarantined_gpus {
             into.gpu_quarantine(&name, index, why.restore())?;
         }

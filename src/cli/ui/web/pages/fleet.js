@@ -30,7 +30,7 @@ const PORT_HOLDERS_MAX = 8;
 const needsAttention = ({ worker, gpus }) =>
   ["LOST", "UNVERIFIED"].includes(worker.phase) ||
   worker.ranges.some((range) => range.quarantinedCount > 0) ||
-  gpus.some((gpu) => gpu.quarantine || gpu.usage?.overused);
+  gpus.some((gpu) => gpu.quarantine || gpu.usage?.overused || gpu.usage?.foreign.length > 0);
 
 /** The choices of the filter "Show". */
 const CONDITIONS = new Map([
