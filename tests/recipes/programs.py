@@ -110,6 +110,12 @@ def torchrun(arguments: Sequence[str]) -> None:
     listen_as_store(given.master_port)
 
 
+def deepspeed(arguments: Sequence[str]) -> None:
+    given = parse(arguments, "--master_port=N", "script")
+    assert len([int(index) for index in os.environ["CUDA_VISIBLE_DEVICES"].split(",")]) == 2
+    listen_as_store(given.master_port)
+
+
 def tritonserver(arguments: Sequence[str]) -> None:
     ports = ["--http-port=N", "--grpc-port=N", "--metrics-port=N"]
     given = parse(arguments, "--model-repository=PATH", *ports)
@@ -194,7 +200,7 @@ def container(arguments: Sequence[str]) -> None:
 
 PROGRAMS = {
     program.__name__: program
-    for program in (vllm, python, ray, torchrun, tritonserver, docker, container)
+    for program in (vllm, python, ray, torchrun, deepspeed, tritonserver, docker, container)
 }
 
 

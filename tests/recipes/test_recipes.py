@@ -44,7 +44,7 @@ class Host:
         self.bound = directory / "bound-ports"
         programs = directory / "bin"
         programs.mkdir()
-        for name in ("vllm", "python", "ray", "torchrun", "tritonserver", "docker"):
+        for name in ("vllm", "python", "ray", "torchrun", "deepspeed", "tritonserver", "docker"):
             script = programs / name
             script.write_text(f'#!/bin/sh\nexec {sys.executable} {PROGRAMS} {name} "$@"\n')
             script.chmod(0o755)
