@@ -126,14 +126,15 @@ fn in_use(seen: &Seen, kernel: &LocalPorts) -> BTreeMap<u16, PortUse> {
     ports
 }
 
-/// The report of a sample that has failed. It lists no ports, so it must not count as evidence. Revision 0 ensures that,
-/// because every allocation and quarantine is newer.
+/// The report of a sample that has failed. It lists no ports, so it must not count as evidence. Revision 0 ensures
+/// that, because every allocation and quarantine is newer.
 pub fn failed(error: &io::Error) -> v1::ReportRequest {
     let unknown = format!("cannot sample the host: {error}; {RESTART_ADVICE}");
     v1::ReportRequest { revision: 0, unknown, ..Default::default() }
 }
 
-/// Builds the report, without the fields that identify the agent and the sample. `seen` is the result of the sample that `plan` describes.
+/// Builds the report, without the fields that identify the agent and the sample. `seen` is the result of the
+/// sample that `plan` describes.
 pub fn report(
     kernel: &LocalPorts,
     view: &WorkerView,

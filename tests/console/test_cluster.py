@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
-from contextlib import suppress
-from subprocess import CalledProcessError, Popen
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from subprocess import CalledProcessError, Popen, check_call
 
 import pytest
 from nodes import BINARY, Cluster
 from playwright.sync_api import Page, expect
 
 HOSTILE = "<img src=x onerror=alert(1)></div><script>alert(1)</script>"
+STAND_IN = Path(__file__).parents[2] / "src/agent/host/stand_in.c"
 
 
 def visit(page: Page, link: str, route: str) -> None:
@@ -60,6 +63,29 @@ def test_keyboard_finds_a_port_and_its_earlier_holder(
     visit(page, link, "search?q=first")
     page.get_by_role("link", name="Look for the name first in the history").click()
     expect(page.get_by_role("row").filter(has_text="first")).to_contain_text("released by force")
+
+
+def test_foreign_process_is_named(page: Page, link: str, cluster: Cluster, tmp_path: Path) -> None:
+    library = tmp_path / "nvml.so"
+    check_call(["cc", "-shared", "-fPIC", "-o", library, STAND_IN, "-ldl"])
+    process = f"900 {os.getpid()} 900 100"
+    gpus = f"gpu GPU-a 8192 {process}\ngpu GPU-b 8192 {process}\n"
+    (tmp_path / "nvml.so.gpus").write_text(gpus)
+    flags = ["--worker=shared", "--address=shared.example", "--range=service=20000-20009"]
+    with ExitStack() as stack:
+        holder = stack.enter_context(Popen(["sleep", "1000"]))
+        stack.callback(holder.terminate)
+        agent = cluster.start_agent(*flags, "--interval=1s", f"--nvidia-library={library}")
+        stack.callback(cluster.run, "worker", "remove", "shared", "--force", "--reason=done")
+        stack.callback(agent.terminate)
+        visit(page, link, "worker?name=shared")
+        expect(page.get_by_text("in foreign use: granted last")).to_have_count(2)
+        token = cluster.run("allocate", "victim", "--worker=shared", "--gpus=1")["token"]
+        cluster.run("confirm", "victim", f"--token={token}", f"--pid={holder.pid}")
+        visit(page, link, "allocation?name=victim")
+        expect(page.get_by_text("foreign: ")).to_contain_text(f"(pid {os.getpid()})")
+        visit(page, link, "cluster")
+        expect(page.get_by_text("uses GPU 0 of worker shared")).to_be_visible()
 
 
 def test_actions_need_a_confirmation(page: Page, link: str, cluster: Cluster) -> None:

@@ -8,8 +8,8 @@
 //! - CUDA sorts GPUs of different models by their speed, unless `CUDA_DEVICE_ORDER` reaches the program.
 //! - A container can have any subset of the GPUs.
 //!
-//! For example, the record has GPUs 0, 1 and 2, and GPU 0 has fallen off the bus. The holder of GPU 1 would then compute on
-//! GPU 2. So `run` reads the driver before the start, and uses UUIDs if anything differs or is unknown.
+//! For example, the record has GPUs 0, 1 and 2, and GPU 0 has fallen off the bus. The holder of GPU 1 would then
+//! compute on GPU 2. So `run` reads the driver before the start, and uses UUIDs if anything differs or is unknown.
 
 use itertools::Itertools as _;
 use portwarden_client::Client;

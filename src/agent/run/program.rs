@@ -5,7 +5,7 @@
 //! | `PORT`, `{port}` | the first port |
 //! | `PORT_<NAME>`, `{port:name}` | the port with this name; the variable is in capitals, with `_` for other signs |
 //! | `PORTS`, `{ports}` | all ports, separated by commas |
-//! | `CUDA_VISIBLE_DEVICES` | NVIDIA's GPUs by index where that is safe ([`Indexes`]), else by UUID; empty without them |
+//! | `CUDA_VISIBLE_DEVICES` | NVIDIA's GPUs by index or by UUID ([`Indexes`]); empty without such GPUs |
 //! | `{gpus}` | all GPUs by index where that is safe, else by UUID |
 //! | `NVIDIA_VISIBLE_DEVICES` | NVIDIA's GPUs for container runtimes, by UUID if they have one; `void` without them |
 //! | `ROCR_VISIBLE_DEVICES` | AMD's GPUs in the same form; empty without such GPUs |

@@ -10,7 +10,7 @@ const PROBLEM_WORKERS = href("fleet", { show: "problems" });
 
 /** The first pattern that matches the text of a problem selects its advice, and a link. */
 const ADVICE = [
-  [/^foreign process /, "The holder shares the memory and the time of the GPU with it. portwarden ends neither.", PROBLEM_WORKERS],
+  [/^foreign process /, "It competes with the holder for the GPU. portwarden ends neither of them.", PROBLEM_WORKERS],
   [/^the agent of worker /, "Nothing that depends on this is freed meanwhile. The log of the agent has the details."],
   [
     / (is|are) LINGERING/,
