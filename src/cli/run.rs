@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::uri::PathAndQuery;
 use clap::ValueEnum;
 use clap::error::{ContextKind, ContextValue};
 use portwarden_agent::host::Linux;
@@ -48,6 +49,7 @@ const NAME_STEM_BYTES: usize = 32;
   portwarden run --gpus 2 --wait 10m --priority 10 -- python train.py
   portwarden run --gpus 4 --preemptible --requeue -- python sweep.py
   portwarden run web --ports 1 -- python3 -m http.server {port}
+  portwarden run llm --ports 1 --ready /health -- llama-server --port {port}
   portwarden run api --port http=any --port metrics=any \\
     -- ./api --listen {address}:{port:http}
   portwarden run web --ports 1 \\
@@ -55,7 +57,8 @@ const NAME_STEM_BYTES: usize = 32;
 
 `run` allocates on a new lease, replaces ports that are in use, prints one line
 on stderr, and starts the program. It confirms the allocation once the program
-listens, and releases it when all processes of the program have ended.
+listens and has passed --ready, and releases it when all processes of the
+program have ended.
 
 If the ports or GPUs are busy, `run` waits for its turn, and prints its place
 and the reason. Ctrl-C leaves the queue; `portwarden queue` shows it.
@@ -100,7 +103,7 @@ The exit code is that of the program, or 128 + n if signal n ended it.
 Otherwise:
   4        the allocation is lost, or the worker is not this host
   5        nothing was free within --wait, or the request can never fit
-  6        the program did not listen in time, or the lease was lost
+  6        the program was not ready in time, or the lease was lost
   75       the program was preempted
   126, 127 the program cannot be started; `run` also checks before it waits
   143      `portwarden stop` has ended the program or the wait"
@@ -133,7 +136,7 @@ pub struct Args {
     /// the lease expires [default: keep if the worker has an agent, else stop]
     #[arg(long, value_enum, value_name = "ACTION", help_heading = "Lease")]
     on_lease_lost: Option<LeaseLost>,
-    /// Timeout for the program to listen on its ports (1s to 24h)
+    /// Timeout for the program to listen on its ports, and to pass --ready (1s to 24h)
     #[arg(
         long,
         value_name = "DURATION",
@@ -160,6 +163,9 @@ pub struct Args {
     /// Ports on which the program must listen before the allocation is confirmed
     #[arg(long, value_enum, default_value_t = Listens::All, help_heading = "Startup")]
     listens: Listens,
+    /// Confirm the allocation only after an HTTP GET of this path, at the first port, has returned a status of 2xx
+    #[arg(long, value_name = "PATH", value_parser = http_path, requires = "some-ports", help_heading = "Startup")]
+    ready: Option<PathAndQuery>,
     /// Time between `portwarden stop` or a preemption and SIGTERM, in which load balancers can remove the instance (0s to
     /// 24h)
     #[arg(
@@ -280,6 +286,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             Listens::Any => Ready::Any,
             Listens::None => Ready::Started,
         },
+        ready_path: args.ready,
         stop_delay: args.stop_delay,
         stop_grace: args.stop_timeout,
         all_gpus_visible: args.all_gpus_visible,
@@ -289,6 +296,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     tokio::spawn(globals.follow_config(client.clone()));
     let code = run::run(client, host, job).await.or_else(to_exit_code)?;
     Ok(ExitCode::from(code))
+}
+
+fn http_path(text: &str) -> Result<PathAndQuery, &'static str> {
+    let path = text.parse().ok().filter(|_| text.starts_with('/'));
+    path.ok_or("must be the path of a URL, such as /health")
 }
 
 /// Adds a tip to the error of a `run` without `--`. `words` is the command line, and `program` the root command.
@@ -355,6 +367,7 @@ fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
             CliError::Conflict(text).into()
         }
         RunError::NotListening { .. }
+        | RunError::NotHealthy { .. }
         | RunError::PortClosing { .. }
         | RunError::LeaseEnds
         | RunError::PlaceLost

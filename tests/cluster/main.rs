@@ -44,6 +44,7 @@ mod queue;
 mod refusals;
 mod resolve;
 mod run;
+mod serving;
 mod settings;
 mod sizing;
 mod space;

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
+use hyper::http::uri::PathAndQuery;
 use portwarden_proto::v1;
 
 use super::container::ContainerSource;
@@ -32,9 +33,11 @@ pub struct Job {
     pub lease_ttl: Duration,
     /// `None`: [`OnLeaseLost::Keep`] if the worker has an agent, else [`OnLeaseLost::Stop`].
     pub on_lease_lost: Option<OnLeaseLost>,
-    /// How long the program may take until it listens.
+    /// How long the program may take until it is ready.
     pub start_timeout: Duration,
     pub ready: Ready,
+    /// The HTTP path at the first port that must respond with success before the allocation is confirmed.
+    pub ready_path: Option<PathAndQuery>,
     /// Time between a request to stop and SIGTERM, in which load balancers can remove the instance.
     pub stop_delay: Duration,
     /// Time between SIGTERM and SIGKILL when `run` itself stops the program or its orphaned processes.

@@ -6,8 +6,8 @@
 //!    the queue ([`waiting`]).
 //! 2. Probe each port by binding it ([`ports`]), then start the program with the ports in its environment and
 //!    arguments ([`program`]).
-//! 3. Wait until the program listens on its ports ([`readiness`]), then confirm the allocation. The confirmation
-//!    contains a handle, by which the worker's agent can check whether the program is alive.
+//! 3. Wait until the program listens on its ports ([`readiness`]) and can serve ([`health`]), then confirm the
+//!    allocation. The confirmation contains a handle, by which the worker's agent can check whether the program is alive.
 //! 4. Keep the lease alive ([`hold`]) and forward signals ([`crate::host::child`]) until the program has ended.
 //! 5. Release the allocation and return the program's exit code.
 //!
@@ -29,6 +29,7 @@ mod container;
 mod error;
 mod foreign;
 mod gpu_names;
+mod health;
 mod hold;
 mod job;
 mod monitor;

@@ -1,4 +1,4 @@
-//! Starts the program of a job, waits until it listens, and ends all its processes.
+//! Starts the program of a job, waits until it is ready, and ends all its processes.
 //!
 //! The program is started a second time only if it has never been ready, and a socket of another process has one of
 //! the ports on which it has not listened. Every other failure is the program's own, and keeps its exit code.
@@ -18,6 +18,7 @@ use tracing::{info, warn};
 
 use super::container::Running;
 use super::gpu_names::{self, Indexes};
+use super::health::wait_until_healthy;
 use super::hold::{Hold, StopReason};
 use super::monitor::{own_process, stop_reason};
 use super::ports::{self, Conflict, port_numbers, probe_ports};
@@ -194,20 +195,25 @@ impl<'a> Supervisor<'a> {
         })
     }
 
-    /// Waits until the program listens and returns `None`, or returns the reason for which it does not.
+    /// Waits until the program is ready and returns `None`, or returns the reason for which it is not.
     async fn wait_until_ready(
         &mut self,
         child: &mut Running,
         readiness: &mut ReadinessCheck,
         hold: &mut Hold,
     ) -> Result<Option<Outcome>, RunError> {
-        if readiness.is_needless() && !child.is_contained() {
-            return Ok(None);
-        }
+        let mut listens = readiness.is_needless() && !child.is_contained();
+        let check = self.job.ready_path.as_ref().zip(port_numbers(&hold.held).first().copied());
+        let address = hold.held.address.clone();
+        let mut healthy = pin!(async {
+            if let Some((path, port)) = check {
+                wait_until_healthy(&address, port, path).await;
+            }
+        });
         let mut deadline = Instant::now() + self.job.start_timeout;
         let mut lost = pin!(hold.wait_until_lost());
         let mut check_failure = RepeatedWarning::default();
-        loop {
+        while !listens || check.is_some() {
             tokio::select! {
                 event = self.next_event(child) => match event {
                     ChildEvent::Ended(0) => return Ok(Some(Outcome::Exited(0))),
@@ -220,8 +226,9 @@ impl<'a> Supervisor<'a> {
                 },
                 () = hold.wait_until_ending() => return Err(announce(StopReason::LeaseEnds)),
                 lost = &mut lost => return Err(announce(lost)),
-                () = sleep(readiness.pause()) => match readiness.run(child).await {
-                    Ok(Stage::Ready) => return Ok(None),
+                () = &mut healthy, if listens => break,
+                () = sleep(readiness.pause()), if !listens => match readiness.run(child).await {
+                    Ok(Stage::Ready) => listens = true,
                     Ok(Stage::Foreign { port, pid }) => {
                         let why = format!("process {pid} listens on it");
                         let conflict = Conflict { port, why, is_tolerable: false };
@@ -230,12 +237,17 @@ impl<'a> Supervisor<'a> {
                     Ok(Stage::Waiting) => {}
                     Err(error) => check_failure.warn(&format!("cannot check whether the program is ready: {error}")),
                 },
-                () = sleep_until(deadline) => return Err(self.not_listening(&hold.held)),
+                () = sleep_until(deadline) => return Err(self.timed_out(&hold.held, listens)),
             }
         }
+        Ok(None)
     }
 
-    fn not_listening(&self, held: &v1::Allocation) -> RunError {
+    /// The error of a program that is not ready after [`Job::start_timeout`].
+    fn timed_out(&self, held: &v1::Allocation, listens: bool) -> RunError {
+        if let Some(path) = self.job.ready_path.as_ref().filter(|_| listens) {
+            return RunError::NotHealthy { path: path.to_string(), within: self.job.start_timeout };
+        }
         let ports: Vec<_> = port_numbers(held).iter().map(u16::to_string).collect();
         RunError::NotListening {
             program: program::display(&self.job.command[..1]),
