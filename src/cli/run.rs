@@ -89,6 +89,8 @@ The program has the terminal, the pipes and the job control that it has under
     SIGKILL kills only `run` and the program, and SIGSTOP stops only `run`.
     `run` cannot signal processes of another user, such as those of `sudo`.
     They keep the allocation until they have ended.
+  - SIGTERM first takes the instance out of service discovery, for good. It
+    reaches the program after --stop-delay, and no SIGKILL follows.
   - In a terminal, a signal to the whole job, as by `kill %1`, arrives twice.
     Ctrl-C arrives once. Without a terminal, the program has its own process
     group.
@@ -166,8 +168,8 @@ pub struct Args {
     /// Confirm the allocation only after an HTTP GET of this path, at the first port, has returned a status of 2xx
     #[arg(long, value_name = "PATH", value_parser = http_path, requires = "some-ports", help_heading = "Startup")]
     ready: Option<PathAndQuery>,
-    /// Time between `portwarden stop` or a preemption and SIGTERM, in which load balancers can remove the instance (0s to
-    /// 24h)
+    /// Delay of SIGTERM to the program after `portwarden stop`, a preemption or SIGTERM to `run`, in which load
+    /// balancers can remove the instance (0s to 24h)
     #[arg(
         long,
         value_name = "DURATION",

@@ -166,6 +166,16 @@ pub struct Stop {
     pub at: Millis,
 }
 
+/// The reason of the mark that a holder sets on its own allocation when it receives SIGTERM. The mark only takes the
+/// instance out of service discovery: the holder passes the signal on, and enforces nothing.
+pub const SIGTERM_REASON: &str = "its holder received SIGTERM";
+
+impl Stop {
+    pub fn is_after_sigterm(&self) -> bool {
+        self.cause == StopCause::Requested && self.reason == SIGTERM_REASON
+    }
+}
+
 /// The command that set a [`Stop`]. A mark replaces an earlier one only if its cause is later in this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]

@@ -2,9 +2,11 @@
 
 use std::fs;
 
+use serde_json::json;
+
 use crate::run::{get, wait_until_bound, worker_here};
 use crate::spawned::Spawned;
-use crate::support::{CliOutput, Cluster};
+use crate::support::{CliOutput, Cluster, wait_for};
 
 /// Runs a command line whose words have no spaces.
 fn cli(cluster: &Cluster, line: &str) -> CliOutput {
@@ -40,4 +42,78 @@ fn allocation_is_confirmed_only_after_the_path_has_responded_with_success() {
     assert_eq!(loading.terminate(), 128 + 15);
     cli(&cluster, "run --gpus 1 --ready /health -- true").refused(2, "--ports");
     cli(&cluster, "run --ports 1 --ready health -- true").refused(2, "such as /health");
+}
+
+/// Starts a server that prints each signal, and exits with 3 after SIGUSR1. Returns when it is discoverable.
+fn run_stubborn_server(cluster: &Cluster, flags: &str) -> Spawned {
+    const SERVER: &str = "import os, signal as s, socket
+handled = {s.SIGTERM, s.SIGHUP, s.SIGUSR1}
+s.pthread_sigmask(s.SIG_BLOCK, handled)
+server = socket.create_server(('', int(os.environ['PORT'])))
+while (signal := s.sigwait(handled)) != s.SIGUSR1: print(signal.name)
+exit(3)";
+    let run = run_python(cluster, &format!("a --ports 1 {flags}"), &["-c", SERVER]);
+    wait_until_bound(cluster, "a");
+    run
+}
+
+fn wait_for_stdout(run: &Spawned, expected: &str) {
+    wait_for(expected, || (run.stdout() == expected).then_some(()));
+}
+
+/// Field failures nomad-15602 and nomad-2441: a server that was shutting down stayed in service discovery.
+#[test]
+fn nomad_15602_and_2441() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 2);
+    let mut run = run_stubborn_server(&cluster, "--stop-delay 1h");
+    run.signal("HUP");
+    wait_for_stdout(&run, "SIGHUP\n");
+    assert_eq!(cli(&cluster, "resolve a").code(), 0, "other signals change nothing");
+
+    run.signal("TERM");
+    wait_for("a to leave the list", || (cli(&cluster, "resolve a").code() == 3).then_some(()));
+    run.signal("TERM");
+    run.signal("HUP");
+    wait_for_stdout(&run, "SIGHUP\nSIGHUP\n");
+    run.signal("USR1");
+    assert_eq!((run.ended(), run.stdout().as_str()), (3, "SIGHUP\nSIGHUP\n"));
+    let record = wait_for("the record", || {
+        let records = cli(&cluster, "history -o json").ok();
+        Some(records[0].clone()).filter(|record| !record["end"].is_null())
+    });
+    assert_eq!((&record["end"]["exit_code"], &record["stop"]), (&json!(3), &json!(null)));
+}
+
+#[test]
+fn sigterm_is_forwarded_once_and_only_a_later_stop_kills() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 2);
+    let mut run = run_stubborn_server(&cluster, "--stop-timeout 1s");
+    run.signal("TERM");
+    wait_for_stdout(&run, "SIGTERM\n");
+    let since = std::time::Instant::now();
+    wait_for("twice the stop timeout", || (since.elapsed().as_secs() >= 2).then_some(()));
+    run.assert_running();
+    assert_eq!(run.stdout(), "SIGTERM\n");
+    cli(&cluster, "resolve a").refused(3, "its holder received SIGTERM");
+
+    cli(&cluster, "stop a").ok();
+    assert_eq!(run.ended(), 143);
+    run.wait_for_stderr("killing the remaining processes");
+}
+
+#[test]
+fn sigterm_is_forwarded_while_the_cluster_hangs() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 2);
+    // With these times, only a `run` that does not wait for the cluster can pass.
+    let mut run = run_stubborn_server(&cluster, "--stop-delay 1s --lease-ttl 1h --timeout 1h");
+    cluster.pause(0);
+    run.signal("TERM");
+    wait_for_stdout(&run, "SIGTERM\n");
+    cluster.resume(0);
+    wait_for("a to leave the list", || (cli(&cluster, "resolve a").code() == 3).then_some(()));
+    run.signal("USR1");
+    assert_eq!(run.ended(), 3);
 }

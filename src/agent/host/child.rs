@@ -252,6 +252,11 @@ impl Child {
         }
     }
 
+    /// Whether a process of the program has sent the signal.
+    pub fn has_sent(&self, received: Received) -> bool {
+        matches!(received.sender, Sender::Process(pid) if self.has_started(pid, &scan()))
+    }
+
     /// Sends SIGTERM to every process, and returns whether there was one.
     ///
     /// If the program has ended within `grace` after a termination signal, the processes that got this signal are

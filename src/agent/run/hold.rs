@@ -342,7 +342,7 @@ pub async fn revoke(client: &Client, lease: u64) {
 }
 
 /// Looks an allocation up; `None` if another instance has its name.
-async fn find_again(
+pub async fn find_again(
     client: &Client,
     held: &v1::Allocation,
 ) -> Result<Option<v1::Allocation>, ClientError> {

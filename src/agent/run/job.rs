@@ -38,7 +38,7 @@ pub struct Job {
     pub ready: Ready,
     /// The HTTP path at the first port that must respond with success before the allocation is confirmed.
     pub ready_path: Option<PathAndQuery>,
-    /// Time between a request to stop and SIGTERM, in which load balancers can remove the instance.
+    /// Time between a request to stop and SIGTERM to the program, in which load balancers can remove the instance.
     pub stop_delay: Duration,
     /// Time between SIGTERM and SIGKILL when `run` itself stops the program or its orphaned processes.
     pub stop_grace: Duration,

@@ -17,6 +17,7 @@
 //! - A port is in use: `run` reports the conflict, and tries the next port. [`supervisor`] has the rule for a program
 //!   that was already started.
 //! - The program is the client of a container engine, such as `docker run`: see [`container`].
+//! - `run` receives SIGTERM: the instance leaves service discovery before the program gets the signal ([`drain`]).
 //! - The allocation is preempted: `run` stops the program. With [`Job::requeue`], it starts again at step 1.
 //! - The lease is lost: see [`hold`].
 //! - `run` itself is killed: the kernel kills the program. Processes that the program has started may survive. The
@@ -26,6 +27,7 @@
 //! daemons that have left its process group. A release tells the cluster that the ports are free.
 
 mod container;
+mod drain;
 mod error;
 mod foreign;
 mod gpu_names;
@@ -129,7 +131,7 @@ async fn run_job(
     let may_see_foreign_use = has_agent && !held.gpus.is_empty();
     let foreign_use = foreign::warn_of_processes(client.clone(), held.clone());
     let mut hold = Hold::new(client, keeper, lease, on_lease_lost, requested_at, held);
-    let mut supervisor = Supervisor::new(host, job, signals);
+    let mut supervisor = Supervisor::new(host, job, signals, &hold);
     let ended = tokio::select! {
         ended = supervisor.supervise(&mut hold) => ended,
         never = foreign_use, if may_see_foreign_use => match never {},

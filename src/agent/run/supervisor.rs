@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::container::Running;
+use super::drain::Drain;
 use super::gpu_names::{self, Indexes};
 use super::health::wait_until_healthy;
 use super::hold::{Hold, StopReason};
@@ -25,7 +26,7 @@ use super::ports::{self, Conflict, port_numbers, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
 use super::{Job, RunError, SUMMARY_TARGET, program};
 use crate::host::child::ChildEvent;
-use crate::host::signals::Signals;
+use crate::host::signals::{Received, Signals};
 use crate::host::{Host, liveness_of};
 use crate::warning::RepeatedWarning;
 
@@ -42,6 +43,7 @@ pub struct Supervisor<'a> {
     host: Arc<dyn Host>,
     job: &'a Job,
     signals: &'a mut Signals,
+    drain: Drain,
     /// The ports that were reported to the cluster, in this order.
     replaced: Vec<u16>,
     /// The conflict that has ended the last start of the program.
@@ -62,12 +64,13 @@ enum Outcome {
 }
 
 impl<'a> Supervisor<'a> {
-    pub fn new(host: Arc<dyn Host>, job: &'a Job, signals: &'a mut Signals) -> Self {
+    pub fn new(host: Arc<dyn Host>, job: &'a Job, signals: &'a mut Signals, hold: &Hold) -> Self {
         let (replaced, restart_reason) = (Vec::new(), None);
         Supervisor {
             host,
             job,
             signals,
+            drain: Drain::new(hold.client(), hold.held.clone()),
             replaced,
             restart_reason,
             processes_left: false,
@@ -259,6 +262,7 @@ impl<'a> Supervisor<'a> {
     /// Confirms the allocation of a program that is ready, and again after each suspension. Returns the exit code, or
     /// an error if the program must stop first.
     async fn keep_running(&mut self, child: &mut Running, hold: &mut Hold) -> Result<u8, RunError> {
+        self.drain.delay = self.job.stop_delay;
         let liveness = child.liveness();
         let liveness = liveness
             .inspect_err(|why| warn!("{why}; the agent can only watch the ports of the program"))
@@ -299,14 +303,33 @@ impl<'a> Supervisor<'a> {
         let event = loop {
             tokio::select! {
                 event = child.next_event() => break event,
-                received = self.signals.next() => child.forward(received),
+                received = self.signals.next() => self.forward(child, received),
+                () = self.drain.wait_until_due() => self.end_delay(child),
             }
         };
-        // The signal that caused the event may still be in the queue.
+        // The signal that caused the event may still be in the queue, or be held back.
         while let Some(received) = self.signals.try_next() {
-            child.forward(received);
+            self.forward(child, received);
+        }
+        if event != ChildEvent::Suspended {
+            self.end_delay(child);
         }
         event
+    }
+
+    /// Forwards a signal, unless it is a SIGTERM that [`Drain`] holds back.
+    fn forward(&mut self, child: &mut Running, received: Received) {
+        let is_sigterm = received.signal == Signal::TERM && !child.process().has_sent(received);
+        if !(is_sigterm && self.drain.hold_back(received)) {
+            child.forward(received);
+        }
+    }
+
+    /// Forwards the SIGTERM that is held back, if there is one.
+    fn end_delay(&mut self, child: &mut Running) {
+        if let Some(sigterm) = self.drain.take() {
+            child.forward(sigterm);
+        }
     }
 
     /// Stops this process with its suspended program, and returns after `fg` or `bg`. The lease is not renewed meanwhile.
@@ -339,7 +362,7 @@ impl<'a> Supervisor<'a> {
         let mut received: Vec<_> = std::iter::from_fn(|| self.signals.try_next()).collect();
         received.retain(|received| received.signal != Signal::CONT);
         child.process().resume();
-        received.into_iter().for_each(|received| child.forward(received));
+        received.into_iter().for_each(|received| self.forward(child, received));
     }
 
     /// Ends all remaining processes of the program, with SIGTERM and after the grace period with SIGKILL.

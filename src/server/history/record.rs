@@ -64,7 +64,8 @@ pub fn record_of(held: &Allocation, end: Option<v1::HistoryEnd>) -> v1::HistoryR
         requested_at_ms: held.granted_at.0.saturating_sub(held.waited.0),
         granted_at_ms: held.granted_at.0,
         end,
-        stop: held.stop.as_deref().map(stop_message),
+        // The mark after SIGTERM names the holder, and not the unknown sender of the signal.
+        stop: held.stop.as_deref().filter(|stop| !stop.is_after_sigterm()).map(stop_message),
     }
 }
 

@@ -9,7 +9,7 @@ use super::change::{Change, check_token};
 use crate::allocation::{
     Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
 };
-use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_STATED_END};
+use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_SIGTERM_MARK, LEVEL_STATED_END};
 use crate::name::{InstanceName, Revision, Token};
 use crate::outcome::{Event, Outcome};
 use crate::queue::Departure;
@@ -118,7 +118,11 @@ impl Change<'_> {
 
     /// Returns a copy of the allocation with a new stop mark; `None` if it keeps the one that it has.
     fn marked(&self, held: &Allocation, cause: StopCause, reason: &str) -> Option<Allocation> {
-        held.stop.as_ref().is_none_or(|stop| stop.cause < cause).then(|| {
+        let gives_way = |old: &Stop| match old.is_after_sigterm() && cause == old.cause {
+            true => self.state.feature_level >= LEVEL_SIGTERM_MARK && reason != old.reason,
+            false => old.cause < cause,
+        };
+        held.stop.as_deref().is_none_or(gives_way).then(|| {
             let stop = Stop { cause, reason: reason.into(), by: self.by(), at: self.at };
             Allocation { stop: Some(Arc::new(stop)), ..held.clone() }
         })

@@ -81,6 +81,8 @@ pub struct Held {
     pub swaps: u32,
     pub stop: Option<StopCause>,
     pub seen_open: bool,
+    /// The mark is the one that a holder sets after SIGTERM.
+    pub after_sigterm: bool,
 }
 
 /// The result of a command as a short word, or the name of the refusal. [`shown`](Model::shown) contains
@@ -243,8 +245,12 @@ impl Model {
                 }
             },
             Command::Stop { name, .. } if !self.held.contains_key(name) => Ok("stopping false"),
-            Command::Stop { name, token, .. } => {
-                self.owned(name, token.0)?.stop.get_or_insert(StopCause::Requested);
+            Command::Stop { name, token, reason } => {
+                let held = self.owned(name, token.0)?;
+                if held.stop.is_none() || held.after_sigterm {
+                    held.stop = Some(StopCause::Requested);
+                    held.after_sigterm = reason == SIGTERM_REASON;
+                }
                 Ok("stopping true")
             }
             Command::ReportConflict { name, token, version, port, or_keep } => {
@@ -413,7 +419,7 @@ impl Model {
         if held.stop == Some(stop) || held.stop == Some(StopCause::Forced) {
             return Ok("lingers");
         }
-        held.stop = Some(stop);
+        (held.stop, held.after_sigterm) = (Some(stop), false);
         self.linger_or_free(name, "released")
     }
 
@@ -883,6 +889,7 @@ impl Model {
             swaps: 0,
             stop: None,
             seen_open: false,
+            after_sigterm: false,
         };
         self.held.insert(claim.name.clone(), held);
         self.gone.remove(&claim.name);

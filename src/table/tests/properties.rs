@@ -125,7 +125,7 @@ enum Op {
     ReleaseEnded(Target, bool),
     /// Releases an allocation whose instance may still run. `true` does it by force.
     ReleaseRunning(Target, bool),
-    Stop(Target),
+    Stop(Target, &'static str),
     /// Adopts an instance. `true` if its handle is of the current boot of the worker.
     Adopt(Claim, bool, Option<usize>),
     /// Reports a conflict on the n-th port of an allocation. `None` stands for the port that was replaced
@@ -220,9 +220,9 @@ impl Op {
                     false => release_may_run(name.as_str(), token),
                 }
             }
-            Op::Stop(target) => {
+            Op::Stop(target, reason) => {
                 let (name, token, _) = target.choose(model);
-                stop(name.as_str(), token, "enough")
+                stop(name.as_str(), token, reason)
             }
             Op::Adopt(claim, here, lease) => {
                 let Placement::Worker(name) = &claim.placement else { return None };
@@ -547,7 +547,8 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         3 => (any_target(), any::<bool>()).prop_map(|(target, closed)| Op::Release(target, closed)),
         1 => select(&NAMES[..]).prop_map(|n| Op::As(force_now(n, "stuck"))),
         3 => (any_target(), any::<bool>()).prop_map(|(target, forced)| Op::ReleaseRunning(target, forced)),
-        2 => any_target().prop_map(Op::Stop),
+        2 => (any_target(), select(&["enough", SIGTERM_REASON][..]))
+            .prop_map(|(target, reason)| Op::Stop(target, reason)),
         4 => (any_adoption(), proptest::bool::weighted(0.9), lease())
             .prop_map(|(claim, here, on)| Op::Adopt(claim, here, on)),
         8 => (any_target(), proptest::option::weighted(0.8, 0..6usize), proptest::bool::weighted(0.2))
@@ -686,6 +687,7 @@ fn held(a: &Allocation) -> Held {
         swaps: a.swaps,
         stop: a.stop.as_ref().map(|stop| stop.cause),
         seen_open: a.seen_open,
+        after_sigterm: a.stop.as_deref().is_some_and(Stop::is_after_sigterm),
     }
 }
 
