@@ -6,7 +6,7 @@
 //! 2. It follows the worker's record and allocations through a watch ([`worker_view`]).
 //! 3. Once an interval it samples the host and reports the sample to the cluster ([`sample`]): ports in use, whether
 //!    the holders of allocations are alive, and the state and usage of the GPUs. It also answers the leader's inquiries
-//!    ([`findings`]).
+//!    ([`findings`]), and records the ports that listen only on loopback ([`loopback`]).
 //!
 //! The agent makes no decisions. The leader collects the reports and decides which ports to free or to quarantine.
 //! The agent keeps these rules, so that the leader can rely on a report:
@@ -28,6 +28,7 @@ mod findings;
 mod gpu_record;
 pub mod host;
 mod idle;
+mod loopback;
 mod processes;
 mod ranges;
 mod register;
@@ -314,6 +315,13 @@ impl Agent {
                 }
                 self.report_failure.resolve("the cluster accepts reports again");
                 self.limit_interval(Duration::from_millis(lost_after_ms));
+                let record_all = async {
+                    for held in view.allocations.values() {
+                        loopback::record(&self.client, held, loopback::ports_of(held, &seen)).await;
+                    }
+                };
+                // The next sample continues after a timeout.
+                let _ = tokio::time::timeout(loopback::RECORD_TIMEOUT, record_all).await;
                 if let Some(look) = &gpus {
                     self.follow_gpus(view, look, timeout).await;
                     self.follow_links(view, look, timeout).await;

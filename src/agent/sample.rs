@@ -268,7 +268,7 @@ fn foreign_processes(
 
 /// Lists the differences between the table and the host, for operators:
 ///
-/// - a port of a `BOUND` allocation that is closed, or open only at a loopback address,
+/// - a port of a `BOUND` allocation that is closed, or open only at a loopback address without being private,
 /// - a port of an allocation that a foreign process uses,
 /// - a port in use that no allocation holds.
 fn drift(view: &WorkerView, ports: &BTreeMap<u16, PortUse>, seen: &Seen) -> Vec<v1::Drift> {
@@ -307,7 +307,7 @@ fn drift_of_held_port(
     };
     let address = &allocation.address;
     foreign_use(allocation, number, port, seen).or_else(|| {
-        seen.is_only_local(number, address).then_some(())?;
+        seen.is_only_local(number, allocation).then_some(())?;
         closed(format!("the port is open only at a loopback address, and not at {address}"))
     })
 }

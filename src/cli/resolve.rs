@@ -46,8 +46,9 @@ The command prints HOST:PORT of each instance that is BOUND and was not asked
 to stop, in order of name. Every user can take any free name and set any label,
 so use --owner on a shared cluster.
 
-This is no health check. A program that hangs, or listens only on loopback, is
-printed too. `portwarden status` names those that listen only on loopback.
+It leaves out private instances, and ports that listen only on loopback while
+the worker has another address. This is no health check: a program that hangs
+is printed too.
 
 With --template, it follows the changes until SIGTERM or Ctrl-C. It renders the
 template, replaces the file atomically, and runs CMD: at the start, and whenever
@@ -157,6 +158,13 @@ impl Query {
             None => format!("there is no allocation {name}"),
             Some(held) if !self.accepts_owner(held) => format!("{name} belongs to {}", held.owner),
             Some(v1::Allocation { stop: Some(stop), .. }) => format!("{name} was {stop}"),
+            Some(held) if held.is_private() => format!("{name} is private"),
+            Some(held) if !held.loopback_ports.is_empty() => {
+                format!(
+                    "{name} lacks {port} that listens at {}, and not only on loopback",
+                    held.address
+                )
+            }
             Some(held) if held.phase() == v1::Phase::Bound => format!("{name} lacks {port}"),
             Some(held) => format!("{name} is {}, and not BOUND", held.phase().as_str_name()),
         }

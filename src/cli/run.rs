@@ -17,6 +17,7 @@ use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
 use portwarden_machine::agent::worker_of_host;
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
+use portwarden_proto::PRIVATE_LABEL;
 use portwarden_proto::v1::claim::Placement;
 use portwarden_table::{InstanceName, WorkerName, limits};
 use tracing::info;
@@ -116,6 +117,10 @@ pub struct Args {
     name: Option<String>,
     #[command(flatten)]
     claim: ClaimFlags,
+    /// The program serves only this machine, as a notebook on 127.0.0.1 does: keep it out of service discovery. This
+    /// sets the label portwarden/private=true, and blocks no connection
+    #[arg(long, help_heading = "Startup")]
+    private: bool,
     /// Number of other ports to try if a port is in use
     #[arg(
         long,
@@ -226,6 +231,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let mut claim = args.claim.or_worker(default_worker)?.claim(name)?;
     claim.program = program_name(&args.command[0]);
+    claim.labels.extend(args.private.then(|| (PRIVATE_LABEL.into(), "true".into())));
     run::check_command(&args.command, &claim).map_err(usage)?;
     if let Some(within) = confirm_within
         && within < args.start_timeout

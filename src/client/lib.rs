@@ -571,6 +571,18 @@ impl Client {
         self.release_with(request).await
     }
 
+    /// Replaces the ports on which an instance listens only at a loopback address. Service
+    /// discovery leaves them out. Needs feature level 5.
+    pub async fn set_loopback_ports(
+        &self,
+        name: &str,
+        token: u64,
+        ports: Vec<u32>,
+    ) -> Result<v1::SetLoopbackPortsResponse, ClientError> {
+        let request = v1::SetLoopbackPortsRequest { name: name.into(), token, ports };
+        self.call(methods::SET_LOOPBACK_PORTS, request).await
+    }
+
     /// Reports that another program uses a port of this allocation ("address in use").
     ///
     /// The cluster quarantines the port and replaces it with the next free port of the range. If

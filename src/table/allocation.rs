@@ -97,6 +97,9 @@ pub struct Allocation {
     pub waited: Millis,
     /// The ports that were replaced after conflicts, oldest first, for the history.
     pub replaced: Box<[Replacement]>,
+    /// The ports that clients cannot reach, because the instance listens only at a loopback address. They are in the
+    /// order of `ports`.
+    pub loopback_ports: Box<[u16]>,
 }
 
 /// A port, or a block of contiguous ports, that an allocation held until a conflict replaced it.

@@ -261,6 +261,13 @@ pub enum Command {
         version: Revision,
         under: Leader,
     },
+    /// Replaces the [`loopback_ports`](super::Allocation::loopback_ports) of an allocation. Ports that it does not hold
+    /// are ignored.
+    SetLoopbackPorts {
+        name: InstanceName,
+        token: Token,
+        ports: Vec<Port>,
+    },
 }
 
 /// The facts about a command that the table and the layers above it need before it is applied.
@@ -368,6 +375,9 @@ impl Command {
                 (authority.feature_level(), Urgent, Steady, 0, None, Instance(name, None))
             }
             Command::Stop { name, .. } => (4, Urgent, Steady, 0, None, Instance(name, None)),
+            Command::SetLoopbackPorts { name, ports, .. } => {
+                (5, Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, None, Instance(name, None))
+            }
             Command::ReportConflict { name, or_keep, .. } => {
                 let level = if *or_keep { LEVEL_OPTIONAL_REPLACEMENT } else { 2 };
                 (level, Urgent, Steady, 0, None, Instance(name, None))
@@ -441,7 +451,10 @@ impl Command {
                 check_port_count(ports)?;
                 check_text("reason", reason, REASON_MAX_BYTES)
             }
-            Command::LiftQuarantine { ports, .. } => check_port_count(ports),
+            Command::SetLoopbackPorts { ports, .. } if ports.is_empty() => Ok(()),
+            Command::LiftQuarantine { ports, .. } | Command::SetLoopbackPorts { ports, .. } => {
+                check_port_count(ports)
+            }
             Command::QuarantineGpus { gpus, .. } => check_suspect_gpus(gpus),
             Command::LiftGpuQuarantine { gpus, .. } => check_gpu_indexes(gpus.iter().copied()),
             Command::MarkForeignUse { gpus, .. } => {
@@ -538,6 +551,9 @@ impl Command {
             }
             Command::Release { name, authority } => change.release(name, authority),
             Command::Stop { name, token, reason } => change.stop(name, *token, reason),
+            Command::SetLoopbackPorts { name, token, ports } => {
+                change.set_loopback_ports(name, *token, ports)
+            }
             Command::ReportConflict { name, token, version, port, or_keep } => {
                 change.report_conflict(name, *token, *version, *port, *or_keep)
             }

@@ -374,6 +374,7 @@ impl Sink {
             seen_open,
             waited,
             replaced,
+            loopback_ports,
         } = allocation;
         self.claim(claim);
         self.text(worker.as_str());
@@ -432,6 +433,10 @@ impl Sink {
             sink.number(u64::from(*number));
             sink.number(at.0);
         });
+        // An empty list adds nothing, so that the digests of level 4 stay the same.
+        if !loopback_ports.is_empty() {
+            self.each(loopback_ports.iter(), |sink, port| sink.number(u64::from(*port)));
+        }
     }
 
     fn held_gpus(&mut self, gpus: &[HeldGpu]) {

@@ -270,6 +270,10 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if held.seen_open && state.feature_level < LEVEL_SEEN_OPEN {
         return fail("it is marked as seen open, which its feature level lacks");
     }
+    let mut ports = held.ports.iter();
+    if !held.loopback_ports.iter().all(|number| ports.any(|port| port.number == *number)) {
+        return fail("its loopback ports are not among its ports, or are in another order");
+    }
     let is_preempted = held.stop.as_ref().is_some_and(|stop| stop.cause == StopCause::Preempted);
     if held.preemptible.map_or(is_preempted, |gang| gang > granted) {
         return fail(

@@ -379,6 +379,11 @@ pub fn stop(name: &str, token: Token, reason: &str) -> Command {
     Command::Stop { name: instance(name), token, reason: reason.into() }
 }
 
+pub fn set_loopback_ports(name: &str, token: Token, numbers: &[u16]) -> Command {
+    let ports = numbers.iter().copied().map(port).collect();
+    Command::SetLoopbackPorts { name: instance(name), token, ports }
+}
+
 /// Reports that another process uses a port of an allocation.
 pub fn report(name: &str, token: Token, version: u64, number: u16) -> Command {
     let (name, version) = (instance(name), Revision(version));

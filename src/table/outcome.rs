@@ -52,6 +52,7 @@ pub enum Outcome {
     Confirmed(Arc<Allocation>),
     Attached(Arc<Allocation>),
     SeenOpen(Arc<Allocation>),
+    LoopbackPortsSet,
     /// The allocation is `Lingering`: it is without a holder, and its instance may still run.
     Lingers(Arc<Allocation>),
     /// The allocation with its stop mark; `None` if it no longer existed.
@@ -110,6 +111,7 @@ impl Outcome {
             | Outcome::Cancelled
             | Outcome::Dispatched
             | Outcome::QuotaSet
+            | Outcome::LoopbackPortsSet
             | Outcome::Released(None)
             | Outcome::Stopping(None)
             | Outcome::Lease(_)
@@ -138,6 +140,8 @@ pub enum Event {
     Changed(Arc<Allocation>),
     /// The instance of an allocation was asked to end.
     Stopping(Arc<Allocation>),
+    /// The loopback ports of an allocation changed.
+    Loopback(Arc<Allocation>),
     Released {
         allocation: Arc<Allocation>,
         why: ReleaseReason,
@@ -183,6 +187,7 @@ impl Event {
             Event::Allocated(allocation)
             | Event::Changed(allocation)
             | Event::Stopping(allocation)
+            | Event::Loopback(allocation)
             | Event::Overdue(allocation)
             | Event::SeenOpen(allocation)
             | Event::Released { allocation, .. } => Some(allocation),

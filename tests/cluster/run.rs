@@ -278,7 +278,7 @@ signal.pause()";
     assert!(name.starts_with("python3-"), "{name}");
     assert_eq!(stderr, format!("portwarden: {name} on 10.0.0.2, port {first}\n"));
     let (_, stderr) = stderr_with("127.0.0.1");
-    assert!(stderr.contains("publishes 10.0.0.2; most servers accept `--host"), "{stderr}");
+    assert!(stderr.contains("cannot reach it at 10.0.0.2; add --private"), "{stderr}");
 }
 
 /// A shell leaves such children to its last command: `run … 2> >(tee log)`.

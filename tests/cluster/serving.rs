@@ -1,12 +1,13 @@
 //! Discovery lists only the instances that can serve.
 
 use std::fs;
+use std::net::TcpListener;
 
 use serde_json::json;
 
 use crate::run::{get, wait_until_bound, worker_here};
-use crate::spawned::Spawned;
-use crate::support::{CliOutput, Cluster, wait_for};
+use crate::spawned::{Spawned, foreign_listener, free_ports};
+use crate::support::{CliOutput, Cluster, port, wait_for};
 
 /// Runs a command line whose words have no spaces.
 fn cli(cluster: &Cluster, line: &str) -> CliOutput {
@@ -116,4 +117,47 @@ fn sigterm_is_forwarded_while_the_cluster_hangs() {
     wait_for("a to leave the list", || (cli(&cluster, "resolve a").code() == 3).then_some(()));
     run.signal("USR1");
     assert_eq!(run.ended(), 3);
+}
+
+const ON_LOOPBACK: [&str; 5] = ["-m", "http.server", "--bind", "127.0.0.1", "{port}"];
+
+/// The worker has no agent, so only `run` can have recorded the port.
+#[test]
+fn loopback_port_of_run_is_published_only_under_a_loopback_address() {
+    for (address, is_published) in [("10.0.0.2", false), ("127.0.0.1", true)] {
+        let (cluster, first) = (Cluster::start(1), free_ports(1));
+        cli(&cluster, &format!("worker register w --address {address} --range s={first}-{first}"))
+            .ok();
+        let _run = run_python(&cluster, "a --ports 1", &ON_LOOPBACK);
+        wait_until_bound(&cluster, "a");
+        match is_published {
+            true => assert_eq!(cli(&cluster, "resolve a").stdout(), format!("127.0.0.1:{first}\n")),
+            false => cli(&cluster, "resolve a").refused(3, "not only on loopback"),
+        }
+    }
+}
+
+#[test]
+fn agent_hides_the_loopback_port_of_any_client_and_accepts_a_private_one() {
+    let (cluster, first) = (Cluster::start(1), free_ports(2));
+    let range = format!("--range=s={first}-{}", first + 1);
+    let agent = ["agent", "--worker=w", "--address=10.0.0.2", "--interval=1s", &range];
+    let _agent = Spawned::cli(&cluster, &agent);
+    wait_for("the worker", || (cli(&cluster, "worker get w").code() == 0).then_some(()));
+    let notebook = run_python(&cluster, "notebook --ports 1 --private", &ON_LOOPBACK);
+    wait_until_bound(&cluster, "notebook");
+    cli(&cluster, "resolve notebook").refused(3, "notebook is private");
+    assert!(!notebook.stderr().contains("loopback"), "{}", notebook.stderr());
+
+    let number = port(&cli(&cluster, "allocate a --worker w --ports 1 --bound -o json").ok());
+    let listener = foreign_listener(number);
+    wait_for("a to leave the list", || (cli(&cluster, "resolve a").code() == 3).then_some(()));
+    let problems = || cli(&cluster, "status -o json").ok()["problems"].to_string();
+    assert!(problems().contains("1 managed ports"), "{}", problems());
+
+    drop(listener);
+    let _listener = wait_for("the port", || TcpListener::bind(("0.0.0.0", number)).ok());
+    let mut resolve = Spawned::cli(&cluster, &["resolve", "a", "--wait"]);
+    assert_eq!((resolve.ended(), resolve.stdout()), (0, format!("10.0.0.2:{number}\n")));
+    wait_for("the end of the drift", || (!problems().contains("drift")).then_some(()));
 }

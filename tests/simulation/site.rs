@@ -315,10 +315,9 @@ impl Host for Kernel {
             ports.map(|port| {
                 let (state, inode) =
                     (SocketState::Listening, u64::from(*pid) << 16 | u64::from(*port));
-                (
-                    Socket { port: *port, state, udp: false, loopback: false, inode },
-                    BTreeSet::from([*pid]),
-                )
+                // The agent records these ports in the table.
+                let loopback = pid.is_multiple_of(4);
+                (Socket { port: *port, state, udp: false, loopback, inode }, BTreeSet::from([*pid]))
             })
         });
         let alive = |handle: &v1::liveness::Handle| match handle {

@@ -59,6 +59,7 @@ fn later_commands() -> Vec<(Command, &'static str)> {
         (make::release_ended("a", Token(7), true), "450501fd0068e5cf8b0100000108016106070100"),
         (make::replace("a", Token(7), 8, 9), "450501fd0068e5cf8b010000010901610708090100"),
         (make::mark_seen_open("a", Token(7), 8), "450501fd0068e5cf8b010000012101610708010200"),
+        (make::set_loopback_ports("a", Token(7), &[9]), "450501fd0068e5cf8b0100000123016107010900"),
     ]
 }
 
@@ -264,6 +265,18 @@ fn adoptions_and_stop_marks_are_stored() {
     let state = samples::state_of(&commands);
     assert_eq!(state.allocations_after(None).filter(|held| held.stop.is_some()).count(), 2);
     assert_snapshot_matches("stops", &state);
+}
+
+#[test]
+fn snapshot_keeps_loopback_ports() {
+    let state = samples::state_of(&[
+        make::register("w", make::spec(&[("s", 1, 9)], &[])),
+        make::allocate(&[make::claim("a", "w").count(2)]),
+        Command::SetFeatureLevel { level: 5 },
+        make::set_loopback_ports("a", Token(2), &[2]),
+    ]);
+    assert_eq!(*state.allocation(&make::instance("a")).unwrap().loopback_ports, [2]);
+    assert_eq!(decode(&blocks(&state)), Ok(state));
 }
 
 #[test]

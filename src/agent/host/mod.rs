@@ -123,9 +123,11 @@ impl Seen {
     }
 
     /// Whether a port is listened on only at loopback addresses, although the cluster publishes another address for it.
-    pub(crate) fn is_only_local(&self, port: u16, published: &str) -> bool {
-        let is_local =
-            published == "localhost" || published.parse().is_ok_and(sockets::is_loopback);
+    /// It publishes none for a private allocation.
+    pub(crate) fn is_only_local(&self, port: u16, held: &v1::Allocation) -> bool {
+        let is_local = held.is_private()
+            || held.address == "localhost"
+            || held.address.parse().is_ok_and(sockets::is_loopback);
         let sockets = self.sockets.iter().map(|(socket, _)| socket);
         let mut listeners =
             sockets.filter(|s| s.port == port && s.state == SocketState::Listening).peekable();

@@ -27,6 +27,7 @@ use super::error::RunError;
 use super::job::OnLeaseLost;
 use super::monitor::{Monitor, stop_reason};
 use super::ports::{port_numbers, probe_ports};
+use crate::loopback;
 use crate::warning::RepeatedWarning;
 
 /// Pause between two attempts to confirm the allocation.
@@ -86,6 +87,8 @@ pub struct Hold {
     requested_at: Duration,
     /// The allocation as the cluster last returned it.
     pub held: v1::Allocation,
+    /// The loopback ports to record before each confirmation.
+    pub loopback_ports: Vec<u32>,
     /// [`Monitor`] signals that the cluster was restored from a backup, which may lack the confirmation.
     restored: Arc<Notify>,
 }
@@ -99,7 +102,16 @@ impl Hold {
         requested_at: Duration,
         held: v1::Allocation,
     ) -> Self {
-        Hold { client, keeper, lease, on_lease_lost, requested_at, held, restored: Arc::default() }
+        Hold {
+            client,
+            keeper,
+            lease,
+            on_lease_lost,
+            requested_at,
+            held,
+            loopback_ports: Vec::new(),
+            restored: Arc::default(),
+        }
     }
 
     /// Restarts the time for the confirmation, because other ports are requested now.
@@ -213,6 +225,10 @@ impl Hold {
         // The cluster would refuse a lease that has ended.
         if self.lease.status() == LeaseStatus::Gone {
             self.lease = self.keeper.grant(self.lease.ttl()).await?;
+        }
+        if !self.loopback_ports.is_empty() {
+            let client = self.client.with_timeout(loopback::RECORD_TIMEOUT);
+            loopback::record(&client, &self.held, self.loopback_ports.clone()).await;
         }
         let answer = self.client.confirm_with(v1::ConfirmRequest {
             name: self.held.name.clone(),

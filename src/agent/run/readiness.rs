@@ -18,6 +18,7 @@ use super::job::Ready;
 use super::ports::port_numbers;
 use crate::host::sockets::SocketState;
 use crate::host::{Host, SampleRequest, Seen, describe_process, is_port_proxy};
+use crate::loopback;
 
 /// Shortest and longest pause between two checks.
 const CHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -42,8 +43,9 @@ pub struct ReadinessCheck {
     host: Arc<dyn Host>,
     ready: Ready,
     ports: Vec<u16>,
-    /// The address that the cluster publishes for the ports.
-    address: String,
+    held: v1::Allocation,
+    /// The ports on which the program listened only at a loopback address when it became ready.
+    pub loopback_ports: Vec<u32>,
     pause: Duration,
     /// The ports on which any check has seen the program listen.
     used: BTreeSet<u16>,
@@ -57,7 +59,8 @@ impl ReadinessCheck {
             host,
             ready,
             ports: port_numbers(held),
-            address: held.address.clone(),
+            held: held.clone(),
+            loopback_ports: Vec::new(),
             pause: CHECK_PAUSE_MIN,
             used: BTreeSet::new(),
             warn_of_unused_at: None,
@@ -116,7 +119,8 @@ impl ReadinessCheck {
                 Stage::Waiting
             }
             Stage::Ready => {
-                self.warn_of_loopback(&seen);
+                self.loopback_ports = loopback::ports_of(&self.held, &seen);
+                self.warn_of_loopback();
                 stage
             }
             _ => {
@@ -182,12 +186,12 @@ impl ReadinessCheck {
         }
     }
 
-    fn warn_of_loopback(&self, seen: &Seen) {
-        let address = &self.address;
-        if let Some(port) = self.ports.iter().find(|port| seen.is_only_local(**port, address)) {
+    fn warn_of_loopback(&self) {
+        let address = &self.held.address;
+        if let Some(port) = self.loopback_ports.first() {
             warn!(
-                "the program listens on port {port} only at a loopback address, but the cluster \
-                 publishes {address}; most servers accept `--host 0.0.0.0` or `--host {{address}}`"
+                "the program listens on port {port} only at a loopback address, so clients cannot \
+                 reach it at {address}; add --private if that is intended, or else pass the server `--host {{address}}`"
             );
         }
     }

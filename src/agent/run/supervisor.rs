@@ -129,6 +129,7 @@ impl<'a> Supervisor<'a> {
         let mut readiness = ReadinessCheck::new(self.host.clone(), self.job.ready, &held);
         let started = self.wait_until_ready(&mut child, &mut readiness, hold).await;
         let was_ready = matches!(started, Ok(None));
+        hold.loopback_ports.clone_from(&readiness.loopback_ports);
         let outcome = match started {
             Ok(Some(outcome)) => Ok(outcome),
             Ok(None) => self.keep_running(&mut child, hold).await.map(Outcome::Exited),

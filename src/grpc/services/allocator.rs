@@ -255,6 +255,26 @@ impl Write for Stop {
     }
 }
 
+pub(crate) struct SetLoopbackPorts;
+
+impl Write for SetLoopbackPorts {
+    type Request = v1::SetLoopbackPortsRequest;
+    type Response = v1::SetLoopbackPortsResponse;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::SET_LOOPBACK_PORTS;
+
+    fn command(request: &Self::Request) -> Result<Command, Status> {
+        Ok(Command::SetLoopbackPorts {
+            name: convert::instance(&request.name)?,
+            token: Token(request.token),
+            ports: convert::ports("ports", &request.ports)?,
+        })
+    }
+
+    fn answer(revision: u64, outcome: Outcome, _: &impl FindSpec) -> Option<Self::Response> {
+        matches!(outcome, Outcome::LoopbackPortsSet).then_some(Self::Response { revision })
+    }
+}
+
 pub(crate) struct ReportConflict;
 
 impl Write for ReportConflict {

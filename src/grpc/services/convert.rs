@@ -552,6 +552,7 @@ pub fn allocation(allocation: &Allocation, specs: &impl FindSpec) -> v1::Allocat
         stop: allocation.stop.as_deref().map(stop_message),
         owner: allocation.owner.as_str().into(),
         preemptible: allocation.preemptible.is_some(),
+        loopback_ports: allocation.loopback_ports.iter().copied().map(u32::from).collect(),
     }
 }
 

@@ -114,6 +114,7 @@ pub(crate) fn watch_event(
             };
             of(kind, allocation, why.to_string())
         }
+        Event::Loopback(allocation) => of("loopback", allocation, String::new()),
         Event::Overdue(allocation) => of("overdue", allocation, String::new()),
         Event::SeenOpen(allocation) => of("seen_open", allocation, String::new()),
         Event::Queued(request) => of_request("queued", request, ""),

@@ -304,7 +304,8 @@ impl TimerQueue {
             }
             Event::LeaseGranted(lease) => self.start_lease(lease),
             Event::LeaseEnded { lease, .. } => self.stop(&TimerKey::Lease(lease.id)),
-            Event::Queued(_)
+            Event::Loopback(_)
+            | Event::Queued(_)
             | Event::RequestChanged(_)
             | Event::Dequeued { .. }
             | Event::SeenOpen(_)

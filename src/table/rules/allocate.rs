@@ -306,6 +306,7 @@ impl Change<'_> {
             seen_open: false,
             waited: to.waited,
             replaced: Box::default(),
+            loopback_ports: Box::default(),
         });
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));

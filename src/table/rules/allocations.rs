@@ -1,6 +1,7 @@
-//! Rules for the changes that a holder makes to its allocation: it confirms it, attaches it to a lease, or reports a
-//! port conflict.
+//! Rules for the changes that a holder makes to its allocation: it confirms it, attaches it to a lease, or reports
+//! loopback ports or a port conflict.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::change::Change;
@@ -87,6 +88,25 @@ impl Change<'_> {
         })))
     }
 
+    /// Replaces the loopback ports of an allocation. Like a stop mark, this keeps the version, so that an agent's call
+    /// invalidates no request of the holder.
+    pub(crate) fn set_loopback_ports(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        ports: &[Port],
+    ) -> Result<Outcome, Refusal> {
+        let held = self.allocation_with_token(name, token)?;
+        let given: BTreeSet<_> = ports.iter().map(|port| port.get()).collect();
+        let numbers = held.ports.iter().map(|port| port.number);
+        let loopback_ports: Box<[u16]> = numbers.filter(|number| given.contains(number)).collect();
+        if loopback_ports != held.loopback_ports {
+            let changed = Allocation { loopback_ports, ..Allocation::clone(&held) };
+            self.events.push(Event::Loopback(self.state.put_allocation(changed)));
+        }
+        Ok(Outcome::LoopbackPortsSet)
+    }
+
     /// Quarantines a port that is in use by a process outside the table, and gives the allocation another port
     /// of the same range. The allocation becomes `Reserved` again, because the instance has to start on the new
     /// port. If no port is left, the allocation is freed, or with `or_keep` nothing changes.
@@ -142,6 +162,7 @@ impl Change<'_> {
         let outcome = match moved {
             Ok(ports) => Outcome::Swapped(self.put_changed_allocation(Allocation {
                 replaced: self.replacements(&held, &ports),
+                loopback_ports: Box::default(),
                 ports: ports.into(),
                 phase: Phase::Reserved,
                 confirmed: false,

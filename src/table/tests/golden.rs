@@ -259,9 +259,22 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
         5 => vec![
             ("stated ends, kept ports and replacements", ends_and_kept_ports()),
             ("foreign use", foreign_use()),
+            ("discovery", discovery()),
         ],
         _ => Vec::new(),
     }
+}
+
+fn discovery() -> Vec<Command> {
+    // The token of the allocation.
+    const TOKEN: Token = Token(96);
+    vec![
+        allocate(&[claim("da", "x2").count(2)]),
+        set_loopback_ports("da", TOKEN, &[40009, 1]),
+        set_loopback_ports("da", TOKEN, &[40009]),
+        stop("da", TOKEN, SIGTERM_REASON),
+        stop("da", TOKEN, "enough"),
+    ]
 }
 
 fn choice_of_gpus() -> Vec<Command> {

@@ -211,6 +211,7 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
         Ok(Outcome::Cancelled) => "cancelled".into(),
         Ok(Outcome::Dispatched) => "dispatched".into(),
         Ok(Outcome::QuotaSet) => "quota set".into(),
+        Ok(Outcome::LoopbackPortsSet) => "loopback".into(),
         Ok(Outcome::Confirmed(a)) => format!("confirmed {}", describe_allocation(a)),
         Ok(Outcome::Attached(a)) => format!("attached {}", describe_allocation(a)),
         Ok(Outcome::SeenOpen(a)) => format!("marked {}", a.name()),

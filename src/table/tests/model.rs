@@ -83,6 +83,7 @@ pub struct Held {
     pub seen_open: bool,
     /// The mark is the one that a holder sets after SIGTERM.
     pub after_sigterm: bool,
+    pub loopback: BTreeSet<u16>,
 }
 
 /// The result of a command as a short word, or the name of the refusal. [`shown`](Model::shown) contains
@@ -252,6 +253,12 @@ impl Model {
                     held.after_sigterm = reason == SIGTERM_REASON;
                 }
                 Ok("stopping true")
+            }
+            Command::SetLoopbackPorts { name, token, ports } => {
+                let held = self.owned(name, token.0)?;
+                held.loopback = ports.iter().map(|port| port.get()).collect();
+                held.loopback.retain(|number| held.ports.concat().contains(number));
+                Ok("loopback")
             }
             Command::ReportConflict { name, token, version, port, or_keep } => {
                 let before = self.clone();
@@ -890,6 +897,7 @@ impl Model {
             stop: None,
             seen_open: false,
             after_sigterm: false,
+            loopback: BTreeSet::new(),
         };
         self.held.insert(claim.name.clone(), held);
         self.gone.remove(&claim.name);
@@ -954,6 +962,7 @@ impl Model {
         (held.phase, held.confirmed, held.liveness) = (Phase::Reserved, false, None);
         (held.version, held.last) = (now, Some(LastChange { from, kind }));
         (held.swaps, held.seen_open) = (held.swaps + 1, false);
+        held.loopback.clear();
         self.held.insert(name.clone(), held);
         Ok("swapped")
     }

@@ -126,6 +126,8 @@ enum Op {
     /// Releases an allocation whose instance may still run. `true` does it by force.
     ReleaseRunning(Target, bool),
     Stop(Target, &'static str),
+    /// Sets the first n ports of an allocation, and a foreign one, as its loopback ports.
+    Loopback(Target, usize),
     /// Adopts an instance. `true` if its handle is of the current boot of the worker.
     Adopt(Claim, bool, Option<usize>),
     /// Reports a conflict on the n-th port of an allocation. `None` stands for the port that was replaced
@@ -223,6 +225,15 @@ impl Op {
             Op::Stop(target, reason) => {
                 let (name, token, _) = target.choose(model);
                 stop(name.as_str(), token, reason)
+            }
+            Op::Loopback(target, count) => {
+                let (name, token, _) = target.choose(model);
+                let own = model.held.get(&name).into_iter().flat_map(|held| held.ports.concat());
+                set_loopback_ports(
+                    name.as_str(),
+                    token,
+                    &Vec::from_iter(own.take(*count).chain([1])),
+                )
             }
             Op::Adopt(claim, here, lease) => {
                 let Placement::Worker(name) = &claim.placement else { return None };
@@ -549,6 +560,7 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         3 => (any_target(), any::<bool>()).prop_map(|(target, forced)| Op::ReleaseRunning(target, forced)),
         2 => (any_target(), select(&["enough", SIGTERM_REASON][..]))
             .prop_map(|(target, reason)| Op::Stop(target, reason)),
+        2 => (any_target(), 0..3usize).prop_map(|(target, count)| Op::Loopback(target, count)),
         4 => (any_adoption(), proptest::bool::weighted(0.9), lease())
             .prop_map(|(claim, here, on)| Op::Adopt(claim, here, on)),
         8 => (any_target(), proptest::option::weighted(0.8, 0..6usize), proptest::bool::weighted(0.2))
@@ -626,6 +638,7 @@ fn is_in_table(
             | Outcome::Cancelled
             | Outcome::Dispatched
             | Outcome::QuotaSet
+            | Outcome::LoopbackPortsSet
             | Outcome::AccessToken(_)
             | Outcome::Certificates { .. }
             | Outcome::AccessTokenRevoked { .. },
@@ -688,6 +701,7 @@ fn held(a: &Allocation) -> Held {
         stop: a.stop.as_ref().map(|stop| stop.cause),
         seen_open: a.seen_open,
         after_sigterm: a.stop.as_deref().is_some_and(Stop::is_after_sigterm),
+        loopback: a.loopback_ports.iter().copied().collect(),
     }
 }
 

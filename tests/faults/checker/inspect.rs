@@ -134,9 +134,9 @@ pub fn without_times(allocation: &v1::Allocation) -> v1::Allocation {
     allocation
 }
 
-/// The part of an allocation that its version determines. A stop mark does not change the version.
+/// The part of an allocation that its version determines. A stop mark and loopback ports do not change the version.
 pub fn of_version(allocation: &v1::Allocation) -> v1::Allocation {
-    v1::Allocation { stop: None, ..without_times(allocation) }
+    v1::Allocation { stop: None, loopback_ports: Vec::new(), ..without_times(allocation) }
 }
 
 /// The event without its timestamps.

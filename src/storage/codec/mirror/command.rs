@@ -167,6 +167,8 @@ pub enum Command<'a> {
         gpus: Vec<u32>,
         under: Leader,
     },
+    /// The name and the token of the allocation, and the ports.
+    SetLoopbackPorts(&'a str, u64, Vec<u16>),
 }
 
 /// The number of voters that the leader keeps.
@@ -514,6 +516,9 @@ impl<'a> From<&'a table::Command> for Command<'a> {
             table::Command::SetQuota { owner, quota } => {
                 Command::SetQuota(Quota::of(owner.as_ref(), *quota))
             }
+            table::Command::SetLoopbackPorts { name, token, ports } => {
+                Command::SetLoopbackPorts(name.as_str(), token.0, numbers(ports))
+            }
             table::Command::SetTeam { team, members } => Command::SetTeam {
                 team: team.as_str(),
                 members: members.iter().map(table::Owner::as_str).collect(),
@@ -705,6 +710,11 @@ impl Command<'_> {
                 let (owner, quota) = quota.restore()?;
                 table::Command::SetQuota { owner, quota }
             }
+            Command::SetLoopbackPorts(name, token, ports) => table::Command::SetLoopbackPorts {
+                name: instance(name)?,
+                token: Token(token),
+                ports: each(ports, port)?,
+            },
             Command::SetTeam { team, members } => table::Command::SetTeam {
                 team: table::Owner::parse(team)?,
                 members: each(members, |member| Ok(table::Owner::parse(member)?))?,

@@ -288,6 +288,7 @@ pub struct Allocation<'a> {
     /// The position, the old port number and the time of each replacement.
     replaced: Since<4, Vec<(u16, u16, u64)>>,
     seen_open: Since<5, bool>,
+    loopback_ports: Since<5, Vec<u16>>,
 }
 
 #[derive(Debug, PartialEq, Encode, BorrowDecode)]
@@ -623,6 +624,7 @@ impl<'a> From<&'a table::Allocation> for Allocation<'a> {
             seen_open: Since(held.seen_open),
             waited: Since(held.waited.0),
             replaced: Since(held.replaced.iter().map(|r| (r.position, r.number, r.at.0)).collect()),
+            loopback_ports: Since(held.loopback_ports.to_vec()),
         }
     }
 }
@@ -682,6 +684,7 @@ impl Allocation<'_> {
                     at: Millis(at),
                 })
                 .collect(),
+            loopback_ports: self.loopback_ports.0.into(),
             claim: Arc::new(claim),
         })?;
         Ok(name)

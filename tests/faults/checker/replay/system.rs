@@ -23,6 +23,7 @@ pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Comm
             commands.extend(overdue(state, &name).filter(|_| event.r#type == "overdue"));
             commands.extend(seen_open(state, &name).filter(|_| event.r#type == "seen_open"));
             commands.extend(gone(state, &name, &event.reason));
+            commands.extend(loopback(state, &name, event));
         }
         if let Some(lease) = event.lease.as_ref().filter(|_| event.r#type == "lease_ended") {
             commands.push(Command::ExpireLease { id: LeaseId(lease.id), under: Leader::default() });
@@ -82,6 +83,14 @@ fn seen_open(state: &State, name: &InstanceName) -> Option<Command> {
     let held = state.allocation(name)?;
     let (token, version) = (held.token, held.version);
     Some(Command::MarkSeenOpen { name: name.clone(), token, version, under: Leader::default() })
+}
+
+/// The command with which an agent has recorded the loopback ports in a watch event.
+fn loopback(state: &State, name: &InstanceName, event: &v1::WatchEvent) -> Option<Command> {
+    let seen = event.allocation.as_ref().filter(|_| event.r#type == "loopback")?;
+    let ports = seen.loopback_ports.iter().filter_map(|n| Port::new("port", (*n).into()).ok());
+    let token = state.allocation(name)?.token;
+    Some(Command::SetLoopbackPorts { name: name.clone(), token, ports: ports.collect() })
 }
 
 /// The command that reclaims an allocation on evidence, with the reason from the watch event.
