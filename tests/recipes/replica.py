@@ -1,9 +1,14 @@
-"""A stand-in for `vllm serve --port PORT`. It answers with its name, and SIGTERM kills it."""
+"""A stand-in for `vllm serve --port PORT`. It answers with its name, and SIGTERM kills it.
+
+Like llama-server, it listens at once, and responds with 503 until it has loaded its model.
+"""
 
 import os
 import sys
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+LOADED_AT = time.monotonic() + 1
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -17,7 +22,7 @@ class Handler(BaseHTTPRequestHandler):
         self.respond(os.environ["PORTWARDEN_NAME"])
 
     def respond(self, text: str) -> None:
-        self.send_response(200)
+        self.send_response(200 if time.monotonic() > LOADED_AT else 503)
         self.send_header("Content-Type", "text/plain; version=0.0.4")
         self.send_header("Content-Length", str(len(text)))
         self.end_headers()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import signal
 import subprocess
 import threading
 import urllib.request
@@ -50,8 +51,11 @@ def fetch(url: str, body: bytes | None = None) -> str:
         return response.read().decode()
 
 
-def start_replica(machine: Machine, name: str) -> None:
-    machine.start(RUN.replace("llm-0", name), "alice")
+def start_replica(machine: Machine, name: str) -> subprocess.Popen[bytes]:
+    replica = machine.start(RUN.replace("llm-0", name), "alice")
+    # SIGTERM at the end of the test would wait for the stop delay.
+    machine.callback(replica.kill)
+    return replica
 
 
 def test_nginx_balances_without_a_failed_request(machine: Machine) -> None:
@@ -59,6 +63,7 @@ def test_nginx_balances_without_a_failed_request(machine: Machine) -> None:
     def post() -> str:
         return fetch("http://127.0.0.1:8080/v1/completions", b"{}")
 
+    names = [f"llm-{number}" for number in range(10)]
     answers: list[str] = []
     done = threading.Event()
 
@@ -84,16 +89,32 @@ def test_nginx_balances_without_a_failed_request(machine: Machine) -> None:
     with ThreadPoolExecutor(4) as clients:
         sending = [clients.submit(send) for _ in range(4)]
         try:
-            start_replica(machine, "llm-1")
-            wait_for(lambda: set(answers[-20:]) >= {"llm-0", "llm-1"}, "both replicas answer")
+            replicas = {name: start_replica(machine, name) for name in names[1:]}
+            wait_for(lambda: set(answers) >= set(names), "all replicas answer")
+            restarted = names[1:6]
+            for name in restarted:
+                replicas[name].terminate()
             machine.run("portwarden stop llm-0")
-            start_replica(machine, "llm-2")
-            wait_for(lambda: "llm-2" in answers, "the replacement answers")
+            for name in restarted:
+                assert replicas[name].wait(TIMEOUT) == 128 + signal.SIGTERM
+            earlier = len(answers)
+            for name in restarted:
+                start_replica(machine, name)
+            wait_for(lambda: set(answers[earlier:]) >= set(restarted), "the new replicas answer")
         finally:
             done.set()
     for client in sending:
         client.result()
-    assert set(answers) == {"llm-0", "llm-1", "llm-2"}
+    assert set(answers) == set(names)
+
+
+def test_notebook_is_private(machine: Machine) -> None:
+    [command] = blocks(PAGE["Private programs"])
+    machine.stand_in("jupyter", 'exec python3 -m http.server --bind "$3" "$5"')
+    machine.start(command, "alice")
+    is_bound = "portwarden get notebook -o json | grep -q BOUND"
+    wait_for(lambda: machine.spawn(is_bound, "alice").wait() == 0, "the notebook listens")
+    machine.run("portwarden resolve notebook 2>&1 | grep 'is private'")
 
 
 def test_prometheus_scrapes_the_replicas(machine: Machine) -> None:

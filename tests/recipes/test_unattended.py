@@ -66,7 +66,7 @@ def test_unit_is_valid_and_its_command_runs(machine: Machine, section: str) -> N
     unit = configparser.ConfigParser(interpolation=None)
     unit.read_string(text)
     machine.stand_in("vllm", 'exec python3 -m http.server "$4"')
-    machine.run(f"mkdir venv; ln -s {PROGRAMS} venv/bin", "alice")
+    machine.run(f"touch health; mkdir venv; ln -s {PROGRAMS} venv/bin", "alice")
     command = unit["Service"]["ExecStart"].replace("/home/alice", "%h").replace("%h", str(HOME))
     machine.up(gpus=1)
     service = machine.start(command, "alice")
