@@ -10,19 +10,23 @@ use portwarden_proto::v1;
 use tracing::debug;
 
 use super::host::Seen;
+use super::host::sockets::SocketState;
 
 /// The timeout is short, because a confirmation or the next report waits. Nodes of version 0.2 lack the method, and the
 /// client retries it there until the timeout.
 pub const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the loopback ports of an allocation according to a sample. A port without a socket keeps its state, because
-/// the sample may be older than the start of the program.
+/// Returns the loopback ports of an allocation according to a sample. A port without a listener keeps its state,
+/// because the sample may be older than the start of the program.
 pub fn ports_of(held: &v1::Allocation, seen: &Seen) -> Vec<u32> {
-    let is_loopback =
-        |number: &u32| match seen.sockets.iter().find(|(it, _)| u32::from(it.port) == *number) {
-            Some((socket, _)) => seen.is_only_local(socket.port, held),
+    let is_loopback = |number: &u32| {
+        let mut sockets = seen.sockets.iter().map(|(socket, _)| socket);
+        match sockets.find(|it| u32::from(it.port) == *number && it.state == SocketState::Listening)
+        {
+            Some(listener) => seen.is_only_local(listener.port, held),
             None => held.loopback_ports.contains(number),
-        };
+        }
+    };
     held.ports.iter().map(|port| port.number).filter(is_loopback).collect()
 }
 
@@ -38,10 +42,10 @@ pub async fn record(client: &Client, held: &v1::Allocation, ports: Vec<u32>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::sockets::{Socket, SocketState};
+    use crate::host::sockets::Socket;
 
     #[test]
-    fn only_a_socket_changes_the_state_of_a_port() {
+    fn only_a_listener_changes_the_state_of_a_port() {
         let listener = |(port, loopback)| {
             let state = SocketState::Listening;
             (Socket { port, state, udp: false, loopback, inode: 1 }, Default::default())

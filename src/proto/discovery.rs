@@ -13,8 +13,8 @@ impl Allocation {
 
     /// Returns the port to which clients should connect: the first one with this name, or the first of all.
     ///
-    /// Returns `None` if the instance is not discoverable: it is not `BOUND`, was asked to stop, is private, has no such
-    /// port, or listens on it only at a loopback address that is not the worker's.
+    /// Returns `None` if the instance is not discoverable: it is not `BOUND`, was asked to stop, is private, has no
+    /// such port, or listens on it only at a loopback address that is not the worker's.
     pub fn discoverable_port(&self, name: Option<&str>) -> Option<&Port> {
         let is_serving = self.phase() == Phase::Bound && self.stop.is_none() && !self.is_private();
         let port = self.ports.iter().find(|port| name.is_none_or(|name| port.name == name));

@@ -7,7 +7,7 @@
 //! 2. Probe each port by binding it ([`ports`]), then start the program with the ports in its environment and
 //!    arguments ([`program`]).
 //! 3. Wait until the program listens on its ports ([`readiness`]) and can serve ([`health`]), then confirm the
-//!    allocation. The confirmation contains a handle, by which the worker's agent can check whether the program is alive.
+//!    allocation. The confirmation contains a handle of the program, which the worker's agent watches.
 //! 4. Keep the lease alive ([`hold`]) and forward signals ([`crate::host::child`]) until the program has ended.
 //! 5. Release the allocation and return the program's exit code.
 //!

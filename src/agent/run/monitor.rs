@@ -2,7 +2,7 @@
 //!
 //! | the cluster shows | result |
 //! |---|---|
-//! | a stop mark other than that of [`drain`](super::drain), other ports, or the end of the allocation | the program must stop |
+//! | a stop mark that `run` has not set, other ports, or the end of the allocation | the program must stop |
 //! | no allocation with the program's uid | `run` claims the same ports and GPUs again, as an adoption |
 //!
 //! An allocation is missing if it has ended unnoticed, or if the cluster was restored from a backup that is older. The
