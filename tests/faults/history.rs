@@ -26,6 +26,7 @@ pub type Nanos = u64;
 /// A line of a history file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "record", rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "about half of them are Ok")]
 pub enum Record {
     Header(Header),
     Invoke {
