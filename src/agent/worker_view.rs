@@ -87,7 +87,13 @@ async fn follow_from_listing(
             }
             Err(error) => return error,
         }
-        let (revision, allocations) = (copy.revision(), copy.allocations().clone());
+        let (revision, mut allocations) = (copy.revision(), copy.allocations().clone());
+        // A new address of the worker is no event of its allocations.
+        if let Some(v1::Worker { spec: Some(spec), .. }) = &worker {
+            let is_advertised = !spec.advertise_address.is_empty();
+            let address = if is_advertised { &spec.advertise_address } else { &spec.address };
+            allocations.values_mut().for_each(|held| held.address.clone_from(address));
+        }
         let view = WorkerView { revision, worker: worker.clone(), allocations };
         shown.send_replace(Some(Arc::new(view)));
     }

@@ -151,7 +151,10 @@ fn agent_hides_the_loopback_port_of_any_client_and_accepts_a_private_one() {
 
     let number = port(&cli(&cluster, "allocate a --worker w --ports 1 --bound -o json").ok());
     let listener = foreign_listener(number);
-    wait_for("a to leave the list", || (cli(&cluster, "resolve a").code() == 3).then_some(()));
+    for (address, code) in [("10.0.0.2", 3), ("127.0.0.1", 0), ("10.0.0.2", 3)] {
+        cli(&cluster, &format!("worker apply w --address {address}")).ok();
+        wait_for(address, || (cli(&cluster, "resolve a").code() == code).then_some(()));
+    }
     let problems = || cli(&cluster, "status -o json").ok()["problems"].to_string();
     assert!(problems().contains("1 managed ports"), "{}", problems());
 
