@@ -33,6 +33,9 @@ A time is an age such as 12h or 30d, a local time such as 2025-12-24 or
 '2025-12-24 03:00', or a time with an offset such as 2025-12-24T02:00:00Z.
 A time of day such as 03:00 means its latest occurrence.
 
+≤ marks an upper bound: the holder did not report its end, and the cluster
+noticed it later.
+
 A note on stderr names each gap of the history that affects the result. Exit
 code 1: nothing was found, but that proves nothing because of such a gap.")]
 pub struct Args {
@@ -102,7 +105,10 @@ json_objects! {
         name: non_empty(&p.name), range, number, count, from_ms, until_ms: NonZero::new(p.until_ms),
     }
 
-    End(e: v1::HistoryEnd) { at_ms, revision, cause, reason: non_empty(&e.reason), by: non_empty(&e.by), exit_code }
+    End(e: v1::HistoryEnd) {
+        at_ms, revision, cause, reason: non_empty(&e.reason), by: non_empty(&e.by), exit_code,
+        is_upper_bound,
+    }
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
@@ -187,6 +193,8 @@ struct Style {
     duration: fn(u64) -> String,
     /// The end of the title of a column with durations.
     unit: &'static str,
+    /// The prefix of an upper bound. CSV has only the column `upper_bound`.
+    at_most: &'static str,
 }
 
 impl Style {
@@ -196,14 +204,19 @@ impl Style {
                 time: output::timestamp,
                 duration: |ms| (ms / 1000).to_string(),
                 unit: " SECONDS",
+                at_most: "",
             },
-            _ => Style { time: local, duration: output::duration, unit: "" },
+            _ => Style { time: local, duration: output::duration, unit: "", at_most: "≤" },
         }
+    }
+
+    fn mark(&self, is_upper_bound: bool, cell: String) -> String {
+        if is_upper_bound { format!("{}{cell}", self.at_most) } else { cell }
     }
 }
 
 fn print_records(format: Format, records: &[v1::HistoryRecord]) -> anyhow::Result<()> {
-    let Style { time, duration, unit } = Style::of(format);
+    let style @ Style { time, duration, unit, .. } = Style::of(format);
     let now_ms = wall_clock_ms();
     let end_ms = |r: &v1::HistoryRecord| r.end.as_ref().map(|end| end.at_ms);
     let held_ms =
@@ -217,13 +230,18 @@ fn print_records(format: Format, records: &[v1::HistoryRecord]) -> anyhow::Resul
             .column(Elastic, "PORTS", |r| ports_text(r, time))
             .column(Elastic, "GPUS", |r| output::gpus_text(&r.gpus))
             .column(Fixed, "GRANTED", |r| time(r.granted_at_ms))
-            .column(Wide, "ENDED", |r| end_ms(r).map(time).unwrap_or_default())
+            .column(Wide, "ENDED", |r| {
+                style.mark(r.is_upper_bound(), end_ms(r).map(time).unwrap_or_default())
+            })
             .column(Remark, "OUTCOME", outcome)
             .column(Wide, "REQUESTED", |r| time(r.requested_at_ms))
             .column(Wide, "EXIT CODE", |r| r.end.iter().flat_map(|end| end.exit_code).join(""))
             .column(Wide, "UID", |r| &r.uid)
             .column(Wide, "LABELS", |r| output::labels_text(&r.labels))
-            .column(Fixed, &format!("DURATION{unit}"), |r| duration(held_ms(r)))
+            .column(Fixed, &format!("DURATION{unit}"), |r| {
+                style.mark(r.is_upper_bound(), duration(held_ms(r)))
+            })
+            .column(Wide, "UPPER BOUND", v1::HistoryRecord::is_upper_bound)
             .render(format)
     })
 }
@@ -258,17 +276,20 @@ fn outcome(record: &v1::HistoryRecord) -> String {
 }
 
 fn print_sums(format: Format, title: &str, sums: &[v1::HistorySum]) -> anyhow::Result<()> {
-    let Style { duration, unit, .. } = Style::of(format);
+    let style @ Style { duration, unit, .. } = Style::of(format);
     let wait = |sum: &v1::HistorySum, ms| if sum.grants > 0 { duration(ms) } else { String::new() };
     output::print(format, &sums, || {
         Table::of(sums)
             .column(Name, title, |sum| &sum.group)
             .column(Fixed, "ALLOCATIONS", |sum| sum.allocations)
-            .column(Fixed, "GPU HOURS", |sum| format!("{:.2}", sum.gpu_ms as f64 / HOUR_MS))
+            .column(Fixed, "GPU HOURS", |sum| {
+                style.mark(sum.gpu_ms_is_upper_bound, format!("{:.2}", sum.gpu_ms as f64 / HOUR_MS))
+            })
             .column(Fixed, &format!("MEAN WAIT{unit}"), |sum| {
                 wait(sum, sum.wait_ms / sum.grants.max(1))
             })
             .column(Fixed, &format!("LONGEST WAIT{unit}"), |sum| wait(sum, sum.longest_wait_ms))
+            .column(Wide, "UPPER BOUND", |sum| sum.gpu_ms_is_upper_bound)
             .render(format)
     })
 }

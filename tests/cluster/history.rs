@@ -7,7 +7,7 @@ use portwarden_history::{IndexTerm, Record, Retention, Span, Store, Tag};
 use serde_json::Value;
 
 use crate::backup::restored;
-use crate::spawned::free_ports;
+use crate::spawned::{Spawned, free_ports};
 use crate::support::{CliOutput, Cluster, port, wait_for};
 
 /// With these, a new node gets a snapshot, and a restart does not apply the whole log again.
@@ -98,6 +98,7 @@ fn history_shows_ports_and_ends() {
     }
     let table = cli(&cluster, "history").stdout();
     assert!(table.contains("forced out: stuck") && table.contains("exit code 7"), "{table}");
+    assert!(!table.contains('≤'), "both ends were reported: {table}");
     let sums = cli(&cluster, "history --sum worker -o csv").stdout();
     assert!(
         sums.starts_with("worker,allocations,gpu_hours,") && sums.contains("\nw,2,0.0"),
@@ -110,6 +111,34 @@ fn history_shows_ports_and_ends() {
     let nobody = history_at(&cluster, 0, "--at 2020-01-01");
     assert!(names(&nobody.ok()).is_empty() && nobody.stderr().contains("no allocation matched"));
     cli(&cluster, "list -o csv").refused(2, "only `history` prints csv");
+}
+
+#[test]
+fn end_while_the_node_is_down_is_an_upper_bound() {
+    let mut cluster = Cluster::start(1);
+    cluster.worker("w", 40_063);
+    let done = cluster.dir().join("done");
+    let script = format!("until [ -e {} ]; do sleep 0.1; done; exit 3", done.display());
+    let line = "run job --worker w --gpus 1 --lease-ttl 6s --timeout 2s -- sh -c";
+    let mut run = Spawned::cli(&cluster, &line.split(' ').chain([&*script]).collect::<Vec<_>>());
+    wait_for("the confirmation", || {
+        (cli(&cluster, "get job -o json").json()?["phase"] == "BOUND").then_some(())
+    });
+    cluster.kill(0);
+    fs::write(done, "").unwrap();
+    assert_eq!(run.ended(), 3);
+    cluster.spawn(0);
+    let end = wait_for("the end", || {
+        Some(complete_history(&cluster, 0)?[0]["end"].take()).filter(|end| !end.is_null())
+    });
+    assert_eq!((&end["is_upper_bound"], &end["exit_code"]), (&true.into(), &Value::Null));
+    for line in ["history", "history --sum worker"] {
+        let table = cli(&cluster, line).stdout();
+        let csv = cli(&cluster, &format!("{line} -o csv")).stdout();
+        assert!(table.contains('≤'), "{table}");
+        assert!(csv.contains(",upper_bound\n") && csv.ends_with(",true\n"), "{csv}");
+        assert!(!csv.contains('≤'), "{csv}");
+    }
 }
 
 /// A single node has no other source than its own store and its log.

@@ -5,8 +5,14 @@ use std::sync::Arc;
 
 use portwarden_history::{EXPORT_TERMS_MAX, Export, IndexTerm, Record, Span, Tag};
 use portwarden_proto::{peer, v1};
-use portwarden_table::{Allocation, Millis, Ports, ReleaseReason, Revision, Stop, StopCause};
+use portwarden_table::{
+    Allocation, Cause, Millis, Ports, ReleaseReason, Revision, Stop, StopCause,
+};
 use prost::Message as _;
+
+/// With these causes, the cluster has noticed an end that nobody reported.
+const INFERRED_CAUSES: [Cause; 4] =
+    [Cause::Unconfirmed, Cause::LeaseEnded, Cause::Gone, Cause::NamespaceEnded];
 
 /// An allocation, and how it ended.
 pub(super) struct Ended {
@@ -32,6 +38,7 @@ impl Ended {
             reason,
             by: self.by.as_deref().unwrap_or_default().into(),
             exit_code: self.exit_code,
+            ..Default::default()
         };
         let record = record_of(&self.allocation, Some(end));
         stored(&record, record.encode_to_vec())
@@ -124,8 +131,13 @@ fn stored(record: &v1::HistoryRecord, data: Vec<u8>) -> Record {
     }
 }
 
+/// Decodes a stored record. `is_upper_bound` is derived and not stored, so the records of older versions have it too.
 pub fn decode_record(data: &[u8]) -> io::Result<v1::HistoryRecord> {
-    Ok(v1::HistoryRecord::decode(data)?)
+    let mut record = v1::HistoryRecord::decode(data)?;
+    if let Some(end) = &mut record.end {
+        end.is_upper_bound = INFERRED_CAUSES.iter().any(|cause| cause.name() == end.cause);
+    }
+    Ok(record)
 }
 
 /// Builds the message for a part of the store.
@@ -222,5 +234,17 @@ mod tests {
         assert!(is_valid(2, 4, &[2, 2, 4]) && is_valid(1, 1, &[]));
         assert!(!is_valid(2, 4, &[1]) && !is_valid(2, 4, &[5]) && !is_valid(2, 4, &[3, 2]));
         assert!(!is_valid(0, 1, &[]) && !is_valid(2, 1, &[]) && !is_valid(1, u64::MAX, &[]));
+    }
+
+    #[test]
+    fn end_is_an_upper_bound_unless_somebody_has_reported_it() {
+        let is_upper_bound = |cause: &str| {
+            let end = Some(v1::HistoryEnd { cause: cause.into(), ..Default::default() });
+            let data = v1::HistoryRecord { end, ..Default::default() }.encode_to_vec();
+            decode_record(&data).unwrap().end.unwrap().is_upper_bound
+        };
+        assert_eq!(["released", "forced", "conflict"].map(is_upper_bound), [false; 3]);
+        let inferred = ["gone", "lease_ended", "unconfirmed", "namespace_ended"];
+        assert_eq!(inferred.map(is_upper_bound), [true; 4]);
     }
 }

@@ -493,6 +493,8 @@ class HistoryEnd:
     reason: str = ""
     by: str = ""
     exit_code: Optional[int] = None
+    is_upper_bound: bool = False
+    """The holder did not report this end, so the instance may have ended long before `at_ms`."""
 
 
 @dataclass(frozen=True)
@@ -528,6 +530,8 @@ class HistorySum:
     wait_ms: int = 0
     """The total time in the queue of the `grants`."""
     longest_wait_ms: int = 0
+    gpu_ms_is_upper_bound: bool = False
+    """`gpu_ms` includes an allocation whose end is an upper bound."""
 
     def _plus(self, other: HistorySum) -> HistorySum:
         return HistorySum(
@@ -537,6 +541,7 @@ class HistorySum:
             self.grants + other.grants,
             self.wait_ms + other.wait_ms,
             max(self.longest_wait_ms, other.longest_wait_ms),
+            self.gpu_ms_is_upper_bound or other.gpu_ms_is_upper_bound,
         )
 
 

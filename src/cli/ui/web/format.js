@@ -32,6 +32,9 @@ export function duration(ms) {
   return ms < 2 * DAY_MS ? `${Math.floor(ms / HOUR_MS)} h` : `${Math.floor(ms / DAY_MS)} d`;
 }
 
+/** Marks an upper bound: "≤ 3 min". */
+export const atMost = (isUpperBound, text) => (isUpperBound ? `≤ ${text}` : text);
+
 export const age = (sinceMs) => duration(Date.now() - sinceMs);
 
 /** Joins consecutive numbers: "0–3, 6". */

@@ -1,7 +1,7 @@
 // Draws periods of the history as bars on a common time axis.
 
 import { h } from "./dom.js";
-import { clock, day, DAY_MS, duration, HOUR_MS, MINUTE_MS, percent, time } from "./format.js";
+import { atMost, clock, day, DAY_MS, duration, HOUR_MS, MINUTE_MS, percent, time } from "./format.js";
 import { ownerName, ownerStyle } from "./owners.js";
 import { recordHref, workerLink } from "./widgets.js";
 
@@ -23,7 +23,7 @@ export function timeline(workers, period) {
   const width = (ms) => percent(ms, untilMs - sinceMs);
   const bar = ({ record, fromMs, untilMs: endMs }) => {
     const [from, until] = [Math.max(fromMs, sinceMs), Math.min(endMs ?? untilMs, untilMs)];
-    const end = endMs ? `for ${duration(endMs - fromMs)}` : "on";
+    const end = endMs ? `for ${atMost(record.end?.isUpperBound, duration(endMs - fromMs))}` : "on";
     return h(
       "a.bar.owned",
       {

@@ -447,6 +447,7 @@ fn use_of(record: &v1::HistoryRecord, filter: &Filter, now_ms: u64) -> v1::Histo
         group: String::new(),
         allocations: 1,
         gpu_ms,
+        gpu_ms_is_upper_bound: gpu_ms > 0 && record.is_upper_bound(),
         grants,
         wait_ms,
         longest_wait_ms: wait_ms,

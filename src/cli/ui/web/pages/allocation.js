@@ -155,7 +155,11 @@ function life({ grantedAtMs, grantedBy, worker, phase, reason, stop }, record) {
       "another program used it",
     ]),
     stop && [stop.atMs, stop.cause === "PREEMPTED" ? "Preempted" : `Asked to stop${by(stop.by)}`, stop.reason],
-    record?.end && [record.end.atMs, `Ended: ${ending(record.end)}`, record.end.reason],
+    record?.end && [
+      record.end.atMs,
+      `Ended${record.end.isUpperBound ? " at this time or earlier" : ""}: ${ending(record.end)}`,
+      record.end.reason,
+    ],
   ];
   const step = (when, what, detail) => h("li", h("small", when), h("div", what, detail && h("small", detail)));
   return h(

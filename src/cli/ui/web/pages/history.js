@@ -1,7 +1,7 @@
 // Who held which GPU or port in a period, and how much each owner has used.
 
 import { h } from "../dom.js";
-import { compare, DAY_MS, duration, HOUR_MS, number, percent, sum, time } from "../format.js";
+import { atMost, compare, DAY_MS, duration, HOUR_MS, number, percent, sum, time } from "../format.js";
 import { live } from "../live.js";
 import { ownerLabel, ownerName, ownerStyle } from "../owners.js";
 import { records, sums } from "../poll.js";
@@ -129,16 +129,18 @@ function ownersTable(parts) {
       ["allocations", "gpuMs", "grants", "waitMs"].map((field) => [field, sum(all, (part) => part[field])]),
     ),
     longestWaitMs: Math.max(...all.map((part) => part.longestWaitMs)),
+    isUpperBound: all.some((part) => part.gpuMsIsUpperBound),
   }));
   owners.sort((a, b) => b.gpuMs - a.gpuMs || compare(a.owner, b.owner));
-  const hours = (ms) => (ms > 0 && ms < HOUR_MS / 10 ? "< 0.1" : number(ms / HOUR_MS));
+  const hours = ({ gpuMs, isUpperBound }) =>
+    gpuMs > 0 && gpuMs < HOUR_MS / 10 ? "< 0.1" : atMost(isUpperBound, number(gpuMs / HOUR_MS));
   // A full bar is the largest use, but at least one hour.
   const fullMs = Math.max(owners[0]?.gpuMs ?? 0, HOUR_MS);
   const bar = ({ owner, gpuMs }) =>
     h("span.meter", h("i.owned", { style: { ...ownerStyle(owner), width: percent(gpuMs, fullMs) } }));
   return table(owners, ({ owner }) => owner, {
     Owner: ({ owner }) => ownerLabel(owner),
-    "GPU hours": (of) => h("span.quota", hours(of.gpuMs), bar(of)),
+    "GPU hours": (of) => h("span.quota", hours(of), bar(of)),
     Allocations: ({ allocations }) => number(allocations),
     "Mean wait": ({ waitMs, grants }) => (grants > 0 ? duration(waitMs / grants) : "–"),
     "Longest wait": ({ longestWaitMs, grants }) => (grants > 0 ? duration(longestWaitMs) : "–"),
