@@ -184,6 +184,9 @@ fn gap_text(gap: &v1::HistoryGap) -> String {
         v1::history_gap::Cause::Missing => {
             format!("the history lacks the allocations that ended {when}")
         }
+        v1::history_gap::Cause::Clock => {
+            format!("a clock was stepped or is wrong, so times are uncertain {when}")
+        }
     }
 }
 
@@ -219,8 +222,11 @@ fn print_records(format: Format, records: &[v1::HistoryRecord]) -> anyhow::Resul
     let style @ Style { time, duration, unit, .. } = Style::of(format);
     let now_ms = wall_clock_ms();
     let end_ms = |r: &v1::HistoryRecord| r.end.as_ref().map(|end| end.at_ms);
-    let held_ms =
-        |r: &v1::HistoryRecord| end_ms(r).unwrap_or(now_ms).saturating_sub(r.granted_at_ms);
+    // The duration is unknown if the clock has stepped back to a time before the grant.
+    let held = |r: &v1::HistoryRecord| {
+        let ms = end_ms(r).unwrap_or(now_ms.max(r.granted_at_ms)).checked_sub(r.granted_at_ms);
+        ms.map(|ms| style.mark(r.is_upper_bound(), duration(ms))).unwrap_or_default()
+    };
     output::print(format, &records.iter().map(Record).collect_vec(), || {
         Table::of(records)
             .column(Name, "NAME", |r| &r.name)
@@ -238,9 +244,7 @@ fn print_records(format: Format, records: &[v1::HistoryRecord]) -> anyhow::Resul
             .column(Wide, "EXIT CODE", |r| r.end.iter().flat_map(|end| end.exit_code).join(""))
             .column(Wide, "UID", |r| &r.uid)
             .column(Wide, "LABELS", |r| output::labels_text(&r.labels))
-            .column(Fixed, &format!("DURATION{unit}"), |r| {
-                style.mark(r.is_upper_bound(), duration(held_ms(r)))
-            })
+            .column(Fixed, &format!("DURATION{unit}"), held)
             .column(Wide, "UPPER BOUND", v1::HistoryRecord::is_upper_bound)
             .render(format)
     })

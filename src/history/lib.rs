@@ -13,6 +13,7 @@
 //!
 //! All functions block on the disk.
 
+mod clock;
 mod index;
 mod read;
 #[cfg(test)]
@@ -27,6 +28,7 @@ use std::path::Path;
 pub use redb::Error;
 use redb::{Database, ReadableTable, TableDefinition};
 
+pub use self::clock::{CLOCK_STEPS_MAX, ClockStep};
 pub use self::index::{IndexTerm, Tag};
 pub use self::read::{EXPORT_TERMS_MAX, Export, Gap, Query, Reader};
 
@@ -38,6 +40,8 @@ const RECORDS: TableDefinition<Key, &[u8]> = TableDefinition::new("records");
 const SEGMENTS: TableDefinition<u64, SegmentRow> = TableDefinition::new("segments");
 /// The key is the first revision of a segment, a bucket, and the number of a row. The value is a list of postings.
 const INDEX: TableDefinition<(u64, u16, u32), &[u8]> = TableDefinition::new("index");
+/// The key is the two times of a [`ClockStep`].
+const CLOCK_STEPS: TableDefinition<(u64, u64), ()> = TableDefinition::new("clock_steps");
 
 /// The memory for cached pages. The page cache of the kernel holds the rest.
 const CACHE_BYTES: usize = 4 << 20;
@@ -147,6 +151,7 @@ impl Store {
         transaction.open_table(RECORDS)?;
         transaction.open_table(SEGMENTS)?;
         transaction.open_table(INDEX)?;
+        transaction.open_table(CLOCK_STEPS)?;
         transaction.commit()?;
         Ok(Store(database))
     }

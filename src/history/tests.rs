@@ -198,3 +198,28 @@ fn store_is_reopened_unless_it_is_damaged() {
         assert!(is_damage(&error), "{error}");
     }
 }
+
+#[test]
+fn clock_step_affects_the_periods_near_its_two_times() {
+    const HOUR_MS: u64 = 3_600_000;
+    let affected = |low: u64, high: u64, hours: [u64; 4]| {
+        let step = ClockStep::if_later(high * HOUR_MS, low * HOUR_MS).unwrap();
+        hours.map(|hour| step.affects(hour * HOUR_MS, hour * HOUR_MS))
+    };
+    assert_eq!(affected(11, 12, [9, 10, 13, 14]), [false, true, true, false]);
+    assert_eq!(affected(100, 9000, [124, 125, 8975, 8976]), [true, false, false, true]);
+    assert_eq!((ClockStep::if_later(3000, 1000), ClockStep::if_later(0, 9000)), (None, None));
+    assert!(ClockStep::if_later(3001, 1000).unwrap().affects(63_001, u64::MAX));
+}
+
+#[test]
+fn store_keeps_the_latest_clock_steps() {
+    let (_dir, store) = open();
+    let step = |low_ms| ClockStep { low_ms, high_ms: low_ms + 5000 };
+    let limit = CLOCK_STEPS_MAX as u64;
+    for last in [limit, limit + 1] {
+        store.add_clock_steps(&(1..=last).map(step).collect()).unwrap();
+        let latest: Vec<_> = (last + 1 - limit..=last).map(step).collect();
+        assert_eq!(store.clock_steps().unwrap(), latest);
+    }
+}

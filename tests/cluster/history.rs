@@ -1,6 +1,7 @@
 //! The history with real processes: restarts, new nodes, damage, backups and gaps.
 
 use std::fs;
+use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use portwarden_history::{IndexTerm, Record, Retention, Span, Store, Tag};
@@ -8,7 +9,7 @@ use serde_json::Value;
 
 use crate::backup::restored;
 use crate::spawned::{Spawned, free_ports};
-use crate::support::{CliOutput, Cluster, port, wait_for};
+use crate::support::{BINARY, CliOutput, Cluster, port, wait_for};
 
 /// With these, a new node gets a snapshot, and a restart does not apply the whole log again.
 const SHORT_LOG: [&str; 2] = ["--snapshot-every", "10"];
@@ -139,6 +140,36 @@ fn end_while_the_node_is_down_is_an_upper_bound() {
         assert!(csv.contains(",upper_bound\n") && csv.ends_with(",true\n"), "{csv}");
         assert!(!csv.contains('≤'), "{csv}");
     }
+}
+
+#[test]
+fn step_of_the_clock_never_yields_nobody() {
+    let mut cluster = Cluster::prepare(1);
+    let [library, clock] = ["clock.so", "clock"].map(|name| cluster.dir().join(name));
+    let mut compile = Command::new("cc");
+    compile.args(["-shared", "-fPIC", &format!("-DCLOCK_FILE={clock:?}"), "-o"]).arg(&library);
+    compile.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/slow_clock.c"));
+    assert!(compile.status().expect("cc runs").success());
+    let mut serve = Command::new(BINARY);
+    serve.args(cluster.serve_args(0)).env("LD_PRELOAD", library);
+    cluster.spawn_as(0, serve);
+    cluster.leader();
+    cluster.worker("w", 40_063);
+
+    let held = cli(&cluster, "allocate across --worker w --ports 1 -o json").ok();
+    fs::write(&clock, [0; 3600]).unwrap();
+    cli(&cluster, &format!("release across --token {}", held["token"])).ok();
+    allocate_and_release(&cluster, "behind");
+    assert_eq!(names(&history_at(&cluster, 0, "--at 30m").ok()), ["across"]);
+    let check = |cluster: &Cluster| {
+        history_at(cluster, 0, "--name behind --since 10m").refused(1, "a clock was stepped");
+        assert!(names(&history_at(cluster, 0, "--at 5h").ok()).is_empty());
+    };
+    check(&cluster);
+    // The clock is right again after this restart.
+    cluster.kill(0);
+    cluster.spawn(0);
+    check(&cluster);
 }
 
 /// A single node has no other source than its own store and its log.

@@ -5,9 +5,12 @@
 //! 3. Another task copies the revisions that the store lacks from the voters ([`copier`]). This one rule repairs a new
 //!    node, an installed snapshot, an overflow of the queue and a damaged file.
 //!
+//! The store also has the steps of the clock that this node has seen ([`clock`]).
+//!
 //! An error of the store never stops the node. The store is closed, and the writer opens and verifies it again.
 
 mod backup;
+mod clock;
 mod copier;
 mod pending;
 mod record;
@@ -31,6 +34,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::error;
 
 pub use self::backup::{recover_history, restore_history};
+use self::clock::StepDetector;
 pub(crate) use self::copier::copy_missing;
 use self::pending::Pending;
 pub use self::record::{decode_record, owner_tag, record_of, stop_message};
@@ -50,6 +54,7 @@ pub struct History {
     low_space_bytes: u64,
     /// The start of the node, by the wall clock and by the monotonic clock.
     started: (Millis, Instant),
+    detector: Mutex<StepDetector>,
     pending: Mutex<Pending>,
     /// `None` while the store is closed.
     store: Mutex<Option<Arc<Store>>>,
@@ -69,11 +74,13 @@ pub struct History {
 
 impl History {
     pub(crate) fn new(config: &NodeConfig) -> History {
+        let started = (wall_clock(), Instant::now());
         History {
             path: config.data_dir.join(FILE),
             retention: config.upkeep.history,
             low_space_bytes: config.upkeep.low_space_bytes,
-            started: (wall_clock(), Instant::now()),
+            started,
+            detector: Mutex::new(StepDetector::new(started)),
             pending: Mutex::default(),
             store: Mutex::default(),
             error: Mutex::default(),
@@ -177,6 +184,7 @@ impl ApplyObserver for History {
         if events.is_empty() {
             return;
         }
+        guard(&self.detector).check_entry(origin.at);
         let mut pending = guard(&self.pending);
         if !pending.push(origin, command, applied.revision, events) {
             self.note_loss();

@@ -122,8 +122,9 @@ fn stored(record: &v1::HistoryRecord, data: Vec<u8>) -> Record {
     let (revision, ended_ms) = record.end.as_ref().map_or((0, 0), |end| (end.revision, end.at_ms));
     Record {
         revision,
-        granted_ms: record.granted_at_ms,
-        ended_ms,
+        // After a step of the clock, the end can have an earlier time than the grant.
+        granted_ms: record.granted_at_ms.min(ended_ms),
+        ended_ms: record.granted_at_ms.max(ended_ms),
         worker: Tag::of(&record.worker),
         owner: owner_tag(&record.owner),
         terms: [IndexTerm::name(&record.name)].into_iter().chain(ports).chain(gpus).collect(),

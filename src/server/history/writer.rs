@@ -20,7 +20,7 @@ use crate::{Node, wall_clock};
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 /// The pause after each write, so that readers cannot keep the disk busy with syncs.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
-/// The time between two attempts after an error.
+/// The time between two attempts after an error. An idle writer checks the clock at the same interval.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The history leaves twice `--low-space` free for the log, and at least this much.
 const FREE_MIN_BYTES: u64 = 64 << 20;
@@ -53,7 +53,7 @@ impl History {
         sleep(WRITE_PAUSE).await;
         tokio::select! {
             () = self.changed.notified() => {}
-            () = sleep(RETRY_INTERVAL), if self.error().is_some() => {}
+            () = sleep(RETRY_INTERVAL) => {}
         }
         let _ = timeout(WRITE_DELAY, self.urgent.notified()).await;
     }
@@ -77,6 +77,7 @@ impl History {
         if written.is_ok() && guard(&self.error).take().is_some() {
             info!("writing the history again");
         }
+        self.save_clock_steps();
     }
 
     /// Fails if the history must leave the rest of the disk to the log.

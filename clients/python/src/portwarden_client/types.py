@@ -552,7 +552,7 @@ class HistoryGap:
     from_ms: int = 0
     until_ms: int = 0
     cause: str = "MISSING"
-    """`MISSING`, or `EXPIRED` because of the limits of the history."""
+    """`MISSING`, `EXPIRED` because of the limits, or `CLOCK`: only the times are uncertain."""
 
 
 @dataclass(frozen=True)

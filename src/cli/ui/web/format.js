@@ -35,6 +35,10 @@ export function duration(ms) {
 /** Marks an upper bound: "≤ 3 min". */
 export const atMost = (isUpperBound, text) => (isUpperBound ? `≤ ${text}` : text);
 
+/** The time from a grant to its end. It is unknown if the clock has stepped back to a time before the grant. */
+export const heldFor = (fromMs, untilMs, isUpperBound) =>
+  untilMs < fromMs ? "an unknown time" : atMost(isUpperBound, duration(untilMs - fromMs));
+
 export const age = (sinceMs) => duration(Date.now() - sinceMs);
 
 /** Joins consecutive numbers: "0–3, 6". */

@@ -83,10 +83,12 @@ function pollHistory(method, { spanMs, untilMs, ...filter }, field, convert) {
     const isEnough = (pages) => pages.length >= PAGES_MAX || itemsOf(pages, "records").length >= RECORDS_MAX;
     const pages = await listPages(method, { filter: { ...filter, sinceMs, untilMs } }, isEnough);
     // An allocation that ended in a gap is missing however early it began. So all time before its end is uncertain.
-    const gapEnds = itemsOf(pages, "gaps").map((gap) => Number(gap.untilMs ?? endMs));
+    const gaps = Object.groupBy(itemsOf(pages, "gaps"), ({ cause }) => (cause === "CLOCK" ? "clock" : "records"));
+    const gapEnds = (gaps.records ?? []).map((gap) => Number(gap.untilMs ?? endMs));
+    const clockGap = gaps.clock && withNumbers(gaps.clock[0], "fromMs", "untilMs");
     const gapUntilMs = gapEnds.length > 0 ? Math.min(Math.max(...gapEnds), endMs) : undefined;
     const isCut = Boolean(pages.at(-1).nextPageToken);
-    return { [field]: itemsOf(pages, field).map(convert), sinceMs, untilMs: endMs, gapUntilMs, isCut };
+    return { [field]: itemsOf(pages, field).map(convert), sinceMs, untilMs: endMs, gapUntilMs, clockGap, isCut };
   };
   return poll(JSON.stringify([method, spanMs, untilMs, filter]), load, HISTORY_INTERVAL_MS);
 }

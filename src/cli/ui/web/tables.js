@@ -2,7 +2,7 @@
 
 import { dequeueButton } from "./actions.js";
 import { h } from "./dom.js";
-import { age, atMost, byName, count, duration, exactTime, gpuIndexes, portNumbers, spans } from "./format.js";
+import { age, atMost, byName, count, exactTime, gpuIndexes, heldFor, portNumbers, spans } from "./format.js";
 import { ownerLabel, ownerName } from "./owners.js";
 import { allocationBadge, allocationLink, badge, recordHref, table, workerLink } from "./widgets.js";
 
@@ -66,7 +66,7 @@ export function recordsTable(records) {
     ...PLACE,
     Granted: ({ grantedAtMs }) => exactTime(grantedAtMs),
     Ended: ({ end }) => (end ? atMost(end.isUpperBound, exactTime(end.atMs)) : "–"),
-    Held: ({ grantedAtMs, end }) => (end ? atMost(end.isUpperBound, duration(end.atMs - grantedAtMs)) : age(grantedAtMs)),
+    Held: ({ grantedAtMs, end }) => (end ? heldFor(grantedAtMs, end.atMs, end.isUpperBound) : age(grantedAtMs)),
     Outcome: ({ end }) => (end ? h("span", { class: end.exitCode && "flag bad" }, ending(end)) : "still held"),
   });
 }

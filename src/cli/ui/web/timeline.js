@@ -1,7 +1,7 @@
 // Draws periods of the history as bars on a common time axis.
 
 import { h } from "./dom.js";
-import { atMost, clock, day, DAY_MS, duration, HOUR_MS, MINUTE_MS, percent, time } from "./format.js";
+import { clock, day, DAY_MS, heldFor, HOUR_MS, MINUTE_MS, percent, time } from "./format.js";
 import { ownerName, ownerStyle } from "./owners.js";
 import { recordHref, workerLink } from "./widgets.js";
 
@@ -22,8 +22,10 @@ export function timeline(workers, period) {
   const { sinceMs, untilMs, unknownUntilMs = sinceMs } = period;
   const width = (ms) => percent(ms, untilMs - sinceMs);
   const bar = ({ record, fromMs, untilMs: endMs }) => {
-    const [from, until] = [Math.max(fromMs, sinceMs), Math.min(endMs ?? untilMs, untilMs)];
-    const end = endMs ? `for ${atMost(record.end?.isUpperBound, duration(endMs - fromMs))}` : "on";
+    // After a step of the clock, the end can be earlier than the start.
+    const ends = [fromMs, endMs ?? untilMs];
+    const [from, until] = [Math.max(Math.min(...ends), sinceMs), Math.min(Math.max(...ends), untilMs)];
+    const end = endMs ? `for ${heldFor(fromMs, endMs, record.end?.isUpperBound)}` : "on";
     return h(
       "a.bar.owned",
       {

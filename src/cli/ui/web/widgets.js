@@ -56,12 +56,15 @@ export function loaded({ value, error }, show) {
 }
 
 /** Warns that an answer of the history may lack records. */
-export function gapNotice({ gapUntilMs, isCut }) {
+export function gapNotice({ gapUntilMs, clockGap, isCut }) {
   const gap =
     gapUntilMs !== undefined &&
     `The history has a gap: allocations that ended before ${time(gapUntilMs)} may be missing. `;
+  const step =
+    clockGap &&
+    `A clock was stepped or is wrong: times are uncertain from ${time(clockGap.fromMs)} to ${time(clockGap.untilMs)}. `;
   const cut = isCut && "The period has too many records, so the oldest are missing. Choose a shorter one, or a filter.";
-  return (gap || cut) && notice("warning", gap, cut);
+  return (gap || step || cut) && notice("warning", gap, step, cut);
 }
 
 /** Shows the first items with `show`, and a link to more. */

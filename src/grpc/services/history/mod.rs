@@ -7,12 +7,12 @@
 //!
 //! So the node keeps nothing between two pages, and any node can serve the next one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use itertools::{Either, Itertools as _};
-use portwarden_history::{Error, Gap, IndexTerm, Key, Query, Reader, Tag};
+use portwarden_history::{ClockStep, Error, Gap, IndexTerm, Key, Query, Reader, Tag};
 use portwarden_proto::v1::history_gap::Cause;
 use portwarden_proto::v1::sum_history_request::Group;
 use portwarden_proto::{methods, v1};
@@ -85,9 +85,11 @@ impl Filter {
         })
     }
 
-    /// Returns true if a period overlaps that of the filter. `until_ms` is 0 for a period that has not ended.
+    /// Returns true if a period overlaps that of the filter. `until_ms` is 0 for a period that has not ended. After
+    /// a step of the clock, it can be less than `from_ms`.
     fn overlaps(&self, from_ms: u64, until_ms: u64) -> bool {
-        from_ms <= self.until_ms && (until_ms == 0 || until_ms >= self.since_ms)
+        let until_ms = if until_ms == 0 { u64::MAX } else { until_ms };
+        from_ms.min(until_ms) <= self.until_ms && from_ms.max(until_ms) >= self.since_ms
     }
 
     fn matches(&self, record: &v1::HistoryRecord) -> bool {
@@ -231,7 +233,12 @@ impl HistoryQuery {
             };
             // The store of this node has failed. After `NOT_READY`, the client retries at another node.
             let end = end.map_err(CallError::NotReady)?;
-            Ok((page, end.ok_or_else(errors::page_expired)?))
+            let mut end = end.ok_or_else(errors::page_expired)?;
+            if history.is_enabled() {
+                let steps = history.clock_steps().map_err(CallError::NotReady)?;
+                end.gaps.extend(clock_gap(steps, &search.filter, wall_clock().0));
+            }
+            Ok((page, end))
         });
         built.await?
     }
@@ -345,6 +352,21 @@ fn gap_messages(mut gaps: Vec<Gap>, since_ms: u64) -> Vec<v1::HistoryGap> {
         cause: if gap.is_expired { Cause::Expired } else { Cause::Missing }.into(),
     };
     gaps.into_iter().map(message).collect()
+}
+
+/// Returns one gap for all steps of the clock that affect the period.
+fn clock_gap(
+    mut steps: BTreeSet<ClockStep>,
+    filter: &Filter,
+    now_ms: u64,
+) -> Option<v1::HistoryGap> {
+    // If the period begins in the future, the clock of the client differs from that of this node.
+    steps.extend(ClockStep::if_later(filter.since_ms, now_ms));
+    steps.retain(|step| {
+        step.affects(filter.since_ms, now_ms.clamp(filter.since_ms, filter.until_ms))
+    });
+    let (from_ms, until_ms) = (steps.first()?.low_ms, steps.iter().map(|step| step.high_ms).max()?);
+    Some(v1::HistoryGap { from_ms, until_ms, cause: Cause::Clock.into() })
 }
 
 pub(crate) struct List;

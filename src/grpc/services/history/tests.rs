@@ -64,6 +64,31 @@ fn filter_needs_all_its_conditions() {
 }
 
 #[test]
+fn record_that_ends_before_its_grant_matches_the_time_between() {
+    let stepped = v1::HistoryRecord { granted_at_ms: 9000, ..record() };
+    let matches_at = |ms: u64| {
+        filter(&format!(r#"{{"since_ms": {ms}, "until_ms": {ms}}}"#)).unwrap().matches(&stepped)
+    };
+    assert_eq!([4999, 5000, 9000, 9001].map(matches_at), [false, true, true, false]);
+}
+
+#[test]
+fn periods_near_a_clock_step_and_in_the_future_have_a_gap() {
+    const DAY_MS: u64 = 24 * 3600 * 1000;
+    // On day 10, the clock was briefly a year ahead. It is day 20 now.
+    let steps = BTreeSet::from([ClockStep { low_ms: 10 * DAY_MS, high_ms: 375 * DAY_MS }]);
+    let gap_since = |day: u64| {
+        let filter = filter(&format!(r#"{{"since_ms": {}}}"#, day * DAY_MS)).unwrap();
+        let gap = clock_gap(steps.clone(), &filter, 20 * DAY_MS)?;
+        Some((gap.from_ms / DAY_MS, gap.until_ms / DAY_MS))
+    };
+    assert_eq!(
+        [0, 11, 12, 30].map(gap_since),
+        [Some((10, 375)), Some((10, 375)), None, Some((20, 30))]
+    );
+}
+
+#[test]
 fn sums_count_only_the_use_within_the_period() {
     let sum = |record: &v1::HistoryRecord, json| {
         let sum = use_of(record, &filter(json).unwrap(), 9000);

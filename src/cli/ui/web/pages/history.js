@@ -106,7 +106,8 @@ function timelineSection(answer, { gpu, port, owner, name }) {
     .filter(({ rows }) => rows.length > 0);
   // The records are in order of their end, so the missing ones ended before the last one.
   const cutMs = answer.isCut ? (answer.records.at(-1).end?.atMs ?? answer.untilMs) : 0;
-  const period = { ...answer, unknownUntilMs: Math.max(answer.sinceMs, answer.gapUntilMs ?? 0, cutMs) };
+  const gapMs = answer.clockGap ? answer.untilMs : (answer.gapUntilMs ?? 0);
+  const period = { ...answer, unknownUntilMs: Math.max(answer.sinceMs, gapMs, cutMs) };
   const owners = [...new Set(answer.records.map(({ owner }) => owner))].sort(compare);
   return (
     workers.length > 0 &&
