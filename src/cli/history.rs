@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::ValueEnum;
 use itertools::Itertools as _;
-use jiff::tz::TimeZone;
+use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Timestamp, civil};
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_proto::v1;
@@ -31,7 +31,8 @@ const HOUR_MS: f64 = 3_600_000.0;
 
 A time is an age such as 12h or 30d, a local time such as 2025-12-24 or
 '2025-12-24 03:00', or a time with an offset such as 2025-12-24T02:00:00Z.
-A time of day such as 03:00 means its latest occurrence.
+A time of day such as 03:00 means its latest occurrence. A local time that
+daylight saving time repeats or skips needs an offset, and is shown with one.
 
 ≤ marks an upper bound: the holder did not report its end, and the cluster
 noticed it later.
@@ -300,17 +301,19 @@ fn print_sums(format: Format, title: &str, sums: &[v1::HistorySum]) -> anyhow::R
 
 /// Formats Unix time in milliseconds in the time zone of this machine.
 fn local(ms: u64) -> String {
+    format_time(ms, &TimeZone::system())
+}
+
+/// A local time that occurs twice, as at the end of daylight saving time, gets its offset.
+fn format_time(ms: u64, zone: &TimeZone) -> String {
     let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    time.unwrap_or(Timestamp::MAX)
-        .to_zoned_datetime(TimeZone::system())
-        .strftime("%Y-%m-%d %H:%M:%S")
-        .to_string()
+    let time = time.unwrap_or(Timestamp::MAX).to_zoned_datetime(zone.clone());
+    let is_ambiguous = zone.to_ambiguous_timestamp(time.datetime()).is_ambiguous();
+    time.strftime(if is_ambiguous { "%F %T%:z" } else { "%F %T" }).to_string()
 }
 
 fn time(text: &str) -> Result<u64, String> {
-    parse_time(text, wall_clock_ms(), TimeZone::system()).ok_or_else(|| {
-        "must be an age such as 12h, or a time such as 03:00 or '2025-12-24 03:00'".into()
-    })
+    parse_time(text, wall_clock_ms(), &TimeZone::system())
 }
 
 fn past_time(text: &str) -> Result<u64, String> {
@@ -323,22 +326,40 @@ fn past_time(text: &str) -> Result<u64, String> {
 }
 
 /// Parses an age, a time with an offset, or a time or a time of day in this zone. Returns Unix time in milliseconds.
-fn parse_time(text: &str, now_ms: u64, zone: TimeZone) -> Option<u64> {
+fn parse_time(text: &str, now_ms: u64, zone: &TimeZone) -> Result<u64, String> {
     if let Ok(age) = humantime::parse_duration(text) {
-        return Some(now_ms.saturating_sub(parse::ms(age)));
+        return Ok(now_ms.saturating_sub(parse::ms(age)));
     }
-    let in_zone = || zone.to_timestamp(text.parse::<civil::DateTime>().ok()?).ok();
-    let latest = || {
-        // Without a colon, `12` would be noon.
-        let time: civil::Time =
-            format!("{text:0>5}").parse().ok().filter(|_| text.contains(':'))?;
-        let now = Timestamp::from_millisecond(now_ms.try_into().ok()?).ok()?;
-        let today = now.to_zoned_datetime(zone.clone()).date();
-        let on = |day: civil::Date| zone.to_timestamp(day.to_datetime(time)).ok();
-        on(today).filter(|at| *at <= now).or_else(|| on(today.yesterday().ok()?))
+    let time = match (text.parse::<Timestamp>(), local_time(text, now_ms, zone)) {
+        (Err(_), Some(local)) => Some(unambiguous(local, zone)?),
+        (with_offset, _) => with_offset.ok(),
     };
-    let time = text.parse::<Timestamp>().ok().or_else(in_zone).or_else(latest)?;
-    u64::try_from(time.as_millisecond()).ok()
+    time.and_then(|time| u64::try_from(time.as_millisecond()).ok()).ok_or_else(|| {
+        "must be an age such as 12h, or a time such as 03:00 or '2025-12-24 03:00'".into()
+    })
+}
+
+/// Parses a date with an optional time, or a time of day, which gets the date of its latest occurrence.
+fn local_time(text: &str, now_ms: u64, zone: &TimeZone) -> Option<civil::DateTime> {
+    text.parse().ok().or_else(|| {
+        // Without a colon, `12` would be noon.
+        let time = format!("{text:0>5}").parse().ok().filter(|_| text.contains(':'))?;
+        let now = Timestamp::from_millisecond(now_ms.try_into().ok()?).ok()?;
+        let today = zone.to_datetime(now).date().to_datetime(time);
+        let has_occurred = zone.to_ambiguous_timestamp(today).earlier().ok()? <= now;
+        if has_occurred { Some(today) } else { today.yesterday().ok() }
+    })
+}
+
+/// Refuses a local time that the zone repeats or skips.
+fn unambiguous(local: civil::DateTime, zone: &TimeZone) -> Result<Timestamp, String> {
+    let time = zone.to_ambiguous_timestamp(local);
+    let (problem, before, after) = match time.offset() {
+        AmbiguousOffset::Unambiguous { .. } => return time.earlier().map_err(|e| e.to_string()),
+        AmbiguousOffset::Fold { before, after } => ("occurs twice", before, after),
+        AmbiguousOffset::Gap { before, after } => ("does not exist", before, after),
+    };
+    Err(format!("{problem} in the local time zone; write {local}{before} or {local}{after}"))
 }
 
 #[cfg(test)]
@@ -347,7 +368,7 @@ mod tests {
 
     #[test]
     fn times_are_ages_local_times_or_have_an_offset() {
-        let parse = |text| parse_time(text, 50_000_000, TimeZone::fixed(jiff::tz::offset(1)));
+        let parse = |text| parse_time(text, 50_000_000, &TimeZone::fixed(jiff::tz::offset(1))).ok();
         assert_eq!(parse("12h"), Some(6_800_000));
         assert_eq!(parse("30d"), Some(0));
         assert_eq!(parse("1970-01-02"), Some(23 * 3_600_000));
@@ -355,11 +376,34 @@ mod tests {
         assert_eq!(parse("1970-01-01T03:00:00Z"), Some(3 * 3_600_000));
         assert_eq!(parse("1970-01-01T03:00:00.5+02:00"), Some(3_600_500));
         assert_eq!(parse("3:00"), Some(2 * 3_600_000));
-        let after_midnight = |text| parse_time(text, 25 * 3_600_000, TimeZone::UTC);
+        let after_midnight = |text| parse_time(text, 25 * 3_600_000, &TimeZone::UTC).ok();
         assert_eq!(after_midnight("01:00"), Some(25 * 3_600_000));
         assert_eq!(after_midnight("01:00:01"), Some(3_601_000));
         for invalid in ["", "12", "25:00", "1969-01-01", "2025-02-30", "yesterday"] {
             assert_eq!(parse(invalid), None, "{invalid}");
         }
+    }
+
+    #[test]
+    fn xdmod_1779() {
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let ms = |utc: &str| utc.parse::<Timestamp>().unwrap().as_millisecond() as u64;
+        // The clocks were set back from 03:00 to 02:00 ten minutes ago.
+        let parse = |text| parse_time(text, ms("2025-10-26T01:10Z"), &zone);
+        for (utc, shown) in [
+            ("2025-10-25T23:59:59Z", "2025-10-26 01:59:59"),
+            ("2025-10-26T00:30:00Z", "2025-10-26 02:30:00+02:00"),
+            ("2025-10-26T01:30:00Z", "2025-10-26 02:30:00+01:00"),
+            ("2025-10-26T02:00:00Z", "2025-10-26 03:00:00"),
+        ] {
+            assert_eq!(format_time(ms(utc), &zone), shown);
+            assert_eq!(parse(shown), Ok(ms(utc)));
+        }
+        let twice = "occurs twice in the local time zone; write 2025-10-26T02:30:00+02 or 2025-10-26T02:30:00+01";
+        assert_eq!(parse("2025-10-26 02:30"), Err(twice.into()));
+        assert_eq!(parse("02:30"), Err(twice.into()));
+        assert_eq!(parse("2025-10-26T02:30:00+01"), Ok(ms("2025-10-26T01:30Z")));
+        assert_eq!(parse("03:00"), Ok(ms("2025-10-25T01:00Z")));
+        assert!(parse("2025-03-30 02:30").unwrap_err().starts_with("does not exist"));
     }
 }

@@ -85,3 +85,16 @@ def test_waiting_request_has_a_reason_and_can_be_stopped(page: Page, link: str) 
     request.get_by_role("button").click()
     page.get_by_role("dialog").get_by_role("button", name="Stop").click()
     expect(page.get_by_role("link", name=name, exact=True)).to_be_hidden()
+
+
+def test_ambiguous_time_is_neither_read_nor_shown_silently(page: Page, link: str) -> None:
+    session = page.context.new_cdp_session(page)
+    session.send("Emulation.setTimezoneOverride", {"timezoneId": "Europe/Berlin"})
+    page.goto(link)
+    page.get_by_role("link", name="History", exact=True).click()
+    page.get_by_label("Until").fill("2025-03-30T02:30")
+    expect(page.locator("main")).to_contain_text("does not exist")
+    page.get_by_label("Until").fill("2025-10-26T02:30")
+    expect(page.locator("main")).to_contain_text("occurs twice")
+    page.get_by_role("link", name="02:30 GMT+1").click()
+    expect(page.locator("main")).to_contain_text("Oct 25, 03:30 to Oct 26, 02:30 GMT+1")

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import time
+from datetime import datetime, timezone
 
 import pytest
 
 from portwarden_client import AsyncClient, AsyncHeld, Claim, Client, Gpus, Held, Ports
-from portwarden_client.types import Allocation, Gpu, memory_bytes
+from portwarden_client.types import Allocation, Gpu, HistoryFilter, memory_bytes
 
 
 @pytest.mark.parametrize(
@@ -94,3 +96,18 @@ def test_both_clients_have_the_same_methods(blocking: type, asynchronous: type) 
 
     assert methods(blocking) == methods(asynchronous)
     assert all(inspect.getdoc(getattr(blocking, name)) for name in methods(blocking))
+
+
+def test_history_refuses_an_ambiguous_local_time() -> None:
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+            time.tzset()
+            for local in ["2025-10-26 02:30", "2025-03-30 02:30"]:
+                with pytest.raises(ValueError, match="since: the local time zone repeats or skips"):
+                    HistoryFilter(since=datetime.fromisoformat(local))._message()
+            aware = datetime(2025, 10, 26, 2, 30, tzinfo=timezone.utc)
+            for since in [aware, datetime.fromisoformat("2025-10-26 03:30")]:
+                assert HistoryFilter(since=since)._message()["sinceMs"] == "1761445800000"
+    finally:
+        time.tzset()

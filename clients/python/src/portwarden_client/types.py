@@ -574,8 +574,16 @@ class HistoryFilter:
         message = dict(vars(self))
         for end in ["since", "until"]:
             time = message.pop(end)
+            if time and _is_ambiguous(time):
+                raise ValueError(f"{end}: the local time zone repeats or skips {time}; set tzinfo")
             message[f"{end}Ms"] = str(round(time.timestamp() * 1000) if time else 0)
         return {key: value for key, value in message.items() if value is not None}
+
+
+def _is_ambiguous(time: datetime) -> bool:
+    """Whether a naive time is in an hour that the local time zone repeats or skips."""
+    first, second = (time.replace(fold=fold).timestamp() for fold in (0, 1))
+    return time.tzinfo is None and first != second
 
 
 @dataclass

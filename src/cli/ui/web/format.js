@@ -7,7 +7,23 @@ export const DAY_MS = 24 * HOUR_MS;
 const NUMBER = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const CLOCK = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
 const DAY = { month: "short", day: "numeric" };
-const formatter = (options) => new Intl.DateTimeFormat("en", options).format;
+const zoneOffsetMs = (ms) => -new Date(ms).getTimezoneOffset() * MINUTE_MS;
+
+/**
+ * Returns the Unix times at which the browser's time zone shows a local time, which is given as if it were UTC.
+ * There are two in the hour that daylight saving time repeats, and none in the hour that it skips.
+ */
+export function occurrences(localMs) {
+  const offsets = new Set([localMs - DAY_MS, localMs + DAY_MS].map(zoneOffsetMs));
+  return [...offsets].map((offsetMs) => localMs - offsetMs).filter((ms) => ms + zoneOffsetMs(ms) === localMs);
+}
+
+/** A local time that occurs twice gets its offset: "02:30 GMT+2". */
+function formatter(options) {
+  const plain = new Intl.DateTimeFormat("en", options);
+  const withOffset = new Intl.DateTimeFormat("en", { ...options, timeZoneName: "shortOffset" });
+  return (ms) => (occurrences(ms + zoneOffsetMs(ms)).length > 1 ? withOffset : plain).format(ms);
+}
 
 /** These functions take a Unix time in milliseconds, and use the time zone of the browser. */
 export const clock = formatter(CLOCK);

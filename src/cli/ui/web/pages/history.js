@@ -1,7 +1,7 @@
 // Who held which GPU or port in a period, and how much each owner has used.
 
 import { h } from "../dom.js";
-import { atMost, compare, DAY_MS, duration, HOUR_MS, number, percent, sum, time } from "../format.js";
+import { atMost, compare, DAY_MS, duration, HOUR_MS, number, occurrences, percent, sum, time } from "../format.js";
 import { live } from "../live.js";
 import { ownerLabel, ownerName, ownerStyle } from "../owners.js";
 import { records, sums } from "../poll.js";
@@ -16,6 +16,7 @@ import {
   heading,
   limited,
   loaded,
+  notice,
   section,
   table,
   textFilter,
@@ -34,6 +35,8 @@ const SPANS = new Map([
 
 export function historyPage({ span = "", until, worker, gpu, port, owner, name }) {
   const [, spanMs] = SPANS.get(span) ?? SPANS.get("");
+  const problem = ambiguityNotice(until);
+  if (problem) return [heading("History", controls([])), problem];
   // The future has no records, which must not look like "nobody".
   const untilMs = Date.parse(until) < Date.now() ? Date.parse(until) : undefined;
   const query = { spanMs, untilMs, worker, gpu, port, owner, name };
@@ -58,6 +61,17 @@ export function historyPage({ span = "", until, worker, gpu, port, owner, name }
           section("Allocations", recordsTable(answer.records)),
         ];
   return [heading("History", period, controls(summed.value?.sums ?? [])), loaded(listed, show)];
+}
+
+/** Refuses a local time that the time zone repeats or skips. A time with an offset is never ambiguous. */
+function ambiguityNotice(until = "") {
+  if (!/T[\d:.]+$/.test(until)) return undefined;
+  const found = occurrences(Date.parse(`${until}Z`));
+  if (found.length === 1) return undefined;
+  if (found.length === 0) return notice("warning", "This time does not exist in your time zone. Choose another one.");
+  const link = (ms) => h("a", { href: hrefWith({ until: new Date(ms).toISOString() }) }, time(ms));
+  const [first, second] = found.map(link);
+  return notice("warning", "This time occurs twice in your time zone. Choose ", first, " or ", second, ".");
 }
 
 function controls(sums) {
