@@ -23,6 +23,7 @@ mod write;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
+use std::panic::catch_unwind;
 use std::path::Path;
 
 pub use redb::Error;
@@ -144,6 +145,12 @@ pub struct Store(Database);
 impl Store {
     /// Opens or creates the file, and verifies all its checksums. See [`is_damage`] for the error.
     pub fn open(path: &Path) -> Result<Store, Error> {
+        // Parts of the header have no checksum, and redb panics on some of their values.
+        catch_unwind(|| Store::open_and_verify(path))
+            .unwrap_or_else(|_| Err(Error::Corrupted("redb has panicked while opening it".into())))
+    }
+
+    fn open_and_verify(path: &Path) -> Result<Store, Error> {
         let mut builder = Database::builder();
         builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
         let database = builder.create(path)?;
@@ -163,6 +170,7 @@ pub fn is_damage(error: &Error) -> bool {
         Error::Io(error) => {
             matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
         }
-        error => matches!(error, Error::Corrupted(_)),
+        // No version of portwarden has written an older format of redb, so the version in the header is damaged.
+        error => matches!(error, Error::Corrupted(_) | Error::UpgradeRequired(_)),
     }
 }

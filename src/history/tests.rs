@@ -199,6 +199,31 @@ fn store_is_reopened_unless_it_is_damaged() {
     }
 }
 
+/// A damaged header may be harmless, or hide the last write. It must never leave a file that cannot be replaced.
+#[test]
+fn damaged_header_is_repaired_or_reported_as_damage() {
+    const HEADER_BYTES: usize = 320;
+    let (dir, store) = open();
+    let path = dir.path().join("history");
+    write(&store, 1..=1, KEEP_ALL);
+    let after_crash = std::fs::read(&path).unwrap();
+    drop(store);
+    for good in [after_crash, std::fs::read(&path).unwrap()] {
+        for (at, bits) in (0..HEADER_BYTES).flat_map(|at| [(at, 0x01), (at, 0xff)]) {
+            let mut damaged = good.clone();
+            damaged[at] ^= bits;
+            std::fs::write(&path, damaged).unwrap();
+            match Store::open(&path) {
+                Ok(store) => {
+                    let found = find(&store, Query::ALL).len() + gaps(&store, 1).len();
+                    assert_eq!(found, 1, "byte {at} ^ {bits}: neither the record nor a gap");
+                }
+                Err(error) => assert!(is_damage(&error), "byte {at} ^ {bits}: {error}"),
+            }
+        }
+    }
+}
+
 #[test]
 fn clock_step_affects_the_periods_near_its_two_times() {
     const HOUR_MS: u64 = 3_600_000;

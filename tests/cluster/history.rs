@@ -193,7 +193,11 @@ fn history_survives_a_crash_and_reports_its_loss() {
     assert_eq!(after.as_array().unwrap()[1..], before.as_array().unwrap()[..]);
 
     cluster.kill(0);
-    fs::write(cluster.data_dir(0).join("history.redb"), [7; 5000]).unwrap();
+    let file = cluster.data_dir(0).join("history.redb");
+    let mut damaged = fs::read(&file).unwrap();
+    // This byte of the header is the version of redb's format.
+    damaged[64] ^= 1;
+    fs::write(&file, damaged).unwrap();
     cluster.spawn(0);
     allocate_and_release(&cluster, "new");
     history_at(&cluster, 0, "--name job-1")
