@@ -393,3 +393,19 @@ fn installed_unit_has_the_flags_and_the_variables_and_reads_the_file() {
         (machine.cli("alice", "get a").code() == 3).then_some(())
     });
 }
+
+#[test]
+#[ignore = "needs root and ip"]
+fn installed_unit_has_the_address_and_the_worker_that_override_the_file() {
+    let machine = Machine::new(Host::new(), 2001);
+    let prepare = r#"mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl &&
+        printf '%s\n' 'address = "127.0.0.2"' 'worker = "w1"' >/var/up.toml"#;
+    machine.sh("root", prepare).ok();
+    machine.cli("root", "up --install --config /var/up.toml --address 127.0.0.1 --worker w2").ok();
+
+    let unit = machine.sh("root", "cat /etc/systemd/system/portwarden-up.service").stdout();
+    let flags = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/run/bin/portwarden up"));
+    let _up = machine.up("root", flags.expect("the command"));
+    let held = machine.cli("alice", "allocate a --worker w2 --ports 1 -o json").ok();
+    assert_eq!(held["address"], "127.0.0.1");
+}

@@ -75,9 +75,19 @@ fn warn_if_open_to_users(file: &Path, safe_dir: &str) {
 ///
 /// A flag would override later changes of the file of `--config`, so the settings of that file get none. A relative
 /// path in the file does, because it differs from its absolute form, and the unit has another working directory.
+///
+/// `up.toml` keeps `--address`, `--join` and `--worker`. The unit needs them only to override the file.
 fn command_line(program: &Path, options: &Options) -> anyhow::Result<String> {
+    let mut flags = options.flags.clone();
+    if flags.iter().any(|flag| flag.starts_with("--config=")) {
+        let kept =
+            [("address", &options.address), ("join", &options.join), ("worker", &options.worker)];
+        flags.extend(
+            kept.iter().filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?))),
+        );
+    }
     let mut words = vec![program.display().to_string(), "up".into()];
-    words.extend(options.flags.iter().filter(|flag| !options.file_flags.contains(flag)).cloned());
+    words.extend(flags.into_iter().filter(|flag| !options.file_flags.contains(flag)));
     if let Some(file) = &options.client_config {
         words.push(format!("--client-config={}", std::path::absolute(file)?.display()));
     }
