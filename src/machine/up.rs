@@ -97,7 +97,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     let data_dir = &settings.data_dir.clone().map_or_else(paths::data_dir, Ok)?;
     settings.logging.start("warn,openraft=error")?;
     if options.install {
-        install::check_possible()?;
+        install::check_possible(options)?;
     }
     if let Some(pid) = DataDir::holder(data_dir) {
         if options.differ_from(&UpToml::load(data_dir)?) {

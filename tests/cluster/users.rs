@@ -361,6 +361,10 @@ fn installed_unit_starts_the_machine_with_its_settings() {
     let systemd = "mkdir -p /run/systemd/system && ln -s /bin/echo /run/bin/systemctl";
     machine.sh("root", systemd).ok();
     let calls = machine.cli("root", install).stdout();
+    machine
+        .cli("root", "up --install --voters 3")
+        .refused(4, "would lose --data-dir, --replace-after;");
+    machine.cli("root", &install.replace("--replace-after 0", "--replace-after 1h")).ok();
     assert!(calls.starts_with("daemon-reload\nenable --now portwarden-up.service\n"), "{calls}");
 
     let unit = machine.sh("root", "cat /etc/systemd/system/portwarden-up.service").stdout();

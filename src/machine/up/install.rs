@@ -26,8 +26,8 @@ const PACKAGED_COMMAND: &str = "/usr/bin/portwarden up";
 const PACKAGED_UNITS: &str = "/lib/systemd/system";
 const LOCAL_UNITS: &str = "/etc/systemd/system";
 
-/// Fails if this process cannot install a unit.
-pub fn check_possible() -> anyhow::Result<()> {
+/// Fails if this process cannot install a unit, or if the new unit would lack a setting of the installed one.
+pub fn check_possible(options: &Options) -> anyhow::Result<()> {
     if !paths::is_root() {
         return Err(usage("--install needs root: use sudo"));
     }
@@ -35,7 +35,31 @@ pub fn check_possible() -> anyhow::Result<()> {
     if !Path::new("/run/systemd/system").is_dir() {
         return Err(conflict("--install: systemd does not run on this host"));
     }
+    let local = Path::new(LOCAL_UNITS).join(NAME);
+    if !local.exists() {
+        return Ok(());
+    }
+    let unit =
+        fs::read_to_string(&local).with_context(|| format!("cannot read {}", local.display()))?;
+    let installed =
+        unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap_or_default();
+    let given =
+        format!("{} {}", command_line(Path::new(""), options)?, options.file_flags.join(" "));
+    let dropped =
+        flag_names(installed).filter(|name| !flag_names(&given).contains(name)).join(", ");
+    if !dropped.is_empty() {
+        return Err(conflict(format!(
+            "--install: the service runs `{installed}`, and would lose {dropped}; pass these flags again, or first \
+             remove them from {}",
+            local.display()
+        )));
+    }
     Ok(())
+}
+
+/// Returns the `--name` of each `--name=value` in a command line.
+fn flag_names(command: &str) -> impl Iterator<Item = &str> {
+    command.split([' ', '"', '=']).filter(|word| word.starts_with("--"))
 }
 
 /// Writes the unit, and starts it.
