@@ -23,9 +23,15 @@ const GAP: &str = "  ";
 /// The beginning of a line that continues the previous one.
 const INDENT: &str = "    ";
 /// Each step shrinks the columns of one kind, the widest first, down to this width or that of their title. A remark
-/// first keeps enough room for `exit code 143`.
-const SHRINK_ORDER: [(Kind, usize); 4] =
-    [(Kind::Remark, 13), (Kind::Elastic, 8), (Kind::Remark, 0), (Kind::Name, 0)];
+/// first keeps enough room for `exit code 143`. Names shrink before any cell is cut, because they lose no text.
+const SHRINK_ORDER: [(Kind, usize); 6] = [
+    (Kind::Remark, 13),
+    (Kind::Name, 16),
+    (Kind::Elastic, 8),
+    (Kind::Remark, 0),
+    (Kind::Name, 0),
+    (Kind::Endpoint, 8),
+];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
@@ -53,6 +59,8 @@ pub enum Kind {
     Fixed,
     /// The cell is cut, and ends with `…`.
     Elastic,
+    /// An address or ports, which users need to connect. Like `Elastic`, but the column is the last to shrink.
+    Endpoint,
     /// A sentence. The cell moves below its row. The column is shown last, and only if a row has a remark.
     Remark,
     /// The column is left out of the default table.
@@ -169,7 +177,7 @@ impl Column {
     }
 
     fn is_cut(&self) -> bool {
-        self.kind == Kind::Elastic
+        matches!(self.kind, Kind::Elastic | Kind::Endpoint)
             && self.cells.iter().any(|cell| measure_text_width(cell) > self.width)
     }
 
@@ -233,15 +241,16 @@ mod tests {
     }
 
     #[test]
-    fn remarks_move_first_and_then_elastic_cells_are_cut() {
+    fn remarks_and_names_move_first_and_then_elastic_cells_are_cut() {
         let expected = "\
-NAME                     OWNER       AGE  NOTE
-web                      unix:bob    3m   not confirmed
-train                    unix:maxi…  -
+NAME              OWNER       AGE  NOTE
+web               unix:bob    3m   not confirmed
+train             unix:maxi…  -
     lingers: lease 7 expired a minute ago
-a-name-that-is-too-long  unix:bob    5s
+a-name-that-is-too-long
+                  unix:bob    5s
 (`-o wide` shows the text that … replaces)";
-        assert_eq!(table().render_within(Format::Table, 55), expected);
+        assert_eq!(table().render_within(Format::Table, 48), expected);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use portwarden_table::{Millis, Sizing};
 use serde::Serialize;
 
 pub use super::layout::Format;
-use super::layout::Kind::{Elastic, Fixed, Name, Remark, Wide};
+use super::layout::Kind::{Elastic, Endpoint, Fixed, Name, Remark, Wide};
 use super::layout::{Table, printable, wrap};
 
 /// Writes to stdout. It is not an error if the reader has closed the pipe, as in `portwarden list | head`.
@@ -211,8 +211,8 @@ pub fn grants<'a>(
     Table::of(allocations)
         .column(Name, "NAME", |a| &a.name)
         .column(Elastic, "WORKER", |a| &a.worker)
-        .column(Elastic, "ADDRESS", |a| &a.address)
-        .column(Elastic, "PORTS", |a| ports_text(&a.ports))
+        .column(Endpoint, "ADDRESS", |a| &a.address)
+        .column(Endpoint, "PORTS", |a| ports_text(&a.ports))
         .column(Elastic, "GPUS", |a| gpus_text(&a.gpus))
         .column(Fixed, "PHASE", |a| a.phase().as_str_name())
         .column(Fixed, "TOKEN", |a| unless_zero(a.token))
@@ -232,7 +232,7 @@ pub fn allocations<'a>(
         .column(Elastic, "OWNER", owner)
         .column(Elastic, "PROGRAM", |a| &a.program)
         .column(Elastic, "WORKER", |a| &a.worker)
-        .column(Elastic, "PORTS", |a| ports_text(&a.ports))
+        .column(Endpoint, "PORTS", |a| ports_text(&a.ports))
         .column(Elastic, "GPUS", |a| gpus_text(&a.gpus))
         .column(Fixed, "AGE", |a| since(a.granted_at_ms))
         .column(Wide, "PHASE", |a| a.phase().as_str_name())

@@ -40,6 +40,11 @@ fn default_tables_fit_into_100_columns_and_keep_names_whole() {
         "quota team @computer-vision-research unix:maximilian.mustermann unix:alexandra.papadopoulos",
     );
     show("lease grant --ttl 1d");
+    let long = format!("{SERVER}-canary");
+    let granted = show(&format!("allocate {long} --port http=40050 --port metrics=40051"));
+    assert!(granted.contains(&format!("{WORKER}  http=40050,metrics=40051")), "{granted}");
+    assert!(show("list").contains("http=40050,metrics=40051"));
+    show(&format!("release {long} --force --reason done"));
     let _waiter = Spawned::cli(&cluster, &["allocate", WAITING, "--gpus", "7", "--wait", "3d"]);
     wait_for("the waiting request", || show("queue").contains(WAITING).then_some(()));
 
