@@ -22,11 +22,14 @@ pub const WIDTH: usize = 100;
 const GAP: &str = "  ";
 /// The beginning of a line that continues the previous one.
 const INDENT: &str = "    ";
-/// Each step shrinks the columns of one kind, the widest first, down to this width or that of their title. A remark
-/// first keeps enough room for `exit code 143`. Names shrink before any cell is cut, because they lose no text.
-const SHRINK_ORDER: [(Kind, usize); 6] = [
-    (Kind::Remark, 13),
+/// A remark is wrapped within a column of at least this width.
+const WRAPPED_REMARK_WIDTH: usize = 24;
+/// Each step shrinks the columns of one kind, the widest first, down to this width or that of their title. Names shrink
+/// before any cell is cut, because they lose no text. 13 columns are enough for the remark `exit code 143`.
+const SHRINK_ORDER: [(Kind, usize); 7] = [
+    (Kind::Remark, WRAPPED_REMARK_WIDTH),
     (Kind::Name, 16),
+    (Kind::Remark, 13),
     (Kind::Elastic, 8),
     (Kind::Remark, 0),
     (Kind::Name, 0),
@@ -61,7 +64,8 @@ pub enum Kind {
     Elastic,
     /// An address or ports, which users need to connect. Like `Elastic`, but the column is the last to shrink.
     Endpoint,
-    /// A sentence. The cell moves below its row. The column is shown last, and only if a row has a remark.
+    /// A sentence. The cell is wrapped, or moves below its row if the column is too narrow. The column is shown last,
+    /// and only if a row has a remark.
     Remark,
     /// The column is left out of the default table.
     Wide,
@@ -150,7 +154,7 @@ impl<'a, T> Table<'a, T> {
             let fits = measure_text_width(cell) <= column.width;
             text += &match column.kind {
                 Kind::Name if !fits => format!("{cell}\n{}", column.pad("")),
-                Kind::Remark if !fits => format!("\n{}", wrap(&format!("{INDENT}{cell}"), width)),
+                Kind::Remark if !fits => column.wrap_remark(cell, width),
                 Kind::Remark => cell.clone(),
                 _ if cell.is_empty() && !column.title.is_empty() => column.pad("-"),
                 _ => column.pad(&truncate_str(cell, column.width, "…")),
@@ -181,6 +185,18 @@ impl Column {
             && self.cells.iter().any(|cell| measure_text_width(cell) > self.width)
     }
 
+    /// Lays out a remark that is wider than this column, which ends at `table_width`.
+    fn wrap_remark(&self, cell: &str, table_width: usize) -> String {
+        let wrapped = wrap_with(cell, self.width, "");
+        if self.width >= WRAPPED_REMARK_WIDTH
+            && wrapped.lines().all(|line| measure_text_width(line) <= self.width)
+        {
+            wrapped.replace('\n', &format!("\n{}", " ".repeat(table_width - self.width)))
+        } else {
+            format!("\n{}", wrap(&format!("{INDENT}{cell}"), table_width))
+        }
+    }
+
     fn pad(&self, cell: &str) -> String {
         format!("{}{GAP}", pad_str(cell, self.width, Alignment::Left, None))
     }
@@ -188,6 +204,10 @@ impl Column {
 
 /// Breaks a line at spaces, so that its parts fit into `width` columns. A longer word stays whole.
 pub fn wrap(line: &str, width: usize) -> String {
+    wrap_with(line, width, INDENT)
+}
+
+fn wrap_with(line: &str, width: usize, indent: &str) -> String {
     let mut lines = vec![String::new()];
     for word in line.split_inclusive(' ') {
         match lines.last_mut() {
@@ -197,7 +217,7 @@ pub fn wrap(line: &str, width: usize) -> String {
             {
                 last.push_str(word);
             }
-            _ => lines.push(format!("{INDENT}{word}")),
+            _ => lines.push(format!("{indent}{word}")),
         }
     }
     lines.iter().map(|line| line.trim_end()).join("\n")
@@ -251,6 +271,17 @@ a-name-that-is-too-long
                   unix:bob    5s
 (`-o wide` shows the text that … replaces)";
         assert_eq!(table().render_within(Format::Table, 48), expected);
+    }
+
+    #[test]
+    fn remark_is_wrapped_within_a_wide_column() {
+        let expected = "\
+NAME                     OWNER            AGE  NOTE
+web                      unix:bob         3m   not confirmed
+train                    unix:maximilian  -    lingers: lease 7 expired
+                                               a minute ago
+a-name-that-is-too-long  unix:bob         5s";
+        assert_eq!(table().render_within(Format::Table, 71), expected);
     }
 
     #[test]

@@ -74,3 +74,16 @@ fn default_tables_fit_into_100_columns_and_keep_names_whole() {
         assert!(text.contains(expected), "{line} lacks {expected:?}:\n{text}");
     }
 }
+
+#[test]
+fn queue_shows_an_ordinary_reason_in_its_column() {
+    let cluster = Cluster::start(1);
+    cluster.worker("gpu1", 40_063);
+    cluster.cli(&["allocate", "embeddings-server", "--gpus", "1"]).ok();
+    let _waiter = Spawned::cli(&cluster, &["allocate", "train-7", "--gpus", "1", "--wait", "3d"]);
+    let queue = wait_for("the reason", || {
+        Some(cluster.cli(&["queue"]).stdout()).filter(|text| text.contains("waits for"))
+    });
+    let column_of = |text| queue.lines().find_map(|line| line.find(text));
+    assert_eq!(column_of("waits for"), column_of("REASON"), "{queue}");
+}
