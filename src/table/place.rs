@@ -183,6 +183,8 @@ struct WorkerSearch<'a> {
     selector: &'a Selector,
     seen: BTreeSet<&'a WorkerName>,
     lacks: BTreeMap<LackKind, u64>,
+    /// The first worker with each kind of lack.
+    examples: BTreeMap<LackKind, (&'a WorkerName, Lack)>,
     workers_left: usize,
     ports_left: u64,
     /// The limit that has kept the search from examining a worker.
@@ -197,6 +199,7 @@ impl<'a> WorkerSearch<'a> {
             selector,
             seen: BTreeSet::new(),
             lacks: BTreeMap::new(),
+            examples: BTreeMap::new(),
             workers_left: PLACEMENT_CANDIDATES_MAX,
             ports_left: PLACEMENT_PORTS_MAX,
             ended_by: None,
@@ -241,7 +244,11 @@ impl<'a> WorkerSearch<'a> {
             return Err(LackKind::Labels);
         }
         self.ports_left = self.ports_left.saturating_sub(ports_to_examine(worker, self.claim));
-        fits(worker, self.claim, budget).map_err(|lack| lack.kind())
+        fits(worker, self.claim, budget).map_err(|lack| {
+            let kind = lack.kind();
+            self.examples.entry(kind).or_insert((&worker.name, lack));
+            kind
+        })
     }
 
     /// Describes why no worker fits. The index has skipped the workers that have too little, so they are counted
@@ -254,12 +261,19 @@ impl<'a> WorkerSearch<'a> {
         let names_models = has_filter || self.lacks.contains_key(&LackKind::GpuModel);
         let mut reasons: Vec<_> = self.lacks.into_iter().collect();
         reasons.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+        // For a missing model, the message lists the GPUs of the whole cluster instead.
+        self.examples.remove(&LackKind::GpuModel);
+        let example = reasons.iter().find_map(|(kind, _)| self.examples.remove(kind));
+        let example =
+            example.map(|(worker, lack)| Shortage::OnWorker { worker: worker.clone(), lack });
         let shortage = Shortage::OnSelection {
             looked_at: self.seen.len() as u64,
             candidates,
             not_ready: state.indexes.not_ready.len() as u64,
             reasons,
-            has: names_models.then(|| Inventory::Cluster(state.indexes.gpu_kinds.clone().into())),
+            example: example.map(Box::new),
+            has: names_models
+                .then(|| Box::new(Inventory::Cluster(state.indexes.gpu_kinds.clone().into()))),
         };
         Refusal::NothingFits {
             name: self.claim.name.clone(),

@@ -21,8 +21,9 @@ pub enum Shortage {
     /// No worker that the selector matches can serve the claim. The search is bounded: it tried `looked_at` of
     /// the `candidates`.
     #[error(
-        "{}{}",
+        "{}{}{}",
         describe_selection(*.looked_at, *.candidates, *.not_ready, .reasons),
+        .example.as_ref().map_or_else(String::new, |example| format!("; {example}")),
         .has.as_ref().map_or_else(String::new, |has| format!("; the cluster has {has}"))
     )]
     OnSelection {
@@ -33,8 +34,10 @@ pub enum Shortage {
         /// For each missing resource, the number of workers that lack it. The most frequent comes first, and
         /// equally frequent ones are in the order of [`LackKind`].
         reasons: Vec<(LackKind, u64)>,
+        /// The first worker with the most frequent reason. Its message has the requested and the free amounts.
+        example: Option<Box<Shortage>>,
         /// The GPUs of the cluster, if their models or sizes matter to the claim.
-        has: Option<Inventory>,
+        has: Option<Box<Inventory>>,
     },
     /// A limit has ended the search, so the request may fit nevertheless.
     #[error(
@@ -153,17 +156,19 @@ pub enum Lack {
     GpuBusy { index: u32, holders: Vec<InstanceName> },
     #[error(
         "{}{}{}",
-        describe_gpus(*.wanted, *.fitting, *.total, *.most_free_bytes, .holders),
+        describe_gpus(*.wanted, *.fitting, *.total, *.wanted_bytes, *.most_free_bytes, .holders),
         describe_quarantined(*.quarantined),
         .has.as_ref().map_or_else(String::new, |has| format!("; the request accepts only some of its {has}"))
     )]
     Gpus {
         wanted: u32,
+        /// The memory that is requested on each GPU; 0 for whole GPUs.
+        wanted_bytes: u64,
         fitting: u32,
         total: u32,
         quarantined: u32,
         /// The GPUs of the worker, if the request does not accept all of them.
-        has: Option<Inventory>,
+        has: Option<Box<Inventory>>,
         most_free_bytes: u64,
         /// Some of the allocations that hold the GPUs.
         holders: Vec<InstanceName>,
@@ -355,17 +360,27 @@ fn describe_gpus(
     wanted: u32,
     fitting: u32,
     total: u32,
+    wanted_bytes: u64,
     most_free_bytes: u64,
     holders: &[InstanceName],
 ) -> String {
     let gpus = number_of(total.into(), "GPU");
+    let memory = match wanted_bytes {
+        0 => String::new(),
+        bytes if bytes <= most_free_bytes => {
+            format!(" with {} each", rounded_size(bytes))
+        }
+        bytes => format!(
+            " with {} each; at most {} are free on one GPU",
+            rounded_size(bytes),
+            rounded_size(most_free_bytes)
+        ),
+    };
     match total {
         0 => "has no GPUs".into(),
         _ if total < wanted => format!("has {gpus}; {wanted} requested"),
         _ => format!(
-            "has {gpus}, of which {fitting} can serve this request; {wanted} requested; at most {} are \
-             free on one GPU{}",
-            rounded_size(most_free_bytes),
+            "has {gpus}, of which {fitting} can serve this request; {wanted} requested{memory}{}",
             in_use_by(holders)
         ),
     }

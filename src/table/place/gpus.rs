@@ -148,10 +148,11 @@ fn with_room(
     }
     Err(Lack::Gpus {
         wanted,
+        wanted_bytes: if let GpuShare::MemoryBytes(bytes) = share { bytes } else { 0 },
         fitting: gpus.len() as u32,
         total,
         quarantined: worker.gpus.iter().filter(|gpu| !worker.offers(gpu)).count() as u32,
-        has: (suitable < total).then(|| Inventory::of(worker)),
+        has: (suitable < total).then(|| Box::new(Inventory::of(worker))),
         most_free_bytes: worker.most_free_gpu_bytes(),
         holders: first_names(worker.gpus.iter().flat_map(Gpu::holders).map(|(name, _)| name)),
     })

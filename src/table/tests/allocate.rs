@@ -221,8 +221,13 @@ fn refusal_describes_the_shortage_and_the_holders() {
         ),
         (
             at("two").gpu_gib(2, 20),
-            "worker two has 2 GPUs, of which 1 can serve this request; 2 requested; at most 24 GiB are \
-             free on one GPU (in use by c)",
+            "worker two has 2 GPUs, of which 1 can serve this request; 2 requested with 20 GiB each (in use \
+             by c)",
+        ),
+        (
+            at("two").gpu_gib(1, 30),
+            "worker two has 2 GPUs, of which 0 can serve this request; 1 requested with 30 GiB each; at most \
+             24 GiB are free on one GPU (in use by c)",
         ),
     ] {
         let refusal = t.refused(allocate(&[asked]));

@@ -100,9 +100,9 @@ fn refusal_counts_workers_by_missing_resource() {
     let asked = claim("a", "any").contiguous(3).count(1).gpu_gib(1, 1).select("", Policy::Spread);
     let refusal = t.refused(allocate(&[asked]));
     assert!(
-        refusal.to_string().ends_with(
+        refusal.to_string().contains(
             "3 workers were tried: too few free ports on 2, too few suitable GPUs on 1; 1 worker of the \
-             cluster is not ready"
+             cluster is not ready; worker w0 has 1 free port in range service; 4 requested"
         ),
         "{refusal}"
     );
