@@ -61,7 +61,7 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let pid = args.pid;
-    let start_ticks = host::start_ticks(pid).map_err(|e| usage(format!("--pid: {e}")))?;
+    let start_ticks = super::confirm::start_ticks(pid)?;
     check_owner(pid)?;
     let handle = Handle::Process(v1::Process { pid, start_ticks });
     let (numbers, ports): (Vec<_>, Vec<_>) =
@@ -122,7 +122,9 @@ fn check_listeners(ports: &[u16], pid: u32, handle: &Handle) -> anyhow::Result<(
             let user = users.first().map(|user| host::describe_process(*user));
             let user = user.unwrap_or_else(|| "a process that you cannot inspect".into());
             let text = format!("{user} listens on port {}, and not process {pid}", socket.port);
-            return Err(CliError::Conflict(text).into());
+            let hint =
+                "correct --pid or --port; `ss -ltnp` shows which process listens on each port";
+            return Err(CliError::Conflict(text).with_hint(hint));
         }
     }
     Ok(())

@@ -66,13 +66,20 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Reads the start time of the process of `--pid`.
+pub(super) fn start_ticks(pid: u32) -> anyhow::Result<u64> {
+    host::start_ticks(pid).map_err(|error| {
+        CliError::Usage(format!("--pid: cannot read process {pid}: {error}"))
+            .with_hint("run this command on the machine of the process, while the process runs")
+    })
+}
+
 impl Args {
     /// Builds the liveness handle. For `--pid` it also contains the start time, because the system reuses pids.
     fn liveness(&self) -> anyhow::Result<Option<v1::Liveness>> {
         let handle = match (self.pid, &self.cgroup, &self.container) {
             (Some(pid), ..) => {
-                let read = |pid| host::start_ticks(pid).map_err(|e| usage(format!("--pid: {e}")));
-                let start_ticks = self.start_ticks.map_or_else(|| read(pid), Ok)?;
+                let start_ticks = self.start_ticks.map_or_else(|| start_ticks(pid), Ok)?;
                 Handle::Process(v1::Process { pid, start_ticks })
             }
             (_, Some(path), _) => Handle::Cgroup(path.clone()),

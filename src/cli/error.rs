@@ -61,7 +61,22 @@ impl From<ClientError> for CliError {
     }
 }
 
+/// The next step after a [`CliError`]. It is the source of that error, so the message in JSON ends with it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Hint(&'static str);
+
 impl CliError {
+    pub fn with_hint(self, hint: &'static str) -> anyhow::Error {
+        anyhow::Error::new(Hint(hint)).context(self)
+    }
+
+    /// The error for a request that has left the queue at the end of `--wait`.
+    pub fn not_granted(text: String) -> anyhow::Error {
+        CliError::NothingFits(text)
+            .with_hint("pass a longer --wait, or request less; `portwarden list` shows the holders")
+    }
+
     /// Converts the error of a request that the same command line can repeat safely.
     pub fn repeatable(error: ClientError) -> CliError {
         CliError::repeat_with("the same arguments".into())(error)
@@ -148,6 +163,9 @@ pub(super) fn exit_code(error: &anyhow::Error) -> u8 {
 
 /// Returns the text of an error for people. `verbose` adds the raw fields of a refusal.
 pub(super) fn describe(error: &anyhow::Error, verbose: bool) -> String {
+    if let Some(hint) = error.downcast_ref::<Hint>() {
+        return format!("error: {error}\nhint: {hint}");
+    }
     let Some((error, repeat)) = failed_call(error) else { return format!("error: {error:#}") };
     let mut lines = Vec::new();
     if let ClientError::Refused(refused) = error {

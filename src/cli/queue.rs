@@ -111,7 +111,7 @@ pub(super) async fn wait_for_grant(
     let granted = tokio::select! {
         granted = waiter.granted_before(Some(Instant::now() + wait), show) => granted.map_err(to_cli_error),
         () = interrupted => {
-            Err(CliError::Program { text: "stopped by a signal".into(), code: INTERRUPTED })
+            Err(CliError::Program { text: "stopped by a signal".into(), code: INTERRUPTED }.into())
         }
     };
     tokio::select! {
@@ -120,14 +120,14 @@ pub(super) async fn wait_for_grant(
         },
         () = stop_signals(2)? => {}
     }
-    Ok(granted?)
+    granted
 }
 
-fn to_cli_error(error: WaitError) -> CliError {
+fn to_cli_error(error: WaitError) -> anyhow::Error {
     match error {
-        WaitError::Call(error) => error.into(),
-        WaitError::TimedOut(_) => CliError::NothingFits(error.to_string()),
-        WaitError::Removed(_) | WaitError::Lost => CliError::Conflict(error.to_string()),
+        WaitError::Call(error) => CliError::from(error).into(),
+        WaitError::TimedOut(_) => CliError::not_granted(error.to_string()),
+        WaitError::Removed(_) | WaitError::Lost => CliError::Conflict(error.to_string()).into(),
     }
 }
 

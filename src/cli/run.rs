@@ -370,7 +370,8 @@ fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
             return Ok(STOPPED);
         }
         RunError::Call(error) => error.into(),
-        RunError::NoPortLeft(_) | RunError::NotGranted(_) => CliError::NothingFits(text).into(),
+        RunError::NoPortLeft(_) => CliError::NothingFits(text).into(),
+        RunError::NotGranted(_) => CliError::not_granted(text),
         RunError::Elsewhere(_) | RunError::Gone(_) | RunError::Held(_) => {
             CliError::Conflict(text).into()
         }

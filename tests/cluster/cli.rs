@@ -591,3 +591,19 @@ fn exit_codes_identify_the_kind_of_error() {
     cluster.cli(&["status", "--timeout", "5s"]).ok();
     assert_eq!(cluster.cli(&["status", "--check", "--timeout", "5s"]).code(), 1);
 }
+
+#[test]
+fn missing_process_and_end_of_wait_have_a_hint() {
+    let cluster = Cluster::start(1);
+    cluster.worker("w", 40_063);
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>());
+    cli("allocate holder --gpus 1").ok();
+    for (line, code, hint) in [
+        ("adopt a --gpu 0 --pid 2147483647", 2, "run this command on the machine"),
+        ("confirm a --token 1 --pid 2147483647", 2, "run this command on the machine"),
+        ("allocate a --gpus 1 --wait 1s", 5, "pass a longer --wait"),
+        ("run a --worker w --gpus 1 --wait 1s -- true", 5, "pass a longer --wait"),
+    ] {
+        cli(line).refused(code, &format!("\nhint: {hint}"));
+    }
+}
