@@ -152,9 +152,12 @@ impl Endpoints {
     }
 
     /// Uses the members in a response from now on, and saves them. Endpoints that remain keep their
-    /// connections. An empty list is ignored.
+    /// connections.
+    ///
+    /// A node that has not joined its cluster yet can lack the members or the id. Its response is ignored, because
+    /// [`Endpoints::is_foreign`] and the saved members depend on the id.
     pub fn set_members(&self, from: &Arc<NamedChannel>, response: ListMembersResponse) {
-        if self.connect.is_none() {
+        if self.connect.is_none() || response.cluster_id.is_empty() {
             return;
         }
         let names = response.members.into_iter().map(|member| member.endpoint);
@@ -297,6 +300,13 @@ mod tests {
         assert!(endpoints.is_foreign(&b, &of("other")));
         assert!(!endpoints.is_foreign(&b, &of("c")));
         assert!(!endpoints.is_foreign(&a, &of("other")), "the caller has named this endpoint");
+
+        endpoints.set_members(
+            &a,
+            ListMembersResponse { cluster_id: String::new(), ..response(&["x:1"]) },
+        );
+        assert_eq!(names(&endpoints), ["a:1", "b:1"], "a response without an id is ignored");
+        assert!(endpoints.is_foreign(&b, &of("other")) && endpoints.is_foreign(&b, &of("")));
     }
 
     #[tokio::test(start_paused = true)]

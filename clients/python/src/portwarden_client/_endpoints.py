@@ -100,7 +100,7 @@ class Endpoints:
 
     def set_members(self, members: Members) -> None:
         """Replaces the members. The configured endpoints stay at the end of the list."""
-        if members.endpoints and not self.socket:
+        if members.endpoints and members.cluster_id and not self.socket:
             self.has_members = True
             others = [name for name in self._configured if name not in members.endpoints]
             self._all = members.endpoints + others
