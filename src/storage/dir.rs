@@ -30,7 +30,9 @@ use portwarden_runtime::guard;
 use super::files::{DirLock, open_or_create, sync_dir};
 use super::proposal::{self, Proposal};
 use super::purge_limit::Coverage;
-use super::{LogStore, SimulatedDisk, SnapshotStore, StoreError};
+#[cfg(any(test, feature = "testing"))]
+use super::testing::SimulatedDisk;
+use super::{LogStore, SnapshotStore, StoreError};
 
 const IDENTITY: &str = "identity";
 /// The file whose lock the process holds, with the id of the process.
@@ -51,6 +53,7 @@ pub struct DataDir {
     coverage: Arc<Coverage>,
     lock: Arc<DirLock>,
     /// The simulated disk that replaces the files of the log, if any.
+    #[cfg(any(test, feature = "testing"))]
     disk: Option<SimulatedDisk>,
     opened: Mutex<Opened>,
 }
@@ -137,6 +140,7 @@ impl DataDir {
             identity: Mutex::new(identity),
             coverage: Arc::new(Coverage::new(path.to_path_buf())),
             lock,
+            #[cfg(any(test, feature = "testing"))]
             disk: None,
             opened: Mutex::default(),
         })
@@ -144,6 +148,7 @@ impl DataDir {
 
     /// Opens a directory like [`DataDir::open`], but for a simulation. The log is stored on `disk`. The
     /// directory is not locked, because leftovers of a killed simulated process would keep the lock.
+    #[cfg(any(test, feature = "testing"))]
     pub fn simulated(
         path: &Path,
         node_id: u64,
@@ -268,12 +273,13 @@ impl DataDir {
             return Ok(log.clone());
         }
         let (path, coverage) = (self.path.join("log"), self.coverage.clone());
-        let log = match &self.disk {
-            None => LogStore::open_in(&path, coverage, self.lock.clone()),
-            Some(disk) => LogStore::simulated(&path, disk.clone(), coverage, self.lock.clone()),
-        }?;
-        opened.log = Some(log.clone());
-        Ok(log)
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(disk) = &self.disk {
+            let log = LogStore::simulated(&path, disk.clone(), coverage, self.lock.clone())?;
+            return Ok(opened.log.insert(log).clone());
+        }
+        let log = LogStore::open_in(&path, coverage, self.lock.clone())?;
+        Ok(opened.log.insert(log).clone())
     }
 
     /// Opens the snapshots. The first call checks them and renames damaged ones.

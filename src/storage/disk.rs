@@ -1,7 +1,7 @@
 //! The interface between the log and the disk below it.
 //!
 //! The log runs on sled behind a journal ([`super::journal`]). Simulations replace both by a
-//! [`super::SimulatedDisk`].
+//! `SimulatedDisk`.
 
 use std::fmt::Debug;
 use std::ops::Bound;

@@ -57,10 +57,11 @@ mod proposal;
 mod purge_limit;
 mod record;
 mod recovery;
-mod simulated_disk;
 mod snapshot;
 mod space;
 mod sync;
+#[cfg(any(test, feature = "testing"))]
+mod testing;
 
 pub use bootstrap_secret::{BOOTSTRAP_SECRET, bootstrap_secret};
 pub use dir::DataDir;
@@ -68,7 +69,8 @@ pub use error::StoreError;
 pub use log::{Done, ENTRY_MAX_BYTES, LogStore};
 pub use proposal::{Proposal, ProposedMember};
 pub use record::LogRecord;
-pub use simulated_disk::SimulatedDisk;
 pub use snapshot::{Incoming, SnapshotFile, SnapshotStore, write_snapshot, write_snapshot_with};
 pub use space::{Reserve, free_bytes};
 pub use sync::{FATAL_EXIT, exit_at_once, fatal, panic_text, set_exit_handler, sync_file_range};
+#[cfg(any(test, feature = "testing"))]
+pub use testing::SimulatedDisk;

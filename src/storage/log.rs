@@ -51,8 +51,9 @@ use super::journal::JournaledDisk;
 use super::purge_limit::{Coverage, PurgeLimit};
 use super::record::LogRecord;
 use super::recovery::{catch_panics, create_database, open_sled, sync_all_files};
-use super::simulated_disk::SimulatedDisk;
 use super::sync::{self, ExitOnPanic, fatal};
+#[cfg(any(test, feature = "testing"))]
+use super::testing::SimulatedDisk;
 
 /// Largest payload of one entry, in bytes.
 pub const ENTRY_MAX_BYTES: usize = 16 << 20;
@@ -103,6 +104,7 @@ struct Shared {
 #[derive(Debug)]
 enum Queue {
     Thread(mpsc::Sender<Op>),
+    #[cfg(any(test, feature = "testing"))]
     Task(tokio::sync::mpsc::UnboundedSender<Op>),
 }
 
@@ -111,6 +113,7 @@ impl Queue {
     fn send(&self, op: Op) -> bool {
         match self {
             Queue::Thread(queue) => queue.send(op).is_ok(),
+            #[cfg(any(test, feature = "testing"))]
             Queue::Task(queue) => queue.send(op).is_ok(),
         }
     }
@@ -257,6 +260,7 @@ impl LogStore {
 
     /// Opens a log on a simulated disk. Its writer is a task of the async runtime, and flushes take
     /// simulated time. `path` is only used in messages.
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn simulated(
         path: &Path,
         disk: SimulatedDisk,
@@ -685,6 +689,7 @@ impl Writer {
     }
 
     /// The same loop as a task, for a simulated disk.
+    #[cfg(any(test, feature = "testing"))]
     async fn run_as_task(
         mut self,
         mut ops: tokio::sync::mpsc::UnboundedReceiver<Op>,
