@@ -29,7 +29,8 @@ Examples:
   portwarden dev --data-dir /tmp/try
 
 The first node has the ports of --listen, --listen-peer and --listen-http, and
-each further node has the next ones."
+each further node has the next ones. Several nodes need the same --listen-peer
+at each start with the same data."
 )]
 pub struct Args {
     /// Number of nodes

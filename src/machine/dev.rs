@@ -4,7 +4,8 @@
 //! ports of the settings, and each further node has the next ones.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ use crate::settings::{LOOPBACK, PORTS, Settings};
 
 /// Time limit for the election of a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The file in the data directory with the peer address of node 1 at the last start.
+const PEER_FILE: &str = "listen-peer";
 
 type Starting = LocalBoxFuture<'static, anyhow::Result<Cluster>>;
 
@@ -78,6 +81,10 @@ impl Cluster {
             members.insert(plan.config.id, listeners.peers.local_addr()?.to_string());
             bound.push((plan.config, listeners));
         }
+        let peer_file = settings.data_dir.clone().unwrap_or_default().join(PEER_FILE);
+        if nodes > 1 {
+            check_peer_address(&peer_file, &members[&1])?;
+        }
         let mut servers = Vec::new();
         for (config, listeners) in bound {
             let config = NodeConfig {
@@ -90,6 +97,8 @@ impl Cluster {
             servers.push(Server::start(config, listeners).await?);
         }
         try_join_all(servers.iter().map(Server::enter_cluster)).await?;
+        fs::write(&peer_file, &members[&1])
+            .with_context(|| format!("cannot write {}", peer_file.display()))?;
         let cluster = Cluster { servers, settings, _temporary: temporary };
         cluster.leader().await?;
         Ok(cluster)
@@ -144,6 +153,18 @@ impl Cluster {
             .context("the leader was killed")?
             .call_as(&Arc::new(user), method, request)
             .await?)
+    }
+}
+
+/// Fails if the nodes had other peer addresses at their last start. They would wait for ever, because a majority of the
+/// voters cannot move at once (decision 19).
+fn check_peer_address(file: &Path, address: &str) -> anyhow::Result<()> {
+    match fs::read_to_string(file) {
+        Ok(earlier) if earlier != address => Err(usage(format!(
+            "--listen-peer: {address} must be {earlier}, because the nodes of an existing cluster cannot all change \
+             their addresses at once; pass that address, or another --data-dir for a new cluster"
+        ))),
+        _ => Ok(()),
     }
 }
 

@@ -116,8 +116,13 @@ fn dev_runs_beside_up() {
 
     host.line("dev").refused(2, "has the data of `up` or `serve`");
     let ports = "--listen 127.0.0.1:8001 --listen-peer 127.0.0.1:8101 --listen-http 127.0.0.1:8201";
-    let (_dev, at_dev) = start(&format!("dev --data-dir {} {ports}", host.path("dev")));
+    let line = format!("dev --data-dir {} {ports}", host.path("dev"));
+    let (mut dev, at_dev) = start(&line);
     let endpoints = host.column(&format!("member list {at_dev}"), "endpoint");
     assert_eq!(endpoints, ["127.0.0.1:8001", "127.0.0.1:8002", "127.0.0.1:8003"]);
     assert_eq!(host.column("worker list", "name"), ["w1"]);
+
+    assert_eq!(dev.terminate(), 0, "{}", dev.stderr());
+    host.line(&line.replace("8101", "8301")).refused(2, "127.0.0.1:8301 must be 127.0.0.1:8101");
+    start(&line);
 }
