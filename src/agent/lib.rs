@@ -291,7 +291,7 @@ impl Agent {
             return Err(AgentError::Removed { worker: self.worker.clone() });
         }
         let findings = self.answer_inquiries(view).await;
-        let (report, gpus) = self.take_sample(view).await;
+        let (report, seen) = self.take_sample(view).await;
         self.sample_number += 1;
         let report = sample::trimmed(v1::ReportRequest {
             worker: self.worker.clone(),
@@ -315,6 +315,7 @@ impl Agent {
                 }
                 self.report_failure.resolve("the cluster accepts reports again");
                 self.limit_interval(Duration::from_millis(lost_after_ms));
+                let Some(seen) = seen else { return Ok(()) };
                 let record_all = async {
                     for held in view.allocations.values() {
                         loopback::record(&self.client, held, loopback::ports_of(held, &seen)).await;
@@ -322,7 +323,7 @@ impl Agent {
                 };
                 // The next sample continues after a timeout.
                 let _ = tokio::time::timeout(loopback::RECORD_TIMEOUT, record_all).await;
-                if let Some(look) = &gpus {
+                if let Some(look) = &seen.gpus {
                     self.follow_gpus(view, look, timeout).await;
                     self.follow_links(view, look, timeout).await;
                 }
@@ -332,8 +333,8 @@ impl Agent {
         }
     }
 
-    /// Samples the host. Returns the report without its header, and the GPUs.
-    async fn take_sample(&mut self, view: &WorkerView) -> (v1::ReportRequest, Option<Look>) {
+    /// Samples the host. Returns the report without its header, and the sample unless it has failed.
+    async fn take_sample(&mut self, view: &WorkerView) -> (v1::ReportRequest, Option<Seen>) {
         let plan = Plan::of(view, &self.identity.boot_id);
         let (kernel, seen) = match self.look(&plan).await {
             Ok(sampled) => sampled,
@@ -342,7 +343,7 @@ impl Agent {
         self.warn_of_exposed_ranges(view, &kernel);
         let mut report = sample::report(&kernel, view, &plan, &seen, &mut self.seen_open);
         self.idle_periods.count(&mut report.gpus, view, Instant::now());
-        (report, seen.gpus)
+        (report, Some(seen))
     }
 
     /// Returns and logs the unknown of a sample if the previous samples had one, too. Else the text is empty.
