@@ -3,8 +3,10 @@
 //! Requests, responses and errors have the JSON of `docs/http.md`. The gateway sends each request with the client
 //! library. So it has the identity of the command line, moves to another node after a failure, and retries safely.
 //!
-//! Only `Watch` differs: it is a POST too, and its response has one `WatchResponse` on each line. The last line is an
-//! error.
+//! There are two differences:
+//!
+//! - Responses omit the fields with default values, which keeps the listings of a large cluster small.
+//! - `Watch` is a POST too, and its response has one `WatchResponse` on each line. The last line is an error.
 
 use std::convert::Infallible;
 
@@ -15,7 +17,7 @@ use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
 use futures::stream;
 use portwarden_client::{Client, ClientError, Watch, WatchUpdate};
-use portwarden_grpc::{REQUEST_MAX_BYTES, decode_response, encode_request, error_json};
+use portwarden_grpc::{Defaults, REQUEST_MAX_BYTES, decode_response, encode_request, error_json};
 use portwarden_proto::methods::{self, MethodInfo};
 use portwarden_proto::v1;
 use portwarden_runtime::blocking;
@@ -95,7 +97,7 @@ fn status_of(error: ClientError) -> Status {
 
 /// Converts a response on another thread, because a page of a listing can have 2 MiB.
 async fn to_json(method: MethodInfo, response: Bytes) -> Result<Vec<u8>, Status> {
-    let json = blocking(move || decode_response(method.path, &response)).await;
+    let json = blocking(move || decode_response(method.path, &response, Defaults::Omitted)).await;
     json.ok().flatten().ok_or_else(|| Status::internal("cannot convert the response to JSON"))
 }
 

@@ -12,7 +12,7 @@ use tonic::body::Body;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Status};
 
-use super::messages::{self, JSON};
+use super::messages::{self, Defaults, JSON};
 use crate::telemetry::code_name;
 
 /// Converts a status into a response.
@@ -64,7 +64,8 @@ pub fn error_json(status: &Status) -> Value {
         json!({
             "type": kind,
             "value": String::from_utf8_lossy(value.as_encoded_bytes()),
-            "debug": messages::decode(kind, &detail.value),
+            // These standard types have many fields that the node never sets.
+            "debug": messages::decode(kind, &detail.value, Defaults::Omitted),
         })
     });
     json!({ "code": code, "message": status.message(), "details": details.collect::<Vec<_>>() })

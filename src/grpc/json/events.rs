@@ -24,7 +24,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::error_response::error_json;
-use super::messages::{self, convert};
+use super::messages::{self, Defaults, convert};
 use crate::api::Api;
 use crate::call::Call;
 use crate::deadline::LONGEST_TIMEOUT;
@@ -112,7 +112,8 @@ fn events_of(response: Bytes) -> Result<Vec<Event>, Status> {
         return Ok(vec![event(response.revision, "progress", &data)]);
     }
     let converted = response.events.iter().enumerate().map(|(at, change)| {
-        let data = messages::decode("portwarden.v1.WatchEvent", &change.encode_to_vec());
+        let encoded = change.encode_to_vec();
+        let data = messages::decode("portwarden.v1.WatchEvent", &encoded, Defaults::Included);
         event(last_complete(&response, at), &change.r#type, &data.unwrap_or_default())
     });
     Ok(converted.collect())

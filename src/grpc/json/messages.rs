@@ -1,8 +1,7 @@
 //! Converts messages between protobuf and JSON, by their descriptors.
 //!
-//! The JSON is the canonical one of protobuf: names in lowerCamelCase, 64-bit numbers as strings, enum values by name,
-//! and no fields with default values. In a request, the names of the fields in `proto/` and 64-bit numbers are valid
-//! too.
+//! The JSON is the canonical one of protobuf: names in lowerCamelCase, 64-bit numbers as strings, and enum values by
+//! name. In a request, the names of the fields in `proto/` and 64-bit numbers are valid too.
 
 use std::fmt::Display;
 
@@ -10,8 +9,8 @@ use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
 use portwarden_server::{CallError, Deadline};
 use prost::Message as _;
 use prost::bytes::Bytes;
-use prost_reflect::{DynamicMessage, MessageDescriptor};
-use serde_json::{Deserializer, Value};
+use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
+use serde_json::{Deserializer, Serializer, Value};
 use tonic::Status;
 
 use crate::api::Api;
@@ -23,6 +22,21 @@ pub(super) const JSON: &str = "application/json";
 
 /// Maximum length of the reason why a request is invalid.
 const ERROR_MAX_CHARS: usize = 500;
+
+/// Whether JSON has the fields whose value is the default of protobuf: 0, `false`, empty, or the first value of an
+/// enum. An unset message, `optional` field or member of a `oneof` is always absent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Defaults {
+    /// A client without protobuf needs these fields. Otherwise GPU 0 would have no index.
+    Included,
+    Omitted,
+}
+
+impl Defaults {
+    fn options(self) -> SerializeOptions {
+        SerializeOptions::new().skip_default_fields(self == Defaults::Omitted)
+    }
+}
 
 /// The error for JSON that does not have the form of the message.
 fn invalid(kind: &MessageDescriptor, error: impl Display) -> Status {
@@ -59,15 +73,17 @@ pub fn encode_fields(path: &str, fields: Value) -> Result<Bytes, Status> {
 }
 
 /// Converts the encoded response of a method into JSON. `None`: it is not a response of this method.
-pub fn decode_response(path: &str, response: &[u8]) -> Option<Vec<u8>> {
+pub fn decode_response(path: &str, response: &[u8], defaults: Defaults) -> Option<Vec<u8>> {
     let message = DynamicMessage::decode(method(path)?.output(), response).ok()?;
-    serde_json::to_vec(&message).ok()
+    let mut json = Serializer::new(Vec::new());
+    message.serialize_with_options(&mut json, &defaults.options()).ok()?;
+    Some(json.into_inner())
 }
 
 /// Converts an encoded message into JSON. `None`: the type is unknown, or the message has another one.
-pub fn decode(kind: &str, message: &[u8]) -> Option<Value> {
+pub fn decode(kind: &str, message: &[u8], defaults: Defaults) -> Option<Value> {
     let message = DynamicMessage::decode(TYPES.get_message_by_name(kind)?, message).ok()?;
-    serde_json::to_value(&message).ok()
+    message.serialize_with_options(serde_json::value::Serializer, &defaults.options()).ok()
 }
 
 /// Runs a conversion of a message with this size. A large one waits for its turn among the large responses, and runs

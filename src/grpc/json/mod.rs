@@ -10,8 +10,9 @@
 //!    [`mod@targets`] serves the service discovery of Prometheus.
 //! 4. [`mod@error_response`] converts an error, which is a gRPC status until then.
 //!
-//! Unary methods have the form of the Connect protocol, <https://connectrpc.com/docs/protocol>. `docs/http.md`
-//! describes the interface for its users.
+//! The paths, the errors and the timeout follow <https://connectrpc.com/docs/protocol>. The node does not implement the
+//! binary encoding or the streams of that protocol, because its libraries also speak gRPC. `docs/http.md` and
+//! `docs/openapi.yaml` describe the interface for its users.
 
 mod browsers;
 mod error_response;
@@ -39,8 +40,8 @@ use tonic::codegen::http::{self, HeaderMap, HeaderValue, Method, StatusCode, Ver
 pub use self::browsers::WebAccess;
 pub use self::error_response::{error_json, of as error_response};
 pub(super) use self::events::watch;
+pub use self::messages::{Defaults, decode_response, encode_request};
 use self::messages::{JSON, convert};
-pub use self::messages::{decode_response, encode_request};
 pub(super) use self::targets::{TARGETS_PATH, targets};
 use super::api::Api;
 use super::bodies::RequestBody;
@@ -140,7 +141,7 @@ fn refuse(request: &http::Request<Body>) -> Option<http::Response<Body>> {
     }
     let headers = request.headers();
     if is_unary && !is_json(headers) {
-        let why = format!("send the header Content-Type: {JSON}; gRPC needs HTTP/2");
+        let why = format!("send the header Content-Type: {JSON}, or use gRPC over HTTP/2");
         return refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, why);
     }
     let encoding = headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity");
@@ -181,8 +182,8 @@ pub(super) async fn unary<F: Future<Output = Result<Bytes, Status>>>(
     // The request is done, so an error must not suggest that it had no effect.
     let failed = || errors::outcome_unknown("the response was not converted to JSON in time");
     let (bytes, deadline) = (response.len(), Instant::now() + LONGEST_TIMEOUT);
-    let json = convert(api, bytes, deadline, move || messages::decode_response(path, &response));
-    let json = json.await.ok().flatten().ok_or_else(failed)?;
+    let decode = move || decode_response(path, &response, Defaults::Included);
+    let json = convert(api, bytes, deadline, decode).await.ok().flatten().ok_or_else(failed)?;
     let mut response = http::Response::new(Body::new(axum::body::Body::from(json)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
     Ok(response)

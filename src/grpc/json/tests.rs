@@ -103,11 +103,37 @@ async fn messages_have_the_canonical_json() {
     let granted = post(&address, path, &request).await;
     assert_eq!(granted.status, 200, "{}", granted.body);
     let allocation = &granted.body["allocations"][0];
-    assert_eq!(allocation["ports"], json!([{"range": "service", "number": 40_001}]));
+    assert_eq!(allocation["ports"], json!([{"name": "", "range": "service", "number": 40_001}]));
     assert_eq!(allocation["confirmWithinMs"], "5000");
     assert_eq!((&allocation["phase"], &allocation["token"]), (&json!("RESERVED"), &json!("3")));
-    assert_eq!(granted.body.get("repeatedRequest"), None, "default values are omitted");
+    assert_eq!(granted.body["repeatedRequest"], false);
     assert_eq!(post(&address, path, &request).await.body["repeatedRequest"], true);
+}
+
+#[tokio::test]
+async fn zeros_are_sent_and_unset_fields_are_not() {
+    let (_, address) = node().await;
+    let mut watch = Watch::start(&address, "?namePrefix=g", "").await;
+    assert_eq!(watch.next().await.1, "progress");
+    let spec = json!({"address": "gpu1", "gpus": [{"index": 0, "memoryBytes": 9}]});
+    let register = json!({"name": "x", "spec": spec}).to_string();
+    let registered = post(&address, methods::WORKER_REGISTER.info.path, &register).await.body;
+    let gpu = json!({"index": 0, "memoryBytes": "9", "heldBytes": "0", "holders": [], "holderCount": 0,
+        "exclusive": false});
+    assert_eq!(registered["worker"]["gpus"], json!([gpu]), "{registered}");
+
+    let claim =
+        json!({"name": "g", "uid": "u", "gpus": {"count": 1, "exclusive": true}, "worker": "x"});
+    let allocate = json!({ "claims": [claim] }).to_string();
+    let granted = post(&address, methods::ALLOCATE.info.path, &allocate).await.body;
+    assert_eq!(granted["allocations"][0]["gpus"][0]["index"], 0, "{granted}");
+    assert_eq!(watch.next_change().await.2["allocation"], granted["allocations"][0]);
+
+    // An absent limit does not apply, and a limit of 0 allows nothing.
+    let quota = r#"{"quota": {"gpus": 0}}"#;
+    assert_eq!(post(&address, methods::QUOTA_SET.info.path, quota).await.status, 200);
+    let quotas = post(&address, methods::QUOTA_LIST.info.path, "{}").await.body;
+    assert_eq!(quotas["defaultQuota"], json!({"gpus": "0"}));
 }
 
 #[tokio::test]

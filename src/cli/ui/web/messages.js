@@ -1,4 +1,4 @@
-// Converts the JSON of the API for the pages. That JSON omits empty fields, and has 64-bit numbers as strings.
+// Converts the JSON of the gateway for the pages. That JSON omits empty fields, and has 64-bit numbers as strings.
 //
 // Times and sizes become numbers here. Tokens and tickets stay strings, because they are only sent back.
 
