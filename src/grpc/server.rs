@@ -137,10 +137,11 @@ fn standard_services(readiness: Readiness) -> io::Result<Routes> {
     Ok(routes.prepare())
 }
 
-/// The services of the client listener, for reflection.
+/// The services of the client listener, for reflection. Tools such as grpcurl also look up the details of errors here.
 fn described_services() -> Builder<'static> {
     let builder = Builder::configure()
         .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(v1::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(v1alpha::FILE_DESCRIPTOR_SET)

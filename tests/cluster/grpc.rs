@@ -535,7 +535,9 @@ fn every_node_serves_health_and_reflection() {
                 "portwarden.v1.Workers",
             ];
             assert_eq!(listed, served.into(), "exactly the services of the client listener");
-            for symbol in ["portwarden.v1.Claim", "portwarden.v1.Error.Reason"] {
+            for symbol in
+                ["portwarden.v1.Claim", "portwarden.v1.Error.Reason", "google.rpc.ErrorInfo"]
+            {
                 let symbol = MessageRequest::FileContainingSymbol(symbol.into());
                 let mut answers =
                     client.server_reflection_info(ask(symbol)).await.unwrap().into_inner();
