@@ -464,7 +464,8 @@ struct GpusInFile {
     memory: Option<String>,
     memory_bytes: Option<u64>,
     exclusive: Option<bool>,
-    memory_by_index: BTreeMap<u32, String>,
+    /// The keys are texts, because JSON has no others.
+    memory_by_index: BTreeMap<String, String>,
     models: Vec<String>,
     min_memory: Option<String>,
     linked: bool,
@@ -509,14 +510,18 @@ pub(super) fn parse_claims(text: &str) -> Result<Vec<v1::Claim>, String> {
 
 /// Parses a YAML or JSON list that is the whole document, or stands under `key`. Errors name the line and column.
 pub(super) fn list_or_key<T: DeserializeOwned>(text: &str, key: &str) -> Result<Vec<T>, String> {
-    let shape: serde_norway::Value = serde_norway::from_str(text).map_err(|e| e.to_string())?;
-    match shape {
-        serde_norway::Value::Sequence(_) => serde_norway::from_str(text),
-        serde_norway::Value::Mapping(keys) if keys.keys().eq([key]) => serde_norway::from_str(text)
+    match yaml_or_json(text)? {
+        serde_norway::Value::Sequence(_) => yaml_or_json(text),
+        serde_norway::Value::Mapping(keys) if keys.keys().eq([key]) => yaml_or_json(text)
             .map(|lists: BTreeMap<String, Vec<T>>| lists.into_values().flatten().collect()),
-        _ => return Err(format!("must be a list, or a mapping with the single key {key:?}")),
+        _ => Err(format!("must be a list, or a mapping with the single key {key:?}")),
     }
-    .map_err(|e| e.to_string())
+}
+
+/// The YAML parser reads most JSON, but refuses a leading tab and the escapes of a surrogate pair, for example.
+fn yaml_or_json<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    serde_norway::from_str(text)
+        .or_else(|error| serde_json::from_str(text).map_err(|_| error.to_string()))
 }
 
 fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
@@ -573,9 +578,10 @@ fn gpus_from_file(gpus: GpusInFile) -> Result<v1::GpuRequest, String> {
             return Err(format!("gpus: must have {one}"));
         }
     };
-    let by_index = gpus.memory_by_index.iter();
-    let by_index = by_index.map(|(index, text)| {
-        size(&format!("gpus.memory_by_index[{index}]"), text).map(|bytes| (*index, bytes))
+    let by_index = gpus.memory_by_index.iter().map(|(key, text)| {
+        let no_index = |_| format!("gpus.memory_by_index: {key:?} must be the index of a GPU");
+        let index = key.parse().map_err(no_index)?;
+        size(&format!("gpus.memory_by_index[{index}]"), text).map(|bytes| (index, bytes))
     });
     Ok(v1::GpuRequest {
         count: gpus.count,
@@ -609,6 +615,29 @@ mod tests {
     }
 
     #[test]
+    fn claims_file_means_the_same_in_yaml_and_json() {
+        let (_, example) = EXPLANATION.split_once("under the key `claims`:\n").unwrap();
+        let (example, _) = example.split_once("\n\n").unwrap();
+        let other_fields = "
+            - {name: a, uid: u, selector: zone=a, gpus: {memory_by_index: {0: 24GiB, 1: 8GiB}}}
+            - {name: b, gpus: {indexes: [0], memory_bytes: 9}, ports: [{contiguous: 2, first: 9}]}
+            - {name: c, gpus: {count: 2, exclusive: true, models: [A100], min_memory: 40GB, linked: true}}
+            - {name: d, memory: 1073741824, ports: [{specific: 9}], labels: {1: true}}";
+        for yaml in [example, other_fields] {
+            let value: serde_norway::Value = serde_norway::from_str(yaml).unwrap();
+            let json = serde_json::to_string(&value).unwrap();
+            assert_eq!(parse_claims(&json), Ok(parse_claims(yaml).unwrap()), "{json}");
+        }
+    }
+
+    #[test]
+    fn json_need_not_be_valid_yaml() {
+        for json in ["\t[\"🚀\"]", r#"["\ud83d\ude80"]"#, "{\"key\"\n: [\"🚀\"]}"] {
+            assert_eq!(list_or_key(json, "key"), Ok(vec!["🚀".to_string()]), "{json}");
+        }
+    }
+
+    #[test]
     fn gpus_in_a_file_are_whole_by_default() {
         let gpus = |text: &str| parse_claims(&format!("- {{name: a, gpus: {{{text}}}}}"));
         assert_eq!(gpus("count: 2").unwrap(), gpus("count: 2, exclusive: true").unwrap());
@@ -623,9 +652,11 @@ mod tests {
             ("[]", "0 claims; 1 to 64"),
             ("- {name: a, wroker: w}", "wroker"),
             ("- {worker: w}", "name"),
+            (r#"[{"name": "a", "labels": {"k": "1", "k": "2"}}]"#, "duplicate"),
             ("- {name: a, ports: [{count: -1}]}", "-1"),
             ("- {name: a, ports: [{count: 1, specific: 2}]}", "claims[0].ports[0]"),
             ("- {name: a, gpus: {count: 1, memory: 17TiB}}", "16 TiB"),
+            ("- {name: a, gpus: {memory_by_index: {first: 1GiB}}}", "\"first\" must be the index"),
             ("- {name: a, worker: w, selector: x}", "selector"),
             ("- {name: a, worker: w, confirm_within: 0s}", "1s to 24h"),
             ("- {name: a, worker: w, policy: spread}", "policy"),

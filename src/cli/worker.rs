@@ -667,6 +667,24 @@ mod tests {
     }
 
     #[test]
+    fn workers_file_means_the_same_in_yaml_and_json() {
+        let yaml = "
+            - name: w1
+              address: h
+              labels: {zone: a, 1: true}
+              ranges: [{name: service, first: 1, last: 9}]
+              reserved: [2]
+              gpus: [{index: 0, memory: 24GiB, model: A100, uuid: GPU-1, vendor: nvidia}, {memory_bytes: 9}]
+              gpu_links: [NV12=0-1]
+              memory: 64GiB
+              advertise: gpu1.example
+              gpu_overcommit: 150";
+        let value: serde_norway::Value = serde_norway::from_str(yaml).unwrap();
+        let json = serde_json::to_string(&value).unwrap();
+        assert_eq!(parse_workers(&json), Ok(parse_workers(yaml).unwrap()), "{json}");
+    }
+
+    #[test]
     fn workers_file_is_parsed_and_errors_name_the_field() {
         let text = "workers:\n- name: w1\n  address: h\n  ranges: [{name: service, first: 1, last: 9}]\n  gpus: [{memory: 24GiB}]\n";
         let workers = parse_workers(text).unwrap();
