@@ -5,8 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use portwarden_proto::methods::{self, MethodInfo};
-
 fn read(path: &str) -> String {
     fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
@@ -131,17 +129,4 @@ fn field_failures_page_names_existing_tests() {
         }
         assert!(tests > 0, "{} has no test", row[0]);
     }
-}
-
-#[test]
-fn security_page_lists_the_role_of_every_method() {
-    let page = read("docs/security.md");
-    let (_, roles) = page.split_once("| method | role |").unwrap();
-    let (roles, _) = roles.split_once("\n\n").unwrap();
-    let listed: BTreeSet<_> = rows(&format!("|\n{roles}")).into_iter().collect();
-    let row = |method: &MethodInfo| {
-        let path = method.path.strip_prefix("/portwarden.v1.").unwrap();
-        vec![path.to_string(), method.role.name().to_string()]
-    };
-    assert_eq!(listed, methods::ALL.iter().map(row).collect());
 }

@@ -1,0 +1,5178 @@
+# Do not edit. `UPDATE_GOLDENFILES=1 cargo test --test api_docs` generates this file from proto/.
+openapi: 3.0.3
+info:
+  title: portwarden
+  version: v1
+  license:
+    name: Apache-2.0
+  description: |-
+    The API of portwarden as JSON over HTTP. Any node accepts every request. `docs/http.md` has examples.
+
+    - 64-bit numbers are strings. Requests can use numbers instead.
+    - Descriptions have the names of the proto files: `confirm_within_ms` is the property `confirmWithinMs`.
+    - A response has every property, except for objects, optional values and alternatives that are not set.
+    - `Cluster.Snapshot` is only available with gRPC.
+servers:
+- url: http://127.0.0.1:7601
+  description: The first node of `portwarden dev`
+security:
+- accessToken: []
+- {}
+tags:
+- name: Allocator
+  description: |-
+    Grants network ports and GPUs of workers to instances, and reclaims them.
+
+    An instance is anything that needs ports: a container, a process, a replica of a service. The normal path is
+    Allocate before the instance starts, Confirm once it listens, and Release after it has ended.
+
+    A client can send every call to any node. The node forwards writes and linearizable reads to the leader.
+
+    Deadlines: a node reads the deadline from the header `grpc-timeout`. The default is 10 s, the maximum 60 s. A
+    request can have 1 MiB, a response 4 MiB.
+
+    The file errors.proto describes the errors, and what a client should do about each.
+- name: Queue
+  description: |-
+    The requests that wait for ports and GPUs, and the quotas of their owners.
+
+    A client waits like this:
+
+    1. It gets a lease with Leases.Grant, and keeps it alive.
+    2. It calls Allocator.Allocate with this lease as `wait_lease`.
+    3. If the response has `waiting`, it calls Await until the state is no longer WAITING.
+    4. If it gives up, it calls Cancel.
+
+    docs/queue.md describes the order of the queue. The file errors.proto describes the errors.
+- name: History
+  description: |-
+    Shows who held which ports and GPUs in the past (docs/history.md).
+
+    Times are Unix times in milliseconds, by the clock of the leader at that moment.
+
+    Both methods respond in pages. A page can be short or empty before the last one, which has an empty
+    `next_page_token`. Any node accepts the token. ABORTED (ErrorInfo PAGE_EXPIRED): too many allocations have ended since
+    the first page; start again.
+- name: Workers
+  description: |-
+    Manages workers: the machines, or network namespaces of machines, whose ports and GPUs the cluster grants.
+
+    An operator registers a worker, or its agent does. The agent (`portwarden agent`) runs on the worker and reports
+    which ports, processes and GPUs are in use. With these reports, the cluster frees allocations of instances that
+    have ended, and quarantines ports that other programs use.
+
+    The file errors.proto describes the errors.
+- name: Leases
+  description: |-
+    Leases reclaim allocations from holders that have stopped. A holder gets a lease with Grant, attaches its
+    allocations to it, and renews it with KeepAlive. If it stops, the lease expires after `ttl_ms`, and the allocations
+    end. On a worker with an agent they first become LINGERING, until the agent has evidence that the instance has
+    ended.
+
+    The file errors.proto describes the errors.
+- name: Cluster
+  description: |-
+    Manages the nodes of the cluster, which form one Raft group.
+
+    Members are voters or learners. Voters elect the leader and confirm writes: the cluster works while a majority of
+    them is reachable. Learners only receive the data. A new node joins as a learner, and becomes a voter with
+    PromoteMember.
+
+    The leader changes the membership, one change at a time. Every change is idempotent: if the cluster is already as
+    requested, the call succeeds. FAILED_PRECONDITION: the change is not allowed now; the message has the reason and
+    the next step. The file errors.proto describes the other errors.
+- name: Tokens
+  description: |-
+    Manages access tokens. A client without a certificate identifies itself with one, in the header
+    `authorization: Bearer TOKEN` of each request. Nodes accept tokens only over TLS.
+
+    A token is a secret text that the client chooses, with at least 256 random bits. The cluster stores only its SHA-256.
+    So nobody can read a token from the cluster or from a backup.
+
+    The file errors.proto describes the errors.
+paths:
+  /portwarden.v1.Allocator/Watch:
+    get:
+      operationId: Allocator_Watch
+      tags:
+      - Allocator
+      parameters:
+      - name: Last-Event-ID
+        in: header
+        description: The `id` of the last received event. The watch resumes after it, and ignores `fromRevision`.
+        schema:
+          type: string
+      - in: query
+        name: fromRevision
+        schema:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        description: 'The first revision to send, at most the current one + 1. 0: only changes after the start of the watch.'
+      - in: query
+        name: worker
+        schema:
+          type: string
+        description: The name of a worker.
+      - in: query
+        name: selector
+        schema:
+          type: string
+        description: A selector on the labels of the allocation. Selection.selector describes the syntax.
+      - in: query
+        name: namePrefix
+        schema:
+          type: string
+      responses:
+        '200':
+          description: |-
+            An endless stream of server-sent events, which needs a client for that format. The `data` is JSON:
+
+            - The event `progress` has only a `revision`, up to which the client has received all changes.
+            - The event `end` has an `ErrorResponse`, and is the last one.
+            - Every other event has a `WatchEvent`, and is named by its `type`.
+          content:
+            text/event-stream:
+              schema:
+                type: string
+        default:
+          $ref: '#/components/responses/Failure'
+      description: |-
+        Streams every change from a revision on, in order and without gaps. To follow the whole cluster, call List, then
+        Watch from the revision of the listing + 1.
+
+        Any node serves the stream from its own copy of the data. Messages without events show how far that copy is: the
+        node sends them after it has checked with the leader. The stream ends with COMPACTED, AHEAD, SLOW_WATCHER or, if
+        this node has lost the leader, NOT_READY.
+
+        Role: `reader`.
+
+        Filters that are set must all match. Without filters, the stream has every event.
+
+        With `selector` or `name_prefix`, it has only events of matching allocations. With `worker` alone, it also has the
+        events of that worker. Events of leases, the queue and the cluster need a stream without filters.
+  /prometheus/targets:
+    get:
+      operationId: Prometheus_Targets
+      tags:
+      - Allocator
+      description: |-
+        Lists instances for the HTTP service discovery of Prometheus (`docs/discovery.md`).
+
+        Role: `reader`.
+      parameters:
+      - name: selector
+        in: query
+        description: A selector on the labels of the allocation.
+        schema:
+          type: string
+      - name: port
+        in: query
+        description: The name of the port.
+        schema:
+          type: string
+      responses:
+        '200':
+          description: One group for each instance.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  $ref: '#/components/schemas/TargetGroup'
+        default:
+          $ref: '#/components/responses/Failure'
+  /portwarden.v1.Allocator/Allocate:
+    post:
+      description: |-
+        Grants all claims of the request, or none. The cluster places them in the order of the request, and each claim
+        sees the ports and GPUs that the earlier ones took. Several claims form a gang and get the same token.
+
+        Idempotent by name and uid: a retry returns the existing allocations, with `repeated_request` set. The same name
+        with another uid, or with any other difference, is refused with NAME_TAKEN.
+
+        With `wait_lease`, a request that does not fit now joins the queue. The service Queue describes the next steps.
+
+        Role: `scheduler`.
+      operationId: Allocator_Allocate
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/AllocateRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/AllocateResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/Confirm:
+    post:
+      description: |-
+        Reports that the instance runs and listens: the allocation becomes BOUND. Without it, the allocation is
+        reclaimed some time after its `confirm_within_ms`. The call also brings a LINGERING allocation back to BOUND.
+        Idempotent by name and token.
+
+        NOT_FOUND with ErrorInfo DEPARTED: the allocation was reclaimed, and its ports may belong to another instance.
+        The holder must stop using them.
+
+        INVALID_ARGUMENT: `liveness` is from another machine or boot than the one that the worker's agent reports.
+
+        Role: `scheduler`.
+      operationId: Allocator_Confirm
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ConfirmRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ConfirmResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/Attach:
+    post:
+      description: |-
+        Moves an allocation to another lease, or detaches it from its lease. Refused while the allocation is LINGERING:
+        confirm it first, with the new lease. Idempotent by name and token.
+
+        Role: `scheduler`.
+      operationId: Allocator_Attach
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/AttachRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/AttachResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/Release:
+    post:
+      description: |-
+        Ends an allocation once its holder no longer uses the ports and GPUs. Idempotent: if the allocation does not
+        exist, the call succeeds with `released` = false.
+
+        On a worker without an agent, everything is free at once. On a worker with an agent:
+        - Each port is granted again after the agent has seen it closed, unless the request sets `closed`.
+        - GPUs and host memory are free at once after a release with `token`.
+        - With `force` or `may_run`, an allocation that has GPUs or host memory becomes LINGERING and gets a `stop` mark.
+          It ends when the agent has seen its instance end, or when its holder releases it.
+
+        Role: `scheduler`.
+      operationId: Allocator_Release
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ReleaseRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ReleaseResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/Stop:
+    post:
+      description: |-
+        Asks the instance of an allocation to end: sets the `stop` mark of the allocation, and changes nothing else. The
+        holder sees the mark in Watch, ends the instance, and calls Release.
+
+        With the `ticket` of a waiting request as its token, the call removes that request from the queue.
+
+        Idempotent by name and token: the first mark stays. The call also succeeds if the allocation does not exist.
+
+        Role: `scheduler`.
+      operationId: Allocator_Stop
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/StopRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/StopResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/ReportConflict:
+    post:
+      description: |-
+        Reports that a port of an allocation is in use by something else ("address already in use"). The cluster
+        quarantines the port and replaces it with another free port of the same range. If the port belongs to a
+        contiguous request, the ports of that request move together. The allocation is then RESERVED again, and needs
+        another Confirm.
+
+        The allocation is reclaimed (`reclaimed`) in three cases:
+        - The claim requested this port by its number.
+        - The range has no other free port, or not enough contiguous ones.
+        - The allocation has had 32 replacements already.
+
+        To limit the damage of a faulty client, the cluster quarantines at most 8 ports for one allocation, and at most a
+        quarter of a range for all reports. Further reported ports are replaced, but not quarantined.
+
+        A retry of the last report returns the same allocation. FAILED_PRECONDITION if the worker is LOST or UNVERIFIED.
+
+        Role: `scheduler`.
+      operationId: Allocator_ReportConflict
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ReportConflictRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ReportConflictResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/Get:
+    post:
+      description: |-
+        Returns one allocation by name. NOT_FOUND with ErrorInfo DEPARTED has the reason if it was reclaimed.
+
+        Role: `reader`.
+      operationId: Allocator_Get
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/GetRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/GetResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/List:
+    post:
+      description: |-
+        Lists allocations in order of name, in pages. All pages show the same revision.
+
+        A page can be short or even empty before the last one: a node looks at no more than 20 000 allocations for one
+        page, and ends it at about 2 MiB. The last page has an empty `next_page_token`.
+
+        The node that built the first page keeps that revision for 2 minutes after each page. If it is gone, or another
+        node has become the leader, the call fails with ABORTED (ErrorInfo PAGE_EXPIRED): start the listing again.
+
+        Role: `reader`.
+      operationId: Allocator_List
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ListRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/Explain:
+    post:
+      description: |-
+        Returns what Allocate would answer now, and for each worker that was tried why it fits or not. Changes nothing.
+
+        Role: `reader`.
+      operationId: Allocator_Explain
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ExplainRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ExplainResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/Batch:
+    post:
+      description: |-
+        Runs many commands with one request. This costs much less than one request for each command.
+
+        - Each command has its own result: the response or the error of the unary method. A failed command does not affect
+          the others.
+        - The commands can be applied in any order. If a command depends on the result of another one, send it in a later
+          batch.
+        - If the batch as a whole fails, each command has the outcome that the error describes. To find out the result of
+          a command with an unknown outcome, send it again with the same uid or token.
+
+        Role: `scheduler`.
+      operationId: Allocator_Batch
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/BatchRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/BatchResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Queue/Await:
+    post:
+      description: |-
+        Returns the state of a request. While the request waits, the node holds the response back for up to `wait_ms`. It
+        responds at once when the request is granted or ends.
+
+        A node holds at most 512 calls of one connection, and responds to further ones at once. So a client must leave at
+        least 1 s between the starts of two calls for the same request. A scheduler with more requests should use
+        Allocator.Watch, which shows each grant as `allocated`.
+
+        Role: `reader`.
+      operationId: Queue_Await
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/AwaitRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/AwaitResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Queue
+  /portwarden.v1.Queue/Cancel:
+    post:
+      description: |-
+        Withdraws a request in every state: removes it from the queue, or releases its allocations if it was granted
+        meanwhile. Call it only if no instance of the request runs. The cluster never grants these uids afterwards, even if
+        the Allocate arrives later. Idempotent.
+
+        Role: `scheduler`.
+      operationId: Queue_Cancel
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/CancelRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/CancelResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Queue
+  /portwarden.v1.Queue/List:
+    post:
+      description: |-
+        Lists the waiting requests by position, in pages, like Allocator.List.
+
+        Role: `reader`.
+      operationId: Queue_List
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ListQueueRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListQueueResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Queue
+  /portwarden.v1.Queue/SetQuota:
+    post:
+      description: |-
+        Replaces the quota of an owner, or the default quota. Ends no allocation. Idempotent.
+
+        Role: `operator`.
+      operationId: Queue_SetQuota
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/SetQuotaRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/SetQuotaResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Queue
+  /portwarden.v1.Queue/SetTeam:
+    post:
+      description: |-
+        Replaces the members of a team. Their later requests and allocations belong to the team. Idempotent.
+
+        Role: `operator`.
+      operationId: Queue_SetTeam
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/SetTeamRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/SetQuotaResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Queue
+  /portwarden.v1.Queue/ListQuotas:
+    post:
+      description: |-
+        Lists the quotas in order of owner, in pages, like Allocator.List.
+
+        Role: `reader`.
+      operationId: Queue_ListQuotas
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ListQuotasRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListQuotasResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Queue
+  /portwarden.v1.History/List:
+    post:
+      description: |-
+        Lists the allocations that existed at some moment of a period, each of them once. The allocations that still existed
+        at the first page come first, in order of name. The others follow, from the latest end to the earliest.
+
+        Role: `reader`.
+      operationId: History_List
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ListHistoryRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListHistoryResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - History
+  /portwarden.v1.History/Sum:
+    post:
+      description: |-
+        Adds up the same allocations by owner, worker or program. The total of a group is the sum of all pages.
+
+        Role: `reader`.
+      operationId: History_Sum
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/SumHistoryRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/SumHistoryResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - History
+  /portwarden.v1.Workers/Register:
+    post:
+      description: |-
+        Adds a worker, or replaces the spec of an existing one. Allocations and quarantines stay. If the spec has no
+        identity, the worker keeps the current one. Idempotent.
+
+        FAILED_PRECONDITION: the new spec would remove a port or GPU that an allocation holds, or the agent of this
+        worker still reports from another boot or namespace (AGENT_REPORTS; retry after the delay in RetryInfo).
+
+        ALREADY_EXISTS: another worker has the same GPU or network namespace (ErrorInfo IDENTITY_TAKEN), or manages some
+        of these ports at the same address (ErrorInfo ADDRESS_TAKEN). `owner` is the name of that worker.
+
+        Role: `agent`.
+      operationId: Workers_Register
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/RegisterRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/WorkerResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Workers/Update:
+    post:
+      description: |-
+        Changes some fields of the spec of an existing worker. Errors as for Register. Idempotent.
+
+        Role: `agent`.
+      operationId: Workers_Update
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/UpdateRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/WorkerResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Workers/SetPhase:
+    post:
+      description: |-
+        Allows or stops new allocations on a worker. On a worker that is LOST or UNVERIFIED, this sets the phase to which
+        it returns afterwards. Idempotent.
+
+        Role: `operator`.
+      operationId: Workers_SetPhase
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/SetPhaseRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/WorkerResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Workers/Verify:
+    post:
+      description: |-
+        Ends the phase UNVERIFIED, which workers have after a restore from a backup. Before the call, an operator must
+        make sure that only known instances run on the worker. Idempotent.
+
+        Role: `operator`.
+      operationId: Workers_Verify
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/VerifyRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/WorkerResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Workers/Remove:
+    post:
+      description: |-
+        Removes a worker. FAILED_PRECONDITION if it has allocations, unless `force` is set. Idempotent: if the worker
+        does not exist, the call succeeds with `removed` = false.
+
+        Role: `operator`.
+      operationId: Workers_Remove
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/RemoveRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/RemoveResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Workers/Get:
+    post:
+      description: 'Role: `reader`.'
+      operationId: Workers_Get
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/GetWorkerRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/WorkerResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Workers/List:
+    post:
+      description: |-
+        Lists workers in order of name, in pages, like Allocator.List.
+
+        Role: `reader`.
+      operationId: Workers_List
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ListWorkersRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListWorkersResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Workers/ListUsage:
+    post:
+      description: |-
+        Lists the measured usage of the workers that have GPUs, in order of name and in pages, like Allocator.List.
+
+        The usage is not replicated: the leader keeps the last report of each agent in memory. So it is unknown for a few
+        seconds after a change of the leader. Clients must show missing usage as unknown, and never as idle.
+
+        Role: `reader`.
+      operationId: Workers_ListUsage
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ListUsageRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListUsageResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Workers/Quarantine:
+    post:
+      description: |-
+        Excludes ports or GPUs from new allocations, until LiftQuarantine. Idempotent.
+
+        Ports that an allocation holds cannot be quarantined (FAILED_PRECONDITION). GPUs can: their holders keep them.
+
+        Role: `operator`.
+      operationId: Workers_Quarantine
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/QuarantineRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/WorkerResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Workers/LiftQuarantine:
+    post:
+      description: |-
+        Ends the quarantine of ports or GPUs, whoever set it. Also makes released ports available at once that the
+        worker's agent has not seen closed yet. Idempotent.
+
+        Role: `operator`.
+      operationId: Workers_LiftQuarantine
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/LiftQuarantineRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/WorkerResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Workers/Report:
+    post:
+      description: |-
+        Sends one sample of the worker's ports, processes and GPUs. Only agents call this. It also shows that the agent
+        is alive: without a report for `lost_after_ms`, the worker becomes LOST.
+
+        The leader compares each sample with the allocations. Most decisions need the same result in several consecutive
+        samples. A sample that cannot be used is ignored, and the response has the reason.
+
+        FAILED_PRECONDITION, ErrorInfo OTHER_IDENTITY: the worker is registered for another boot or network namespace.
+        The agent must call Register first, as after each boot. NOT_FOUND: the worker is not registered.
+
+        Role: `agent`.
+      operationId: Workers_Report
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ReportRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ReportResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Workers
+  /portwarden.v1.Leases/Grant:
+    post:
+      description: |-
+        Creates a lease. Not idempotent: a retry can create a second lease, which expires unused.
+
+        Role: `scheduler`.
+      operationId: Leases_Grant
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/GrantRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/GrantResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Leases
+  /portwarden.v1.Leases/KeepAlive:
+    post:
+      description: |-
+        Renews leases. A lease that does not exist any more has `ttl_ms` = 0 in the response.
+
+        If a lease is about to expire when the request arrives, the node first waits up to 250 ms for the outcome.
+
+        Count `ttl_ms` from the moment at which you sent the request, not from the response. Send the next request after
+        a third of that time, to leave time for retries.
+
+        The leader responds only after a majority of the voters has confirmed that it still leads.
+
+        Role: `scheduler`.
+      operationId: Leases_KeepAlive
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/KeepAliveRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/KeepAliveResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Leases
+  /portwarden.v1.Leases/Revoke:
+    post:
+      description: |-
+        Ends a lease at once, with the same effect as an expiry. Idempotent: `revoked` is false if it did not exist.
+
+        Role: `scheduler`.
+      operationId: Leases_Revoke
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/RevokeRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/RevokeResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Leases
+  /portwarden.v1.Leases/Get:
+    post:
+      description: |-
+        Returns a lease and the names of its allocations.
+
+        Role: `reader`.
+      operationId: Leases_Get
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/GetLeaseRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/GetLeaseResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Leases
+  /portwarden.v1.Leases/List:
+    post:
+      description: |-
+        Lists leases in order of id, in pages, like Allocator.List.
+
+        Role: `reader`.
+      operationId: Leases_List
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ListLeasesRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListLeasesResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Leases
+  /portwarden.v1.Cluster/Status:
+    post:
+      description: |-
+        Returns the state of the cluster, as far as this node can find out. Works on every node, also without a leader.
+
+        Role: `reader`.
+      operationId: Cluster_Status
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/StatusRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/StatusResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/ListMembers:
+    post:
+      description: |-
+        Returns the members after all changes that were acknowledged before the call. Needs a majority, except with
+        endpoints_only. Status also shows the members without a majority.
+
+        Role: `reader`.
+      operationId: Cluster_ListMembers
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ListMembersRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListMembersResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/AddMember:
+    post:
+      description: |-
+        Adds a node as a learner before the node itself has started. A node that starts with `serve --join` adds itself,
+        so this call is optional.
+
+        Role: `admin`.
+      operationId: Cluster_AddMember
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/AddMemberRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListMembersResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/PromoteMember:
+    post:
+      description: |-
+        Makes a learner a voter. Waits until the learner has nearly all of the log, at most until the deadline of the
+        call: then it fails with ErrorInfo LAGGING, and can be retried.
+
+        Role: `admin`.
+      operationId: Cluster_PromoteMember
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/MemberRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListMembersResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/RemoveMember:
+    post:
+      description: |-
+        Removes a member permanently: its id can never be used again. If it is the leader, another voter takes over first.
+        The cluster revokes the certificates that it has issued to the member.
+
+        With `name`, this removes a whole machine: it drains the worker, removes the member, revokes the certificates, and
+        removes the worker. FAILED_PRECONDITION of type WORKER_IN_USE: the worker is DRAINING now, and still has allocations.
+
+        Role: `admin`.
+      operationId: Cluster_RemoveMember
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/RemoveMemberRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListMembersResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/TransferLeader:
+    post:
+      description: |-
+        Makes another voter the leader. The voter must be reachable and have nearly all of the log.
+
+        Role: `admin`.
+      operationId: Cluster_TransferLeader
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/MemberRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListMembersResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/SetFeatureLevel:
+    post:
+      description: |-
+        Enables the features of a new version on all nodes, after the last node was upgraded. The level can only rise.
+        FAILED_PRECONDITION if a member cannot be reached, or runs a version that does not support the level.
+
+        Role: `admin`.
+      operationId: Cluster_SetFeatureLevel
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/SetFeatureLevelRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/SetFeatureLevelResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/SetSizing:
+    post:
+      description: |-
+        Sets the number of voters that the cluster maintains automatically, and when it replaces an unreachable voter. A field that
+        is missing keeps its value.
+
+        Role: `admin`.
+      operationId: Cluster_SetSizing
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/SetSizingRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/Sizing'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/IssueCertificates:
+    post:
+      description: |-
+        Signs and records the certificates with which a new machine joins the cluster (`portwarden up --join`). Needs a join
+        token. A machine whose keys are already recorded gets certificates with the same name again. An admin can send an
+        empty request, and gets the certificate of the certificate authority (CA).
+        FAILED_PRECONDITION: the cluster gets its certificates from elsewhere, or has the maximum number of members.
+        ALREADY_EXISTS: the token is for workers, and another machine has the name.
+
+        Role: `join`.
+      operationId: Cluster_IssueCertificates
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/IssueCertificatesRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/IssueCertificatesResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/RenewCertificates:
+    post:
+      description: |-
+        Signs new certificates for a machine whose keys are recorded. Needs no join token.
+
+        Role: `agent`.
+      operationId: Cluster_RenewCertificates
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/IssueCertificatesRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/IssueCertificatesResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/ListCertificates:
+    post:
+      description: |-
+        Lists the certificates that the cluster has recorded, and the names that it has revoked, in order of name.
+
+        Role: `admin`.
+      operationId: Cluster_ListCertificates
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ListCertificatesRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListCertificatesResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Cluster/RevokeCertificates:
+    post:
+      description: |-
+        Revokes all certificates with a name, permanently. If a member has them, the cluster removes it first. Within a
+        second, all nodes that can reach the leader refuse the certificates and end their streams. Idempotent.
+
+        Role: `admin`.
+      operationId: Cluster_RevokeCertificates
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/RevokeCertificatesRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/RevokeCertificatesResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Cluster
+  /portwarden.v1.Tokens/Create:
+    post:
+      description: |-
+        Creates an access token. Idempotent: a retry with the same fields returns the existing token. The same name with
+        other fields is refused with ALREADY_EXISTS.
+
+        Role: `admin`.
+      operationId: Tokens_Create
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/CreateTokenRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/CreateTokenResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Tokens
+  /portwarden.v1.Tokens/Bootstrap:
+    post:
+      description: |-
+        Creates the first token of a cluster, with the role admin. It works once. The caller identifies itself with the
+        content of the file `bootstrap-secret` in the data directory of the node that it calls.
+
+        Role: `bootstrap`.
+      operationId: Tokens_Bootstrap
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/BootstrapTokenRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/CreateTokenResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Tokens
+  /portwarden.v1.Tokens/Revoke:
+    post:
+      description: |-
+        Ends an access token. Within a second, all nodes that can reach the leader refuse it and end its streams.
+        Idempotent: `revoked` is false if there was no such token.
+
+        Role: `admin`.
+      operationId: Tokens_Revoke
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/RevokeTokenRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/RevokeTokenResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Tokens
+  /portwarden.v1.Tokens/List:
+    post:
+      description: |-
+        Lists all access tokens in order of name, also those that have expired.
+
+        Role: `admin`.
+      operationId: Tokens_List
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ListTokensRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ListTokensResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Tokens
+components:
+  securitySchemes:
+    accessToken:
+      type: http
+      scheme: bearer
+      description: |-
+        An access token, which nodes accept only over TLS. A client needs none if it presents a client certificate, if
+        it uses the Unix socket of `portwarden up`, or if the cluster does not use TLS.
+  parameters:
+    Timeout:
+      name: Connect-Timeout-Ms
+      in: header
+      description: The deadline in milliseconds from the arrival. The default is 10 s. The node shortens it to 60 s.
+      schema:
+        type: integer
+        minimum: 0
+    RequestId:
+      name: X-Request-Id
+      in: header
+      description: An id for the logs of the nodes.
+      schema:
+        type: string
+  responses:
+    Failure:
+      description: The call has failed, or its outcome is unknown. The HTTP status is 400 or more.
+      content:
+        application/json:
+          schema:
+            $ref: '#/components/schemas/ErrorResponse'
+  schemas:
+    ErrorResponse:
+      type: object
+      description: The section "Errors" of `docs/api.md` lists the errors, and what a client should do about each.
+      required:
+      - code
+      - message
+      - details
+      properties:
+        code:
+          type: string
+          description: The gRPC code in lower case, such as `not_found`.
+        message:
+          type: string
+          description: A text for people. It can change.
+        details:
+          type: array
+          items:
+            $ref: '#/components/schemas/ErrorDetail'
+    ErrorDetail:
+      type: object
+      required:
+      - type
+      - value
+      - debug
+      properties:
+        type:
+          type: string
+          description: The name of a message, such as `google.rpc.ErrorInfo`.
+        value:
+          type: string
+          description: The message as protobuf, in base64 without padding.
+        debug:
+          $ref: '#/components/schemas/ErrorDetailFields'
+    ErrorDetailFields:
+      type: object
+      description: The message of a detail as JSON. The description of each property begins with the `type` that has it.
+      properties:
+        reason:
+          type: string
+          description: 'ErrorInfo: the name of an Error.Reason, such as `NAME_TAKEN`.'
+        domain:
+          type: string
+          description: 'ErrorInfo: `portwarden`.'
+        metadata:
+          type: object
+          description: 'ErrorInfo: the facts that belong to the reason.'
+          additionalProperties:
+            type: string
+        retryDelay:
+          type: string
+          description: 'RetryInfo: the time after which a retry can succeed, such as `0.070s`.'
+        fieldViolations:
+          type: array
+          description: 'BadRequest: the invalid fields.'
+          items:
+            type: object
+            properties:
+              field:
+                type: string
+              description:
+                type: string
+        violations:
+          type: array
+          description: 'PreconditionFailure: the preconditions that do not hold.'
+          items:
+            type: object
+            properties:
+              type:
+                type: string
+                description: The name of an Error.Precondition, such as `TOKEN`.
+              subject:
+                type: string
+              description:
+                type: string
+        resourceType:
+          type: string
+          description: 'ResourceInfo: the type of the object, such as `allocation`.'
+        resourceName:
+          type: string
+          description: 'ResourceInfo: its name.'
+        owner:
+          type: string
+          description: 'ResourceInfo: its holder.'
+        description:
+          type: string
+          description: 'ResourceInfo: a text for people.'
+    TargetGroup:
+      type: object
+      required:
+      - targets
+      - labels
+      properties:
+        targets:
+          type: array
+          items:
+            type: string
+            description: HOST:PORT
+        labels:
+          type: object
+          additionalProperties:
+            type: string
+    AccessToken:
+      type: object
+      properties:
+        name:
+          type: string
+          description: The name of its user in logs and events. Unique among the tokens.
+        role:
+          type: string
+          description: |-
+            "reader", "scheduler", "agent", "operator" or "admin". A token with the role "join" can only join machines to the
+            cluster. It must expire, and only its name begins with "join:". With "join:worker:", the machines get no node.
+        namePrefix:
+          type: string
+          description: 'For schedulers and agents: the prefix of the instance names that the user can change. Empty: all.'
+        worker:
+          type: string
+          description: |-
+            For schedulers and agents: the only worker that the user can change. Empty: all workers, and for an agent the
+            worker with the name of the token.
+        expiresAtMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'Unix time in milliseconds at which the token expires. 0: never.'
+        createdAtMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'Only in responses: when the token was created, and by whom.'
+        createdBy:
+          type: string
+    AddMemberRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        id:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Chosen by the operator, 1 or more. The ids of removed members cannot be used again.
+        peer:
+          type: string
+          description: HOST:PORT at which the other members reach the node.
+        client:
+          type: string
+          description: HOST:PORT at which clients reach the node.
+    AllocateRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        claims:
+          items:
+            $ref: '#/components/schemas/Claim'
+          type: array
+          description: 1 to 64 claims, each with another name.
+        dryRun:
+          type: boolean
+          description: |-
+            Return the allocations that the request would get, and change nothing. They have `token` and `version` 0, unless
+            the same request was granted before.
+        waitLease:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            Wait in the queue if the request cannot be granted now, for as long as this lease exists. It can be the lease of
+            the claims, or another one. No claim may have `bound` or `adopt`. 0: do not wait. A dry run ignores it.
+        priority:
+          format: int32
+          type: integer
+          description: Requests with a higher priority go first. It is -1000 to 1000.
+        preemptible:
+          type: boolean
+          description: |-
+            The allocations can use reserved capacity and exceed the owner's quota. They get a `stop` mark when another
+            request needs their ports or GPUs. A claim with `adopt` can be preemptible too.
+    AllocateResponse:
+      type: object
+      required:
+      - allocations
+      - repeatedRequest
+      - revision
+      properties:
+        allocations:
+          items:
+            $ref: '#/components/schemas/Allocation'
+          type: array
+          description: In the order of the claims. Empty if the request waits.
+        repeatedRequest:
+          type: boolean
+          description: 'The same request was granted before: these are the existing allocations.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The revision of the cluster after this call.
+        waiting:
+          allOf:
+          - $ref: '#/components/schemas/WaitingRequest'
+          description: 'Present if the request is in the queue. It has neither `position` nor `reason`: Queue.Await returns them.'
+    Allocation:
+      type: object
+      description: The ports and GPUs that an instance holds.
+      required:
+      - name
+      - uid
+      - worker
+      - address
+      - ports
+      - gpus
+      - token
+      - version
+      - phase
+      - lease
+      - labels
+      - swaps
+      - reason
+      - confirmWithinMs
+      - grantedAtMs
+      - changedAtMs
+      - grantedBy
+      - changedBy
+      - memoryBytes
+      - program
+      - owner
+      - preemptible
+      properties:
+        name:
+          type: string
+          description: The name and uid of the claim.
+        uid:
+          type: string
+        worker:
+          type: string
+          description: The worker that has the ports and GPUs.
+        address:
+          type: string
+          description: 'Host name or IP address for connections to the ports: `advertise_address` of the worker, or else its `address`.'
+        ports:
+          items:
+            $ref: '#/components/schemas/Port'
+          type: array
+          description: In the order of the claim's port requests.
+        gpus:
+          items:
+            $ref: '#/components/schemas/Gpu'
+          type: array
+          description: In order of index.
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The fencing token: the revision at which the allocation was granted. It stays the same for the whole life of the
+            allocation, and a later allocation of the same name has a higher one. Confirm, Attach, Release and ReportConflict
+            need it.
+        version:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The revision of the last change of the allocation. Allocator.Stop does not change it.
+        phase:
+          $ref: '#/components/schemas/Phase'
+        lease:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'The id of its lease. 0: none.'
+        labels:
+          additionalProperties:
+            type: string
+          type: object
+        swaps:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: How many times ReportConflict has replaced ports.
+        reason:
+          type: string
+          description: 'While LINGERING: why, for example "lease 7 expired" or "not confirmed within 10m".'
+        liveness:
+          allOf:
+          - $ref: '#/components/schemas/Liveness'
+          description: How the worker's agent can tell whether the instance still runs, from the last Confirm.
+        confirmWithinMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: How long the allocation can stay RESERVED. The time starts again when ReportConflict replaces a port.
+        grantedAtMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            Unix times of the grant and of the last change, by the clock of the leader. They are for display only: the
+            cluster decides nothing by them.
+        changedAtMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        grantedBy:
+          type: string
+          description: |-
+            The callers that requested the allocation and that made the last change. Empty if it was the cluster itself, or if
+            the cluster does not use TLS.
+        changedBy:
+          type: string
+        memoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Host memory that is reserved for the instance.
+        program:
+          type: string
+          description: 'The program of the claim. Empty: unknown.'
+        stop:
+          allOf:
+          - $ref: '#/components/schemas/Stop'
+          description: Present once the instance was asked to end. The holder should end it, and then call Release.
+        owner:
+          type: string
+          description: |-
+            The owner whose quota counts the allocation: the caller that requested it, or its team (`@ml`). Callers without an
+            identity are `@anonymous`.
+        preemptible:
+          type: boolean
+    AttachRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The token from AllocateResponse.
+        version:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'The version of the allocation that the caller has seen last. 0: do not check.'
+        lease:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'The new lease. 0: detach the allocation from its lease.'
+    AttachResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        allocation:
+          $ref: '#/components/schemas/Allocation'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    AwaitRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        claims:
+          items:
+            $ref: '#/components/schemas/ClaimId'
+          type: array
+          description: All claims of the request.
+        waitMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'How long the node may hold the response back. The deadline of the call also ends the wait. 0: respond at once.'
+    AwaitResponse:
+      type: object
+      required:
+      - state
+      - allocations
+      - revision
+      properties:
+        state:
+          $ref: '#/components/schemas/AwaitResponse.State'
+        waiting:
+          allOf:
+          - $ref: '#/components/schemas/WaitingRequest'
+          description: With WAITING.
+        allocations:
+          items:
+            $ref: '#/components/schemas/Allocation'
+          type: array
+          description: With GRANTED, in the order of the claims.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    AwaitResponse.State:
+      enum:
+      - STATE_UNSPECIFIED
+      - WAITING
+      - GRANTED
+      - ENDED
+      - UNKNOWN
+      type: string
+      description: |-
+        - `WAITING`: The request is in the queue.
+        - `GRANTED`: All allocations of the request exist.
+        - `ENDED`: The request was cancelled or stopped, one of its leases has ended, or an allocation has ended or lingers.
+        - `UNKNOWN`: The cluster has no record of the request, as after a restore from a backup. Call Cancel, and submit the request again with new uids.
+    BatchCommand:
+      type: object
+      additionalProperties: false
+      properties:
+        allocate:
+          allOf:
+          - $ref: '#/components/schemas/AllocateRequest'
+          description: |-
+            `dry_run` must be false, and no claim may have `adopt`.
+
+            One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`.
+        confirm:
+          allOf:
+          - $ref: '#/components/schemas/ConfirmRequest'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`.
+        attach:
+          allOf:
+          - $ref: '#/components/schemas/AttachRequest'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`.
+        release:
+          allOf:
+          - $ref: '#/components/schemas/ReleaseRequest'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`.
+        reportConflict:
+          allOf:
+          - $ref: '#/components/schemas/ReportConflictRequest'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`.
+        get:
+          allOf:
+          - $ref: '#/components/schemas/GetRequest'
+          description: |-
+            Always linearizable: `read` must be absent.
+
+            One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`.
+    BatchError:
+      type: object
+      description: The error that the unary method would have returned.
+      required:
+      - code
+      - message
+      - details
+      properties:
+        code:
+          format: int32
+          type: integer
+          description: A value of google.rpc.Code.
+        message:
+          type: string
+        details:
+          format: byte
+          type: string
+          description: An encoded google.rpc.Status with the details, as in the trailer `grpc-status-details-bin`.
+    BatchRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        commands:
+          items:
+            $ref: '#/components/schemas/BatchCommand'
+          type: array
+          description: At most 256 commands, which together have at most 1024 claims and request at most 16 384 ports.
+    BatchResponse:
+      type: object
+      required:
+      - results
+      properties:
+        results:
+          items:
+            $ref: '#/components/schemas/BatchResult'
+          type: array
+          description: The results of the commands, in the same order. They have at most 32 MiB, and usually some kilobytes.
+    BatchResult:
+      type: object
+      description: The result of one command.
+      properties:
+        allocate:
+          allOf:
+          - $ref: '#/components/schemas/AllocateResponse'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`, `error`.
+        confirm:
+          allOf:
+          - $ref: '#/components/schemas/ConfirmResponse'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`, `error`.
+        attach:
+          allOf:
+          - $ref: '#/components/schemas/AttachResponse'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`, `error`.
+        release:
+          allOf:
+          - $ref: '#/components/schemas/ReleaseResponse'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`, `error`.
+        reportConflict:
+          allOf:
+          - $ref: '#/components/schemas/ReportConflictResponse'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`, `error`.
+        get:
+          allOf:
+          - $ref: '#/components/schemas/GetResponse'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`, `error`.
+        error:
+          allOf:
+          - $ref: '#/components/schemas/BatchError'
+          description: One of `allocate`, `confirm`, `attach`, `release`, `report_conflict`, `get`, `error`.
+    BootstrapTokenRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+          description: The name of the token.
+        hash:
+          format: byte
+          type: string
+          description: The SHA-256 of the secret text, 32 bytes.
+    CancelRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        claims:
+          items:
+            $ref: '#/components/schemas/ClaimId'
+          type: array
+          description: All claims of the request.
+    CancelResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    Certificate:
+      type: object
+      description: The certificates with one name. A revoked name has only `name` and `revoked`.
+      required:
+      - name
+      - revoked
+      - machine
+      - host
+      - role
+      - joinToken
+      - recordedAtMs
+      properties:
+        name:
+          type: string
+        revoked:
+          type: boolean
+        machine:
+          type: string
+          description: The name of the machine, and the address for which it got the certificates.
+        host:
+          type: string
+        role:
+          type: string
+          description: '"node" or "worker".'
+        joinToken:
+          type: string
+          description: The join token for which they were issued. Empty for the members that the cluster had at first.
+        recordedAtMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Unix time in milliseconds.
+    Claim:
+      type: object
+      description: The ports and GPUs that one instance requests, all on one worker. A claim needs a port request or a GPU request.
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+          description: |-
+            The name of the instance, unique in the cluster. 1 to 253 characters of A-Z a-z 0-9 - . _ : /, the first and the
+            last a letter or digit.
+        uid:
+          type: string
+          description: |-
+            Identifies one attempt to start the instance. 1 to 128 characters, as in `name`. Use the same uid for each retry
+            of a request, and a new one, such as a UUID, for each new start.
+        worker:
+          type: string
+          description: |-
+            Place the instance on this worker.
+
+            One of `worker`, `select`. Absent: any worker, as with an empty selection.
+        select:
+          allOf:
+          - $ref: '#/components/schemas/Selection'
+          description: |-
+            Let the cluster choose a worker.
+
+            One of `worker`, `select`. Absent: any worker, as with an empty selection.
+        ports:
+          items:
+            $ref: '#/components/schemas/PortRequest'
+          type: array
+          description: At most 32 requests, for at most 1024 ports in all.
+        gpus:
+          $ref: '#/components/schemas/GpuRequest'
+        lease:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'Attach the allocation to this lease, an id from Leases.Grant. 0: no lease.'
+        bound:
+          type: boolean
+          description: Grant the allocation as BOUND. It then needs no Confirm.
+        labels:
+          additionalProperties:
+            type: string
+          type: object
+          description: At most 32, with keys and values of at most 63 characters.
+        confirmWithinMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            How long the allocation can stay RESERVED, in milliseconds, from 1 s to 24 h. 0: the value of
+            `serve --confirm-within` (default 10 min).
+
+            It also limits a confirmed allocation without a handle and without a lease: the cluster
+            reclaims it once the worker's agent has seen no use of its ports and GPUs for this long. With `bound`, that
+            happens only if this field is set.
+        knownRevision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The `revision` of any response that the client received before it chose the uid. It lets the cluster refuse every
+            delayed copy of this request that arrives after the allocation has ended (UID_EXPIRED). 0: unknown. The cluster
+            then recognizes only copies of the 65 536 allocations that ended last.
+        memoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'Host memory to reserve on the worker, in bytes. 0: none. The cluster counts it, but does not limit the instance.'
+        program:
+          type: string
+          description: |-
+            The name of the instance's program, for display only. Leave out the arguments, which can contain secrets. At most
+            128 bytes.
+        adopt:
+          allOf:
+          - $ref: '#/components/schemas/Liveness'
+          description: |-
+            Adopts an instance that already runs, such as one that was started before a restore from a backup. The allocation
+            is BOUND from the start, with this handle.
+
+            The claim must be the only one of its request, and must name its worker, its ports and its GPUs. The worker can be
+            in any phase. The ports and GPUs can be quarantined, but no other allocation may hold them. An operator's
+            quarantine of a port refuses the claim. A cordoned or draining worker, and a GPU that an operator has quarantined,
+            need the role operator. `known_revision` is ignored.
+
+            Without that role, a caller gets more than with an ordinary claim only if the worker's agent sees that the instance
+            uses it. A Unix user must also own the process. The call fails with NOT_READY until the agent has reported.
+    ClaimExplanation:
+      type: object
+      description: Explains the placement of one claim, after the earlier claims of the request were placed.
+      required:
+      - name
+      - candidates
+      - notReady
+      - workers
+      - gpuReasons
+      properties:
+        name:
+          type: string
+          description: The name of the claim.
+        candidates:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Number of READY workers in the cluster on which the claim could be placed.
+        notReady:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Number of workers in the cluster that are not READY.
+        workers:
+          items:
+            $ref: '#/components/schemas/WorkerVerdict'
+          type: array
+          description: |-
+            The workers that were tried, in the order of the claim's policy. Allocate takes the first that fits, unless a
+            later one has better GPUs or the rest of a gang needs it. At most 100, or fewer if the response would be larger
+            than 3 MiB.
+        gpuReasons:
+          items:
+            type: string
+          type: array
+          description: Why the claim would get its GPUs, as sentences for people. Empty if it would get none.
+    ClaimId:
+      type: object
+      description: Identifies a claim of a request.
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        uid:
+          type: string
+    ConfirmRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The token from AllocateResponse. FAILED_PRECONDITION if the allocation has another one.
+        version:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The version of the allocation that the caller has seen last. FAILED_PRECONDITION if it has changed since. 0: do
+            not check.
+        liveness:
+          allOf:
+          - $ref: '#/components/schemas/Liveness'
+          description: 'How the worker''s agent can tell whether the instance still runs. Absent: keep the current handle, if any.'
+        lease:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'Attach the allocation to this lease. 0: keep the current lease, if any.'
+    ConfirmResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        allocation:
+          $ref: '#/components/schemas/Allocation'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    CreateTokenRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        token:
+          $ref: '#/components/schemas/AccessToken'
+        hash:
+          format: byte
+          type: string
+          description: The SHA-256 of the secret text, 32 bytes.
+    CreateTokenResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        token:
+          $ref: '#/components/schemas/AccessToken'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    Drift:
+      type: object
+      additionalProperties: false
+      properties:
+        kind:
+          $ref: '#/components/schemas/DriftKind'
+        name:
+          type: string
+          description: the allocation, if there is one
+        port:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: the port, if there is one
+        detail:
+          type: string
+    DriftKind:
+      enum:
+      - DRIFT_KIND_UNSPECIFIED
+      - BOUND_BUT_CLOSED
+      - OPEN_BUT_UNKNOWN
+      - HELD_BY_ANOTHER
+      type: string
+      description: |-
+        How the worker differs from the data of the cluster.
+
+        - `BOUND_BUT_CLOSED`: An allocation is BOUND, but no process listens on its port, or only at a loopback address that is not published.
+        - `OPEN_BUT_UNKNOWN`: A managed port is in use, but no allocation holds it.
+        - `HELD_BY_ANOTHER`: A port of an allocation is in use by a process that does not belong to the allocation.
+    ExplainRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        claims:
+          items:
+            $ref: '#/components/schemas/Claim'
+          type: array
+          description: As in AllocateRequest.
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+    ExplainResponse:
+      type: object
+      required:
+      - allocations
+      - refusal
+      - claims
+      - revision
+      properties:
+        allocations:
+          items:
+            $ref: '#/components/schemas/Allocation'
+          type: array
+          description: The allocations that a dry run of Allocate would return. Empty if it would refuse the request.
+        refusal:
+          type: string
+          description: The message of the error that Allocate would return. Empty if it would grant the request.
+        claims:
+          items:
+            $ref: '#/components/schemas/ClaimExplanation'
+          type: array
+          description: Explains each claim, in the order of the request.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    Finding:
+      type: object
+      description: The agent's answer to an inquiry.
+      additionalProperties: false
+      properties:
+        inquiry:
+          $ref: '#/components/schemas/Inquiry'
+        alive:
+          type: boolean
+          description: 'False: the instance has ended, or the agent cannot see it. The other fields are then empty.'
+        users:
+          items:
+            type: string
+          type: array
+          description: The Unix users of the instance, as the names of callers. Empty for a container.
+        ports:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: The ports and GPUs of the inquiry that the instance uses.
+        gpus:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+        conflict:
+          type: string
+          description: 'Describes another process that has one of the ports or whole GPUs. Empty: there is none.'
+    Force:
+      type: object
+      description: An operator overrides a safety check.
+      additionalProperties: false
+      properties:
+        reason:
+          type: string
+          description: Recorded with the change. At most 256 bytes.
+    ForeignProcess:
+      type: object
+      description: A process that uses a GPU, and belongs to none of the allocations on it.
+      properties:
+        pid:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        usedBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: '0: the driver does not report it.'
+        user:
+          type: string
+          description: |-
+            Its user, such as "unix:alice", and its name. Both are empty if the agent cannot see the process. The node keeps 64
+            characters of each, and replaces those that are not printable ASCII.
+        program:
+          type: string
+    GetLeaseRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        id:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+    GetLeaseResponse:
+      type: object
+      required:
+      - allocations
+      - revision
+      properties:
+        lease:
+          $ref: '#/components/schemas/Lease'
+        allocations:
+          items:
+            type: string
+          type: array
+          description: Names of the allocations on the lease, in order.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    GetRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+    GetResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        allocation:
+          $ref: '#/components/schemas/Allocation'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    GetWorkerRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+    Gpu:
+      type: object
+      description: The share of a GPU that an allocation holds.
+      required:
+      - index
+      - uuid
+      - memoryBytes
+      - exclusive
+      - vendor
+      properties:
+        index:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        uuid:
+          type: string
+          description: empty if it is unknown
+        memoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Memory reserved for the allocation. With `exclusive`, all of it.
+        exclusive:
+          type: boolean
+        vendor:
+          type: string
+          description: as in GpuSpec
+    GpuFault:
+      type: object
+      additionalProperties: false
+      properties:
+        index:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        reason:
+          type: string
+          description: at most 256 bytes
+    GpuInUse:
+      type: object
+      additionalProperties: false
+      properties:
+        index:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        processes:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of processes on the GPU.
+        usedBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: GPU memory that all processes use together. 0 if the GPU does not report it.
+        pid:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'The process with the most GPU memory among those that belong to no allocation. 0: none is known.'
+        utilizationPercent:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: As in GpuUsage.
+        idleMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            For how long every sample has shown a utilization of 0. The time starts again when the GPU gets a new holder, and
+            when the agent restarts.
+        holders:
+          items:
+            $ref: '#/components/schemas/HolderUsage'
+          type: array
+          description: The allocations whose processes the agent has found on the GPU. At most 64.
+        foreign:
+          items:
+            $ref: '#/components/schemas/ForeignProcess'
+          type: array
+          description: |-
+            The largest foreign processes, in this order. At most 8. Processes with less than 128 MiB are omitted. The list is
+            empty while an allocation on the GPU has no liveness handle, because any process may be its own.
+    GpuLink:
+      type: object
+      description: The connection between two GPUs of a worker. A pair that is given several times gets the nearest of its links.
+      properties:
+        a:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The indexes of the GPUs.
+        b:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        link:
+          type: string
+          description: |-
+            As in `nvidia-smi topo -m`, from the nearest to the farthest: NV64 to NV1 (the number of NVLinks), PIX, PXB, PHB,
+            NODE, SYS.
+    GpuQuarantine:
+      type: object
+      description: Excludes a GPU from new allocations. Existing allocations keep it.
+      required:
+      - reason
+      - since
+      - source
+      properties:
+        reason:
+          type: string
+        since:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: revision
+        source:
+          $ref: '#/components/schemas/QuarantineSource'
+    GpuRequest:
+      type: object
+      description: |-
+        Requests a share of one or more GPUs of the worker. Either `memory_by_index` is set, or `share` together with `count` or
+        `indexes`. docs/placement.md describes how the GPUs are chosen.
+      additionalProperties: false
+      properties:
+        count:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of GPUs, 1 to 64. Must be 0 if `indexes` is set.
+        indexes:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: Exactly these GPUs, by their index on the worker.
+        memoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            Memory on each GPU, in bytes. Other instances can use the rest.
+
+            One of `memory_bytes`, `exclusive`. The same share of each GPU.
+        exclusive:
+          type: boolean
+          description: |-
+            Use each GPU alone.
+
+            One of `memory_bytes`, `exclusive`. The same share of each GPU.
+        policy:
+          allOf:
+          - $ref: '#/components/schemas/Policy'
+          description: |-
+            Which GPUs are chosen if more fit than requested. Absent: the policy of the selection, or BINPACK on a named
+            worker.
+        memoryByIndex:
+          additionalProperties:
+            format: uint64
+            pattern: ^[0-9]+$
+            type: string
+          type: object
+          description: Exactly these GPUs, by their index on the worker, each with its own amount of memory in bytes.
+        models:
+          items:
+            type: string
+          type: array
+          description: |-
+            Each GPU must be of one of these models, at most 16. A name matches if the model has all of its words, in any case:
+            "A100" matches "NVIDIA A100-SXM4-80GB", and "A10" does not. Empty: any model.
+        minMemoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Each GPU must have at least this much usable memory, whether it is free or not.
+        linked:
+          type: boolean
+          description: NVLink must connect the GPUs, directly or through other GPUs of the claim.
+    GpuSpec:
+      type: object
+      properties:
+        index:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: Unique on the worker, 0 to 255.
+        uuid:
+          type: string
+          description: Unique in the cluster. Empty if it is unknown.
+        model:
+          type: string
+        memoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'Usable memory. 0: the GPU does not report its size, so it can only be requested with `exclusive`.'
+        vendor:
+          type: string
+          description: |-
+            `nvidia`, `amd` or another name of at most 32 bytes. It decides which environment variable selects the GPU. Empty if it
+            is unknown.
+    GpuUsage:
+      type: object
+      required:
+      - index
+      - usedBytes
+      - idleMs
+      - idle
+      - overused
+      - holders
+      - foreign
+      properties:
+        index:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        usedBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: GPU memory that all processes use together.
+        utilizationPercent:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: |-
+            The part of the driver's last sampling period in which the GPU was busy, 0 to 100. Absent: the GPU does not report
+            it, like a MIG slice.
+        idleMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The remaining fields are empty if the holders of the GPU have changed since ReportRequest.revision.
+
+            As in GpuInUse. 0 if the GPU has no holder.
+        idle:
+          type: boolean
+          description: The GPU is held, and `idle_ms` is at least 30 min.
+        overused:
+          type: boolean
+          description: |-
+            The GPU or one of its holders uses more memory than was granted. The node allows 1 GiB for the context of each
+            holder, and 1 GiB for the system.
+        holders:
+          items:
+            $ref: '#/components/schemas/HolderUsage'
+          type: array
+          description: In order of name. The usage of a holder that is not listed is unknown.
+        foreign:
+          items:
+            $ref: '#/components/schemas/ForeignProcess'
+          type: array
+          description: As in GpuInUse.
+    GpuUse:
+      type: object
+      required:
+      - index
+      - memoryBytes
+      - heldBytes
+      - holders
+      - exclusive
+      - holderCount
+      properties:
+        index:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        memoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'Memory that can be granted in all: the size of the GPU, or more with `gpu_overcommit_percent`.'
+        heldBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        holders:
+          items:
+            type: string
+          type: array
+          description: Names of the allocations on the GPU, in order. At most 64; `holder_count` has the full number.
+        exclusive:
+          type: boolean
+          description: Whether an allocation uses the GPU alone.
+        holderCount:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        quarantine:
+          allOf:
+          - $ref: '#/components/schemas/GpuQuarantine'
+          description: 'Absent: the GPU is not quarantined.'
+    GrantRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        ttlMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Time to live in milliseconds, from 1000 (1 s) to 86 400 000 (24 h).
+    GrantResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        lease:
+          $ref: '#/components/schemas/Lease'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    HandleState:
+      type: object
+      description: Whether the liveness handle of an allocation still exists.
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+          description: of the allocation
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        alive:
+          type: boolean
+    HistoryEnd:
+      type: object
+      description: How an allocation ended.
+      required:
+      - atMs
+      - revision
+      - cause
+      - reason
+      - by
+      properties:
+        atMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        cause:
+          type: string
+          description: |-
+            Clients must accept unknown causes.
+
+            - released: by its holder.
+            - forced: by an operator.
+            - conflict, unconfirmed, lease_ended, gone, namespace_ended: the cluster reclaimed it.
+        reason:
+          type: string
+          description: The operator's reason, or the evidence of the cluster. It can be empty.
+        by:
+          type: string
+          description: The caller that ended it. Empty if it was the cluster itself, or if the cluster does not use TLS.
+        exitCode:
+          format: int32
+          type: integer
+          description: ReleaseRequest.exit_code of the holder.
+    HistoryFilter:
+      type: object
+      description: Filters that are set must all match.
+      additionalProperties: false
+      properties:
+        sinceMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The period, including both ends. For one moment, set both to it. `since_ms` 0: from the beginning. `until_ms` 0:
+            until now.
+        untilMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        worker:
+          type: string
+          description: The name of a worker.
+        port:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'Only allocations that held this port during the period. 0: no filter.'
+        gpu:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: Only allocations with the GPU of this index.
+        name:
+          type: string
+          description: The name of an instance.
+        owner:
+          type: string
+          description: As in Allocation. A name without `unix:` also matches the Unix user, unless it is given as `token:NAME`.
+        selector:
+          type: string
+          description: A selector on the labels of the allocation. Selection.selector describes the syntax.
+        withGpus:
+          type: boolean
+          description: Only allocations with at least one GPU.
+    HistoryGap:
+      type: object
+      description: |-
+        A period for which the node has no records. An allocation that ended in it is missing from all responses, however
+        early it began. So a gap affects every period that begins before the gap ends.
+      required:
+      - fromMs
+      - untilMs
+      - cause
+      properties:
+        fromMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: '0: from the beginning.'
+        untilMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: '0: until now.'
+        cause:
+          $ref: '#/components/schemas/HistoryGap.Cause'
+    HistoryGap.Cause:
+      enum:
+      - MISSING
+      - EXPIRED
+      type: string
+      description: |-
+        Clients must treat unknown causes like MISSING.
+
+        - `MISSING`: The records were lost or never written, or the node has not copied them from another node yet.
+        - `EXPIRED`: The records were deleted, because they exceeded the limit of age or size.
+    HistoryRecord:
+      type: object
+      description: The life of one allocation.
+      required:
+      - name
+      - uid
+      - token
+      - owner
+      - grantedBy
+      - program
+      - labels
+      - worker
+      - gpus
+      - ports
+      - requestedAtMs
+      - grantedAtMs
+      properties:
+        name:
+          type: string
+          description: These fields are as in Allocation, but GPUs have no `vendor`.
+        uid:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        owner:
+          type: string
+        grantedBy:
+          type: string
+        program:
+          type: string
+        labels:
+          additionalProperties:
+            type: string
+          type: object
+        worker:
+          type: string
+        gpus:
+          items:
+            $ref: '#/components/schemas/Gpu'
+          type: array
+        ports:
+          items:
+            $ref: '#/components/schemas/PortPeriod'
+          type: array
+          description: All ports that the allocation ever held, including those that were replaced after a conflict.
+        requestedAtMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: When the request joined the queue. It equals `granted_at_ms` if the request did not wait.
+        grantedAtMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        end:
+          allOf:
+          - $ref: '#/components/schemas/HistoryEnd'
+          description: 'Absent: the allocation still exists.'
+        stop:
+          allOf:
+          - $ref: '#/components/schemas/Stop'
+          description: Present if the instance was asked to end, or was released while it could still run.
+    HistorySum:
+      type: object
+      description: The use by one owner, worker or program.
+      required:
+      - group
+      - allocations
+      - gpuMs
+      - grants
+      - waitMs
+      - longestWaitMs
+      properties:
+        group:
+          type: string
+        allocations:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The number of allocations that existed during the period.
+        gpuMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The time for which they held GPUs during the period, multiplied by the number of GPUs. A share of a GPU counts like
+            a whole one. With the filter `gpu`, only that GPU counts.
+        grants:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The number of allocations that were granted during the period, their total time in the queue, and the longest
+            one. To combine pages, take the maximum of `longest_wait_ms`.
+        waitMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        longestWaitMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    HolderUsage:
+      type: object
+      description: The memory that the processes of one allocation use on one GPU.
+      properties:
+        name:
+          type: string
+          description: of the allocation
+        usedBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        overused:
+          type: boolean
+          description: The allocation uses over 1 GiB more than was granted. The node sets this, and ignores it in a report.
+    Identity:
+      type: object
+      description: |-
+        Identifies a network namespace on one boot of a machine. Two identities mean the same namespace if `boot_id`,
+        `namespace` and, where both have one, `cookie` are equal.
+      properties:
+        machineId:
+          type: string
+          description: /etc/machine-id, or a replacement for it. Tells after a reboot whether this is still the same machine.
+        bootId:
+          type: string
+          description: /proc/sys/kernel/random/boot_id.
+        namespace:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Inode number of the network namespace. The kernel can reuse it after the namespace has ended.
+        cookie:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The kernel's cookie of the namespace (SO_NETNS_COOKIE), which is never reused during a boot. 0: the kernel has no
+            cookies (before Linux 5.14).
+    Inquiry:
+      type: object
+      description: The leader's question to an agent about an instance that a caller wants to adopt (see Claim.adopt).
+      properties:
+        handle:
+          $ref: '#/components/schemas/Liveness'
+        ports:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: The ports of the claim.
+        gpus:
+          additionalProperties:
+            type: boolean
+          type: object
+          description: 'The indexes of its GPUs. True: the claim is for the whole GPU.'
+    IssueCertificatesRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        joinToken:
+          type: string
+          description: |-
+            The join token, as in the header `authorization`. The leader checks it too, because the node that receives the call
+            may be a learner, which others do not trust.
+        name:
+          type: string
+          description: The name of the machine, which is that of its worker. The names in its certificates begin with it.
+        host:
+          type: string
+          description: The host name or IP address at which others reach the machine. Its certificate is valid for no other host.
+        nodeRequest:
+          format: byte
+          type: string
+          description: 'Signing requests (PKCS #10 in DER format): for the node, and for the agent and the commands. Only their keys count.'
+        clientRequest:
+          format: byte
+          type: string
+    IssueCertificatesResponse:
+      type: object
+      required:
+      - ca
+      - node
+      - client
+      properties:
+        ca:
+          type: string
+          description: The certificates in PEM format. The certificate of the CA follows that of the node.
+        node:
+          type: string
+          description: Empty for a machine that is only a worker.
+        client:
+          type: string
+          description: It has the role admin on the machine of a node, and otherwise the role agent.
+    KeepAliveRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        ids:
+          items:
+            format: uint64
+            pattern: ^[0-9]+$
+            type: string
+          type: array
+          description: The ids of 1 to 1024 leases.
+    KeepAliveResponse:
+      type: object
+      required:
+      - renewals
+      properties:
+        renewals:
+          items:
+            $ref: '#/components/schemas/LeaseRenewal'
+          type: array
+          description: The renewed leases, in the order of the request.
+    Lease:
+      type: object
+      description: |-
+        A lease ends allocations whose holder has stopped. The holder must renew it with Leases.KeepAlive before `ttl_ms`
+        passes. When it ends, its allocations on workers with an agent become LINGERING, and the others end.
+      required:
+      - id
+      - ttlMs
+      - allocations
+      - owner
+      properties:
+        id:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        ttlMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        allocations:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The number of allocations on the lease, at most 4096.
+        owner:
+          type: string
+          description: 'The caller that created the lease. Only this caller and operators can use it. Empty: everybody can.'
+    LeaseRenewal:
+      type: object
+      required:
+      - id
+      - ttlMs
+      properties:
+        id:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        ttlMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The lease is valid for this time from the moment of the request, in milliseconds. 0: the lease has ended, or
+            belongs to another caller.
+    LiftQuarantineRequest:
+      type: object
+      description: Either `ports` or `gpus` must be set, not both.
+      additionalProperties: false
+      properties:
+        worker:
+          type: string
+        ports:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: At most 1024 port numbers, all in ranges of the worker.
+        gpus:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: Indexes of GPUs of the worker.
+    ListCertificatesRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        after:
+          type: string
+          description: 'The last name of the previous page. Empty: the first page.'
+    ListCertificatesResponse:
+      type: object
+      required:
+      - certificates
+      properties:
+        certificates:
+          items:
+            $ref: '#/components/schemas/Certificate'
+          type: array
+          description: Empty after the last page.
+    ListHistoryRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        filter:
+          $ref: '#/components/schemas/HistoryFilter'
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+        pageSize:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'Maximum number of records in the response, up to 10 000. 0: 1000.'
+        pageToken:
+          type: string
+          description: '`next_page_token` of the previous response, or empty for the first page. Repeat the filter of the first page.'
+    ListHistoryResponse:
+      type: object
+      required:
+      - records
+      - gaps
+      - nextPageToken
+      - revision
+      properties:
+        records:
+          items:
+            $ref: '#/components/schemas/HistoryRecord'
+          type: array
+        gaps:
+          items:
+            $ref: '#/components/schemas/HistoryGap'
+          type: array
+          description: The gaps that affect the period. If any page has one, records may be missing.
+        nextPageToken:
+          type: string
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The revision of the first page.
+    ListLeasesRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+        pageSize:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'Maximum number of leases in the response, up to 10 000. 0: 1000.'
+        pageToken:
+          type: string
+          description: '`next_page_token` of the previous response, or empty for the first page.'
+    ListLeasesResponse:
+      type: object
+      required:
+      - leases
+      - nextPageToken
+      - revision
+      properties:
+        leases:
+          items:
+            $ref: '#/components/schemas/Lease'
+          type: array
+        nextPageToken:
+          type: string
+          description: 'Empty: this is the last page.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    ListMembersRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        endpointsOnly:
+          type: boolean
+          description: Return only ids, roles and endpoints, as this node knows them, without contacting the others.
+    ListMembersResponse:
+      type: object
+      required:
+      - members
+      - clusterId
+      properties:
+        members:
+          items:
+            $ref: '#/components/schemas/Member'
+          type: array
+        sizing:
+          allOf:
+          - $ref: '#/components/schemas/Sizing'
+          description: 'Missing: only operators change the voters.'
+        clusterId:
+          type: string
+    ListQueueRequest:
+      type: object
+      description: A request is listed if one of its claims matches all filters that are set.
+      additionalProperties: false
+      properties:
+        worker:
+          type: string
+          description: The name of a worker. Claims with a selection do not match.
+        selector:
+          type: string
+          description: A selector on the labels of the claim. Selection.selector describes the syntax.
+        namePrefix:
+          type: string
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+        pageSize:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'Maximum number of requests in the response, up to 10 000. 0: 1000.'
+        pageToken:
+          type: string
+          description: '`next_page_token` of the previous response, or empty for the first page.'
+    ListQueueResponse:
+      type: object
+      required:
+      - requests
+      - nextPageToken
+      - revision
+      properties:
+        requests:
+          items:
+            $ref: '#/components/schemas/WaitingRequest'
+          type: array
+        nextPageToken:
+          type: string
+          description: 'Empty: this is the last page.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    ListQuotasRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        owner:
+          type: string
+          description: 'Only this owner, as in SetQuotaRequest. Empty: all that have a quota, members, allocations or requests.'
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+        pageSize:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'Maximum number of owners in the response, up to 10 000. 0: 1000.'
+        pageToken:
+          type: string
+          description: '`next_page_token` of the previous response, or empty for the first page.'
+    ListQuotasResponse:
+      type: object
+      required:
+      - owners
+      - nextPageToken
+      - revision
+      properties:
+        owners:
+          items:
+            $ref: '#/components/schemas/OwnerQuota'
+          type: array
+        defaultQuota:
+          $ref: '#/components/schemas/Quota'
+        nextPageToken:
+          type: string
+          description: 'Empty: this is the last page.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    ListRequest:
+      type: object
+      description: Filters that are set must all match. An empty filter matches every allocation.
+      additionalProperties: false
+      properties:
+        worker:
+          type: string
+          description: The name of a worker.
+        selector:
+          type: string
+          description: A selector on the labels of the allocation. Selection.selector describes the syntax.
+        phase:
+          $ref: '#/components/schemas/Phase'
+        namePrefix:
+          type: string
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+        pageSize:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'Maximum number of allocations in the response, up to 10 000. 0: 1000.'
+        pageToken:
+          type: string
+          description: |-
+            `next_page_token` of the previous response, or empty for the first page. Repeat the filters and read options of
+            the first page.
+        port:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'Only allocations that hold this port, on any worker. 0: no filter.'
+        mine:
+          type: boolean
+          description: Only allocations that the caller has requested.
+    ListResponse:
+      type: object
+      required:
+      - allocations
+      - nextPageToken
+      - revision
+      properties:
+        allocations:
+          items:
+            $ref: '#/components/schemas/Allocation'
+          type: array
+          description: in order of name
+        nextPageToken:
+          type: string
+          description: 'Pass it as `page_token` to get the next page. Empty: this is the last page.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The revision that the listing shows. It is the same for all pages.
+    ListTokensRequest:
+      type: object
+      additionalProperties: false
+      properties: {}
+    ListTokensResponse:
+      type: object
+      required:
+      - tokens
+      - revision
+      properties:
+        tokens:
+          items:
+            $ref: '#/components/schemas/AccessToken'
+          type: array
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    ListUsageRequest:
+      type: object
+      description: Filters that are set must all match.
+      additionalProperties: false
+      properties:
+        worker:
+          type: string
+          description: The name of a worker.
+        selector:
+          type: string
+          description: A selector on the labels of the worker. Selection.selector describes the syntax.
+        pageSize:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'Maximum number of workers in the response, up to 10 000. 0: 1000.'
+        pageToken:
+          type: string
+          description: '`next_page_token` of the previous response, or empty for the first page.'
+    ListUsageResponse:
+      type: object
+      required:
+      - workers
+      - nextPageToken
+      - revision
+      properties:
+        workers:
+          items:
+            $ref: '#/components/schemas/WorkerUsage'
+          type: array
+          description: in order of name
+        nextPageToken:
+          type: string
+          description: 'Empty: this is the last page.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    ListWorkersRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        selector:
+          type: string
+          description: 'Only workers with matching labels. Selection.selector describes the syntax. Empty: all workers.'
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+        pageSize:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'Maximum number of workers in the response, up to 10 000. 0: 1000.'
+        pageToken:
+          type: string
+          description: '`next_page_token` of the previous response, or empty for the first page.'
+    ListWorkersResponse:
+      type: object
+      required:
+      - workers
+      - nextPageToken
+      - revision
+      properties:
+        workers:
+          items:
+            $ref: '#/components/schemas/Worker'
+          type: array
+          description: in order of name
+        nextPageToken:
+          type: string
+          description: 'Empty: this is the last page.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    Liveness:
+      type: object
+      description: |-
+        Identifies an operating-system object that exists exactly as long as the instance. The worker's agent checks it,
+        and the cluster frees the allocation after it is gone. Without a handle, the agent can check only ports and GPUs.
+      properties:
+        bootId:
+          type: string
+          description: 'The boot on which the object exists: /proc/sys/kernel/random/boot_id of the worker.'
+        process:
+          allOf:
+          - $ref: '#/components/schemas/Process'
+          description: One of `process`, `cgroup`, `container`. Exactly one must be set.
+        cgroup:
+          type: string
+          description: |-
+            Path of a cgroup below the root of the cgroup file system.
+
+            One of `process`, `cgroup`, `container`. Exactly one must be set.
+        container:
+          type: string
+          description: |-
+            Id of a container: 12 to 64 hexadecimal digits in lower case.
+
+            One of `process`, `cgroup`, `container`. Exactly one must be set.
+    Load:
+      type: object
+      description: How busy the cluster is. With more than 1000 workers, the numbers can be a second old.
+      required:
+      - gpus
+      - freeGpus
+      - waiting
+      properties:
+        gpus:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The GPUs of all workers.
+        freeGpus:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The GPUs of READY workers that have neither a holder nor a quarantine. The queue may have reserved them.
+        waiting:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The requests in the queue.
+    Member:
+      type: object
+      required:
+      - id
+      - role
+      - state
+      - endpoint
+      - peerEndpoint
+      - applied
+      - lag
+      - version
+      - pending
+      - spare
+      - name
+      properties:
+        id:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        role:
+          type: string
+          description: '"voter" or "learner".'
+        state:
+          type: string
+          description: '"leader", "follower", "candidate" or "unreachable". Empty with `endpoints_only`.'
+        endpoint:
+          type: string
+          description: HOST:PORT for clients.
+        peerEndpoint:
+          type: string
+          description: HOST:PORT for the other members.
+        applied:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Index of the last log entry that the member has applied. 0 if it is unreachable.
+        lag:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Number of log entries that the member has not applied yet.
+        version:
+          type: string
+          description: The version of portwarden on the member. Empty if it is unreachable.
+        pending:
+          type: boolean
+          description: The member was added with AddMember, and its node has not started yet.
+        spare:
+          type: boolean
+          description: 'A learner of a cluster that keeps its size: it can become a voter without an operator.'
+        replacedInMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The voter is unreachable, and a spare can replace it after this time. Missing if it is reachable, or is never replaced.
+        name:
+          type: string
+          description: The name of its machine, which is that of its worker, or else the name in its certificate. Empty without TLS.
+    MemberRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        id:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    OwnerQuota:
+      type: object
+      description: The quota of an owner, and how much of it is in use. Preemptible allocations do not count.
+      required:
+      - owner
+      - members
+      - gpus
+      - gpuMemoryBytes
+      - ports
+      - waiting
+      - preemptibleGpus
+      - preemptiblePorts
+      properties:
+        owner:
+          type: string
+          description: As in Allocation.owner.
+        quota:
+          allOf:
+          - $ref: '#/components/schemas/Quota'
+          description: Only the limits that were set for this owner.
+        members:
+          items:
+            type: string
+          type: array
+          description: The members of a team.
+        gpus:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        gpuMemoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        ports:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        waiting:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        preemptibleGpus:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The GPUs and ports of preemptible allocations. The other fields and the quota do not count them.
+        preemptiblePorts:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    Phase:
+      enum:
+      - PHASE_UNSPECIFIED
+      - RESERVED
+      - BOUND
+      - LINGERING
+      type: string
+      description: |-
+        The life cycle of an allocation: it is RESERVED when it is granted, BOUND after Confirm, and ends with Release.
+
+        On a worker with an agent, an allocation becomes LINGERING when its confirm deadline passes or its lease ends. On a
+        worker without an agent it ends at that moment, and its ports are free.
+
+        - `RESERVED`: Granted. The instance is starting and has not been confirmed yet.
+        - `BOUND`: Confirmed by its holder.
+        - `LINGERING`: The holder has missed its confirm deadline or lost its lease, but the instance may still run. It keeps its ports and GPUs until the worker's agent has evidence that it has ended. Confirm brings it back to BOUND. An allocation also lingers after a release, while its instance may still use its GPUs (see Allocator.Release). It cannot be confirmed then.
+    Policy:
+      enum:
+      - BINPACK
+      - SPREAD
+      type: string
+      description: |-
+        Which worker or GPU is chosen if a claim fits on several.
+
+        - `BINPACK`: The one with the least free capacity. Keeps other workers empty for large claims.
+        - `SPREAD`: The one with the most free capacity. Spreads the load.
+    Port:
+      type: object
+      description: A port that an allocation holds.
+      required:
+      - name
+      - range
+      - number
+      properties:
+        name:
+          type: string
+          description: from the port request
+        range:
+          type: string
+          description: the worker's range that has the port
+        number:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+    PortInUse:
+      type: object
+      additionalProperties: false
+      properties:
+        number:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        listening:
+          type: boolean
+          description: 'A socket accepts connections or datagrams on the port. False: it is only the local end of a connection.'
+        pid:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'A process that has the socket open. 0: unknown.'
+    PortPeriod:
+      type: object
+      description: The time during which an allocation held a port, or a block of contiguous ports.
+      required:
+      - name
+      - range
+      - number
+      - count
+      - fromMs
+      - untilMs
+      properties:
+        name:
+          type: string
+          description: As in Port.
+        range:
+          type: string
+        number:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        count:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The number of ports from `number` on. It is 1 unless the claim requested contiguous ports.
+        fromMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        untilMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: '0: the allocation still holds the ports.'
+    PortRange:
+      type: object
+      properties:
+        name:
+          type: string
+        first:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        last:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: inclusive
+    PortRequest:
+      type: object
+      description: Requests ports of one range of the worker. Each granted port is reserved for both TCP and UDP.
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+          description: 'A name for the ports, such as "http", unique in the claim. It is returned in Port.name. Empty: no name.'
+        range:
+          type: string
+          description: 'The name of the range. Empty: the worker''s first range, or for `specific` the range that has the port.'
+        count:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: |-
+            This number of ports, 1 to 1024, which need not be contiguous.
+
+            One of `count`, `specific`, `contiguous`. Exactly one must be set.
+        specific:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: |-
+            Exactly this port, 1 to 65 535.
+
+            One of `count`, `specific`, `contiguous`. Exactly one must be set.
+        contiguous:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: |-
+            This number of contiguous ports, 1 to 1024.
+
+            One of `count`, `specific`, `contiguous`. Exactly one must be set.
+        first:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 'With `contiguous`: the number of the first port. 0: the cluster chooses it.'
+    Process:
+      type: object
+      description: A process. The start time tells it from a later process with the same pid.
+      properties:
+        pid:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        startTicks:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'Field 22 of /proc/PID/stat: its start time, in clock ticks since the boot.'
+    QuarantineRequest:
+      type: object
+      description: Either `ports` or `gpus` must be set, not both.
+      additionalProperties: false
+      properties:
+        worker:
+          type: string
+        ports:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: At most 1024 port numbers, all in ranges of the worker.
+        reason:
+          type: string
+          description: Shown with the quarantine. At most 256 bytes.
+        gpus:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: Indexes of GPUs of the worker.
+    QuarantineSource:
+      enum:
+      - OPERATOR
+      - CONFLICT
+      - OBSERVED
+      type: string
+      description: |-
+        The source of a quarantine decides how it ends.
+
+        - `OPERATOR`: An operator set it with Workers.Quarantine. Only an operator can lift it.
+        - `CONFLICT`: A holder reported the port with Allocator.ReportConflict. It ends once the worker's agent sees the port free. On a worker without an agent it ends after `serve --quarantine` (default 5 min).
+        - `OBSERVED`: The worker's agent found the port or GPU in use without an allocation, or found that the GPU fails. It ends once the agent finds the port free or the GPU usable.
+    QuarantinedPort:
+      type: object
+      description: A port that is not granted, because something outside of the cluster may use it.
+      required:
+      - number
+      - reason
+      - since
+      - source
+      properties:
+        number:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        reason:
+          type: string
+        since:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: revision
+        source:
+          $ref: '#/components/schemas/QuarantineSource'
+    Quota:
+      type: object
+      description: Limits what an owner holds. An absent limit has the value of the default quota, and does not apply if that has none.
+      properties:
+        gpus:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: A shared GPU counts as one.
+        gpuMemoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        ports:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        maxPriority:
+          format: int32
+          type: integer
+          description: The highest priority that the owner can request.
+        maxWaiting:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The number of waiting requests.
+    RangeUse:
+      type: object
+      description: 'How the ports of one range are used: free + held + quarantined_count + reserved + closing_count = managed.'
+      required:
+      - name
+      - first
+      - last
+      - managed
+      - free
+      - held
+      - reserved
+      - quarantined
+      - quarantinedCount
+      - closing
+      - closingCount
+      properties:
+        name:
+          type: string
+        first:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        last:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        managed:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: all ports of the range
+        free:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: ports that can be granted now
+        held:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: ports that allocations hold
+        reserved:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: ports that WorkerSpec.reserved excludes
+        quarantined:
+          items:
+            $ref: '#/components/schemas/QuarantinedPort'
+          type: array
+          description: At most 2048 for all ranges of the worker together. `quarantined_count` has the full number.
+        quarantinedCount:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        closing:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: |-
+            Ports that were released, but that the worker's agent has not seen closed yet. They are granted again after that.
+            At most 2048 for all ranges of the worker together. `closing_count` has the full number.
+        closingCount:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+    ReadOptions:
+      type: object
+      description: |-
+        How fresh the data of a response must be. The default is a linearizable read: the response shows every change that
+        was acknowledged before the call.
+      additionalProperties: false
+      properties:
+        stale:
+          type: boolean
+          description: Read from this node's own copy of the data, without the leader. The copy can lag; the response has its revision.
+        minRevision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            With `stale`: wait until the copy has reached this revision. UNAVAILABLE if it does not before the deadline. Must
+            be 0 without `stale`.
+    RegisterRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+          description: '1 to 253 characters of A-Z a-z 0-9 - . _ : /, the first and the last a letter or digit.'
+        spec:
+          $ref: '#/components/schemas/WorkerSpec'
+    ReleaseRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The holder releases its own allocation, with the token from AllocateResponse.
+
+            One of `token`, `force`. Exactly one must be set.
+        force:
+          allOf:
+          - $ref: '#/components/schemas/Force'
+          description: |-
+            An operator releases the allocation of somebody else.
+
+            One of `token`, `force`. Exactly one must be set.
+        closed:
+          type: boolean
+          description: |-
+            With `token`: the caller has checked that the ports are closed, by binding them, so they can be granted again at
+            once. If false, the worker's agent must see them closed first. Ignored with `force`.
+        mayRun:
+          type: boolean
+          description: |-
+            With `token`: the instance may still run, so its GPUs and host memory need evidence from the worker's agent.
+            `closed` must be false. Ignored with `force`.
+        now:
+          type: boolean
+          description: |-
+            With `force`: the operator has checked that the instance has ended, so its GPUs and host memory are free at once.
+            Use it if the worker's agent is dead. Ignored with `token`.
+        exitCode:
+          format: int32
+          type: integer
+          description: 'With `token`: the exit code of the instance, for the history. `may_run` must be false. Ignored with `force`.'
+    ReleaseResponse:
+      type: object
+      required:
+      - released
+      - revision
+      - lingering
+      properties:
+        released:
+          type: boolean
+          description: 'False: there was no such allocation.'
+        allocation:
+          allOf:
+          - $ref: '#/components/schemas/Allocation'
+          description: The allocation as it was before the release, or with `lingering` as it is now. Absent if `released` is false.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        lingering:
+          type: boolean
+          description: The allocation still exists, because its instance may still use its GPUs or host memory.
+    RemoveMemberRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        id:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        force:
+          type: boolean
+          description: |-
+            Remove the member even if fewer than a majority of the remaining voters are reachable. The cluster then accepts
+            no writes until enough of them are back. With `name`, this instead ends the allocations of the machine.
+        name:
+          type: string
+          description: The name of a machine, in place of `id`.
+    RemoveRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        force:
+          allOf:
+          - $ref: '#/components/schemas/Force'
+          description: Release all allocations of the worker first.
+    RemoveResponse:
+      type: object
+      required:
+      - removed
+      - revision
+      properties:
+        removed:
+          type: boolean
+          description: 'False: there was no such worker.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    ReportConflictRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The token from AllocateResponse.
+        version:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'The version of the allocation that the caller has seen last. 0: do not check.'
+        port:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The port that is in use.
+    ReportConflictResponse:
+      type: object
+      required:
+      - reclaimed
+      - reason
+      - revision
+      properties:
+        allocation:
+          allOf:
+          - $ref: '#/components/schemas/Allocation'
+          description: The allocation with its new port. If `reclaimed`, the allocation as it was at its end.
+        reclaimed:
+          type: boolean
+          description: No other port was available, so the allocation has ended.
+        reason:
+          type: string
+          description: Why it was reclaimed. Empty otherwise.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    ReportRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        worker:
+          type: string
+        identity:
+          allOf:
+          - $ref: '#/components/schemas/Identity'
+          description: The network namespace and boot on which the agent runs. Required.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The revision of the agent's copy of the data before it took the sample. The sample decides nothing about
+            allocations and quarantines that changed later.
+        sample:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: A number that rises with each sample of one run of the agent, from any start value.
+        ports:
+          items:
+            $ref: '#/components/schemas/PortInUse'
+          type: array
+          description: All ports in the worker's ranges that are the local port of a socket of any process. At most 65 535.
+        handles:
+          items:
+            $ref: '#/components/schemas/HandleState'
+          type: array
+          description: The state of each liveness handle that the agent can check. At most 16 384.
+        gpus:
+          items:
+            $ref: '#/components/schemas/GpuInUse'
+          type: array
+          description: The worker's GPUs that respond. Empty without a driver.
+        drift:
+          items:
+            $ref: '#/components/schemas/Drift'
+          type: array
+          description: Differences between the worker and the data of the cluster, for metrics and `status`. At most 1024.
+        run:
+          type: string
+          description: |-
+            A random id of this run of the agent, at most 128 bytes. It shows the leader that the agent was restarted, or
+            that two agents report for one worker. In that case, only the reports of the one that started last count. Empty:
+            the agent gives way to any other that has an id.
+        gpuFaults:
+          items:
+            $ref: '#/components/schemas/GpuFault'
+          type: array
+          description: |-
+            The worker's GPUs that the driver does not list, or that do not respond. The agent has no information about a GPU
+            that is neither here nor in `gpus`.
+        closed:
+          items:
+            type: string
+          type: array
+          description: |-
+            Names of allocations whose ports are all closed now, although this run of the agent has seen one of them in use
+            before. Ports that it has never seen in use prove nothing: they may be in use where the agent cannot see it. At
+            most 16 384.
+        findings:
+          items:
+            $ref: '#/components/schemas/Finding'
+          type: array
+          description: The answers to the inquiries in the last response. At most 16.
+        gpusPending:
+          type: boolean
+          description: The worker has a GPU driver, which has not responded for some GPUs. They may be in use.
+    ReportResponse:
+      type: object
+      required:
+      - ignored
+      - revision
+      - lostAfterMs
+      - inquiries
+      properties:
+        ignored:
+          type: string
+          description: 'Why the sample was ignored, for example because it is older than the last one. Empty: it was used.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        lostAfterMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Without a report for this time, the worker becomes LOST.
+        inquiries:
+          items:
+            $ref: '#/components/schemas/Inquiry'
+          type: array
+          description: The agent answers these in its next report, which it sends early.
+    RevokeCertificatesRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+          description: The name in the certificates.
+    RevokeCertificatesResponse:
+      type: object
+      required:
+      - revoked
+      properties:
+        revoked:
+          type: boolean
+          description: False if the cluster already refused this name.
+    RevokeRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        id:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    RevokeResponse:
+      type: object
+      required:
+      - revoked
+      - revision
+      properties:
+        revoked:
+          type: boolean
+          description: 'False: there was no such lease.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    RevokeTokenRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+    RevokeTokenResponse:
+      type: object
+      required:
+      - revoked
+      - revision
+      properties:
+        revoked:
+          type: boolean
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    Selection:
+      type: object
+      description: Chooses a READY worker by its labels.
+      additionalProperties: false
+      properties:
+        selector:
+          type: string
+          description: |-
+            Conditions on the labels of the worker, joined by commas. All must hold. Empty: any worker. The syntax is that of
+            Kubernetes label selectors: k=v, k!=v, k in (a,b), k notin (a,b), k (exists), !k (does not exist).
+        policy:
+          $ref: '#/components/schemas/Policy'
+    SetFeatureLevelRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        level:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 1 or more
+    SetFeatureLevelResponse:
+      type: object
+      required:
+      - featureLevel
+      properties:
+        featureLevel:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+    SetPhaseRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        phase:
+          allOf:
+          - $ref: '#/components/schemas/WorkerPhase'
+          description: READY, CORDONED or DRAINING.
+    SetQuotaRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        owner:
+          type: string
+          description: |-
+            A team (`@ml`), a Unix user (`unix:alice`), or a token or certificate (`token:ci`). A name without a prefix is a
+            token or certificate if the cluster has one with this name, and else a Unix user. Empty: the default quota.
+        quota:
+          allOf:
+          - $ref: '#/components/schemas/Quota'
+          description: 'Absent or without limits: remove the quota.'
+    SetQuotaResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    SetSizingRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        voters:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 1, 3, 5 or 7. Required if the cluster does not keep its size yet.
+        replaceAfterMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 0, or 1 s to 24 h. 10 minutes if it was never set.
+    SetTeamRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        team:
+          type: string
+          description: It begins with `@`.
+        members:
+          items:
+            type: string
+          type: array
+          description: 'Users, tokens and certificates, as in SetQuotaRequest.owner. Empty: remove the team.'
+    Sizing:
+      type: object
+      description: 'The number of voters that the cluster maintains automatically. Further members are spares: learners that can become voters.'
+      required:
+      - voters
+      - replaceAfterMs
+      properties:
+        voters:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: 1, 3, 5 or 7
+        replaceAfterMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'How long a voter can be unreachable before a spare replaces it. 0: the cluster never replaces a voter.'
+    StatusRequest:
+      type: object
+      additionalProperties: false
+      properties: {}
+    StatusResponse:
+      type: object
+      required:
+      - clusterId
+      - leader
+      - revision
+      - members
+      - problems
+      - node
+      - term
+      - workers
+      - allocations
+      - featureLevel
+      - version
+      - tableProblems
+      - notes
+      - caller
+      - callerRole
+      properties:
+        clusterId:
+          type: string
+        leader:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'The id of the leader. 0: none is known.'
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The revision of this node's copy of the data.
+        members:
+          items:
+            $ref: '#/components/schemas/Member'
+          type: array
+        problems:
+          items:
+            type: string
+          type: array
+          description: 'Problems that need attention, as text for people. Empty: the cluster is healthy.'
+        node:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The id of the node that responds.
+        term:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The highest Raft term of the members.
+        workers:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The numbers of workers and allocations.
+        allocations:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        featureLevel:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+        version:
+          type: string
+          description: The version of portwarden on the node that responds.
+        tableProblems:
+          items:
+            type: string
+          type: array
+          description: The part of `problems` that concerns workers, ports and allocations, and not the members.
+        notes:
+          items:
+            type: string
+          type: array
+          description: |-
+            Facts that an operator should know although nothing is wrong yet, as text for people: the nodes do not use TLS, or
+            a certificate expires soon.
+        sizing:
+          allOf:
+          - $ref: '#/components/schemas/Sizing'
+          description: 'Missing: only operators change the voters.'
+        caller:
+          type: string
+          description: |-
+            The name of the caller, as in Allocation.granted_by, and its role, as in AccessToken. Both are empty if the cluster
+            does not identify its callers.
+        callerRole:
+          type: string
+        load:
+          allOf:
+          - $ref: '#/components/schemas/Load'
+          description: 'Missing: the node has version 0.2.0.'
+    Stop:
+      type: object
+      description: The mark of an allocation whose instance was asked to end. It is never removed.
+      required:
+      - cause
+      - reason
+      - by
+      - atMs
+      properties:
+        cause:
+          $ref: '#/components/schemas/Stop.Cause'
+        reason:
+          type: string
+          description: The reason that the caller gave. It can be empty.
+        by:
+          type: string
+          description: The caller. Empty if the cluster does not use TLS.
+        atMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Unix time in milliseconds, by the clock of the leader.
+    Stop.Cause:
+      enum:
+      - CAUSE_UNSPECIFIED
+      - REQUESTED
+      - RELEASED
+      - FORCED
+      - PREEMPTED
+      type: string
+      description: |-
+        Clients must treat unknown causes like REQUESTED.
+
+        - `REQUESTED`: Allocator.Stop. The holder keeps the allocation until it releases it.
+        - `RELEASED`: Allocator.Release with `may_run`. The allocation is LINGERING.
+        - `FORCED`: Allocator.Release with `force`. The allocation is LINGERING.
+        - `PREEMPTED`: A waiting request needs the ports or GPUs of this preemptible allocation. The holder keeps it until it releases it.
+    StopRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The token of the allocation, from AllocateResponse, Get or List.
+        reason:
+          type: string
+          description: Shown to the holder. At most 256 bytes.
+    StopResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        allocation:
+          allOf:
+          - $ref: '#/components/schemas/Allocation'
+          description: The allocation with its mark. Absent if it does not exist.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    SumHistoryRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        filter:
+          $ref: '#/components/schemas/HistoryFilter'
+        read:
+          $ref: '#/components/schemas/ReadOptions'
+        by:
+          $ref: '#/components/schemas/SumHistoryRequest.Group'
+        pageToken:
+          type: string
+          description: As in ListHistoryRequest. A page covers at most 100 000 records.
+    SumHistoryRequest.Group:
+      enum:
+      - OWNER
+      - WORKER
+      - PROGRAM
+      type: string
+    SumHistoryResponse:
+      type: object
+      required:
+      - sums
+      - gaps
+      - nextPageToken
+      - revision
+      properties:
+        sums:
+          items:
+            $ref: '#/components/schemas/HistorySum'
+          type: array
+          description: In order of `group`.
+        gaps:
+          items:
+            $ref: '#/components/schemas/HistoryGap'
+          type: array
+          description: As in ListHistoryResponse.
+        nextPageToken:
+          type: string
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    UpdateRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        spec:
+          allOf:
+          - $ref: '#/components/schemas/WorkerSpec'
+          description: Has the new values. Fields that `fields` does not name are ignored.
+        fields:
+          items:
+            type: string
+          type: array
+          description: |-
+            The fields of the spec to replace, at least one of: address, labels, ranges, reserved, gpus, identity,
+            advertise_address, memory_bytes, gpu_overcommit_percent, gpu_links.
+    VerifyRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+    WaitingRequest:
+      type: object
+      description: A request in the queue.
+      required:
+      - names
+      - uid
+      - ticket
+      - owner
+      - priority
+      - preemptible
+      - lease
+      - queuedAtMs
+      - position
+      - reason
+      - gpus
+      - ports
+      properties:
+        names:
+          items:
+            type: string
+          type: array
+          description: The names of its claims.
+        uid:
+          type: string
+          description: The uid of the first claim.
+        ticket:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The revision at which the request joined the queue.
+        owner:
+          type: string
+          description: As in Allocation.
+        priority:
+          format: int32
+          type: integer
+        preemptible:
+          type: boolean
+        lease:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The `wait_lease` of the request.
+        queuedAtMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Unix time of the arrival in milliseconds, by the clock of the leader.
+        position:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'The place in the whole queue, from 1. It is an estimate: a request can pass those that need other resources.'
+        reason:
+          type: string
+          description: Why the request waits, as a sentence for people. It is empty if the node had no time to compute it.
+        gpus:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: The numbers of GPUs and ports that all claims request together.
+        ports:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+    WatchEvent:
+      type: object
+      required:
+      - type
+      - revision
+      - reason
+      - by
+      - atMs
+      properties:
+        type:
+          type: string
+          description: |-
+            The kind of the change. Clients must ignore unknown kinds.
+
+            - Allocations: allocated, confirmed, swapped (a port was replaced), attached, stopping (its instance was
+              asked to end), overdue (it has not ended in time), lingering, released, reclaimed.
+            - The queue: queued, dequeued (`reason` is "granted" or the cause of its end), queue_changed (it has a reservation,
+              or exceeds a quota, or no longer does), cancelled (`reason` has a name that was not in the queue), quota (`reason`
+              has the owner). A grant from the queue is also `allocated`.
+            - Workers: worker (added or changed), worker_removed.
+            - Leases: lease_granted, lease_ended.
+            - The cluster: feature_level (`reason` has the new level), sizing (`reason` has the new size), token_created and
+              token_revoked (`reason` has the name), certificates_recorded and certificates_revoked (`reason` begins with the name).
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+        allocation:
+          allOf:
+          - $ref: '#/components/schemas/Allocation'
+          description: 'The allocation after the change. For released and reclaimed: the allocation before it.'
+        reason:
+          type: string
+          description: 'Why the allocation is stopping, lingers, was released or was reclaimed. For lease_ended: "expired" or "revoked".'
+        worker:
+          allOf:
+          - $ref: '#/components/schemas/Worker'
+          description: The worker after the change. For worker_removed, only its name is set.
+        lease:
+          $ref: '#/components/schemas/Lease'
+        by:
+          type: string
+          description: The caller that made the change. Empty if it was the cluster itself, or if the cluster does not use TLS.
+        atMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'When the change was made: Unix time in milliseconds, by the clock of the leader.'
+        waiting:
+          allOf:
+          - $ref: '#/components/schemas/WaitingRequest'
+          description: For queued, queue_changed and dequeued, without `position` and `reason`.
+    Worker:
+      type: object
+      description: 'A worker: its configuration, and how much of it is in use.'
+      required:
+      - name
+      - phase
+      - ranges
+      - gpus
+      - allocations
+      - created
+      - version
+      - phaseBefore
+      - booted
+      - memoryHeldBytes
+      properties:
+        name:
+          type: string
+        spec:
+          $ref: '#/components/schemas/WorkerSpec'
+        phase:
+          $ref: '#/components/schemas/WorkerPhase'
+        ranges:
+          items:
+            $ref: '#/components/schemas/RangeUse'
+          type: array
+          description: In the order of `spec.ranges`.
+        gpus:
+          items:
+            $ref: '#/components/schemas/GpuUse'
+          type: array
+          description: In the order of `spec.gpus`.
+        allocations:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The number of allocations on the worker.
+        created:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: revision of the registration
+        version:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: revision of the last change of the spec, phase or quarantines
+        phaseBefore:
+          allOf:
+          - $ref: '#/components/schemas/WorkerPhase'
+          description: 'While LOST or UNVERIFIED: the phase to which the worker returns. Unspecified otherwise.'
+        booted:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            Revision at which the agent first reported the current boot. For the first boot that an agent reported, it equals
+            `created`. 0: the worker has no agent.
+        memoryHeldBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: Host memory that allocations have reserved, of `spec.memory_bytes`.
+    WorkerPhase:
+      enum:
+      - WORKER_PHASE_UNSPECIFIED
+      - READY
+      - CORDONED
+      - DRAINING
+      - LOST
+      - UNVERIFIED
+      type: string
+      description: |-
+        Whether new allocations can be placed on a worker. Existing allocations stay in every phase.
+
+        - `READY`: Accepts new allocations.
+        - `CORDONED`: An operator has excluded the worker from new allocations.
+        - `DRAINING`: An operator has excluded the worker from new allocations, and waits until the existing ones have ended.
+        - `LOST`: The worker's agent has sent no report for `serve --worker-lost-after` (default 30 s). The worker returns to its former phase with the next report.
+        - `UNVERIFIED`: The worker was restored from a backup, so instances may run that the backup does not have. It returns to its former phase once its agent finds no such instance, or after Workers.Verify.
+    WorkerResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        worker:
+          allOf:
+          - $ref: '#/components/schemas/Worker'
+          description: The worker after the call.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+    WorkerSpec:
+      type: object
+      description: The configuration of a worker, as its operator or agent has registered it.
+      properties:
+        address:
+          type: string
+          description: Host name or IP address of the worker, without a port.
+        labels:
+          additionalProperties:
+            type: string
+          type: object
+        ranges:
+          items:
+            $ref: '#/components/schemas/PortRange'
+          type: array
+          description: |-
+            The ports that the cluster manages. Port requests without a range use the first one. Ranges must not overlap. At
+            most 16.
+        reserved:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: Ports inside the ranges that are never granted. At most 1024.
+        gpus:
+          items:
+            $ref: '#/components/schemas/GpuSpec'
+          type: array
+          description: At most 64.
+        identity:
+          allOf:
+          - $ref: '#/components/schemas/Identity'
+          description: 'Set by the worker''s agent. Absent: the worker has no agent.'
+        advertiseAddress:
+          type: string
+          description: |-
+            Host name or IP address at which clients reach the instances, if it differs from `address`, for example behind NAT.
+            Allocations show it. Several workers can have the same one. Empty: `address`.
+        memoryBytes:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'Host memory that claims can reserve. 0: none.'
+        gpuOvercommitPercent:
+          format: int64
+          maximum: 4294967295
+          minimum: 0
+          type: integer
+          description: |-
+            How much memory of each GPU can be granted to instances that share it, in percent of its size, from 100 to 1000. Above
+            100, they can run out of memory if all of them use what they requested. 0: 100.
+        gpuLinks:
+          items:
+            $ref: '#/components/schemas/GpuLink'
+          type: array
+          description: How the GPUs are connected, for at most 2016 pairs. Other pairs have the link SYS.
+    WorkerUsage:
+      type: object
+      description: The usage of a worker's GPUs in the last report of its agent.
+      required:
+      - worker
+      - unknown
+      - gpus
+      - reservedFor
+      properties:
+        worker:
+          type: string
+        unknown:
+          type: string
+          description: 'Why the usage is unknown, for people: "the worker has no agent". Empty: it is known.'
+        ageMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The time since the leader received the report, at most `serve --worker-lost-after`. Absent with `unknown`.
+        gpus:
+          items:
+            $ref: '#/components/schemas/GpuUsage'
+          type: array
+          description: In order of index. The usage of a GPU that is not listed is unknown.
+        reservedFor:
+          additionalProperties:
+            type: string
+          type: object
+          description: |-
+            The GPUs that the queue keeps for waiting requests: the name of the first such request, by the index of the GPU.
+            This is known also with `unknown`.
+    WorkerVerdict:
+      type: object
+      description: Whether one claim fits on one worker.
+      required:
+      - worker
+      - fits
+      - lack
+      properties:
+        worker:
+          type: string
+        fits:
+          type: boolean
+        lack:
+          type: string
+          description: Names the missing resource and the amounts. Empty if the claim fits.
