@@ -21,6 +21,7 @@ jobs:
           - format dependencies lints client docs
           - tests
           - python console demo benchmarks
+          - api interop
           - planted
           - upgrade
           - packages

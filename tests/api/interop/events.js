@@ -1,0 +1,7 @@
+// Prints the name of each new allocation, with the EventSource of the web standard: node events.js URL
+
+import { EventSource } from "eventsource";
+
+new EventSource(process.argv[2]).addEventListener("allocated", ({ data }) => {
+  console.log(JSON.parse(data).allocation.name);
+});
