@@ -284,10 +284,13 @@ paths:
         exist, the call succeeds with `released` = false.
 
         On a worker without an agent, everything is free at once. On a worker with an agent:
-        - Each port is granted again after the agent has seen it closed, unless the request sets `closed`.
-        - GPUs and host memory are free at once after a release with `token`.
-        - With `force` or `may_run`, an allocation that has GPUs or host memory becomes LINGERING and gets a `stop` mark.
-          It ends when the agent has seen its instance end, or when its holder releases it.
+        - Each port is closing until the agent has seen it closed. From feature level 5, it is kept for the same name and
+          owner during that time and for 3 s after it, so that a restarted instance can request it by its number (see
+          PORTS_CLOSING). With `closed`, the ports are neither closing nor kept: they are free at once.
+        - GPUs and host memory are free at once if the request states that the instance has ended (`now` or `exit_code`).
+        - Without that statement, an allocation that has GPUs or host memory becomes LINGERING and gets a `stop` mark if
+          the request sets `force` or `may_run`. From feature level 5, it also does if it has a liveness handle. It ends
+          when the agent has seen its instance end, or with a release that has the statement.
 
         Role: `scheduler`.
       operationId: Allocator_Release
@@ -319,6 +322,9 @@ paths:
 
         With the `ticket` of a waiting request as its token, the call removes that request from the queue.
 
+        A holder that receives SIGTERM calls this with the reason "its holder received SIGTERM", to leave service
+        discovery. The history omits such a mark, and from feature level 5 on, a call with another reason replaces it.
+
         Idempotent by name and token: the first mark stays. The call also succeeds if the allocation does not exist.
 
         Role: `scheduler`.
@@ -343,6 +349,36 @@ paths:
           $ref: '#/components/responses/Failure'
       tags:
       - Allocator
+  /portwarden.v1.Allocator/SetLoopbackPorts:
+    post:
+      description: |-
+        Replaces the `loopback_ports` of an allocation, which service discovery leaves out. The worker's agent calls this
+        after a sample. A holder can call it before Confirm, so that the ports are never listed.
+
+        Idempotent by name and token. Needs feature level 5.
+
+        Role: `scheduler`.
+      operationId: Allocator_SetLoopbackPorts
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/SetLoopbackPortsRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/SetLoopbackPortsResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
   /portwarden.v1.Allocator/ReportConflict:
     post:
       description: |-
@@ -351,7 +387,8 @@ paths:
         contiguous request, the ports of that request move together. The allocation is then RESERVED again, and needs
         another Confirm.
 
-        The allocation is reclaimed (`reclaimed`) in three cases:
+        There is no replacement in three cases. The allocation is then reclaimed (`reclaimed`), unless the request sets
+        `or_keep`:
         - The claim requested this port by its number.
         - The range has no other free port, or not enough contiguous ones.
         - The allocation has had 32 replacements already.
@@ -1893,6 +1930,7 @@ components:
       - program
       - owner
       - preemptible
+      - loopbackPorts
       properties:
         name:
           type: string
@@ -1927,7 +1965,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: The revision of the last change of the allocation. Allocator.Stop does not change it.
+          description: The revision of the last change of the allocation. Allocator.Stop and Allocator.SetLoopbackPorts do not change it.
         phase:
           $ref: '#/components/schemas/Phase'
         lease:
@@ -1994,6 +2032,16 @@ components:
             identity are `@anonymous`.
         preemptible:
           type: boolean
+        loopbackPorts:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: |-
+            The ports on which the instance listens only at a loopback address, although `address` is another one. Clients
+            cannot connect to them there.
     AttachRequest:
       type: object
       additionalProperties: false
@@ -2286,7 +2334,9 @@ components:
           additionalProperties:
             type: string
           type: object
-          description: At most 32, with keys and values of at most 63 characters.
+          description: |-
+            At most 32, with keys and values of at most 63 characters. The label portwarden/private=true keeps the instance
+            out of service discovery, and allows it to listen only at a loopback address.
         confirmWithinMs:
           format: uint64
           pattern: ^[0-9]+$
@@ -2562,6 +2612,9 @@ components:
             characters of each, and replaces those that are not printable ASCII.
         program:
           type: string
+        graphicsOnly:
+          type: boolean
+          description: The process only renders, like a display server. It does not make its GPU the last choice, and is no problem.
     GetLeaseRequest:
       type: object
       additionalProperties: false
@@ -2705,8 +2758,8 @@ components:
             $ref: '#/components/schemas/ForeignProcess'
           type: array
           description: |-
-            The largest foreign processes, in this order. At most 8. Processes with less than 128 MiB are omitted. The list is
-            empty while an allocation on the GPU has no liveness handle, because any process may be its own.
+            The largest foreign processes, in this order. At most 8. Those that only render are omitted below 128 MiB. The list
+            is empty while an allocation on the GPU has no liveness handle, because any process may be its own.
     GpuLink:
       type: object
       description: The connection between two GPUs of a worker. A pair that is given several times gets the nearest of its links.
@@ -2895,6 +2948,7 @@ components:
       - holders
       - exclusive
       - holderCount
+      - foreignUse
       properties:
         index:
           format: int64
@@ -2927,6 +2981,11 @@ components:
           allOf:
           - $ref: '#/components/schemas/GpuQuarantine'
           description: 'Absent: the GPU is not quarantined.'
+        foreignUse:
+          type: boolean
+          description: |-
+            The agent has recently seen a compute process on the GPU that belongs to no allocation. The GPU is granted only if
+            no other one fits. Set from feature level 5 on.
     GrantRequest:
       type: object
       additionalProperties: false
@@ -2970,11 +3029,13 @@ components:
       - cause
       - reason
       - by
+      - isUpperBound
       properties:
         atMs:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+          description: After a step of the clock, this can be less than `granted_at_ms`.
         revision:
           format: uint64
           pattern: ^[0-9]+$
@@ -2997,6 +3058,11 @@ components:
           format: int32
           type: integer
           description: ReleaseRequest.exit_code of the holder.
+        isUpperBound:
+          type: boolean
+          description: |-
+            The holder did not report this end. The cluster inferred it from an agent's evidence or from a timeout, so the
+            instance may have ended long before `at_ms`.
     HistoryFilter:
       type: object
       description: Filters that are set must all match.
@@ -3066,12 +3132,14 @@ components:
       enum:
       - MISSING
       - EXPIRED
+      - CLOCK
       type: string
       description: |-
         Clients must treat unknown causes like MISSING.
 
         - `MISSING`: The records were lost or never written, or the node has not copied them from another node yet.
         - `EXPIRED`: The records were deleted, because they exceeded the limit of age or size.
+        - `CLOCK`: No record is missing, but their times are uncertain: a clock was stepped, or two clocks disagree. `from_ms` and `until_ms` are the lowest and the highest of the conflicting times. Only periods near them are affected.
     HistoryRecord:
       type: object
       description: The life of one allocation.
@@ -3146,6 +3214,7 @@ components:
       - grants
       - waitMs
       - longestWaitMs
+      - gpuMsIsUpperBound
       properties:
         group:
           type: string
@@ -3176,6 +3245,9 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+        gpuMsIsUpperBound:
+          type: boolean
+          description: '`gpu_ms` includes an allocation whose end is an upper bound (HistoryEnd.is_upper_bound).'
     HolderUsage:
       type: object
       description: The memory that the processes of one allocation use on one GPU.
@@ -3746,7 +3818,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: The GPUs of READY workers that have neither a holder nor a quarantine. The queue may have reserved them.
+          description: The GPUs of READY workers that have no holder, quarantine or foreign process. The queue may have reserved them.
         waiting:
           format: uint64
           pattern: ^[0-9]+$
@@ -4143,6 +4215,7 @@ components:
       - quarantinedCount
       - closing
       - closingCount
+      - kept
       properties:
         name:
           type: string
@@ -4198,13 +4271,21 @@ components:
             type: integer
           type: array
           description: |-
-            Ports that were released, but that the worker's agent has not seen closed yet. They are granted again after that.
+            Released ports that the worker's agent has not seen closed yet, or that are still kept for their last holder.
             At most 2048 for all ranges of the worker together. `closing_count` has the full number.
         closingCount:
           format: int64
           maximum: 4294967295
           minimum: 0
           type: integer
+        kept:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: The ports in `closing` that the agent has seen closed. Only their last holders can claim them, for up to 3 s.
     ReadOptions:
       type: object
       description: |-
@@ -4256,21 +4337,27 @@ components:
           type: boolean
           description: |-
             With `token`: the caller has checked that the ports are closed, by binding them, so they can be granted again at
-            once. If false, the worker's agent must see them closed first. Ignored with `force`.
+            once. If false, the worker's agent must see them closed first. This does not state that the instance has ended: a
+            server closes its ports before it frees its GPUs. Ignored with `force`.
         mayRun:
           type: boolean
           description: |-
             With `token`: the instance may still run, so its GPUs and host memory need evidence from the worker's agent.
-            `closed` must be false. Ignored with `force`.
+            `closed` and `now` must be false. Ignored with `force`.
         now:
           type: boolean
           description: |-
-            With `force`: the operator has checked that the instance has ended, so its GPUs and host memory are free at once.
-            Use it if the worker's agent is dead. Ignored with `token`.
+            The caller states that the instance has ended, so its GPUs and host memory are free at once.
+
+            A holder checks the liveness handle first, and sets this only if the handle is certainly gone or is the holder's
+            own process. If it cannot check the handle, for example from another machine, it leaves the check to the agent. An
+            operator sets it with `force` if the worker's agent is dead.
         exitCode:
           format: int32
           type: integer
-          description: 'With `token`: the exit code of the instance, for the history. `may_run` must be false. Ignored with `force`.'
+          description: |-
+            With `token`: the exit code of the instance, for the history. It implies `now`, and `may_run` must be false.
+            Ignored with `force`.
     ReleaseResponse:
       type: object
       required:
@@ -4353,12 +4440,18 @@ components:
           minimum: 0
           type: integer
           description: The port that is in use.
+        orKeep:
+          type: boolean
+          description: |-
+            The holder prefers another port but can use this one, for example while old connections on it are in TIME_WAIT. If
+            there is no replacement, the call changes nothing and responds with `kept`. Ignored below feature level 5.
     ReportConflictResponse:
       type: object
       required:
       - reclaimed
       - reason
       - revision
+      - kept
       properties:
         allocation:
           allOf:
@@ -4369,11 +4462,14 @@ components:
           description: No other port was available, so the allocation has ended.
         reason:
           type: string
-          description: Why it was reclaimed. Empty otherwise.
+          description: Why it was reclaimed or has kept its port. Empty otherwise.
         revision:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+        kept:
+          type: boolean
+          description: 'With `or_keep`: no other port was available, so the allocation is unchanged and its port is not quarantined.'
     ReportRequest:
       type: object
       additionalProperties: false
@@ -4445,6 +4541,11 @@ components:
         gpusPending:
           type: boolean
           description: The worker has a GPU driver, which has not responded for some GPUs. They may be in use.
+        unknown:
+          type: string
+          description: |-
+            What the agent has been unable to determine in several consecutive samples, and the way out, for `status`. The node
+            keeps 512 characters. An agent that cannot sample its host at all reports only this, with `revision` 0.
     ReportResponse:
       type: object
       required:
@@ -4556,6 +4657,34 @@ components:
           maximum: 4294967295
           minimum: 0
           type: integer
+    SetLoopbackPortsRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The token of the allocation.
+        ports:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: At most 1024. Ports that the allocation does not hold are ignored.
+    SetLoopbackPortsResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
     SetPhaseRequest:
       type: object
       additionalProperties: false
@@ -4765,7 +4894,7 @@ components:
         Clients must treat unknown causes like REQUESTED.
 
         - `REQUESTED`: Allocator.Stop. The holder keeps the allocation until it releases it.
-        - `RELEASED`: Allocator.Release with `may_run`. The allocation is LINGERING.
+        - `RELEASED`: Allocator.Release with the token, while the instance may still run. The allocation is LINGERING.
         - `FORCED`: Allocator.Release with `force`. The allocation is LINGERING.
         - `PREEMPTED`: A waiting request needs the ports or GPUs of this preemptible allocation. The holder keeps it until it releases it.
     StopRequest:
@@ -4942,8 +5071,9 @@ components:
           description: |-
             The kind of the change. Clients must ignore unknown kinds.
 
-            - Allocations: allocated, confirmed, swapped (a port was replaced), attached, stopping (its instance was
-              asked to end), overdue (it has not ended in time), lingering, released, reclaimed.
+            - Allocations: allocated, confirmed, swapped (a port was replaced), attached, seen_open (the agent has seen a
+              port of an allocation without a handle in use), stopping (its instance was asked to end), overdue (it has not
+              ended in time), loopback (its `loopback_ports` have changed), lingering, released, reclaimed.
             - The queue: queued, dequeued (`reason` is "granted" or the cause of its end), queue_changed (it has a reservation,
               or exceeds a quota, or no longer does), cancelled (`reason` has a name that was not in the queue), quota (`reason`
               has the owner). A grant from the queue is also `allocated`.

@@ -19,6 +19,18 @@ impl Client {
         self.call(methods::STOP, request).await
     }
 
+    /// Takes an instance out of service discovery for good, without asking it to end. Needs feature
+    /// level 5.
+    pub async fn unlist(
+        &self,
+        name: &str,
+        token: u64,
+        reason: &str,
+    ) -> Result<v1::StopResponse, ClientError> {
+        let request = v1::StopRequest { name: name.into(), token, reason: reason.into() };
+        self.call(methods::UNLIST, request).await
+    }
+
     /// Waits until the instance of an allocation should end. Returns the stop mark, or `None` if
     /// the allocation no longer exists. The holder then ends the instance and releases the
     /// allocation.
@@ -40,7 +52,7 @@ impl Client {
                 Err(error) => return Err(error),
             }
             match follow.allocations().get(&held.name).filter(|found| found.uid == held.uid) {
-                Some(v1::Allocation { stop: None, .. }) => {}
+                Some(found) if found.request_to_end().is_none() => {}
                 found => return Ok(found.and_then(|found| found.stop.clone())),
             }
         }

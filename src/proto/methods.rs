@@ -103,6 +103,7 @@ methods! {
     ATTACH: Fenced, Urgent, Scheduler, "Allocator/Attach", AttachRequest => AttachResponse;
     RELEASE: Fenced, Urgent, Scheduler, "Allocator/Release", ReleaseRequest => ReleaseResponse;
     STOP: Fenced, Urgent, Scheduler, "Allocator/Stop", StopRequest => StopResponse;
+    UNLIST: Fenced, Urgent, Scheduler, "Allocator/Unlist", StopRequest => StopResponse;
     SET_LOOPBACK_PORTS: Fenced, Urgent, Scheduler, "Allocator/SetLoopbackPorts",
         SetLoopbackPortsRequest => SetLoopbackPortsResponse;
     // The first attempt may have reclaimed the allocation, so that the retry finds none.

@@ -1,9 +1,16 @@
-//! The text of a stop mark, which `run` and the command line show.
+//! The meaning of a stop mark, and its text, which `run` and the command line show.
 
 use std::fmt;
 
-use crate::v1::Stop;
 use crate::v1::stop::Cause;
+use crate::v1::{Allocation, Stop};
+
+impl Allocation {
+    /// The stop mark, unless it only takes the instance out of service discovery.
+    pub fn request_to_end(&self) -> Option<&Stop> {
+        self.stop.as_ref().filter(|stop| stop.cause() != Cause::Unlisted)
+    }
+}
 
 impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -12,6 +19,7 @@ impl fmt::Display for Stop {
             Cause::Released => "released",
             Cause::Forced => "forced out",
             Cause::Preempted => "preempted",
+            Cause::Unlisted => "unlisted",
         })?;
         if !self.by.is_empty() {
             write!(f, " by {}", self.by)?;

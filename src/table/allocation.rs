@@ -7,7 +7,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use strum::IntoStaticStr;
 
-use super::claim::{Claim, GpuShare};
+use super::claim::Claim;
 use super::limits::{
     ADDRESS_MAX_BYTES, CGROUP_MAX_BYTES, CONTAINER_ID_MAX_BYTES, CONTAINER_ID_MIN_BYTES,
 };
@@ -16,6 +16,8 @@ use super::name::{
     check_text,
 };
 use super::queue::Owner;
+use super::shortage::after_colon;
+use super::worker::GpuShare;
 
 /// The stage in the life of an allocation. Its ports and GPUs are held in every phase.
 ///
@@ -123,9 +125,14 @@ impl Allocation {
         self.stop.as_ref().is_some_and(|stop| stop.cause >= StopCause::Released)
     }
 
+    /// The stop mark, unless it only takes the instance out of service discovery.
+    pub fn request_to_end(&self) -> Option<&Stop> {
+        self.stop.as_deref().filter(|stop| stop.cause != StopCause::Unlisted)
+    }
+
     /// Whether the allocation is expected to end soon. If that takes too long, the leader proposes `MarkOverdue`.
     pub fn is_leaving(&self) -> bool {
-        (self.stop.is_some() || self.phase == Phase::Lingering) && !self.overdue
+        (self.request_to_end().is_some() || self.phase == Phase::Lingering) && !self.overdue
     }
 
     /// The version that the holder has seen last. It differs from `version` if the allocation became
@@ -169,20 +176,12 @@ pub struct Stop {
     pub at: Millis,
 }
 
-/// The reason of the mark that a holder sets on its own allocation when it receives SIGTERM. The mark only takes the
-/// instance out of service discovery: the holder passes the signal on, and enforces nothing.
-pub const SIGTERM_REASON: &str = "its holder received SIGTERM";
-
-impl Stop {
-    pub fn is_after_sigterm(&self) -> bool {
-        self.cause == StopCause::Requested && self.reason == SIGTERM_REASON
-    }
-}
-
 /// The command that set a [`Stop`]. A mark replaces an earlier one only if its cause is later in this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum StopCause {
+    /// The holder has taken the instance out of service discovery. Nobody has asked the instance to end.
+    Unlisted,
     /// A waiting request needs the place of this preemptible allocation. The holder keeps it until it has ended.
     Preempted,
     /// A caller asked the instance to end. The holder keeps the allocation until then.
@@ -340,10 +339,6 @@ pub enum ReleaseReason {
     Forced { reason: String },
     #[error("reclaimed: {reason}")]
     Reclaimed { cause: Cause, reason: String },
-}
-
-pub(super) fn after_colon(reason: &str) -> String {
-    if reason.is_empty() { String::new() } else { format!(": {reason}") }
 }
 
 /// The reason why the system ended an allocation or made it `Lingering`.

@@ -16,7 +16,7 @@ use super::name::{
     check_count, check_text, label_bytes,
 };
 use super::selector::Selector;
-use super::worker::Worker;
+use super::worker::{GpuShare, Worker};
 
 /// The request of one instance. A retry must be equal to the first request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,15 +179,6 @@ impl GpuChoice {
             GpuChoice::Indexes(shares) => Either::Right(shares.values().copied()),
         }
     }
-}
-
-/// The part of a GPU that is requested.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GpuShare {
-    /// This much memory. Other allocations may share the GPU.
-    MemoryBytes(u64),
-    /// The whole GPU, without other holders.
-    Exclusive,
 }
 
 impl Claim {

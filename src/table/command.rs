@@ -261,6 +261,12 @@ pub enum Command {
         version: Revision,
         under: Leader,
     },
+    /// Sets a stop mark that only takes the instance out of service discovery.
+    Unlist {
+        name: InstanceName,
+        token: Token,
+        reason: String,
+    },
     /// Replaces the [`loopback_ports`](super::Allocation::loopback_ports) of an allocation. Ports that it does not hold
     /// are ignored.
     SetLoopbackPorts {
@@ -375,6 +381,7 @@ impl Command {
                 (authority.feature_level(), Urgent, Steady, 0, None, Instance(name, None))
             }
             Command::Stop { name, .. } => (4, Urgent, Steady, 0, None, Instance(name, None)),
+            Command::Unlist { name, .. } => (5, Urgent, Steady, 0, None, Instance(name, None)),
             Command::SetLoopbackPorts { name, ports, .. } => {
                 (5, Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, None, Instance(name, None))
             }
@@ -465,6 +472,7 @@ impl Command {
             Command::RemoveWorker { force: Some(reason), .. }
             | Command::Reclaim { ground: ReclaimReason::Gone { reason, .. }, .. }
             | Command::Stop { reason, .. }
+            | Command::Unlist { reason, .. }
             | Command::Release {
                 authority: Authority::Operator { reason } | Authority::OperatorSawEnded { reason },
                 ..
@@ -551,6 +559,7 @@ impl Command {
             }
             Command::Release { name, authority } => change.release(name, authority),
             Command::Stop { name, token, reason } => change.stop(name, *token, reason),
+            Command::Unlist { name, token, reason } => change.unlist(name, *token, reason),
             Command::SetLoopbackPorts { name, token, ports } => {
                 change.set_loopback_ports(name, *token, ports)
             }

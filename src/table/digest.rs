@@ -18,7 +18,7 @@ use super::allocation::{
     Replacement, Stop, Tombstone,
 };
 use super::certificates::CertificateRecord;
-use super::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Placement, PortRequest, Ports};
+use super::claim::{Claim, GpuChoice, GpuRequest, Placement, PortRequest, Ports};
 use super::demand::Demand;
 use super::gpu_filter::GpuFilter;
 use super::name::Labels;
@@ -28,7 +28,7 @@ use super::queue::{QueueRecord, Quota, Rank, Request, Reservation, Scan, Shape, 
 use super::sizing::Sizing;
 use super::slots::Kept;
 use super::state::State;
-use super::worker::{GpuSpec, RangeSpec, Worker, WorkerIdentity, WorkerSpec};
+use super::worker::{GpuShare, GpuSpec, RangeSpec, Worker, WorkerIdentity, WorkerSpec};
 
 /// A SHA-256 digest. Equal tables have equal digests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

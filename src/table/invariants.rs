@@ -12,7 +12,7 @@ use itertools::Itertools as _;
 use super::allocation::{
     Allocation, ChangeKind, HeldGpu, LastChange, Lease, Phase, ReleaseReason, StopCause, Tombstone,
 };
-use super::claim::{GpuChoice, GpuShare, Ports};
+use super::claim::{GpuChoice, Ports};
 use super::free::Free;
 use super::levels::{
     FEATURE_LEVEL, FEATURE_LEVEL_MIN, LEVEL_FOREIGN_USE, LEVEL_KEPT_PORTS, LEVEL_SEEN_OPEN,
@@ -22,7 +22,7 @@ use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, Wo
 use super::ports::{PastPortState, PortUnavailable, Source};
 use super::queue::{Owner, check_queue};
 use super::state::{Indexes, State, advertised_sites, namespace_key, scopes, sites, uuids};
-use super::worker::{Worker, WorkerPhase};
+use super::worker::{GpuShare, Worker, WorkerPhase};
 
 /// Checks all invariants. The error describes the first violation.
 pub fn check_invariants(state: &State) -> Result<(), String> {
@@ -264,7 +264,7 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if held.is_released() && held.phase != Phase::Lingering {
         return fail("it was released, but does not linger");
     }
-    if held.overdue && held.stop.is_none() && held.phase != Phase::Lingering {
+    if held.overdue && held.request_to_end().is_none() && held.phase != Phase::Lingering {
         return fail("it is overdue, but neither lingers nor was asked to end");
     }
     if held.seen_open && state.feature_level < LEVEL_SEEN_OPEN {

@@ -19,6 +19,3 @@ pub const LEVEL_OPTIONAL_REPLACEMENT: u32 = 5;
 pub const LEVEL_SEEN_OPEN: u32 = 5;
 /// From this level on, the leader marks the GPUs that foreign processes use, and placement chooses them last.
 pub const LEVEL_FOREIGN_USE: u32 = 5;
-/// From this level on, a request to stop replaces the mark that a holder has set after SIGTERM. So `portwarden stop`
-/// still ends a program that has ignored the signal.
-pub const LEVEL_SIGTERM_MARK: u32 = 5;

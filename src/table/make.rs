@@ -379,6 +379,10 @@ pub fn stop(name: &str, token: Token, reason: &str) -> Command {
     Command::Stop { name: instance(name), token, reason: reason.into() }
 }
 
+pub fn unlist(name: &str, token: Token) -> Command {
+    Command::Unlist { name: instance(name), token, reason: String::new() }
+}
+
 pub fn set_loopback_ports(name: &str, token: Token, numbers: &[u16]) -> Command {
     let ports = numbers.iter().copied().map(port).collect();
     Command::SetLoopbackPorts { name: instance(name), token, ports }

@@ -239,7 +239,9 @@ impl Step<'_> {
                 held.worker == place.worker
                     && place.gpus.iter().any(|g| g.exclusive && is_held(g.index))
             };
-            for held in self.after.allocations_after(None).filter(|held| held.stop.is_none()) {
+            for held in
+                self.after.allocations_after(None).filter(|held| held.request_to_end().is_none())
+            {
                 let is_in_way = places(head).iter().any(|place| in_way(held, place));
                 ensure!(!is_in_way, "{name} is preempted, but {} stays in the way", held.name());
                 ensure!(held.preemptible != victim.preemptible, "{name} ends without its gang");

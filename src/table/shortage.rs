@@ -6,7 +6,6 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use itertools::Itertools as _;
 
-use super::allocation::after_colon;
 use super::gpu_filter::GpuKind;
 use super::limits::{PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX, PLACEMENT_STEPS_MAX};
 use super::name::{InstanceName, Port, RangeName, WorkerName};
@@ -389,6 +388,10 @@ fn describe_gpus(
 /// `1 free port`, `2 free ports`.
 pub(super) fn number_of(count: u64, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
+pub(super) fn after_colon(reason: &str) -> String {
+    if reason.is_empty() { String::new() } else { format!(": {reason}") }
 }
 
 /// Formats bytes in the largest unit that fits, rounded down to a tenth: 24 564 MiB are `23.9 GiB`. The usable memory

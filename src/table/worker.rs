@@ -12,7 +12,6 @@ pub use portwarden_identity::WorkerIdentity;
 use smallvec::SmallVec;
 use strum::IntoStaticStr;
 
-use super::claim::GpuShare;
 use super::limits::*;
 use super::links::{GpuLinks, Link};
 use super::name::{
@@ -239,6 +238,15 @@ impl WorkerPatch {
             identity: p.identity.or_else(|| spec.identity.clone()),
         }
     }
+}
+
+/// The part of a GPU that is requested.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GpuShare {
+    /// This much memory. Other allocations may share the GPU.
+    MemoryBytes(u64),
+    /// The whole GPU, without other holders.
+    Exclusive,
 }
 
 /// A GPU and its holders. Each of them holds a part of the memory, or one of them holds the whole GPU.

@@ -105,6 +105,17 @@ fn sigterm_is_forwarded_once_and_only_a_later_stop_kills() {
 }
 
 #[test]
+fn program_that_survives_sigterm_is_still_preempted() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 1);
+    let mut run = run_stubborn_server(&cluster, "--preemptible --stop-timeout 1s");
+    run.signal("TERM");
+    wait_for("a to leave the list", || (cli(&cluster, "resolve a").code() == 3).then_some(()));
+    let mut urgent = run_python(&cluster, "b --ports 1", &["-c", "pass"]);
+    assert_eq!((run.ended(), urgent.ended()), (75, 0));
+}
+
+#[test]
 fn sigterm_is_forwarded_while_the_cluster_hangs() {
     let cluster = Cluster::start(1);
     worker_here(&cluster, 2);

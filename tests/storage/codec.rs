@@ -42,7 +42,7 @@ fn later_commands() -> Vec<(Command, &'static str)> {
             register,
             "450401fd0068e5cf8b01000001000177093132372e302e302e31000000020000025434fd0000000004000000000100025434fd000000000400000000000000000100010350495800",
         ),
-        (make::mark_foreign_use("w", &[3]), "450501fd0068e5cf8b010000012101770103010100"),
+        (make::mark_foreign_use("w", &[3]), "450501fd0068e5cf8b010000012201770103010100"),
         (update, "450401fd0068e5cf8b0100000101017700000000000000000001010001034e563200"),
         (
             allocate,
@@ -59,6 +59,7 @@ fn later_commands() -> Vec<(Command, &'static str)> {
         (make::release_ended("a", Token(7), true), "450501fd0068e5cf8b0100000108016106070100"),
         (make::replace("a", Token(7), 8, 9), "450501fd0068e5cf8b010000010901610708090100"),
         (make::mark_seen_open("a", Token(7), 8), "450501fd0068e5cf8b010000012101610708010200"),
+        (make::unlist("a", Token(7)), "450501fd0068e5cf8b01000001240161070000"),
         (make::set_loopback_ports("a", Token(7), &[9]), "450501fd0068e5cf8b0100000123016107010900"),
     ]
 }
@@ -268,12 +269,13 @@ fn adoptions_and_stop_marks_are_stored() {
 }
 
 #[test]
-fn snapshot_keeps_loopback_ports() {
+fn snapshot_keeps_loopback_ports_and_the_mark_of_an_unlisted_instance() {
     let state = samples::state_of(&[
         make::register("w", make::spec(&[("s", 1, 9)], &[])),
         make::allocate(&[make::claim("a", "w").count(2)]),
         Command::SetFeatureLevel { level: 5 },
         make::set_loopback_ports("a", Token(2), &[2]),
+        make::unlist("a", Token(2)),
     ]);
     assert_eq!(*state.allocation(&make::instance("a")).unwrap().loopback_ports, [2]);
     assert_eq!(decode(&blocks(&state)), Ok(state));

@@ -1,7 +1,7 @@
 //! Takes an instance out of service discovery before its program receives a SIGTERM that was sent to `run`.
 //!
-//! `run` sets the stop mark of its own allocation, with the reason [`SIGTERM_REASON`]. Discovery treats this mark like
-//! any other. `run` itself ignores it, so the program gets no second signal and no SIGKILL, and keeps its exit code.
+//! `run` unlists its own allocation. That is no request to end, so the program gets no second signal and no SIGKILL,
+//! and keeps its exit code. Below feature level 5, the cluster refuses the call, and only the delay remains.
 //!
 //! - The signal is forwarded in time, whether or not the cluster responds. The request continues in the background.
 //! - Further SIGTERMs during the delay merge with the first, as pending signals do. `timeout`, for example, sends two.
@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
-use portwarden_table::SIGTERM_REASON;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -19,9 +18,9 @@ use super::hold::find_again;
 use super::job::SUMMARY_TARGET;
 use crate::host::signals::Received;
 
-/// Longest wait for the stop mark, if the delay is shorter.
-const MARK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause after a failed attempt to set the mark.
+/// Longest wait for the cluster, if the delay is shorter.
+const UNLIST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pause after a failed attempt to unlist the instance.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub struct Drain {
@@ -46,9 +45,9 @@ impl Drain {
             if !delay.is_zero() {
                 info!(target: SUMMARY_TARGET, "received SIGTERM; forwarding it in {delay:?}");
             }
-            let marked = tokio::spawn(mark(self.client.clone(), self.held.clone()));
+            let unlisted = tokio::spawn(unlist(self.client.clone(), self.held.clone()));
             let due = async move {
-                let _ = tokio::join!(sleep(delay), timeout(MARK_TIMEOUT, marked));
+                let _ = tokio::join!(sleep(delay), timeout(UNLIST_TIMEOUT, unlisted));
             };
             self.pending = Some((sigterm, tokio::spawn(due)));
         }
@@ -69,14 +68,14 @@ impl Drain {
     }
 }
 
-/// Sets the stop mark, and retries while the cluster is unreachable. An allocation without ports is never listed.
-async fn mark(client: Client, held: v1::Allocation) {
-    // The lookup finds the current token after a restore. It also keeps the mark of a preemption from being replaced.
+/// Unlists the instance, and retries while the cluster is unreachable. An allocation without ports is never listed.
+async fn unlist(client: Client, held: v1::Allocation) {
+    // The lookup finds the current token after a restore.
     let attempt = async || match find_again(&client, &held).await? {
-        Some(v1::Allocation { name, token, stop: None, .. }) => {
-            client.stop(&name, token, SIGTERM_REASON).await.map(drop)
+        Some(found) => {
+            client.unlist(&found.name, found.token, "its holder received SIGTERM").await.map(drop)
         }
-        _ => Ok(()),
+        None => Ok(()),
     };
     while !held.ports.is_empty()
         && let Err(error) = attempt().await

@@ -2,7 +2,7 @@
 //!
 //! | the cluster shows | result |
 //! |---|---|
-//! | a stop mark that `run` has not set, other ports, or the end of the allocation | the program must stop |
+//! | a request to end, other ports, or the end of the allocation | the program must stop |
 //! | no allocation with the program's uid | `run` claims the same ports and GPUs again, as an adoption |
 //!
 //! An allocation is missing if it has ended unnoticed, or if the cluster was restored from a backup that is older. The
@@ -23,7 +23,7 @@ use portwarden_client::{Client, ClientError, Watch};
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_proto::{Reason, v1};
 use portwarden_runtime::spawn_blocking;
-use portwarden_table::{Revision, SIGTERM_REASON};
+use portwarden_table::Revision;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
@@ -206,14 +206,11 @@ impl Monitor {
 pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<StopReason> {
     use v1::stop::Cause;
     let name = &held.name;
-    // `run` sets this mark itself, and forwards the signal: see `drain`.
-    let is_own =
-        |stop: &v1::Stop| stop.cause() == Cause::Requested && stop.reason == SIGTERM_REASON;
-    if let Some(stop) = found.stop.as_ref().filter(|stop| !is_own(stop)) {
+    if let Some(stop) = found.request_to_end() {
         return Some(match stop.cause() {
             Cause::Released | Cause::Forced => StopReason::Gone(format!("{name} was {stop}")),
             Cause::Preempted => StopReason::Preempted(format!("{name} was {stop}")),
-            Cause::Requested | Cause::Unspecified => {
+            Cause::Requested | Cause::Unlisted | Cause::Unspecified => {
                 StopReason::Requested(format!("{name} was {stop}"))
             }
         });

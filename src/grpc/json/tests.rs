@@ -118,9 +118,10 @@ async fn zeros_are_sent_and_unset_fields_are_not() {
     let spec = json!({"address": "gpu1", "gpus": [{"index": 0, "memoryBytes": 9}]});
     let register = json!({"name": "x", "spec": spec}).to_string();
     let registered = post(&address, methods::WORKER_REGISTER.info.path, &register).await.body;
-    let gpu = json!({"index": 0, "memoryBytes": "9", "heldBytes": "0", "holders": [], "holderCount": 0,
-        "exclusive": false});
-    assert_eq!(registered["worker"]["gpus"], json!([gpu]), "{registered}");
+    let gpu = &registered["worker"]["gpus"][0];
+    let fields = ["index", "heldBytes", "holders", "exclusive"].map(|name| &gpu[name]);
+    assert_eq!(json!(fields), json!([0, "0", [], false]), "{registered}");
+    assert_eq!(gpu.get("quarantine"), None);
 
     let claim =
         json!({"name": "g", "uid": "u", "gpus": {"count": 1, "exclusive": true}, "worker": "x"});

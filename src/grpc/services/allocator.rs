@@ -255,6 +255,26 @@ impl Write for Stop {
     }
 }
 
+pub(crate) struct Unlist;
+
+impl Write for Unlist {
+    type Request = v1::StopRequest;
+    type Response = v1::StopResponse;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::UNLIST;
+
+    fn command(request: &v1::StopRequest) -> Result<Command, Status> {
+        Ok(Command::Unlist {
+            name: convert::instance(&request.name)?,
+            token: Token(request.token),
+            reason: request.reason.clone(),
+        })
+    }
+
+    fn answer(revision: u64, outcome: Outcome, specs: &impl FindSpec) -> Option<v1::StopResponse> {
+        <Stop as Write>::answer(revision, outcome, specs)
+    }
+}
+
 pub(crate) struct SetLoopbackPorts;
 
 impl Write for SetLoopbackPorts {

@@ -16,6 +16,7 @@ mod pending;
 mod record;
 mod writer;
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +25,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use metrics::counter;
-use portwarden_history::{Error, Reader, Retention, Store};
+use portwarden_history::{ClockStep, Error, Reader, Retention, Store};
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
 use portwarden_storage::panic_text;
@@ -140,6 +141,23 @@ impl History {
     /// Reads the store. Blocks on the disk.
     pub fn read<T>(&self, read: impl FnOnce(&Reader) -> Result<T, Error>) -> Result<T, String> {
         self.with_store(|store| read(&store.read()?))
+    }
+
+    /// Returns all steps that this node has seen. Blocks on the disk.
+    pub fn clock_steps(&self) -> Result<BTreeSet<ClockStep>, String> {
+        let mut steps = guard(&self.detector).check_clocks(wall_clock(), Instant::now());
+        // The clock of the leader is ahead of this node's if its last entry seems to come from the future.
+        steps.extend(ClockStep::if_later(guard(&self.detector).entry_ms, wall_clock().0));
+        steps.extend(self.with_store(|store| store.clock_steps())?);
+        Ok(steps)
+    }
+
+    /// Writes the unsaved steps to the store. After an error, they stay in memory for the next attempt.
+    fn save_clock_steps(&self) {
+        let steps = guard(&self.detector).check_clocks(wall_clock(), Instant::now());
+        if !steps.is_empty() && self.with_store(|store| store.add_clock_steps(&steps)).is_ok() {
+            guard(&self.detector).unsaved.retain(|step| !steps.contains(step));
+        }
     }
 
     /// Uses the store, and closes it after an error or a panic.

@@ -71,8 +71,7 @@ pub fn record_of(held: &Allocation, end: Option<v1::HistoryEnd>) -> v1::HistoryR
         requested_at_ms: held.granted_at.0.saturating_sub(held.waited.0),
         granted_at_ms: held.granted_at.0,
         end,
-        // The mark after SIGTERM names the holder, and not the unknown sender of the signal.
-        stop: held.stop.as_deref().filter(|stop| !stop.is_after_sigterm()).map(stop_message),
+        stop: held.request_to_end().map(stop_message),
     }
 }
 
@@ -102,6 +101,7 @@ fn port_periods(held: &Allocation, end_ms: u64) -> Vec<v1::PortPeriod> {
 
 pub fn stop_message(Stop { cause, reason, by, at }: &Stop) -> v1::Stop {
     let cause = match cause {
+        StopCause::Unlisted => v1::stop::Cause::Unlisted,
         StopCause::Preempted => v1::stop::Cause::Preempted,
         StopCause::Requested => v1::stop::Cause::Requested,
         StopCause::Released => v1::stop::Cause::Released,

@@ -19,13 +19,14 @@ use itertools::{Either, Itertools as _};
 use smallvec::{SmallVec, smallvec};
 
 use super::budget::{Budget, LOOKUP_STEPS, model_steps};
-use crate::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Policy};
+use crate::claim::{Claim, GpuChoice, GpuRequest, Policy};
 use crate::free::{FreeAmount, Resource};
 use crate::gpu_filter::GpuKind;
 use crate::limits::GPU_KINDS_MAX;
 use crate::name::WorkerName;
 use crate::selector::{Selector, Term};
 use crate::state::{IndexScope, State};
+use crate::worker::GpuShare;
 
 type Entry = (FreeAmount, WorkerName);
 type Scopes = SmallVec<[IndexScope; 1]>;

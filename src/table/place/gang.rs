@@ -15,13 +15,13 @@ use super::budget::{Budget, WORKER_STEPS};
 use super::gpus::{self, GpuSet};
 use super::ports::take_all_ports;
 use super::{Fit, Place, WorkerSearch, candidates, check_memory, finish_grant, on_worker, place};
-use crate::claim::{Claim, GpuChoice, GpuShare, Placement, Policy, Ports};
+use crate::claim::{Claim, GpuChoice, Placement, Policy, Ports};
 use crate::gpu_filter::GpuFilter;
 use crate::name::WorkerName;
 use crate::refusal::Refusal;
 use crate::shortage::SearchLimit;
 use crate::state::State;
-use crate::worker::Worker;
+use crate::worker::{GpuShare, Worker};
 
 /// The positions of the claims, in the order in which they are placed.
 ///

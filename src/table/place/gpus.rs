@@ -20,12 +20,12 @@ use super::budget::{Budget, LINKS_PER_STEP, model_steps};
 use super::connected::Topology;
 use super::first_names;
 use crate::allocation::HeldGpu;
-use crate::claim::{Claim, GpuChoice, GpuRequest, GpuShare, Policy};
+use crate::claim::{Claim, GpuChoice, GpuRequest, Policy};
 use crate::gpu_filter::GpuKind;
 use crate::name::InstanceName;
 use crate::shortage::{Inventory, Lack};
 use crate::state::State;
-use crate::worker::{Gpu, Worker};
+use crate::worker::{Gpu, GpuShare, Worker};
 
 /// Positions in `Worker::gpus`.
 pub(super) type GpuSet = Vec<usize>;

@@ -77,7 +77,9 @@ fn find_victims(
     budget: &mut Budget,
 ) -> Option<(Vec<Place>, Vec<Arc<Allocation>>)> {
     let may_end = |held: &Allocation| {
-        held.preemptible.is_some() && !held.overdue && (held.stop.is_some() || !only_marked)
+        held.preemptible.is_some()
+            && !held.overdue
+            && (held.request_to_end().is_some() || !only_marked)
     };
     let with_victims = match only_marked {
         true => (state.leaving().take(PLACEMENT_CANDIDATES_MAX))

@@ -16,7 +16,7 @@ use super::admission::check_priority;
 use super::request::Rank;
 use super::scans::Scan;
 use crate::allocation::Allocation;
-use crate::claim::{Claim, GpuChoice, GpuShare};
+use crate::claim::{Claim, GpuChoice};
 use crate::limits::{GPU_KINDS_MAX, QUEUE_MAX, QUOTAS_MAX};
 use crate::name::{InstanceName, Invalid};
 use crate::outcome::{Event, Outcome};
@@ -25,6 +25,7 @@ use crate::refusal::Refusal;
 use crate::rules::change::{Change, check_room};
 use crate::shortage::rounded_size;
 use crate::state::State;
+use crate::worker::GpuShare;
 
 /// The limits of one owner. A field that is `None` has the value of the default quota, or else no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -214,7 +214,7 @@ impl Busy {
             return format!("{what}, released but not seen closed yet");
         }
         let holder = |held: &Arc<Allocation>| {
-            let remark = match &held.stop {
+            let remark = match held.request_to_end() {
                 _ if held.overdue => " (overdue)",
                 Some(_) => " (asked to end)",
                 None if held.is_leaving() => " (lingering)",

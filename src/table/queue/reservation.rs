@@ -19,14 +19,14 @@ use super::quota::Usage;
 use super::request::{Rank, Request, Status};
 use super::search::{QueueSearch, could_serve};
 use crate::allocation::{Allocation, HeldGpu};
-use crate::claim::{Claim, GpuShare, Ports};
+use crate::claim::{Claim, Ports};
 use crate::limits::{PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR};
 use crate::name::{InstanceName, WorkerName};
 use crate::place::{Budget, LOOKUP_STEPS, Order, Place, candidates_for, usable_gpus};
 use crate::ports::PortUnavailable;
 use crate::rules::change::Change;
 use crate::state::State;
-use crate::worker::{Worker, WorkerPhase};
+use crate::worker::{GpuShare, Worker, WorkerPhase};
 
 /// The GPUs, ports and host memory that a head gets when their holders have ended, unless it fits elsewhere sooner.
 #[derive(Debug, Clone, PartialEq, Eq)]

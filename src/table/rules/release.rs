@@ -9,7 +9,7 @@ use super::change::{Change, check_token};
 use crate::allocation::{
     Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
 };
-use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_SIGTERM_MARK, LEVEL_STATED_END};
+use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_STATED_END};
 use crate::name::{InstanceName, Revision, Token};
 use crate::outcome::{Event, Outcome};
 use crate::queue::Departure;
@@ -103,6 +103,17 @@ impl Change<'_> {
         Ok(Outcome::Stopping(Some(self.ask_to_stop(&held, StopCause::Requested, reason))))
     }
 
+    /// Takes an instance out of service discovery, without asking it to end.
+    pub(crate) fn unlist(
+        &mut self,
+        name: &InstanceName,
+        token: Token,
+        reason: &str,
+    ) -> Result<Outcome, Refusal> {
+        let held = self.allocation_with_token(name, token)?;
+        Ok(Outcome::Stopping(Some(self.ask_to_stop(&held, StopCause::Unlisted, reason))))
+    }
+
     /// Sets the stop mark, unless the allocation has one that takes precedence.
     pub(crate) fn ask_to_stop(
         &mut self,
@@ -118,11 +129,7 @@ impl Change<'_> {
 
     /// Returns a copy of the allocation with a new stop mark; `None` if it keeps the one that it has.
     fn marked(&self, held: &Allocation, cause: StopCause, reason: &str) -> Option<Allocation> {
-        let gives_way = |old: &Stop| match old.is_after_sigterm() && cause == old.cause {
-            true => self.state.feature_level >= LEVEL_SIGTERM_MARK && reason != old.reason,
-            false => old.cause < cause,
-        };
-        held.stop.as_deref().is_none_or(gives_way).then(|| {
+        held.stop.as_ref().is_none_or(|stop| stop.cause < cause).then(|| {
             let stop = Stop { cause, reason: reason.into(), by: self.by(), at: self.at };
             Allocation { stop: Some(Arc::new(stop)), ..held.clone() }
         })
@@ -357,7 +364,7 @@ impl Change<'_> {
 pub(super) fn check_not_released(held: &Allocation) -> Result<(), Refusal> {
     let Some(Stop { cause, reason, by, at }) = held.stop.as_deref() else { return Ok(()) };
     let why = match cause {
-        StopCause::Preempted | StopCause::Requested => return Ok(()),
+        StopCause::Unlisted | StopCause::Preempted | StopCause::Requested => return Ok(()),
         StopCause::Released => ReleaseReason::ByHolder,
         StopCause::Forced => ReleaseReason::Forced { reason: reason.clone() },
     };

@@ -137,6 +137,7 @@ fn user_changes_only_its_own_allocations() {
             force_now(name, ""),
             release_may_run(name, token),
             stop(name, token, ""),
+            unlist(name, token),
             set_loopback_ports(name, token, &[port]),
         ] {
             let text = t.denied(&bob, command);

@@ -267,12 +267,12 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
 
 fn discovery() -> Vec<Command> {
     // The token of the allocation.
-    const TOKEN: Token = Token(96);
+    const TOKEN: Token = Token(113);
     vec![
         allocate(&[claim("da", "x2").count(2)]),
         set_loopback_ports("da", TOKEN, &[40009, 1]),
         set_loopback_ports("da", TOKEN, &[40009]),
-        stop("da", TOKEN, SIGTERM_REASON),
+        unlist("da", TOKEN),
         stop("da", TOKEN, "enough"),
     ]
 }
@@ -359,6 +359,7 @@ fn ends_and_kept_ports() -> Vec<Command> {
         mark_seen_open("kc", Token(TOKEN + 6), TOKEN + 6),
         release("ka", Token(TOKEN + 5)),
         clear("k1", &[43000], Revision(TOKEN + 8)),
+        clear("k1", &[43000], Revision(TOKEN + 9)),
     ]
 }
 

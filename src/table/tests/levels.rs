@@ -68,18 +68,3 @@ fn raised_feature_level_is_a_change_that_enables_its_commands() {
     }
     apply(&mut state, &ORIGIN, &command).0.outcome.unwrap();
 }
-
-#[test]
-fn stop_replaces_the_mark_after_sigterm_from_level_5_on() {
-    for (level, expected) in [(4, SIGTERM_REASON), (5, "enough")] {
-        let mut state = State::at_level(level);
-        let stops = [SIGTERM_REASON, "enough", SIGTERM_REASON, "again"];
-        let set_up =
-            [register("w", spec(&[("s", 1, 9)], &[])), allocate(&[claim("a", "w").count(1)])];
-        for command in set_up.into_iter().chain(stops.map(|reason| stop("a", Token(2), reason))) {
-            apply(&mut state, &ORIGIN, &command).0.outcome.unwrap();
-        }
-        let held = state.allocation(&instance("a")).unwrap();
-        assert_eq!(held.stop.as_ref().unwrap().reason, expected);
-    }
-}

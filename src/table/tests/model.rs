@@ -81,8 +81,6 @@ pub struct Held {
     pub swaps: u32,
     pub stop: Option<StopCause>,
     pub seen_open: bool,
-    /// The mark is the one that a holder sets after SIGTERM.
-    pub after_sigterm: bool,
     pub loopback: BTreeSet<u16>,
 }
 
@@ -246,12 +244,15 @@ impl Model {
                 }
             },
             Command::Stop { name, .. } if !self.held.contains_key(name) => Ok("stopping false"),
-            Command::Stop { name, token, reason } => {
+            Command::Stop { name, token, .. } => {
                 let held = self.owned(name, token.0)?;
-                if held.stop.is_none() || held.after_sigterm {
+                if matches!(held.stop, None | Some(StopCause::Unlisted)) {
                     held.stop = Some(StopCause::Requested);
-                    held.after_sigterm = reason == SIGTERM_REASON;
                 }
+                Ok("stopping true")
+            }
+            Command::Unlist { name, token, .. } => {
+                self.owned(name, token.0)?.stop.get_or_insert(StopCause::Unlisted);
                 Ok("stopping true")
             }
             Command::SetLoopbackPorts { name, token, ports } => {
@@ -426,7 +427,7 @@ impl Model {
         if held.stop == Some(stop) || held.stop == Some(StopCause::Forced) {
             return Ok("lingers");
         }
-        (held.stop, held.after_sigterm) = (Some(stop), false);
+        held.stop = Some(stop);
         self.linger_or_free(name, "released")
     }
 
@@ -896,7 +897,6 @@ impl Model {
             swaps: 0,
             stop: None,
             seen_open: false,
-            after_sigterm: false,
             loopback: BTreeSet::new(),
         };
         self.held.insert(claim.name.clone(), held);
@@ -1008,7 +1008,9 @@ impl Model {
     fn unreleased(&mut self, name: &InstanceName, token: u64) -> Result<Held, &'static str> {
         let held = self.owned(name, token)?;
         match held.stop {
-            None | Some(StopCause::Preempted | StopCause::Requested) => Ok(held.clone()),
+            None | Some(StopCause::Unlisted | StopCause::Preempted | StopCause::Requested) => {
+                Ok(held.clone())
+            }
             Some(StopCause::Released | StopCause::Forced) => Err("NoAllocation"),
         }
     }

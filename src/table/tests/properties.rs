@@ -125,7 +125,8 @@ enum Op {
     ReleaseEnded(Target, bool),
     /// Releases an allocation whose instance may still run. `true` does it by force.
     ReleaseRunning(Target, bool),
-    Stop(Target, &'static str),
+    Stop(Target),
+    Unlist(Target),
     /// Sets the first n ports of an allocation, and a foreign one, as its loopback ports.
     Loopback(Target, usize),
     /// Adopts an instance. `true` if its handle is of the current boot of the worker.
@@ -222,9 +223,13 @@ impl Op {
                     false => release_may_run(name.as_str(), token),
                 }
             }
-            Op::Stop(target, reason) => {
+            Op::Stop(target) => {
                 let (name, token, _) = target.choose(model);
-                stop(name.as_str(), token, reason)
+                stop(name.as_str(), token, "enough")
+            }
+            Op::Unlist(target) => {
+                let (name, token, _) = target.choose(model);
+                unlist(name.as_str(), token)
             }
             Op::Loopback(target, count) => {
                 let (name, token, _) = target.choose(model);
@@ -558,8 +563,8 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         3 => (any_target(), any::<bool>()).prop_map(|(target, closed)| Op::Release(target, closed)),
         1 => select(&NAMES[..]).prop_map(|n| Op::As(force_now(n, "stuck"))),
         3 => (any_target(), any::<bool>()).prop_map(|(target, forced)| Op::ReleaseRunning(target, forced)),
-        2 => (any_target(), select(&["enough", SIGTERM_REASON][..]))
-            .prop_map(|(target, reason)| Op::Stop(target, reason)),
+        2 => any_target().prop_map(Op::Stop),
+        2 => any_target().prop_map(Op::Unlist),
         2 => (any_target(), 0..3usize).prop_map(|(target, count)| Op::Loopback(target, count)),
         4 => (any_adoption(), proptest::bool::weighted(0.9), lease())
             .prop_map(|(claim, here, on)| Op::Adopt(claim, here, on)),
@@ -608,6 +613,7 @@ fn is_in_table(
         | Command::Reclaim { name, .. }
         | Command::Release { name, .. }
         | Command::Stop { name, .. }
+        | Command::Unlist { name, .. }
         | Command::MarkSeenOpen { name, .. }
         | Command::ReportConflict { name, .. } => vec![name],
         _ => vec![],
@@ -700,7 +706,6 @@ fn held(a: &Allocation) -> Held {
         swaps: a.swaps,
         stop: a.stop.as_ref().map(|stop| stop.cause),
         seen_open: a.seen_open,
-        after_sigterm: a.stop.as_deref().is_some_and(Stop::is_after_sigterm),
         loopback: a.loopback_ports.iter().copied().collect(),
     }
 }

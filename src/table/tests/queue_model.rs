@@ -46,6 +46,7 @@ enum Op {
     Confirm(usize),
     Conflict(usize),
     Overdue(usize),
+    Unlist(usize),
     Cancel(usize),
     Stop(usize),
     EndLease,
@@ -145,6 +146,7 @@ fn any_op() -> impl Strategy<Value = Op> {
         2 => of(Op::Confirm),
         1 => of(Op::Conflict),
         3 => of(Op::Overdue),
+        3 => of(Op::Unlist),
         3 => of(Op::Cancel),
         1 => of(Op::Stop),
         1 => Just(Op::EndLease),
@@ -180,6 +182,7 @@ impl Op {
             Op::Confirm(n) => held(n).map(|(name, held)| confirm(name, held.token, 0))?,
             Op::Conflict(n) => held(n)
                 .and_then(|(name, a)| Some(report(name, a.token, 0, a.ports.first()?.number)))?,
+            Op::Unlist(n) => held(n).map(|(name, held)| unlist(name, held.token))?,
             Op::Overdue(n) => {
                 nth(state.leaving(), *n).map(|a| mark_overdue(a.name().as_str(), a.token))?
             }

@@ -161,6 +161,7 @@ enum Line {
         now: bool,
     },
     Stop(String, #[arg(key = "token")] Option<u64>),
+    Unlist(String),
     Quarantine(String, #[arg(key = "port")] u16),
     /// The leader's sample is of the current revision.
     LiftQuarantine(String, #[arg(key = "port")] u16),
@@ -345,6 +346,7 @@ impl goldenscript::Runner for Runner {
                 Some(reason) if *now => force_now(name, reason),
                 Some(reason) => force(name, reason),
             },
+            Line::Unlist(name) => unlist(name, token_of(name, None)),
             Line::Stop(name, token) => stop(name, token_of(name, *token), ""),
             Line::Quarantine(name, port) if by == Actor::Operator => quarantine(name, &[*port]),
             Line::Quarantine(name, port) => observe(name, &[*port]),

@@ -169,6 +169,11 @@ pub enum Command<'a> {
     },
     /// The name and the token of the allocation, and the ports.
     SetLoopbackPorts(&'a str, u64, Vec<u16>),
+    Unlist {
+        name: &'a str,
+        token: u64,
+        reason: &'a str,
+    },
 }
 
 /// The number of voters that the leader keeps.
@@ -414,6 +419,9 @@ impl<'a> From<&'a table::Command> for Command<'a> {
                     }
                 },
             },
+            table::Command::Unlist { name, token, reason } => {
+                Command::Unlist { name: name.as_str(), token: token.0, reason }
+            }
             table::Command::Stop { name, token, reason } => {
                 Command::Stop { name: name.as_str(), token: token.0, reason }
             }
@@ -593,6 +601,11 @@ impl Command<'_> {
                         table::Authority::HolderSawEnded { token: Token(token), closed }
                     }
                 },
+            },
+            Command::Unlist { name, token, reason } => table::Command::Unlist {
+                name: instance(name)?,
+                token: Token(token),
+                reason: reason.into(),
             },
             Command::Stop { name, token, reason } => table::Command::Stop {
                 name: instance(name)?,

@@ -299,7 +299,7 @@ struct Stop<'a> {
     at: u64,
 }
 
-mirror_enum!(StopCause { Requested, Released, Forced, Preempted });
+mirror_enum!(StopCause { Requested, Released, Forced, Preempted, Unlisted });
 
 impl<'a> From<&'a table::Stop> for Stop<'a> {
     fn from(table::Stop { cause, reason, by, at }: &'a table::Stop) -> Self {

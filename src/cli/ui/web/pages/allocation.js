@@ -25,6 +25,7 @@ import {
 import { phaseNote } from "./fleet.js";
 
 const ADDRESSES_MAX = 16;
+const STOP_TITLES = { PREEMPTED: "Preempted", UNLISTED: "Left service discovery" };
 /** Without a time in the link, the page shows the last allocation with this name in this period. */
 const RECENT_MS = 7 * DAY_MS;
 
@@ -154,7 +155,7 @@ function life({ grantedAtMs, grantedBy, worker, phase, reason, stop }, record) {
       `Port ${spans(portNumbers({ ports: [port] }))} was replaced`,
       "another program used it",
     ]),
-    stop && [stop.atMs, stop.cause === "PREEMPTED" ? "Preempted" : `Asked to stop${by(stop.by)}`, stop.reason],
+    stop && [stop.atMs, STOP_TITLES[stop.cause] ?? `Asked to stop${by(stop.by)}`, stop.reason],
     record?.end && [
       record.end.atMs,
       `Ended${record.end.isUpperBound ? " at this time or earlier" : ""}: ${ending(record.end)}`,
