@@ -125,8 +125,8 @@ fn discarding_functions(text: &str) -> impl Iterator<Item = &str> {
         let code: String = statement.split_whitespace().collect();
         [PROBES, DISCARDS].iter().all(|calls| calls.iter().any(|call| code.contains(call)))
     };
-    let functions = text.split("fn ").skip(1).filter(move |code| code.split(';').any(discards));
-    functions.filter_map(|code| code.split(['(', '<']).next())
+    let functions = text.split("fn ").skip(1).filter_map(|code| code.split_once(['(', '<']));
+    functions.filter(move |(_, code)| code.split(';').any(discards)).map(|(name, _)| name)
 }
 
 /// Collects the path below `src` and the text of each Rust file in `dir`, except for tests and benchmarks.

@@ -316,9 +316,10 @@ impl Agent {
                 self.report_failure.resolve("the cluster accepts reports again");
                 self.limit_interval(Duration::from_millis(lost_after_ms));
                 let Some(seen) = seen else { return Ok(()) };
+                let listeners = loopback::Listeners::of(&seen);
                 let record_all = async {
                     for held in view.allocations.values() {
-                        loopback::record(&self.client, held, loopback::ports_of(held, &seen)).await;
+                        loopback::record(&self.client, held, listeners.loopback_ports(held)).await;
                     }
                 };
                 // The next sample continues after a timeout.

@@ -3,6 +3,7 @@
 //! The table stores these ports for each allocation. `run` records them before it confirms its allocation. The agent
 //! corrects them after each sample, for the allocations of all clients.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use portwarden_client::Client;
@@ -10,24 +11,42 @@ use portwarden_proto::v1;
 use tracing::debug;
 
 use super::host::Seen;
-use super::host::sockets::SocketState;
+use super::host::sockets::{SocketState, is_loopback};
 
 /// The timeout is short, because a confirmation or the next report waits. Nodes of version 0.2 lack the method, and the
 /// client retries it there until the timeout.
 pub const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the loopback ports of an allocation according to a sample. A port without a listener keeps its state,
-/// because the sample may be older than the start of the program.
-pub fn ports_of(held: &v1::Allocation, seen: &Seen) -> Vec<u32> {
-    let is_loopback = |number: &u32| {
-        let mut sockets = seen.sockets.iter().map(|(socket, _)| socket);
-        match sockets.find(|it| u32::from(it.port) == *number && it.state == SocketState::Listening)
+/// The ports of a sample that have a listener, each with whether all its listeners are at a loopback address.
+pub struct Listeners(BTreeMap<u32, bool>);
+
+impl Listeners {
+    pub fn of(seen: &Seen) -> Self {
+        let mut ports = BTreeMap::new();
+        for (socket, _) in seen.sockets.iter().filter(|(it, _)| it.state == SocketState::Listening)
         {
-            Some(listener) => seen.is_only_local(listener.port, held),
-            None => held.loopback_ports.contains(number),
+            *ports.entry(socket.port.into()).or_insert(true) &= socket.loopback;
         }
-    };
-    held.ports.iter().map(|port| port.number).filter(is_loopback).collect()
+        Listeners(ports)
+    }
+
+    /// Whether a port listens only at a loopback address, although the cluster publishes another address for it. It
+    /// publishes none for a private allocation. `None` if the port has no listener.
+    pub fn is_only_local(&self, port: u32, held: &v1::Allocation) -> Option<bool> {
+        let is_local = held.is_private()
+            || held.address == "localhost"
+            || held.address.parse().is_ok_and(is_loopback);
+        self.0.get(&port).map(|on_loopback| *on_loopback && !is_local)
+    }
+
+    /// Returns the loopback ports of an allocation. A port without a listener keeps its state, because the sample may
+    /// be older than the start of the program.
+    pub fn loopback_ports(&self, held: &v1::Allocation) -> Vec<u32> {
+        let is_hidden = |port: &u32| {
+            self.is_only_local(*port, held).unwrap_or_else(|| held.loopback_ports.contains(port))
+        };
+        held.ports.iter().map(|port| port.number).filter(is_hidden).collect()
+    }
 }
 
 /// Stores the loopback ports of an allocation, if they have changed. A failure is normal below feature level 5.
@@ -51,14 +70,15 @@ mod tests {
             (Socket { port, state, udp: false, loopback, inode: 1 }, Default::default())
         };
         let sockets = [(1, true), (2, false), (3, true), (3, false)].map(listener).to_vec();
-        let seen = Seen { sockets, ..Seen::default() };
+        let listeners = Listeners::of(&Seen { sockets, ..Seen::default() });
         let held = v1::Allocation {
             address: "gpu1".into(),
             ports: (1..=5).map(|number| v1::Port { number, ..Default::default() }).collect(),
             loopback_ports: vec![2, 4],
             ..Default::default()
         };
-        assert_eq!(ports_of(&held, &seen), [1, 4]);
-        assert_eq!(ports_of(&v1::Allocation { address: "127.0.0.1".into(), ..held }, &seen), [4]);
+        assert_eq!(listeners.loopback_ports(&held), [1, 4]);
+        let local = v1::Allocation { address: "127.0.0.1".into(), ..held };
+        assert_eq!(listeners.loopback_ports(&local), [4]);
     }
 }

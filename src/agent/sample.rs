@@ -21,6 +21,7 @@ use super::gpu_record;
 use super::host::gpus::GpuSeen;
 use super::host::sockets::SocketState;
 use super::host::{GpuProgram, SampleRequest, Seen, is_instance};
+use super::loopback::Listeners;
 use super::ranges::LocalPorts;
 use super::run::supervisor_handle;
 use super::worker_view::WorkerView;
@@ -274,10 +275,12 @@ fn foreign_processes(
 fn drift(view: &WorkerView, ports: &BTreeMap<u16, PortUse>, seen: &Seen) -> Vec<v1::Drift> {
     let mut drift = Vec::new();
     let mut held = BTreeSet::new();
+    let listeners = Listeners::of(seen);
     for allocation in view.allocations.values() {
         for number in allocation.ports.iter().filter_map(|p| u16::try_from(p.number).ok()) {
             held.insert(number);
-            drift.extend(drift_of_held_port(allocation, number, ports.get(&number), seen));
+            let port = ports.get(&number);
+            drift.extend(drift_of_held_port(allocation, number, port, seen, &listeners));
         }
     }
     let unallocatable = unallocatable_ports(view);
@@ -297,6 +300,7 @@ fn drift_of_held_port(
     number: u16,
     port: Option<&PortUse>,
     seen: &Seen,
+    listeners: &Listeners,
 ) -> Option<v1::Drift> {
     let closed = |detail: String| {
         let bound = allocation.phase() == v1::Phase::Bound;
@@ -307,7 +311,7 @@ fn drift_of_held_port(
     };
     let address = &allocation.address;
     foreign_use(allocation, number, port, seen).or_else(|| {
-        seen.is_only_local(number, allocation).then_some(())?;
+        listeners.is_only_local(number.into(), allocation)?.then_some(())?;
         closed(format!("the port is open only at a loopback address, and not at {address}"))
     })
 }

@@ -121,18 +121,6 @@ impl Seen {
         held.handle().and_then(process_of).is_some()
             && held.gpus.iter().any(|gpu| gpu.exclusive && is_unread(gpu))
     }
-
-    /// Whether a port is listened on only at loopback addresses, although the cluster publishes another address for it.
-    /// It publishes none for a private allocation.
-    pub(crate) fn is_only_local(&self, port: u16, held: &v1::Allocation) -> bool {
-        let is_local = held.is_private()
-            || held.address == "localhost"
-            || held.address.parse().is_ok_and(sockets::is_loopback);
-        let sockets = self.sockets.iter().map(|(socket, _)| socket);
-        let mut listeners =
-            sockets.filter(|s| s.port == port && s.state == SocketState::Listening).peekable();
-        !is_local && listeners.peek().is_some() && listeners.all(|socket| socket.loopback)
-    }
 }
 
 /// A host that an agent or `run` can look at.

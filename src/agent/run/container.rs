@@ -11,6 +11,8 @@
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -34,6 +36,8 @@ use crate::warning::RepeatedWarning;
 /// Shortest and longest pause between two checks of a container whose client has ended.
 const CHECK_PAUSE_MIN: Duration = Duration::from_millis(5);
 const CHECK_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Longest wait for the output of `inspect`, which hangs together with the daemon of its engine.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Container engines that support `inspect --format {{.Id}}`.
 const ENGINES: [&str; 3] = ["docker", "podman", "nerdctl"];
 /// The errors of these engines for a container that does not exist, in lower case.
@@ -81,14 +85,20 @@ impl ContainerLookup {
 /// Asks an engine for the container with this name. Only the output counts: the supervisor reaps all children of this
 /// process, so the exit status is not available here.
 fn inspect(engine: &OsStr, name: &str) -> io::Result<Option<Handle>> {
-    let (reader, writer) = io::pipe()?;
-    Command::new(engine)
+    // Unlike a pipe, a socket has a timeout.
+    let (reader, writer) = UnixStream::pair()?;
+    reader.set_read_timeout(Some(INSPECT_TIMEOUT))?;
+    let mut process = Command::new(engine)
         .args(["inspect", "--type", "container", "--format", "{{.Id}}", name])
         .stdin(Stdio::null())
-        .stdout(writer.try_clone()?)
-        .stderr(writer)
+        .stdout(OwnedFd::from(writer.try_clone()?))
+        .stderr(OwnedFd::from(writer))
         .spawn()?;
-    inspected(&io::read_to_string(reader)?)
+    let Ok(output) = io::read_to_string(reader) else {
+        process.kill()?;
+        return Err(io::Error::other(format!("no response within {INSPECT_TIMEOUT:?}")));
+    };
+    inspected(&output)
 }
 
 /// Parses the output and the errors of `inspect`.

@@ -154,7 +154,11 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
         let by = by.unwrap_or_else(|| "an unknown process".into());
         format!("{by}, which uses port {}", socket.port)
     });
-    Ok(user.map_or(Predecessor::Nothing, Predecessor::Remains))
+    // A container survives its `run`, and only a handle can show that it has ended. It may still be loading a model.
+    let is_granted = held.phase() != v1::Phase::Unspecified;
+    let may_have_container = is_granted && !held.uid.ends_with(DESCENDS) && held.liveness.is_none();
+    let unseen = if may_have_container { Predecessor::Unknown } else { Predecessor::Nothing };
+    Ok(user.map_or(unseen, Predecessor::Remains))
 }
 
 #[cfg(test)]
@@ -185,7 +189,7 @@ mod tests {
         let host = Linux::new(Box::new(NoGpus));
         let this = Supervisor::this_process().unwrap();
         let left = |supervisor: &Supervisor, port| {
-            let uid = supervisor.uid("x");
+            let uid = supervisor.uid("x") + DESCENDS;
             let ports = vec![v1::Port { number: port, ..Default::default() }];
             // No process has this name in its environment.
             let name = "left-of-a-test".to_string();
@@ -197,6 +201,10 @@ mod tests {
         let ended = Supervisor { process: ended, ..this.clone() };
         assert_eq!(left(&this, 1), Predecessor::Own);
         assert_eq!(left(&ended, 1), Predecessor::Nothing);
+        let mut contained = v1::Allocation { uid: ended.uid("x"), ..Default::default() };
+        assert_eq!(remains_of(&contained, &host).unwrap(), Predecessor::Nothing, "it only waits");
+        contained.set_phase(v1::Phase::Reserved);
+        assert_eq!(remains_of(&contained, &host).unwrap(), Predecessor::Unknown);
         let Predecessor::Remains(what) = left(&ended, port) else { panic!("its port is in use") };
         assert!(what.contains(&format!("process {}", std::process::id())), "{what}");
         for elsewhere in [

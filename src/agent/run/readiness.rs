@@ -18,7 +18,7 @@ use super::job::Ready;
 use super::ports::port_numbers;
 use crate::host::sockets::SocketState;
 use crate::host::{Host, SampleRequest, Seen, describe_process, is_port_proxy};
-use crate::loopback;
+use crate::loopback::Listeners;
 
 /// Shortest and longest pause between two checks.
 const CHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -119,7 +119,7 @@ impl ReadinessCheck {
                 Stage::Waiting
             }
             Stage::Ready => {
-                self.loopback_ports = loopback::ports_of(&self.held, &seen);
+                self.loopback_ports = Listeners::of(&seen).loopback_ports(&self.held);
                 self.warn_of_loopback();
                 stage
             }
