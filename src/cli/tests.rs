@@ -753,7 +753,7 @@ fn json_of_a_worker_has_the_documented_fields() {
         "reserved": [9],
         "gpus": [{
             "index": 0, "uuid": null, "model": "M", "vendor": null, "memory_bytes": 0, "held_bytes": 0,
-            "exclusive": false, "holder_count": 0, "holders": [],
+            "exclusive": false, "foreign_use": false, "holder_count": 0, "holders": [],
             "quarantined": {"reason": "broken", "since": 6},
         }],
         "allocations": 0, "created": 0, "version": 0, "identity": null,

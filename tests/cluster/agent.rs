@@ -570,7 +570,7 @@ fn agent_logs_and_leader_counts_drift() {
 #[test]
 fn status_names_an_agent_that_cannot_sample_its_host() {
     use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with(1, &SERVE);
     worker_here(&cluster, 1);
     let agent = agent(&cluster, &[]);
     agent.wait_for_stderr("listed the worker's allocations");
@@ -584,6 +584,8 @@ fn status_names_an_agent_that_cannot_sample_its_host() {
     set_limit(Some(3));
     wait_for("the problem", || is_named().then_some(()));
     assert!(problems().contains("Too many open files"), "{}", problems());
+    let has_phase = |phase: &str| worker(&cluster)["phase"] == phase;
+    wait_for("the worker to be lost", || has_phase("LOST").then_some(()));
     set_limit(Some(1024));
-    wait_for("the end of the problem", || (!is_named()).then_some(()));
+    wait_for("the end of the problem", || (!is_named() && has_phase("READY")).then_some(()));
 }

@@ -8,20 +8,16 @@ use std::collections::BTreeSet;
 use std::mem::replace;
 
 use portwarden_history::{CLOCK_STEPS_MAX, ClockStep};
-use portwarden_runtime::guard;
 use portwarden_table::Millis;
 use tokio::time::Instant;
 
-use super::History;
-use crate::wall_clock;
-
 pub(super) struct StepDetector {
     /// The time of the last log entry that has changed the table.
-    entry_ms: u64,
+    pub entry_ms: u64,
     /// The last reading of the wall clock and of the monotonic clock.
     reading: (Millis, Instant),
     /// The steps that the store may not have yet.
-    unsaved: BTreeSet<ClockStep>,
+    pub unsaved: BTreeSet<ClockStep>,
 }
 
 impl StepDetector {
@@ -35,7 +31,7 @@ impl StepDetector {
     }
 
     /// Compares the clocks of this node with their last reading. Returns all unsaved steps.
-    fn check_clocks(&mut self, wall: Millis, monotonic: Instant) -> BTreeSet<ClockStep> {
+    pub fn check_clocks(&mut self, wall: Millis, monotonic: Instant) -> BTreeSet<ClockStep> {
         let (last_wall, last_monotonic) = replace(&mut self.reading, (wall, monotonic));
         let expected_ms = last_wall.0 + (monotonic - last_monotonic).as_millis() as u64;
         self.add(ClockStep::if_later(wall.0.max(expected_ms), wall.0.min(expected_ms)));
@@ -46,25 +42,6 @@ impl StepDetector {
         self.unsaved.extend(step);
         if self.unsaved.len() > CLOCK_STEPS_MAX {
             self.unsaved.pop_first();
-        }
-    }
-}
-
-impl History {
-    /// Returns all steps that this node has seen. Blocks on the disk.
-    pub fn clock_steps(&self) -> Result<BTreeSet<ClockStep>, String> {
-        let mut steps = guard(&self.detector).check_clocks(wall_clock(), Instant::now());
-        // The clock of the leader is ahead of this node's if its last entry seems to come from the future.
-        steps.extend(ClockStep::if_later(guard(&self.detector).entry_ms, wall_clock().0));
-        steps.extend(self.with_store(|store| store.clock_steps())?);
-        Ok(steps)
-    }
-
-    /// Writes the unsaved steps to the store. After an error, they stay in memory for the next attempt.
-    pub(super) fn save_clock_steps(&self) {
-        let steps = guard(&self.detector).check_clocks(wall_clock(), Instant::now());
-        if !steps.is_empty() && self.with_store(|store| store.add_clock_steps(&steps)).is_ok() {
-            guard(&self.detector).unsaved.retain(|step| !steps.contains(step));
         }
     }
 }

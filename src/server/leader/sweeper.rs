@@ -105,7 +105,6 @@ impl Node {
         let sample = Sample { identity: own.clone(), ..sample };
         let under =
             self.inner.leader.timers.leader().ok_or(CallError::NotLeader { leader: None })?;
-        self.inner.leader.timers.agent_reported(worker);
         let lifecycle = &self.inner.config.lifecycle;
         let now = Instant::now();
         let context =
@@ -113,9 +112,13 @@ impl Node {
         let evaluated = self.inner.leader.sweeper.sweeps().evaluate(context);
         counted(if evaluated.is_ok() { "counted" } else { "ignored" });
         let mut commands = Vec::new();
-        if worker.phase == WorkerPhase::Lost {
-            let (name, phase) = (worker.name.clone(), WorkerPhase::Ready);
-            commands.push(Command::SetWorkerPhase { name, phase, by: Actor::Leader(under) });
+        // An agent without samples would miss foreign ports and failed GPUs, so its worker gets no new allocations.
+        if !sample.has_failed() {
+            self.inner.leader.timers.agent_reported(worker);
+            if worker.phase == WorkerPhase::Lost {
+                let (name, phase) = (worker.name.clone(), WorkerPhase::Ready);
+                commands.push(Command::SetWorkerPhase { name, phase, by: Actor::Leader(under) });
+            }
         }
         let ignored = match evaluated {
             Ok(proven) => {

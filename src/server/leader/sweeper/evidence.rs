@@ -136,6 +136,13 @@ pub struct Sample {
     pub not_listening: BTreeSet<InstanceName>,
 }
 
+impl Sample {
+    /// Whether the agent only reports why it cannot sample its host.
+    pub(super) fn has_failed(&self) -> bool {
+        self.revision == Revision(0) && !self.unknown.is_empty()
+    }
+}
+
 /// How a port is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InUse {
@@ -425,6 +432,9 @@ impl WorkerEvidence {
     /// Counts a sample. Returns the commands to propose, or the reason why the sample does not count.
     pub fn take(&mut self, context: SampleContext<'_>) -> Result<Vec<Command>, &'static str> {
         let SampleContext { state, sample, lifecycle, now, .. } = context;
+        if sample.has_failed() {
+            return Err("it has no data, so the worker will be marked as lost");
+        }
         if sample.revision > state.revision {
             return Err("it has a revision that does not exist yet");
         }

@@ -28,12 +28,6 @@ pub(crate) struct Sweeps {
     workers: BTreeMap<WorkerName, WorkerSamples>,
     /// The sum over all workers.
     pub(super) drift: Drift,
-    /// The first `Bound` allocations that do not listen at their address, for each worker that has any.
-    closed: BTreeMap<WorkerName, Vec<InstanceName>>,
-    /// The allocations that no evidence can end, for each worker that has any.
-    unprovable: BTreeMap<WorkerName, Vec<InstanceName>>,
-    /// The problems that the last sample shows, for each worker that has any.
-    reported: BTreeMap<WorkerName, Vec<String>>,
 }
 
 /// The samples of one worker.
@@ -42,6 +36,12 @@ struct WorkerSamples {
     evidence: WorkerEvidence,
     /// The differences that the last sample reported.
     drift: Drift,
+    /// The first `Bound` allocations that do not listen at their address.
+    closed: Vec<InstanceName>,
+    /// The allocations that no evidence can end.
+    unprovable: Vec<InstanceName>,
+    /// The other problems that the last sample shows.
+    reported: Vec<String>,
     /// Commands that follow from an earlier sample are being proposed. Until then no further ones are.
     proposing: bool,
     measurement: Option<Arc<Measurement>>,
@@ -68,14 +68,19 @@ impl Sweeper {
 impl Sweeps {
     pub(super) fn problems(&self) -> Vec<String> {
         let Drift { bound_but_closed, open_but_unknown, held_by_another } = self.drift;
-        let mut names = self.closed.values().flatten();
-        let named = names.by_ref().take(NAMED_MAX).join(", ");
-        let mut closed =
-            "held and BOUND, but no process listens on them at the worker's address".to_string();
-        if !named.is_empty() {
-            closed +=
-                &format!(": {named}{}", if names.next().is_some() { " and more" } else { "" });
-        }
+        let workers = || self.workers.values();
+        let closed = listed(workers().flat_map(|worker| &worker.closed), NAMED_MAX);
+        let closed = format!(
+            "held and BOUND, but no process listens on them at the worker's address{}",
+            closed.unwrap_or_default()
+        );
+        let unprovable = workers().flat_map(|worker| &worker.unprovable);
+        let unprovable = listed(unprovable, UNPROVABLE_NAMED_MAX).map(|names| {
+            format!(
+                "these allocations show no sign of life, but their agents cannot prove that they have \
+                 ended{names}; if an instance has ended, run `portwarden release NAME --force --now`"
+            )
+        });
         [
             (bound_but_closed, closed.as_str()),
             (open_but_unknown, "in use, but not held by any allocation"),
@@ -84,21 +89,9 @@ impl Sweeps {
         .into_iter()
         .filter(|(count, _)| *count > 0)
         .map(|(count, what)| format!("drift: agents report {count} managed ports that are {what}"))
-        .chain(self.describe_unprovable())
-        .chain(self.reported.values().flatten().take(NAMED_MAX).cloned())
+        .chain(unprovable)
+        .chain(workers().flat_map(|worker| &worker.reported).take(NAMED_MAX).cloned())
         .collect()
-    }
-
-    fn describe_unprovable(&self) -> Option<String> {
-        let mut names = self.unprovable.values().flatten();
-        let named = names.by_ref().take(UNPROVABLE_NAMED_MAX).join(", ");
-        let more = if names.next().is_some() { " and more" } else { "" };
-        (!named.is_empty()).then(|| {
-            format!(
-                "these allocations show no sign of life, but their agents cannot prove that they have ended: \
-                 {named}{more}; if an instance has ended, run `portwarden release NAME --force --now`"
-            )
-        })
     }
 
     /// Counts a sample. Returns the commands to propose, or the reason why the sample does not count.
@@ -109,29 +102,19 @@ impl Sweeps {
         if self.leader != context.under {
             *self = Sweeps { leader: context.under, ..Sweeps::default() };
         }
-        let name = context.worker.name.clone();
-        let WorkerSamples { evidence, drift, proposing, measurement } =
-            self.workers.entry(name).or_default();
-        let taken = evidence.take(context);
+        let SampleContext { worker, sample, now, .. } = context;
+        let samples = self.workers.entry(worker.name.clone()).or_default();
+        let taken = samples.evidence.take(context);
         if taken.is_ok() {
-            match evidence.unprovable(context) {
-                names if names.is_empty() => self.unprovable.remove(&context.worker.name),
-                names => self.unprovable.insert(context.worker.name.clone(), names),
-            };
-            let (revision, gpus) = (context.sample.revision, context.sample.gpus.clone());
-            *measurement = Some(Arc::new(Measurement { received: context.now, revision, gpus }));
+            samples.unprovable = samples.evidence.unprovable(context);
+            let (revision, gpus) = (sample.revision, sample.gpus.clone());
+            samples.measurement = Some(Arc::new(Measurement { received: now, revision, gpus }));
         }
-        let (before, proposing) = (std::mem::replace(drift, context.sample.drift), *proposing);
-        self.change_drift(before, context.sample.drift);
-        self.closed.remove(&context.worker.name);
-        if context.sample.drift.bound_but_closed > 0 {
-            let names = context.sample.not_listening.iter().take(NAMED_MAX + 1).cloned();
-            self.closed.insert(context.worker.name.clone(), names.collect());
-        }
-        match reported_problems(context) {
-            problems if problems.is_empty() => self.reported.remove(&context.worker.name),
-            problems => self.reported.insert(context.worker.name.clone(), problems),
-        };
+        samples.closed = sample.not_listening.iter().take(NAMED_MAX + 1).cloned().collect();
+        samples.reported = reported_problems(context);
+        let before = std::mem::replace(&mut samples.drift, sample.drift);
+        let proposing = samples.proposing;
+        self.change_drift(before, sample.drift);
         taken.map(|commands| if proposing { Vec::new() } else { commands })
     }
 
@@ -164,13 +147,17 @@ impl Sweeps {
     }
 
     fn remove_worker(&mut self, worker: &WorkerName) {
-        self.closed.remove(worker);
-        self.unprovable.remove(worker);
-        self.reported.remove(worker);
         if let Some(samples) = self.workers.remove(worker) {
             self.change_drift(samples.drift, Drift::default());
         }
     }
+}
+
+/// Lists the first `max` names for the end of a sentence, as in `: a, b and more`. `None` if there are no names.
+fn listed<'a>(mut names: impl Iterator<Item = &'a InstanceName>, max: usize) -> Option<String> {
+    let first = names.by_ref().take(max).join(", ");
+    let more = if names.next().is_some() { " and more" } else { "" };
+    (!first.is_empty()).then(|| format!(": {first}{more}"))
 }
 
 /// Describes the problems of a worker that its sample shows: a lasting unknown, and foreign processes on granted GPUs.

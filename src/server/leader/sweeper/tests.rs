@@ -408,15 +408,18 @@ async fn failed_sample_frees_nothing_and_is_named_in_the_status() {
     let mut s = Scene::new();
     s.allocate_port("a", false);
     s.miss_deadline("a");
-    s.ok(make::observe("w", &[40_005]));
+    let (worker, ports, by) = (make::worker("w"), make::ports(&[40_005]), Actor::Leader(LEADER));
+    s.ok(Command::Quarantine { worker, ports, reason: "in use".into(), by });
     let (state, lifecycle) = (&s.state, &lifecycle());
     let worker = state.worker(&s.sample.worker).unwrap();
     for number in 1..200 {
         tokio::time::advance(Duration::from_secs(5)).await;
-        let sample = &Sample { number, unknown: "cannot sample the host".into(), ..sample() };
+        // The first reports have no text, and a leader of 0.2.0 reads none.
+        let unknown = if number < 50 { "" } else { "cannot sample the host" };
+        let sample = &Sample { number, unknown: unknown.into(), ..sample() };
         let now = Instant::now();
         let context = SampleContext { state, worker, sample, lifecycle, under: LEADER, now };
-        assert_eq!(s.sweeps.evaluate(context), Ok(vec![]));
+        assert_eq!(s.sweeps.evaluate(context).ok(), unknown.is_empty().then_some(vec![]));
     }
     assert_eq!(s.sweeps.problems(), ["the agent of worker w cannot sample the host"]);
     s.sample.number = 200;
@@ -1045,12 +1048,12 @@ async fn port_of_foreign_process_is_quarantined_until_closed() {
     assert_eq!(s.allocate_port("a", true), 40_002);
     s.open(40_002, true);
     s.report(10).await;
-    assert_eq!(s.done.len(), 2, "quarantined and held ports stay as they are");
+    assert_eq!(s.done[2..], ["mark_seen_open"], "quarantined and held ports stay as they are");
     s.sample.in_use.remove(&40_000);
     s.report(2).await;
-    assert_eq!(s.done.len(), 2);
+    assert_eq!(s.done.len(), 3);
     s.report(1).await;
-    assert_eq!(s.done[2..], ["lift_quarantine"]);
+    assert_eq!(s.done[3..], ["lift_quarantine"]);
     let pool = &s.state.worker(&"w".parse().unwrap()).unwrap().pools[0];
     assert_eq!((pool.is_free(40_000), pool.is_free(40_001)), (true, false));
 }
