@@ -1,4 +1,4 @@
-//! `portwarden demo`: shows the bug that portwarden prevents.
+//! `portwarden demo`: shows the kind of bug that portwarden prevents: a port looks free after it was chosen.
 //!
 //! Four schedulers place ten replicas of a model on one worker at the same time. The demo does this twice:
 //!

@@ -34,8 +34,8 @@ fn token(allocation: &Value) -> String {
     allocation["token"].as_u64().expect("a token").to_string()
 }
 
-/// Two of ten replicas got port 40052 of the same worker, because concurrent placements did not share a
-/// table. In portwarden every allocation goes through one log.
+/// Two of ten replicas got the same port, because the worker picked random ports and kept no record of them.
+/// In portwarden every allocation goes through one log.
 #[test]
 #[ignore = "slow"]
 fn gpustack_1466() {

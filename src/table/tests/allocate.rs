@@ -29,7 +29,7 @@ fn repeated_request_returns_the_same_allocation() {
     }
 }
 
-/// Field failure gpustack-1466: schedulers placed several replicas at the same time, and gave two of them
+/// Field failure gpustack-1466: a worker started several replicas at the same time, and gave two of them
 /// the same port.
 #[test]
 fn replicas_never_share_a_port() {
