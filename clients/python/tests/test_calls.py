@@ -314,3 +314,28 @@ def test_errors_survive_a_process_pool(node: Fake, pw: Client) -> None:
     assert (
         str(pickle.loads(pickle.dumps(OutcomeUnknown("it broke")))) == "outcome unknown: it broke"
     )
+
+
+def closing(**metadata: str) -> Answer:
+    info = {"reason": "PORTS_CLOSING", "domain": "portwarden", "metadata": metadata}
+    return problem("unavailable", ErrorInfo=info, RetryInfo={"retryDelay": "0.050s"})
+
+
+def test_allocate_waits_for_a_closing_port(node: Fake, pw: Client) -> None:
+    node.answers["Allocator/Allocate"].extend([closing()] * 2)
+    assert pw.allocate(Claim("web", [Ports(number=40007)])).port() == 40007
+    first, *others = [request for method, request in node.requests if method.endswith("Allocate")]
+    assert others == [first, first]
+
+
+def test_wait_for_a_closing_port_ends_with_the_timeout(node: Fake) -> None:
+    node.answers["Allocator/Allocate"].extend([closing()] * 999)
+    with Client(node.url, timeout=1) as pw, pytest.raises(NoCapacity) as refused:
+        pw.allocate(Claim("web", [Ports(number=40007)]))
+    assert refused.value.retry_after
+
+
+def test_allocate_does_not_wait_for_the_port_of_another_instance(node: Fake, pw: Client) -> None:
+    node.answers["Allocator/Allocate"].append(closing(kept_for="sibling"))
+    with pytest.raises(NoCapacity):
+        pw.allocate(Claim("web", [Ports(number=40007)]))

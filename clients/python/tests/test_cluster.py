@@ -253,6 +253,12 @@ def test_history_has_records_and_sums(cluster: Cluster) -> None:
         assert (total.group, total.allocations) == ("gpu1", 2)
 
 
+def test_port_is_kept_if_there_is_no_other(cluster: Cluster) -> None:
+    with Client(cluster.endpoints) as pw, pw.hold(Claim("web", [Ports(number=40198)])) as held:
+        assert held.report_conflict(40198, or_keep=True).port() == 40198
+        assert held.confirm().phase == "BOUND"
+
+
 def test_running_process_is_adopted(cluster: Cluster) -> None:
     ports = [Ports(number=40199)]
     adopts = Claim("old", ports, worker="gpu1", program="pytest", adopt=os.getpid())

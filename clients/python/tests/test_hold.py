@@ -12,6 +12,7 @@ import pytest
 from fake import LOST_REQUEST, Fake, reason
 
 from portwarden_client import AsyncClient, Claim, Client, Gpus, NoCapacity, Ports, StaleToken
+from portwarden_client._liveness import HANDLES_MAX, Handles, Instance, liveness
 
 TTL = 3.0
 WEB = Claim("web", ports=[Ports("http"), Ports("ray-gcs", 2)], gpus=Gpus(2, memory="8GiB"))
@@ -29,6 +30,65 @@ def test_hold_allocates_confirms_and_releases(node: Fake, pw: Client) -> None:
     assert confirm["lease"] == node.requests[1][1]["claims"][0]["lease"]
     assert not node.held
     assert not node.leases
+
+
+def statement(node: Fake) -> set[str]:
+    """Returns the fields that the last release has set, besides the name and the token."""
+    release = [request for method, request in node.requests if method == "Allocator/Release"][-1]
+    return {field for field, value in release.items() if value} - {"name", "token"}
+
+
+def test_release_does_not_state_the_end_of_a_running_process(node: Fake, pw: Client) -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as server:
+        with pytest.raises(KeyboardInterrupt), pw.hold(WEB) as held:
+            held.confirm(pid=server.pid)
+            raise KeyboardInterrupt
+        assert statement(node) == {"mayRun"}
+
+        allocation = pw.allocate(WEB)
+        pw.confirm(allocation, pid=server.pid)
+        pw.release(allocation, closed=True, exit_code=1)
+        assert statement(node) == {"mayRun"}
+
+
+@pytest.mark.parametrize("is_reaped", [False, True])
+def test_release_states_the_end_of_an_ended_process(
+    node: Fake, pw: Client, is_reaped: bool
+) -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as server, pw.hold(WEB) as held:
+        held.confirm(pid=server.pid)
+        server.kill()
+        if is_reaped:
+            server.wait()
+        else:
+            os.waitid(os.P_PID, server.pid, os.WEXITED | os.WNOWAIT)
+    assert statement(node) == {"now"}
+
+
+def test_own_process_counts_as_ended(node: Fake, pw: Client) -> None:
+    with pw.hold(WEB) as held:
+        held.confirm(pid=os.getpid())
+    assert statement(node) == {"now"}
+
+
+def test_agent_checks_containers_and_the_handles_of_other_clients(node: Fake, pw: Client) -> None:
+    with pw.hold(WEB) as held:
+        held.confirm(container="0123456789ab")
+    assert not statement(node)
+
+    allocation = pw.confirm(pw.allocate(WEB), pid=os.getpid())
+    with Client(node.url) as other:
+        other.release(allocation)
+    assert not statement(node)
+
+
+def test_oldest_handle_is_forgotten_above_the_limit() -> None:
+    handles, own = Handles(), liveness(os.getpid(), None) or {}
+    for token in range(HANDLES_MAX):
+        handles.record("web", token, own)
+    assert handles.check("web", 0) is Instance.ENDED
+    handles.record("web", HANDLES_MAX, own)
+    assert handles.check("web", 0) is Instance.UNKNOWN
 
 
 def test_hold_releases_after_an_exception(node: Fake, pw: Client) -> None:

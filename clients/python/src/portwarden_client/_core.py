@@ -21,7 +21,7 @@ from ._calls import Caller, Method
 from ._credentials import Credentials, File, Sources
 from ._endpoints import Endpoints, parse_endpoints
 from ._leases import E, Keeper, Lease, clock
-from ._liveness import liveness
+from ._liveness import Handles, Instance, liveness
 from ._queue import Forgotten, Queue
 from ._saved_members import SavedMembers
 from ._transport import Transport
@@ -80,6 +80,7 @@ class Core(Generic[E]):
         self._caller = Caller(transport(context, found.socket), credentials, scheme, found, timeout)
         self._keeper = Keeper(self._caller)
         self._queue = Queue(self._caller)
+        self._handles = Handles()
         self._revision = 0
         _cores.add(self)
 
@@ -112,7 +113,8 @@ class Core(Generic[E]):
         """Allocates ports and GPUs for a claim. A list of claims gets all of them or none.
 
         The claims of a list form a gang: they share one fencing token. The client can repeat the
-        request without a second allocation, because it keeps the uids.
+        request without a second allocation, because it keeps the uids. If the ports were just
+        released, it waits within its timeout until the worker's agent has seen them closed.
 
         - `wait`: seconds to wait in the queue if the claims do not fit now, or `math.inf`. If the
           call fails or is cancelled while it waits, nothing stays allocated for its uids.
@@ -180,7 +182,7 @@ class Core(Generic[E]):
     ) -> list[Allocation]:
         named, request = _request(claims, terms, revision)
         try:
-            response = await self._caller.call(calls.ALLOCATE, request, deadline)
+            response = await self._wait_for_closing_ports(request, deadline)
         except errors.OutcomeUnknown as error:
             error.claims = named
             raise
@@ -188,6 +190,23 @@ class Core(Generic[E]):
             raise errors.OutcomeUnknown("the response does not have one allocation for each claim")
         self._revision = max(self._revision, response.revision)
         return response.allocations
+
+    async def _wait_for_closing_ports(
+        self, request: dict[str, Any], deadline: float
+    ) -> calls.AllocationsResponse:
+        """Retries an allocation while its ports are closing, unless they are kept for others."""
+        while True:
+            try:
+                return await self._caller.call(calls.ALLOCATE, request, deadline)
+            except errors.NoCapacity as refused:
+                is_closing = (
+                    refused.reason == "PORTS_CLOSING" and "kept_for" not in refused.metadata
+                )
+                delay = refused.retry_after or 0
+                # The next attempt needs time, too. Otherwise its outcome would be unknown.
+                if not (is_closing and delay) or time.monotonic() + 2 * delay > deadline:
+                    raise
+            await self._caller.transport.sleep(delay)
 
     async def _known_revision(self, deadline: float) -> int:
         """Returns the newest revision that the client knows.
@@ -237,11 +256,18 @@ class Core(Generic[E]):
         Raises `StaleToken` if the allocation has ended: then stop the instance. Raises
         `InvalidRequest` if the worker is another machine.
         """
-        deadline = self._caller.deadline()
         request = {**_holder(allocation), "lease": str(allocation.lease)}
         handle = liveness(pid, container)
-        if handle is not None:
-            request["liveness"] = handle
+        if handle is None:
+            return await self._confirm(allocation, request)
+        # If the call fails, the cluster may have the old handle or the new one.
+        self._handles.forget(allocation.name, allocation.token)
+        confirmed = await self._confirm(allocation, {**request, "liveness": handle})
+        self._handles.record(allocation.name, allocation.token, handle)
+        return confirmed
+
+    async def _confirm(self, allocation: Allocation, request: dict[str, Any]) -> Allocation:
+        deadline = self._caller.deadline()
         unknown = ""
         try:
             return (await self._caller.call(calls.CONFIRM, request, deadline)).allocation
@@ -272,13 +298,24 @@ class Core(Generic[E]):
     ) -> bool:
         """Ends an allocation after its instance has ended. Returns false if it did not exist.
 
+        If the allocation was confirmed with a `pid` or a `container`, its GPUs are free at once
+        only if this client has confirmed it, and the process has ended or is the caller itself.
+        Otherwise the allocation lingers until the worker's agent has seen the instance end.
+
         On a worker with an agent, the ports can be granted again after the agent has seen them
-        closed. `closed`: you have checked that by binding them. `exit_code` is for the history.
+        closed. `closed`: you have checked that by binding them. `exit_code` is for the history. It
+        also states that the instance has ended, unless the client sees its process run.
         """
-        request = {"name": allocation.name, "token": str(allocation.token), "closed": closed}
-        if exit_code is not None:
-            request["exitCode"] = exit_code
+        request: dict[str, Any] = {"name": allocation.name, "token": str(allocation.token)}
+        instance = self._handles.check(allocation.name, allocation.token)
+        if instance is Instance.RUNNING:
+            request["mayRun"] = True
+        else:
+            request.update(closed=closed, now=instance is Instance.ENDED)
+            if exit_code is not None:
+                request["exitCode"] = exit_code
         response = await self._caller.call(calls.RELEASE, request)
+        self._handles.forget(allocation.name, allocation.token)
         self._revision = max(self._revision, response.revision)
         return response.released
 
@@ -310,14 +347,18 @@ class Core(Generic[E]):
                 if found and is_own(found) and (found.stop or has_ended):
                     return
 
-    async def report_conflict(self, allocation: Allocation, port: int) -> Allocation:
+    async def report_conflict(
+        self, allocation: Allocation, port: int, *, or_keep: bool = False
+    ) -> Allocation:
         """Reports that another program uses a port ("address already in use").
 
         Returns the allocation with another port instead. Start the instance on it, then confirm.
 
-        Raises `NoCapacity` if there is no other port. The allocation has then ended.
+        Raises `NoCapacity` if there is no other port. The allocation has then ended. With
+        `or_keep`, it keeps the port instead; this needs feature level 5.
         """
-        request = {**_holder(allocation), "port": port}
+        # Older nodes refuse a request with this field.
+        request = {**_holder(allocation), "port": port, **({"orKeep": True} if or_keep else {})}
         response = await self._caller.call(calls.REPORT_CONFLICT, request)
         if response.reclaimed:
             raise errors.NoCapacity(response.reason, "resource_exhausted", "CAPACITY")
@@ -604,9 +645,9 @@ class AsyncHeld(Generic[E]):
         self.allocation = await self._core.confirm(self.allocation, pid=pid, container=container)
         return self.allocation
 
-    async def report_conflict(self, port: int) -> Allocation:
+    async def report_conflict(self, port: int, *, or_keep: bool = False) -> Allocation:
         """Replaces a port that another program uses: see `report_conflict` of the client."""
-        self.allocation = await self._core.report_conflict(self.allocation, port)
+        self.allocation = await self._core.report_conflict(self.allocation, port, or_keep=or_keep)
         return self.allocation
 
 

@@ -2,10 +2,59 @@
 
 from __future__ import annotations
 
+import enum
+import os
+from collections import OrderedDict
 from pathlib import Path
 from typing import Any
 
 PROC = Path("/proc")
+HANDLES_MAX = 16_384
+"""A client forgets the oldest handles above this number. Their instances are then `UNKNOWN`."""
+
+
+class Instance(enum.Enum):
+    """The result of checking a handle."""
+
+    RUNNING = enum.auto()
+    ENDED = enum.auto()
+    UNKNOWN = enum.auto()
+
+
+class Handles:
+    """The handles that a client has confirmed, by the name and token of their allocations.
+
+    The client checks no others. They may come from another pid namespace, whose processes look
+    like ended ones here.
+    """
+
+    def __init__(self) -> None:
+        self._confirmed: OrderedDict[tuple[str, int], dict[str, Any]] = OrderedDict()
+
+    def record(self, name: str, token: int, handle: dict[str, Any]) -> None:
+        self._confirmed[name, token] = handle
+        if len(self._confirmed) > HANDLES_MAX:
+            self._confirmed.popitem(last=False)
+
+    def forget(self, name: str, token: int) -> None:
+        self._confirmed.pop((name, token), None)
+
+    def check(self, name: str, token: int) -> Instance:
+        """The caller's own process counts as ended. Only the agent can check a container."""
+        process = self._confirmed.get((name, token), {}).get("process")
+        if process is None:
+            return Instance.UNKNOWN
+        try:
+            # With `hidepid`, /proc lacks the processes of other users, but `kill` finds them.
+            os.kill(process["pid"], 0)
+            stat = _Stat(process["pid"])
+        except ProcessLookupError:
+            return Instance.ENDED
+        except OSError:
+            return Instance.UNKNOWN
+        is_other = str(stat.start_ticks) != process["startTicks"]
+        has_ended = is_other or stat.has_exited or process["pid"] == os.getpid()
+        return Instance.ENDED if has_ended else Instance.RUNNING
 
 
 def liveness(pid: int | None, container: str | None) -> dict[str, Any] | None:
@@ -22,18 +71,24 @@ def liveness(pid: int | None, container: str | None) -> dict[str, Any] | None:
         return {"bootId": boot_id.read_text().strip(), "container": container}
     if _in_time_namespace():
         return None
-    process = {"pid": pid, "startTicks": str(_start_ticks(pid))}
+    process = {"pid": pid, "startTicks": str(_Stat(pid).start_ticks)}
     return {"bootId": boot_id.read_text().strip(), "process": process}
 
 
-def _start_ticks(pid: int | None) -> int:
-    """Returns the start time of a process. A later process with the same pid has another one."""
-    try:
-        stat = (PROC / str(pid) / "stat").read_text(errors="replace")
-    except FileNotFoundError:
-        raise ProcessLookupError(f"process {pid} has ended") from None
-    # The name of the program is in parentheses, and can contain spaces and parentheses.
-    return int(stat.rpartition(")")[2].split()[19])
+class _Stat:
+    """The fields of /proc/PID/stat that identify a process, and show its end."""
+
+    def __init__(self, pid: int | None) -> None:
+        try:
+            stat = (PROC / str(pid) / "stat").read_text(errors="replace")
+        except FileNotFoundError:
+            raise ProcessLookupError(f"process {pid} has ended") from None
+        # The name of the program is in parentheses, and can contain spaces and parentheses.
+        fields = stat.rpartition(")")[2].split()
+        # A later process with the same pid has another start time.
+        self.start_ticks = int(fields[19])
+        # The state is that of the main thread, which can exit before the others.
+        self.has_exited = fields[0] in "ZX" and int(fields[17]) <= 1
 
 
 def _in_time_namespace() -> bool:

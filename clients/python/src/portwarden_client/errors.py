@@ -78,7 +78,8 @@ class Refused(PortwardenError):
 class NoCapacity(Refused):
     """No worker has enough free ports or GPUs. Request less, release allocations or add workers.
 
-    If `retry_after` is set, enough ports were released, and can be granted again soon.
+    If `retry_after` is set, enough ports were released, and can be granted again soon. With
+    `kept_for` in `metadata`, the port is kept for the restart of that instance: choose another one.
     """
 
 
