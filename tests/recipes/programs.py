@@ -13,9 +13,11 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 CONTAINER_STOP_TIMEOUT = 10.0
@@ -39,8 +41,8 @@ def parse(arguments: Sequence[str], *flags: str) -> Namespace:
     return parser.parse_args(arguments)
 
 
-def listen(port: int, host: str = "0.0.0.0", *, reuse_port: bool = False) -> None:
-    """Listens on a port until the process ends."""
+def listen(port: int, host: str = "0.0.0.0", *, reuse_port: bool = False, health: str = "") -> None:
+    """Listens on a port until the process ends. `health` is the only HTTP path that exists."""
     is_dual = host == "::"
     listener = socket.create_server(
         (host, port),
@@ -48,10 +50,21 @@ def listen(port: int, host: str = "0.0.0.0", *, reuse_port: bool = False) -> Non
         reuse_port=reuse_port,
         dualstack_ipv6=is_dual,
     )
-    # The descriptor stays open without the object.
-    listener.detach()
+    if health:
+        threading.Thread(target=serve_health, args=(listener, health), daemon=True).start()
+    else:
+        # The descriptor stays open without the object.
+        listener.detach()
     with open(os.environ["BOUND_PORTS"], "a") as file:
         file.write(f"{port}\n")
+
+
+def serve_health(listener: socket.socket, path: str) -> None:
+    while True:
+        connection, _ = listener.accept()
+        with connection, suppress(OSError):
+            status = 200 if connection.recv(65536).startswith(f"GET {path} ".encode()) else 404
+            connection.sendall(f"HTTP/1.1 {status} \r\nContent-Length: 0\r\n\r\n".encode())
 
 
 def listen_as_store(port: int) -> None:
@@ -61,7 +74,7 @@ def listen_as_store(port: int) -> None:
 
 def vllm(arguments: Sequence[str]) -> None:
     given = parse(arguments, "serve", "model", "--port=N")
-    listen(given.port, reuse_port=True)
+    listen(given.port, reuse_port=True, health="/health")
 
 
 def vllm_rank() -> None:
@@ -74,9 +87,9 @@ def vllm_rank() -> None:
 
 
 def sglang(arguments: Sequence[str]) -> None:
-    given = parse(arguments, "--model-path=PATH", "--port=N", "--nccl-port=N")
+    given = parse(arguments, "--model-path=PATH", "--host=A", "--port=N", "--nccl-port=N")
     listen_as_store(given.nccl_port)
-    listen(given.port, "127.0.0.1")
+    listen(given.port, given.host, health="/health")
 
 
 def python(arguments: Sequence[str]) -> None:
@@ -119,7 +132,8 @@ def deepspeed(arguments: Sequence[str]) -> None:
 def tritonserver(arguments: Sequence[str]) -> None:
     ports = ["--http-port=N", "--grpc-port=N", "--metrics-port=N"]
     given = parse(arguments, "--model-repository=PATH", *ports)
-    for port in (given.http_port, given.grpc_port, given.metrics_port):
+    listen(given.http_port, health="/v2/health/ready")
+    for port in (given.grpc_port, given.metrics_port):
         listen(port)
 
 
@@ -138,20 +152,8 @@ def is_running(container: str) -> bool:
 
 
 def docker(arguments: Sequence[str]) -> None:
-    """`docker run`, `wait` or `stop`. A container is a process in a cgroup of its own."""
-    command, *others = arguments
-    if command == "run":
-        run_container(others)
-    elif command == "stop":
-        stop_container(others[0])
-    else:
-        assert command == "wait"
-        wait_for_container(others[0])
-    sys.exit()
-
-
-def run_container(arguments: Sequence[str]) -> None:
-    given = parse(arguments, "--rm", "--detach", "--cidfile=FILE", "-p=PORTS", "image")
+    """`docker run`. A container is a process in a cgroup of its own."""
+    given = parse(arguments, "run", "--rm", "--cidfile=FILE", "-p=PORTS", "image")
     container = secrets.token_hex(32)
     cgroup = cgroup_of(container)
     cgroup.mkdir()
@@ -163,16 +165,13 @@ def run_container(arguments: Sequence[str]) -> None:
         stdout=subprocess.DEVNULL,
     )
     (cgroup / "cgroup.procs").write_text(str(process.pid))
-    if given.cidfile:
-        Path(given.cidfile).write_text(container)
-    if given.detach:
-        print(container)
-        return
+    Path(given.cidfile).write_text(container)
     try:
         wait_for_container(container)
     except SystemExit:
         stop_container(container)
         raise
+    sys.exit()
 
 
 def wait_for_container(container: str) -> None:
@@ -204,9 +203,19 @@ PROGRAMS = {
 }
 
 
+def shut_down(number: int, _: object) -> None:
+    """Exits, but not while the file exists that `SLOW_SHUTDOWN` names. Adds the signal to it."""
+    blocker = Path(os.environ["SLOW_SHUTDOWN"])
+    if blocker.exists():
+        blocker.write_text(f"{blocker.read_text()}{signal.Signals(number).name}\n")
+    while blocker.exists():
+        time.sleep(0.05)
+    sys.exit(128 + number)
+
+
 def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda number, _: sys.exit(128 + number))
+        signal.signal(number, shut_down)
     PROGRAMS[sys.argv[1]](sys.argv[2:])
     while True:
         signal.pause()

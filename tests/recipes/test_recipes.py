@@ -17,7 +17,7 @@ import pytest
 from machine import TIMEOUT, wait_for
 from nodes import BINARY, Cluster, running
 from pages import blocks, sections
-from portwarden_client import Client
+from portwarden_client import Claim, Client, Gpus, NoCapacity, Ports
 
 PROGRAMS = Path(__file__).with_name("programs.py")
 # Below the ephemeral ports of the kernel. Another run of the tests gets other ports.
@@ -41,7 +41,9 @@ class Host:
         self.url = f"http://{cluster.endpoints[0]}"
         self.client = Client(self.url)
         self.directory = directory
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.bound = directory / "bound-ports"
+        self.slow_shutdown = directory / "slow-shutdown"
         programs = directory / "bin"
         programs.mkdir()
         for name in ("vllm", "python", "ray", "torchrun", "deepspeed", "tritonserver", "docker"):
@@ -54,6 +56,7 @@ class Host:
             "PATH": f"{programs}:{os.environ['PATH']}",
             "PORTWARDEN_ENDPOINTS": cluster.endpoints[0],
             "BOUND_PORTS": str(self.bound),
+            "SLOW_SHUTDOWN": str(self.slow_shutdown),
         }
 
     @contextmanager
@@ -67,7 +70,7 @@ class Host:
         shell = ["sh", "-ec"] if language == "sh" else [sys.executable, "-c"]
         log = self.directory / f"{name}.log"
         with open(log, "wb") as output:
-            process = subprocess.Popen(
+            process = self.processes[name] = subprocess.Popen(
                 [*shell, code],
                 env=self.env,
                 stdin=subprocess.DEVNULL,
@@ -152,10 +155,52 @@ def test_two_instances_run_on_one_host(host: Host, recipe: str, language: str) -
         bound = host.bound_ports()
         assert len(set(bound)) == len(bound), "a port is in use twice"
         assert set(bound) <= set.union(*granted.values()), "a port was not allocated"
+
+        # `stop` ends the last instance, and Ctrl-C ends the others.
+        host.client.stop(held[names[-1]])
+        assert host.processes[names[-1]].wait(TIMEOUT) == 143
     assert not host.client.allocations()
-    # After Ctrl-C, Python's subprocess waits only 0.25 s for its child.
-    if language == "python":
-        wait_for(lambda: host.free_ports() == len(PORTS), "all programs have ended")
     for port in bound:
         socket.create_server(("", port)).close()
     wait_for(lambda: host.free_ports() == len(PORTS), "all ports are free again")
+
+
+ALL_GPUS = Claim("next", worker="gpu1", gpus=Gpus(GPUS))
+
+
+def test_gpu_is_held_while_a_server_shuts_down_after_ctrl_c(host: Host) -> None:
+    with host.running("vLLM", "python", 0) as name:
+        process = host.processes[name]
+        host.slow_shutdown.touch()
+        try:
+            os.killpg(process.pid, signal.SIGINT)
+            wait_for(host.slow_shutdown.read_text, "the server shuts down")
+            with pytest.raises(NoCapacity):
+                host.client.allocate(ALL_GPUS, wait=1)
+            assert process.poll() is None
+            assert host.slow_shutdown.read_text() == "SIGINT\n"
+        finally:
+            host.slow_shutdown.unlink()
+        process.wait(TIMEOUT)
+    host.client.release(host.client.allocate(ALL_GPUS))
+
+
+def test_hold_frees_its_gpu_only_after_its_process_has_ended(host: Host) -> None:
+    pw, claim = host.client, Claim("job", worker="gpu1", gpus=Gpus(1))
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as server:
+        with pw.hold(claim) as held:
+            held.confirm(pid=server.pid)
+        assert pw.get("job").phase == "LINGERING"
+    wait_for(lambda: not pw.allocations(), "the agent sees the end")
+
+    with pw.hold(claim) as held, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as server:
+        held.confirm(pid=server.pid)
+    assert not pw.allocations()
+
+
+def test_restarted_instance_gets_its_port_again(host: Host) -> None:
+    pw = host.client
+    first = pw.allocate(Claim("web", [Ports()], worker="gpu1"))
+    pw.release(first)
+    second = pw.allocate(Claim("web", [Ports(number=first.port())], worker="gpu1"))
+    pw.release(second, closed=True)

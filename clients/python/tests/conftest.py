@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from fake import Fake, running
+from nodes import BINARY
 
 from portwarden_client import Client
 
@@ -18,6 +19,16 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     file.touch()
     monkeypatch.setenv("PORTWARDEN_CLIENT_CONFIG", str(file))
     return file
+
+
+@pytest.fixture
+def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The path at which `run` finds `portwarden`: a link to the binary of the tests."""
+    link = tmp_path / "bin/portwarden"
+    link.parent.mkdir()
+    link.symlink_to(Path(BINARY).resolve())
+    monkeypatch.setenv("PATH", str(link.parent), prepend=":")
+    return link
 
 
 @pytest.fixture

@@ -268,18 +268,23 @@ def test_running_process_is_adopted(cluster: Cluster) -> None:
         pw.release(allocation)
 
 
+@pytest.mark.usefixtures("program")
 def test_code_of_the_readme(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_readme(f"http://{cluster.endpoints[0]}", tmp_path, monkeypatch)
 
 
+@pytest.mark.usefixtures("program")
 def test_tls_with_an_access_token(tmp_path: Path) -> None:
     with running(tmp_path, 3, tls=True) as cluster:
         register_worker(cluster)
         pw = Client(cluster.endpoints, ca=cluster.ca, token_file=cluster.token_file)
         with pw, pw.hold(claim("secret")) as held:
             assert held.confirm().granted_by
+        url = f"https://{cluster.endpoints[0]}"
+        with Client(url, ca=cluster.ca, token=cluster.token_file.read_text()) as pw:
+            assert pw.run(Claim("job", gpus=Gpus(1), worker="gpu1"), ["true"]) == 0
         pw = Client(cluster.endpoints, ca=cluster.ca, token="pwt_wrong")
         with pw, pytest.raises(PermissionDenied):
             pw.workers()

@@ -30,7 +30,12 @@ def run_readme(url: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> No
     names["pw"].close()
 
 
-def test_code_runs(node: Fake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_code_runs(
+    node: Fake, program: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The command cannot use the fake node. `test_cluster.py` runs the code with the real one.
+    program.unlink()
+    program.symlink_to("/bin/true")
     allocation = '{"revision":"999","type":"allocated","allocation":{"name":"qwen-2"}}'
     node.events = [f"id: 999\nevent: allocated\ndata: {allocation}\n\n".encode()]
     run_readme(node.url, tmp_path, monkeypatch)

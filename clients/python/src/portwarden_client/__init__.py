@@ -1,10 +1,7 @@
 """The client of portwarden, which allocates network ports and GPUs.
 
-    with Client("http://127.0.0.1:7601") as pw:
-        with pw.hold(Claim("web-0", ports=[Ports("http")])) as held:
-            server = subprocess.Popen(["./server"], env=held.env())
-            held.confirm(pid=server.pid)
-            server.wait()
+    with Client() as pw:
+        pw.run(Claim("web-0", ports=[Ports("http")]), ["./server", "--port", "{port}"])
 
 `Client` is for threads, and `AsyncClient` for asyncio. They have the same methods.
 """

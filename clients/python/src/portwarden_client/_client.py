@@ -131,6 +131,7 @@ class Client:
     set_team = blocking(Core.set_team)
     history = blocking(Core.history)
     history_sums = blocking(Core.history_sums)
+    run = blocking(Core.run)
     close = blocking(Core.aclose)
 
     def watch(

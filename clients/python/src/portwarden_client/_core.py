@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Any, Generic, TypeVar, overload
 
 from . import _calls as calls
-from . import _config, errors
+from . import _command, _config, errors
 from ._calls import Caller, Method
 from ._credentials import Credentials, File, Sources
 from ._endpoints import Endpoints, parse_endpoints
@@ -66,6 +66,7 @@ class Core(Generic[E]):
         timeout: float,
         members_dir: File | None,
     ) -> None:
+        self._given = endpoints, sources
         # The configured credentials belong to the configured cluster, so others never receive them.
         if endpoints is None:
             config = _config.load(sources)
@@ -524,15 +525,14 @@ class Core(Generic[E]):
 
         The allocation is on a lease of its own, which the client keeps alive in the background. If
         this process stops, the allocation ends after `ttl` seconds (1 to 86 400). End the instance
-        inside the block, because its ports are free afterwards.
+        inside the block: see `release`. To start a program, prefer `run`.
 
         The instance starts on this machine. So a claim without `worker`, `selector` and `spread`
         gets the worker that `PORTWARDEN_WORKER` or `client.toml` names, if there is one.
 
         `wait`, `priority`, `preemptible` and the errors are those of `allocate`.
         """
-        if not (claim.worker or claim.selector or claim.spread):
-            claim = replace(claim, worker=_config.load(Sources()).worker)
+        claim = _on_own_worker(claim)
         # The lease protects the allocation, so an instance can take long to start.
         claim = replace(claim, confirm_within=claim.confirm_within or CONFIRM_WITHIN_MAX)
         terms = {"priority": priority, "preemptible": preemptible}
@@ -556,6 +556,56 @@ class Core(Generic[E]):
             yield held
         finally:
             await self._end(lease, held)
+
+    async def run(
+        self,
+        /,
+        claim: Claim,
+        argv: Sequence[File],
+        *,
+        wait: float = math.inf,
+        priority: int = 0,
+        preemptible: bool = False,
+        ready: str = "",
+        private: bool = False,
+        flags: Sequence[str] = (),
+        env: Mapping[str, str] | None = None,
+        **popen: Any,
+    ) -> int:
+        """Runs a program with the command `portwarden run`, and returns its exit code.
+
+        The command waits for the ports and GPUs, replaces `{port}` and the other placeholders in
+        `argv`, and confirms once the program listens. It ends the program after `portwarden stop`,
+        and releases when all its processes have ended. `portwarden run --help` has the details, and
+        the exit codes for errors.
+
+        - `wait`, `priority`, `preemptible`: as in `allocate`, but the wait has no limit by default.
+        - `ready`: an HTTP path such as `/health`, which must answer before the confirmation.
+        - `private`: the program listens on loopback, and is not published.
+        - `flags`: further flags of the command, such as `["--listens=any"]`.
+        - `env`: variables to add to the environment.
+        - Other arguments, such as `cwd` and `stdout`, are passed to `subprocess.Popen`.
+
+        After Ctrl-C, the call waits for the end of the program. After a second one, a cancellation
+        or the death of this process, the command gets SIGTERM.
+
+        Raises `FileNotFoundError` without the program `portwarden`, and `ValueError` for a claim
+        that its flags cannot describe.
+        """
+        if isinstance(argv, str):
+            raise TypeError('argv must be a list; for a shell command, pass ["sh", "-c", command]')
+        command = [_command.find_binary(), "run", *_command.claim_flags(_on_own_worker(claim))]
+        command += _command.flags(
+            wait=wait < math.inf and _command.duration(wait),
+            priority=priority,
+            preemptible=preemptible,
+            ready=ready,
+            private=private,
+        )
+        with _command.connection(*self._given) as (connection, inherited):
+            command += [*connection, *flags, claim.name, "--", *(os.fspath(word) for word in argv)]
+            env = {**inherited, **(env or {})}
+            return await _command.execute(self._caller.transport, command, env=env, **popen)
 
     async def _grant(self, ttl: float) -> Lease[E]:
         sent_at = clock()
@@ -649,6 +699,12 @@ class AsyncHeld(Generic[E]):
         """Replaces a port that another program uses: see `report_conflict` of the client."""
         self.allocation = await self._core.report_conflict(self.allocation, port, or_keep=or_keep)
         return self.allocation
+
+
+def _on_own_worker(claim: Claim) -> Claim:
+    if claim.worker or claim.selector or claim.spread:
+        return claim
+    return replace(claim, worker=_config.load(Sources()).worker)
 
 
 def _holder(allocation: Allocation) -> dict[str, Any]:
