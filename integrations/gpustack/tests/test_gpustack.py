@@ -44,6 +44,7 @@ class Server:
         self.rows: dict[int, Any] = {}
         self.headers: dict[str, str] = {}
         self.model_instances = SimpleNamespace(get=self.get, list=self.list, update=self.update)
+        self.workers = SimpleNamespace(get=lambda id: SimpleNamespace(name=list(WORKERS)[id - 1]))
         self.cache_service_instances = SimpleNamespace(list=lambda **_: SimpleNamespace(items=[]))
         parameters = ["--distributed-executor-backend=mp"]
         model = schemas.Model(id=1, name="qwen", backend="vLLM", backend_parameters=parameters)

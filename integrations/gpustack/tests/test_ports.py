@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import socket
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from conftest import PORTS
-from portwarden_client import Claim, Client, NoCapacity, Ports, Unavailable
+from portwarden_client import Claim, Client, NoCapacity, NotFound, Ports, Unavailable
 
-from portwarden_gpustack import PortwardenPorts
+from portwarden_gpustack import PortwardenPorts, _is_closed
 
 
 @dataclass
@@ -29,12 +31,33 @@ class InstanceWithBands(Instance):
     named_ports: dict[str, Any] | None = None
 
 
+class Instances:
+    """The instances on the server, and those in the cache of the worker."""
+
+    def __init__(self) -> None:
+        self.stored: list[Instance] = []
+        self.missing_on_page = 0
+        self.after_listing: Callable[[], object] = lambda: None
+
+    def list(self, params: Any = None, use_cache: bool = True) -> Any:
+        """The cache is always empty, as it is while the worker reconnects."""
+        items = [] if use_cache else list(self.stored)
+        total = 0 if use_cache else len(items) + self.missing_on_page
+        if use_cache:
+            self.after_listing()
+        return SimpleNamespace(items=items, pagination=SimpleNamespace(total=total))
+
+
 class ServeManager:
     """Proposes the first ports that are not in `_assigned_ports`."""
 
     def __init__(self, worker_id: int, count: int = 1) -> None:
         self._worker_id = worker_id
         self._assigned_ports: dict[int, set[int]] = {}
+        self._config: Any = SimpleNamespace(service_port_range=f"{PORTS[0]}-{PORTS[-1]}")
+        self.instances = Instances()
+        workers = SimpleNamespace(get=lambda id: SimpleNamespace(name=f"gpu{id}"))
+        self._clientset: Any = SimpleNamespace(workers=workers, model_instances=self.instances)
         self.count = count
         self.stopped: list[str] = []
 
@@ -155,3 +178,72 @@ def test_no_instance_starts_without_portwarden() -> None:
             manager.start(Instance(1, "qwen-0"))
         manager._stop_model_instance(Instance(1, "qwen-0"))
         assert manager.stopped == ["qwen-0"]
+
+
+@pytest.mark.parametrize(
+    ("own", "used"), [("40010-40019", "40010-40019"), ("39000-40063", f"{PORTS[0]}-{PORTS[-1]}")]
+)
+def test_an_unmanaged_range_is_replaced(pw: Client, own: str, used: str) -> None:
+    manager = Manager(1, portwarden=pw)
+    manager._config.service_port_range = own
+    manager.start(Instance(1, "qwen-0"))
+    assert manager._config.service_port_range == used
+
+
+def test_the_error_explains_a_worker_with_another_name(pw: Client) -> None:
+    with pytest.raises(NotFound, match=r"no worker gpu3 .* the same name"):
+        Manager(3, portwarden=pw).start(Instance(1, "qwen-0", 3, "gpu3"))
+
+
+@pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
+def test_a_port_in_use_is_not_closed(kind: socket.SocketKind) -> None:
+    with socket.socket(type=kind) as server:
+        server.bind(("127.0.0.1", 0))
+        port = server.getsockname()[1]
+        assert not _is_closed(port)
+    assert _is_closed(port)
+
+
+def names(pw: Client) -> list[str]:
+    return [allocation.name for allocation in pw.allocations()]
+
+
+def test_reconciliation_releases_only_own_orphans(pw: Client) -> None:
+    manager = Manager(1, portwarden=pw)
+    running, moved = manager.start(Instance(1, "running")), manager.start(Instance(2, "moved"))
+    manager.start(spanning(3, "deleted"))
+    pw.allocate(Claim("foreign/gpu1", [Ports()], worker="gpu1"))
+    moved.worker_id, moved.worker_name = 2, "gpu2"
+    manager.instances.stored = [running, moved]
+    manager.reconcile()
+    assert names(pw) == ["deleted/gpu2", "foreign/gpu1", "running/gpu1"]
+
+
+def test_reconciliation_keeps_the_part_of_a_subordinate_worker(pw: Client) -> None:
+    other = Manager(2, portwarden=pw)
+    other.instances.stored = [Manager(1, portwarden=pw).start(spanning(1, "llama"))]
+    other.reconcile()
+    assert names(pw) == ["llama/gpu1", "llama/gpu2"]
+
+
+def test_reconciliation_keeps_allocations_that_are_newer_than_its_start(pw: Client) -> None:
+    manager = Manager(1, portwarden=pw)
+    old = manager.start(Instance(1, "qwen-0"))
+
+    def replace_allocation() -> None:
+        manager._stop_model_instance(old)
+        manager.start(Instance(2, "qwen-0"))
+        manager.start(Instance(3, "qwen-1"))
+
+    manager.instances.after_listing = replace_allocation
+    manager.reconcile()
+    assert names(pw) == ["qwen-0/gpu1", "qwen-1/gpu1"]
+
+
+def test_an_incomplete_list_releases_nothing(pw: Client) -> None:
+    manager = Manager(1, portwarden=pw)
+    manager.start(Instance(1, "qwen-0"))
+    manager.instances.missing_on_page = 1
+    with pytest.raises(RuntimeError, match="listed 0 of 1"):
+        manager.reconcile()
+    assert names(pw) == ["qwen-0/gpu1"]

@@ -1,0 +1,49 @@
+"""Tests the checks of `portwarden-gpustack`, with a stand-in for the package of GPUStack."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from portwarden_gpustack.command import HOOKS
+
+
+def start(directory: Path, version: str, hooks: tuple[str, ...]) -> tuple[int, str]:
+    """Returns the exit code and the output of the command."""
+    files = {
+        "gpustack-0.dist-info/METADATA": f"Name: gpustack\nVersion: {version}\n",
+        "gpustack/__init__.py": "",
+        "gpustack/main.py": "def main(): print('started')",
+        "gpustack/cmd/start.py": "def run_worker(config): pass",
+        "gpustack/worker/worker.py": f"class ServeManager: {' = '.join(hooks)} = None",
+    }
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+    result = subprocess.run(
+        [sys.executable, "-c", "from portwarden_gpustack.command import main; main()"],
+        env={**os.environ, "PYTHONPATH": os.pathsep.join([str(directory), *sys.path])},
+        capture_output=True,
+        text=True,
+    )
+    return result.returncode, result.stderr + result.stdout
+
+
+def test_a_version_without_a_hook_is_refused(tmp_path: Path) -> None:
+    code, output = start(tmp_path, "2.0.3", ("_stop_model_instance",))
+    assert code == 1
+    assert output.startswith("error: GPUStack 2.0.3 lacks ServeManager._assign_ports,")
+    assert "started" not in output
+
+
+@pytest.mark.parametrize(("version", "is_untested"), [("2.3.0", False), ("9.0.0", True)])
+def test_an_untested_version_starts_with_a_warning(
+    tmp_path: Path, version: str, is_untested: bool
+) -> None:
+    code, output = start(tmp_path, version, HOOKS)
+    assert (code, "untested" in output) == (0, is_untested)
+    assert output.endswith("started\n")
