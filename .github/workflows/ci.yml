@@ -23,6 +23,7 @@ jobs:
           - python console demo benchmarks
           - api interop
           - planted
+          - gpustack
           - upgrade
           - packages
           - crates
