@@ -103,6 +103,8 @@ methods! {
     ATTACH: Fenced, Urgent, Scheduler, "Allocator/Attach", AttachRequest => AttachResponse;
     RELEASE: Fenced, Urgent, Scheduler, "Allocator/Release", ReleaseRequest => ReleaseResponse;
     STOP: Fenced, Urgent, Scheduler, "Allocator/Stop", StopRequest => StopResponse;
+    // A refused retry proves nothing: the first attempt may have let a request start, which replaces its ticket.
+    UPDATE: Idempotent, Urgent, Scheduler, "Allocator/Update", UpdateAllocationRequest => UpdateAllocationResponse;
     UNLIST: Fenced, Urgent, Scheduler, "Allocator/Unlist", StopRequest => StopResponse;
     SET_LOOPBACK_PORTS: Fenced, Urgent, Scheduler, "Allocator/SetLoopbackPorts",
         SetLoopbackPortsRequest => SetLoopbackPortsResponse;

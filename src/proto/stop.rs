@@ -19,6 +19,8 @@ impl fmt::Display for Stop {
             Cause::Released => "released",
             Cause::Forced => "forced out",
             Cause::Preempted => "preempted",
+            Cause::Idle => "stopped as idle",
+            Cause::Expired => "out of time",
             Cause::Unlisted => "unlisted",
         })?;
         if !self.by.is_empty() {
