@@ -225,8 +225,35 @@ def test_preemptible_holder_is_asked_to_leave(cluster: Cluster) -> None:
     asyncio.run(main())
 
 
+def test_holder_is_asked_to_leave_at_its_updated_time(cluster: Cluster) -> None:
+    with Client(cluster.endpoints, timeout=30) as pw, ThreadPoolExecutor() as pool:
+        with pw.hold(job("first"), time=3600) as held:
+            assert held.allocation.remaining_ms == 3_600_000
+            second = pool.submit(pw.allocate, job("second"), wait=READY_TIMEOUT, time=60)
+            wait_for_queue(pw, "second")
+            [waiting] = pw.queue()
+            assert waiting.starts_in_ms and 3_000_000 < waiting.starts_in_ms < 4_000_000
+            pw.update(waiting, time=120, priority=2)
+            pw.update(held.allocation, time=1)
+            assert held.stopping.wait(READY_TIMEOUT)
+            assert held.stop and (held.stop.cause, held.stop.grace_ms) == ("EXPIRED", 300_000)
+            assert not second.done()
+        granted = second.result()
+        assert (granted.time_ms, granted.priority) == (120_000, 2)
+        pw.release(granted)
+        with pytest.raises(ValueError, match="at least 1 second"):
+            pw.allocate(job("third"), time=0)
+
+
 def test_quota_is_set_listed_and_removed(cluster: Cluster) -> None:
-    quota = Quota(gpus=0, gpu_memory_bytes=8 << 30, max_priority=-1)
+    quota = Quota(
+        gpus=0,
+        gpu_memory_bytes=8 << 30,
+        max_priority=-1,
+        max_time_ms=60_000,
+        max_idle_ms=0,
+        max_grace_ms=5000,
+    )
     with Client(cluster.endpoints) as pw:
         pw.set_quota("@ml", quota)
         pw.set_team("@ml", ["unix:alice"])

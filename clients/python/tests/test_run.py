@@ -108,6 +108,11 @@ def test_wait_of_zero_gives_up_at_once(pw: Client) -> None:
         assert pw.run(JOB, ["true"], wait=0) == 5
 
 
+def test_program_that_exceeds_its_time_exits_with_124(pw: Client) -> None:
+    assert pw.run(JOB, SLEEP, time=1) == 124
+    assert not pw.allocations()
+
+
 def test_missing_program_is_explained(pw: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(FileNotFoundError, match="install the wheel"):

@@ -155,6 +155,7 @@ CONFIRM = Method("Allocator/Confirm", Effect.FENCED, AllocationResponse)
 ATTACH = Method("Allocator/Attach", Effect.FENCED, AllocationResponse)
 RELEASE = Method("Allocator/Release", Effect.FENCED, AllocationResponse)
 STOP = Method("Allocator/Stop", Effect.FENCED, AllocationResponse)
+UPDATE = Method("Allocator/Update", Effect.REPEATABLE, AllocationResponse)
 # The first attempt may have ended the allocation, so that the repeat finds none.
 REPORT_CONFLICT = Method("Allocator/ReportConflict", Effect.REPEATABLE, AllocationResponse)
 GET = Method("Allocator/Get", Effect.READ, AllocationResponse)

@@ -14,7 +14,7 @@ from ._credentials import File, Sources
 from ._leases import Lease
 from ._transport import AsyncTransport, BlockingTransport, blocking, run
 from ._watch import Watch
-from .types import Allocation, Claim
+from .types import Allocation, Claim, Stop
 
 T = TypeVar("T")
 S = TypeVar("S")
@@ -88,7 +88,13 @@ class Client:
 
     @overload
     def allocate(
-        self, claims: Claim, *, wait: float = 0, priority: int = 0, preemptible: bool = False
+        self,
+        claims: Claim,
+        *,
+        wait: float = 0,
+        priority: int = 0,
+        preemptible: bool = False,
+        time: float | None = None,
     ) -> Allocation: ...
     @overload
     def allocate(
@@ -98,6 +104,7 @@ class Client:
         wait: float = 0,
         priority: int = 0,
         preemptible: bool = False,
+        time: float | None = None,
     ) -> list[Allocation]: ...
     def allocate(
         self,
@@ -106,9 +113,10 @@ class Client:
         wait: float = 0,
         priority: int = 0,
         preemptible: bool = False,
+        time: float | None = None,
     ) -> Allocation | list[Allocation]:
         call: Coroutine[Any, Any, Allocation | list[Allocation]] = self._core.allocate(
-            claims, wait=wait, priority=priority, preemptible=preemptible
+            claims, wait=wait, priority=priority, preemptible=preemptible, time=time
         )
         return run(call)
 
@@ -118,6 +126,7 @@ class Client:
     confirm = blocking(Core.confirm)
     release = blocking(Core.release)
     stop = blocking(Core.stop)
+    update = blocking(Core.update)
     report_conflict = blocking(Core.report_conflict)
     attach = blocking(Core.attach)
     get = blocking(Core.get)
@@ -156,8 +165,11 @@ class Client:
         wait: float = 0,
         priority: int = 0,
         preemptible: bool = False,
+        time: float | None = None,
     ) -> AbstractContextManager[Held]:
-        held = self._core.hold(claim, ttl, wait=wait, priority=priority, preemptible=preemptible)
+        held = self._core.hold(
+            claim, ttl, wait=wait, priority=priority, preemptible=preemptible, time=time
+        )
         return _BlockingContext(held, Held)
 
     watch.__doc__ = Core.watch.__doc__
@@ -183,6 +195,11 @@ class Held:
     @property
     def stopping(self) -> threading.Event:
         return self._core.stopping
+
+    @property
+    def stop(self) -> Stop | None:
+        """The mark that has set `stopping`. None before that, or if the allocation has ended."""
+        return self._core.stop
 
     def port(self, name: str | None = None) -> int:
         return self._core.port(name)

@@ -37,6 +37,7 @@ from .types import (
     Listing,
     OwnerQuota,
     Quota,
+    Stop,
     WaitingRequest,
     Worker,
 )
@@ -92,7 +93,13 @@ class Core(Generic[E]):
 
     @overload
     async def allocate(
-        self, claims: Claim, *, wait: float = 0, priority: int = 0, preemptible: bool = False
+        self,
+        claims: Claim,
+        *,
+        wait: float = 0,
+        priority: int = 0,
+        preemptible: bool = False,
+        time: float | None = None,
     ) -> Allocation: ...
     @overload
     async def allocate(
@@ -102,6 +109,7 @@ class Core(Generic[E]):
         wait: float = 0,
         priority: int = 0,
         preemptible: bool = False,
+        time: float | None = None,
     ) -> list[Allocation]: ...
     async def allocate(
         self,
@@ -110,6 +118,7 @@ class Core(Generic[E]):
         wait: float = 0,
         priority: int = 0,
         preemptible: bool = False,
+        time: float | None = None,
     ) -> Allocation | list[Allocation]:
         """Allocates ports and GPUs for a claim. A list of claims gets all of them or none.
 
@@ -121,11 +130,13 @@ class Core(Generic[E]):
           call fails or is cancelled while it waits, nothing stays allocated for its uids.
         - `priority`: requests with a higher one go first.
         - `preemptible`: uses idle capacity, and gets a stop mark when another request needs it.
+        - `time`: seconds from the grant until the allocations get a stop mark. None: `max_time_ms`
+          of the quota for claims with GPUs, or else no limit. It needs feature level 5.
 
         Raises `NoCapacity`, `NameTaken`, `WorkerNotReady` or `RequestEnded`.
         """
         gang = [claims] if isinstance(claims, Claim) else claims
-        terms = {"priority": priority, "preemptible": preemptible}
+        terms = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
         if wait > 0:
             allocations, lease = await self._wait(lambda _: gang, terms, wait, LEASE_TTL)
             try:
@@ -326,27 +337,45 @@ class Core(Generic[E]):
         The holder sees it in `Held.stopping`, or as the event `stopping` of a watch. A waiting
         request leaves the queue.
         """
-        if isinstance(allocation, WaitingRequest):
-            name, token = allocation.names[0], allocation.ticket
-        else:
-            name, token = allocation.name, allocation.token
-        await self._caller.call(calls.STOP, {"name": name, "token": str(token), "reason": reason})
+        await self._caller.call(calls.STOP, {**_target(allocation), "reason": reason})
 
-    async def _wait_for_stop(self, held: Allocation) -> None:
-        """Returns once an allocation has a stop mark or has ended."""
+    async def update(
+        self,
+        allocation: Allocation | WaitingRequest,
+        *,
+        time: float | None = None,
+        priority: int | None = None,
+    ) -> None:
+        """Changes the time limit or the priority of an allocation or a waiting request.
+
+        None keeps a value. `time` is in seconds. It still counts from the grant, or from now if
+        the allocation had no limit. The call needs feature level 5.
+
+        Raises `PermissionDenied` above the owner's quota, and `InvalidRequest` if the instance was
+        already asked to end, or would keep GPUs that are reserved for another request.
+        """
+        request = {**_target(allocation), **_time_limit(time)}
+        if priority is not None:
+            request["priority"] = priority
+        await self._caller.call(calls.UPDATE, request)
+
+    async def _wait_for_stop(self, held: Allocation) -> Stop | None:
+        """Waits until an allocation has a stop mark or has ended, and returns its mark."""
 
         def is_own(found: Allocation) -> bool:
             return (found.name, found.uid) == (held.name, held.uid)
 
         listing = await self.allocations(worker=held.worker, name_prefix=held.name)
-        if not any(is_own(found) and not found.stop for found in listing):
-            return
+        found = next(filter(is_own, listing), None)
+        if found is None or found.stop:
+            return found.stop if found else None
         changes = self.watch(listing.revision + 1, worker=held.worker, name_prefix=held.name)
         async with changes:
             async for event in changes:
                 found, has_ended = event.allocation, event.type in ("released", "reclaimed")
                 if found and is_own(found) and (found.stop or has_ended):
-                    return
+                    return found.stop
+        return None
 
     async def report_conflict(
         self, allocation: Allocation, port: int, *, or_keep: bool = False
@@ -520,6 +549,7 @@ class Core(Generic[E]):
         wait: float = 0,
         priority: int = 0,
         preemptible: bool = False,
+        time: float | None = None,
     ) -> AsyncIterator[AsyncHeld[E]]:
         """Allocates ports and GPUs, and releases them at the end of the block.
 
@@ -530,12 +560,12 @@ class Core(Generic[E]):
         The instance starts on this machine. So a claim without `worker`, `selector` and `spread`
         gets the worker that `PORTWARDEN_WORKER` or `client.toml` names, if there is one.
 
-        `wait`, `priority`, `preemptible` and the errors are those of `allocate`.
+        `wait`, `priority`, `preemptible`, `time` and the errors are those of `allocate`.
         """
         claim = _on_own_worker(claim)
         # The lease protects the allocation, so an instance can take long to start.
         claim = replace(claim, confirm_within=claim.confirm_within or CONFIRM_WITHIN_MAX)
-        terms = {"priority": priority, "preemptible": preemptible}
+        terms = {"priority": priority, "preemptible": preemptible, **_time_limit(time)}
 
         def gang(lease: int) -> list[Claim]:
             return [replace(claim, lease=lease)]
@@ -566,6 +596,7 @@ class Core(Generic[E]):
         wait: float = math.inf,
         priority: int = 0,
         preemptible: bool = False,
+        time: float | None = None,
         ready: str = "",
         private: bool = False,
         flags: Sequence[str] = (),
@@ -580,6 +611,7 @@ class Core(Generic[E]):
         the exit codes for errors.
 
         - `wait`, `priority`, `preemptible`: as in `allocate`, but the wait has no limit by default.
+        - `time`: seconds after which the command ends the program. The exit code is then 124.
         - `ready`: an HTTP path such as `/health`, which must answer before the confirmation.
         - `private`: the program listens on loopback, and is not published.
         - `flags`: further flags of the command, such as `["--listens=any"]`.
@@ -599,6 +631,7 @@ class Core(Generic[E]):
             wait=wait < math.inf and _command.duration(wait),
             priority=priority,
             preemptible=preemptible,
+            time=time is not None and _command.duration(time),
             ready=ready,
             private=private,
         )
@@ -642,6 +675,8 @@ class AsyncHeld(Generic[E]):
 
     allocation: Allocation
     """The allocation as the cluster last returned it."""
+    stop: Stop | None = None
+    """The mark that has set `stopping`. None before that, or if the allocation has ended."""
 
     def __init__(self, core: Core[E], allocation: Allocation, lease: Lease[E]) -> None:
         self.allocation = allocation
@@ -654,8 +689,8 @@ class AsyncHeld(Generic[E]):
     def stopping(self) -> E:
         """An event that is set if the instance is asked to end, or its allocation has ended.
 
-        End the instance and leave the block then. The first use of this property starts a watch,
-        which needs a connection of its own.
+        End the instance and leave the block then. `stop` has the cause and the grace.
+        The first use of this property starts a watch, which needs a connection of its own.
         """
         if self._stopping is None:
             transport = self._core._caller.transport
@@ -668,7 +703,7 @@ class AsyncHeld(Generic[E]):
         with contextlib.suppress(RuntimeError):
             while not self._has_ended and not event.is_set():
                 try:
-                    await self._core._wait_for_stop(self.allocation)
+                    self.stop = await self._core._wait_for_stop(self.allocation)
                     event.set()
                 except errors.PortwardenError as error:
                     log.debug("cannot watch %s: %s", self.allocation.name, error)
@@ -711,6 +746,23 @@ def _holder(allocation: Allocation) -> dict[str, Any]:
     """Returns the fields with which the holder of an allocation identifies itself."""
     token, version = str(allocation.token), str(allocation.version)
     return {"name": allocation.name, "token": token, "version": version}
+
+
+def _target(target: Allocation | WaitingRequest) -> dict[str, Any]:
+    """Returns the fields that identify an allocation or a waiting request."""
+    if isinstance(target, WaitingRequest):
+        return {"name": target.names[0], "token": str(target.ticket)}
+    return {"name": target.name, "token": str(target.token)}
+
+
+def _time_limit(seconds: float | None) -> dict[str, Any]:
+    """Returns the field for a time limit. It is omitted for None, because older nodes refuse it."""
+    if seconds is None:
+        return {}
+    # The API reads 0 as no limit, and the caller of a computed 0 means the opposite.
+    if not 1 <= seconds < math.inf:
+        raise ValueError(f"time {seconds!r} must be finite and at least 1 second, or None")
+    return {"timeMs": str(round(seconds * 1000))}
 
 
 def _request(

@@ -206,11 +206,13 @@ class Stop:
     """The mark of an allocation whose instance was asked to end."""
 
     cause: str = ""
-    """`REQUESTED` by `stop`, `RELEASED` while the instance may run, `FORCED` by an operator, or
-    `PREEMPTED` for a waiting request."""
+    """`REQUESTED` by `stop`, `RELEASED` while the instance may run, `FORCED` by an operator,
+    `PREEMPTED` or `IDLE` for a waiting request, or `EXPIRED` at the end of the time limit."""
     reason: str = ""
     by: str = ""
     at_ms: int = 0
+    grace_ms: int = 0
+    """The holder must end the instance within this time, by force if necessary. 0: no deadline."""
 
 
 @dataclass(frozen=True)
@@ -246,6 +248,13 @@ class Allocation:
     owner: str = ""
     """The caller or team whose quota counts the allocation."""
     preemptible: bool = False
+    time_ms: int = 0
+    """The time limit. 0: none."""
+    remaining_ms: Optional[int] = None
+    """The part of the limit that was left when the node sent the allocation. None: no limit."""
+    priority: int = 0
+    notice: str = ""
+    """A warning for the holder, for example that a request waits for its idle GPUs."""
 
     def port(self, name: str | None = None) -> int:
         """Returns the first port with this name, or the first of all ports."""
@@ -300,6 +309,9 @@ class WaitingRequest:
     """Why it waits, as a sentence for people."""
     gpus: int = 0
     ports: int = 0
+    time_ms: int = 0
+    starts_in_ms: Optional[int] = None
+    """An estimate of the time until the grant. None: unknown."""
 
 
 @dataclass(frozen=True)
@@ -311,6 +323,12 @@ class Quota:
     ports: Optional[int] = None
     max_priority: Optional[int] = None
     max_waiting: Optional[int] = None
+    max_time_ms: Optional[int] = None
+    """The default and the maximum for the time limit of later grants with GPUs. 0: no limit."""
+    max_idle_ms: Optional[int] = None
+    """The time for which GPUs may be idle before a waiting request can have them. 0: no limit."""
+    max_grace_ms: Optional[int] = None
+    """The `grace_ms` of a stop by the cluster."""
 
     def _message(self) -> dict[str, Any]:
         return {_camel_case(name): value for name, value in vars(self).items() if value is not None}
