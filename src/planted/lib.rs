@@ -63,6 +63,7 @@ bugs! {
     QuotaForgetsHoldings = "quota-forgets-holdings": "a quota ignores what its owner holds";
     NeedlessVictims = "needless-victims": "more allocations are preempted than needed";
     VictimsPlaceIsLent = "victims-place-is-lent": "the place of a victim goes to a preemptible request";
+    EndsEarly = "ends-early": "a time limit also counts time from before its grant";
     BacklogAbandoned = "backlog-abandoned": "the leader does not serve the queue beyond the budget of an entry";
     DependsOnProcess = "depends-on-process": "a stored reason contains the process id";
 }

@@ -17,6 +17,7 @@ use super::name::{
 };
 use super::queue::Owner;
 use super::shortage::after_colon;
+use super::time::TimeLimit;
 use super::worker::GpuShare;
 
 /// The stage in the life of an allocation. Its ports and GPUs are held in every phase.
@@ -102,6 +103,15 @@ pub struct Allocation {
     /// The ports that clients cannot reach, because the instance listens only at a loopback address. They are in the
     /// order of `ports`.
     pub loopback_ports: Box<[u16]>,
+    /// The cluster clock at the grant, from which the queue computes the age. It is accurate to a minute.
+    pub granted_clock: Millis,
+    pub limit: Option<TimeLimit>,
+    /// The priority of the request. It is 0 for grants below feature level 5.
+    pub priority: i32,
+    /// The allocation got reserved GPUs, because its time limit was short enough.
+    pub backfilled: bool,
+    /// A warning from the leader to the holder, for example that a request waits for its idle GPUs.
+    pub notice: Option<Arc<str>>,
 }
 
 /// A port, or a block of contiguous ports, that an allocation held until a conflict replaced it.
@@ -174,6 +184,9 @@ pub struct Stop {
     pub by: Option<Arc<str>>,
     /// The leader's wall clock at that time, for display only.
     pub at: Millis,
+    /// The time within which the holder must end the instance. It is set once the cluster itself has asked for the end,
+    /// whatever the cause of the mark is.
+    pub grace: Option<Millis>,
 }
 
 /// The command that set a [`Stop`]. A mark replaces an earlier one only if its cause is later in this list.
@@ -184,6 +197,10 @@ pub enum StopCause {
     Unlisted,
     /// A waiting request needs the place of this preemptible allocation. The holder keeps it until it has ended.
     Preempted,
+    /// A waiting request needs the GPUs, which were idle for longer than the owner's quota allows.
+    Idle,
+    /// The time limit is over.
+    Expired,
     /// A caller asked the instance to end. The holder keeps the allocation until then.
     Requested,
     /// A caller with the token released the allocation, although the instance may still run.

@@ -16,6 +16,7 @@ use super::ports::{PastPortState, Pool, Quarantine};
 use super::queue::QueueRecord;
 use super::sizing::Sizing;
 use super::state::State;
+use super::time::Clock;
 use super::worker::{Worker, WorkerPhase, WorkerSpec};
 
 /// Rebuilds a [`State`] from the records of a snapshot.
@@ -153,6 +154,10 @@ impl StateBuilder {
 
     pub fn access_tokens(&mut self, tokens: AccessTokens) {
         self.state.access_tokens = tokens;
+    }
+
+    pub fn clock(&mut self, clock: Clock) {
+        self.state.clock = clock;
     }
 
     pub fn sizing(&mut self, sizing: Sizing) {

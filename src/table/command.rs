@@ -14,15 +14,17 @@ use super::allocation::Liveness;
 use super::certificates::CertificateRecord;
 use super::claim::Claim;
 use super::levels::{
-    LEVEL_FOREIGN_USE, LEVEL_OPTIONAL_REPLACEMENT, LEVEL_SEEN_OPEN, LEVEL_STATED_END,
+    LEVEL_FOREIGN_USE, LEVEL_OPTIONAL_REPLACEMENT, LEVEL_SEEN_OPEN, LEVEL_STATED_END, LEVEL_TIME,
 };
-use super::limits::{GPUS_PER_WORKER_MAX, NAME_MAX_BYTES, REASON_MAX_BYTES};
+use super::limits::{
+    GPUS_PER_WORKER_MAX, IDLE_ALLOCATIONS_MAX, NAME_MAX_BYTES, REASON_MAX_BYTES, TIME_MAX_MS,
+};
 use super::name::{
     InstanceName, Invalid, Leader, LeaseId, Millis, Port, Revision, Token, Uid, WorkerName,
     check_count, check_text,
 };
 use super::outcome::Outcome;
-use super::queue::{Owner, Quota, Terms, check_cancelled, check_team, check_terms};
+use super::queue::{Owner, Quota, Terms, check_cancelled, check_priority, check_team, check_terms};
 use super::refusal::Refusal;
 use super::rules::access::Target;
 use super::rules::allocate::check_claims;
@@ -35,6 +37,7 @@ use super::rules::quarantines::{
 use super::rules::release::{Authority, ReclaimReason};
 use super::rules::workers::check_phase_change;
 use super::sizing::Sizing;
+use super::time::check_time;
 use super::worker::{WorkerPatch, WorkerPhase, WorkerSpec};
 
 /// A change of the table, proposed by a client, an operator or the leader itself.
@@ -274,6 +277,34 @@ pub enum Command {
         token: Token,
         ports: Vec<Port>,
     },
+    /// Advances the [`Clock`](super::Clock) by the time that has elapsed since it showed `from`. It changes nothing if
+    /// the clock has another value.
+    Tick {
+        from: Millis,
+        elapsed: Millis,
+        under: Leader,
+    },
+    /// Changes the time limit or the priority of a waiting request or an allocation. `None` keeps a value.
+    Update {
+        name: InstanceName,
+        token: Token,
+        time: Option<Millis>,
+        priority: Option<i32>,
+    },
+    /// Replaces the [`notice`](super::Allocation::notice) of an allocation. An empty text removes it.
+    SetNotice {
+        name: InstanceName,
+        token: Token,
+        text: String,
+        under: Leader,
+    },
+    /// Asks as few of these idle allocations to end as the waiting `request` needs, and reserves their place for it.
+    /// It is refused if the request would not fit then.
+    StopIdle {
+        request: InstanceName,
+        idle: Vec<(InstanceName, Token)>,
+        under: Leader,
+    },
 }
 
 /// The facts about a command that the table and the layers above it need before it is applied.
@@ -369,6 +400,9 @@ impl Command {
                     .map(|c| 8 + c.ports.len() + c.labels.len() + handle(c) + models(c))
                     .sum();
                 let (level, wait) = match self {
+                    Command::Submit { terms, .. } if terms.time.is_some() => {
+                        (LEVEL_TIME, terms.wait)
+                    }
                     Command::Submit { terms, .. } => (4, terms.wait),
                     _ => (claims.iter().map(|c| c.feature_level()).max().unwrap_or(2), None),
                 };
@@ -420,10 +454,21 @@ impl Command {
             Command::Cancel { claims } => (4, Urgent, Steady, 3 * claims.len(), None, Uids(claims)),
             Command::Dispatch => (4, Urgent, Steady, 0, None, Cluster),
             Command::MarkOverdue { under, .. } => (4, Urgent, Steady, 0, Some(*under), Cluster),
-            Command::SetQuota { .. } => (4, Normal, Steady, 0, None, Cluster),
+            Command::SetQuota { quota, .. } => {
+                (quota.feature_level(), Normal, Steady, 0, None, Cluster)
+            }
             Command::SetTeam { members, .. } => (4, Normal, Steady, members.len(), None, Cluster),
             Command::MarkSeenOpen { under, .. } => {
                 (LEVEL_SEEN_OPEN, Normal, Steady, 0, Some(*under), Cluster)
+            }
+            Command::Tick { under, .. } | Command::SetNotice { under, .. } => {
+                (LEVEL_TIME, Urgent, Steady, 0, Some(*under), Cluster)
+            }
+            Command::Update { name, .. } => {
+                (LEVEL_TIME, Urgent, Steady, 0, None, Instance(name, None))
+            }
+            Command::StopIdle { idle, under, .. } => {
+                (LEVEL_TIME, Urgent, Steady, 2 * idle.len(), Some(*under), Cluster)
             }
         };
         let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
@@ -451,6 +496,15 @@ impl Command {
                 check_claims(claims, *confirm_within)?;
                 check_terms(claims, *terms)
             }
+            Command::Tick { elapsed, .. } => {
+                check_count("elapsed", elapsed.0 as usize, TIME_MAX_MS as usize)
+            }
+            Command::Update { time, priority, .. } => {
+                check_time("time", *time)?;
+                check_priority("priority", priority.unwrap_or_default())
+            }
+            Command::SetNotice { text, .. } => check_text("text", text, REASON_MAX_BYTES),
+            Command::StopIdle { idle, .. } => check_count("idle", idle.len(), IDLE_ALLOCATIONS_MAX),
             Command::Cancel { claims } => check_cancelled(claims),
             Command::SetQuota { quota, owner: _ } => quota.validate(),
             Command::SetTeam { team, members } => check_team(team, members),
@@ -547,6 +601,14 @@ impl Command {
                 change.allocate(claims, *confirm_within, *known, *terms)
             }
             Command::Cancel { claims } => change.cancel(claims),
+            Command::Tick { from, elapsed, under: _ } => Ok(change.tick(*from, *elapsed)),
+            Command::Update { name, token, time, priority } => {
+                change.update_terms(name, *token, *time, *priority)
+            }
+            Command::SetNotice { name, token, text, under: _ } => {
+                change.set_notice(name, *token, text)
+            }
+            Command::StopIdle { request, idle, under: _ } => change.stop_idle(request, idle),
             Command::Dispatch => Ok(change.dispatch()),
             Command::MarkOverdue { name, token, under: _ } => change.mark_overdue(name, *token),
             Command::SetQuota { owner, quota } => change.set_quota(owner.as_ref(), *quota),

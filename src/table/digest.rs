@@ -24,10 +24,13 @@ use super::gpu_filter::GpuFilter;
 use super::name::Labels;
 use super::place::Place;
 use super::ports::{PastPortState, Pool, Quarantine};
-use super::queue::{QueueRecord, Quota, Rank, Request, Reservation, Scan, Shape, Status, Terms};
+use super::queue::{
+    QueueRecord, Quota, Rank, Request, Reservation, Scan, Shape, Standing, Status, Terms,
+};
 use super::sizing::Sizing;
 use super::slots::Kept;
 use super::state::State;
+use super::time::{Clock, TimeLimit};
 use super::worker::{GpuShare, GpuSpec, RangeSpec, Worker, WorkerIdentity, WorkerSpec};
 
 /// A SHA-256 digest. Equal tables have equal digests.
@@ -64,6 +67,7 @@ pub fn digest(state: &State) -> Digest {
         operator_labels,
         queue: _,
         quotas: _,
+        clock: Clock { now, short_until },
         indexes: _,
     } = state;
     let mut sink = Sink { hash: Sha256::new() };
@@ -119,6 +123,7 @@ pub fn digest(state: &State) -> Digest {
         sink.text(key.as_str());
     }
     state.queue_records().for_each(|record| sink.queue_record(&record));
+    sink.unless_zero("clock", [now.0, short_until.0]);
     // A table without members has the same digest as before this field existed.
     if !members.is_empty() {
         sink.each(members.iter(), |sink, (id, incarnation)| {
@@ -134,6 +139,7 @@ pub(crate) fn shape(claims: &[Arc<Claim>], terms: Terms) -> Shape {
     let mut sink = Sink { hash: Sha256::new() };
     sink.number(terms.priority as u64);
     sink.number(u64::from(terms.preemptible));
+    sink.unless_zero("time", [terms.time.unwrap_or_default().0]);
     sink.each(claims.iter(), |sink, claim| sink.resources(claim));
     let hash: [u8; 32] = sink.hash.finalize().into();
     Shape(u128::from_be_bytes(std::array::from_fn(|i| hash[i])))
@@ -153,6 +159,23 @@ impl Sink {
     fn text(&mut self, text: &str) {
         self.number(text.len() as u64);
         self.hash.update(text);
+    }
+
+    /// Adds fields of a later feature level, which are all 0 below that level.
+    fn unless_zero<const N: usize>(&mut self, name: &str, numbers: [u64; N]) {
+        if numbers != [0; N] {
+            self.text(name);
+            numbers.into_iter().for_each(|number| self.number(number));
+        }
+    }
+
+    fn standing(&mut self, standing: Standing) {
+        let numbers = match standing {
+            Standing::Reserved(since) => [0, since.0],
+            Standing::PassedOver => [1, 0],
+            Standing::Holds(gpus) => [2, gpus],
+        };
+        self.unless_zero("standing", numbers);
     }
 
     /// Adds the name of the caller that made a change.
@@ -375,6 +398,11 @@ impl Sink {
             waited,
             replaced,
             loopback_ports,
+            granted_clock,
+            limit,
+            priority,
+            backfilled,
+            notice,
         } = allocation;
         self.claim(claim);
         self.text(worker.as_str());
@@ -414,7 +442,8 @@ impl Sink {
                 }
             }
         });
-        self.optional(stop.as_deref(), |sink, Stop { cause, reason, by, at }| {
+        self.optional(stop.as_deref(), |sink, Stop { cause, reason, by, at, grace }| {
+            sink.unless_zero("grace", [grace.unwrap_or_default().0]);
             sink.text(cause.name());
             sink.text(reason);
             sink.caller(by);
@@ -433,6 +462,13 @@ impl Sink {
             sink.number(u64::from(*number));
             sink.number(at.0);
         });
+        let [time, starts] = limit.map_or([0; 2], |TimeLimit { time, starts }| [time.0, starts.0]);
+        let flag = u64::from(*backfilled);
+        self.unless_zero("time", [granted_clock.0, time, starts, *priority as u64, flag]);
+        if let Some(notice) = notice {
+            self.text("notice");
+            self.text(notice);
+        }
         // An empty list adds nothing, so that the digests of level 4 stay the same.
         if !loopback_ports.is_empty() {
             self.each(loopback_ports.iter(), |sink, port| sink.number(u64::from(*port)));
@@ -451,19 +487,33 @@ impl Sink {
     fn queue_record(&mut self, record: &QueueRecord) {
         match record {
             QueueRecord::Quota(owner, quota) => {
-                let Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting } = *quota;
+                let Quota {
+                    gpus,
+                    gpu_memory_bytes,
+                    ports,
+                    max_priority,
+                    max_waiting,
+                    max_time,
+                    max_idle,
+                    max_grace,
+                } = *quota;
                 self.text("quota");
                 self.optional(owner.as_ref(), |sink, owner| sink.text(owner.as_str()));
                 let max_priority = max_priority.map(|priority| priority as u64);
                 for limit in [gpus, gpu_memory_bytes, ports, max_priority, max_waiting] {
                     self.optional(limit, Sink::number);
                 }
+                let times = [max_time, max_idle, max_grace].map(|time| time.map_or(0, |t| t.0 + 1));
+                self.unless_zero("times", times);
             }
             QueueRecord::Member { member, team } => {
                 ["member", member.as_str(), team.as_str()].iter().for_each(|text| self.text(text));
             }
             QueueRecord::Request(request) => self.request(request),
-            QueueRecord::Scan(scan, Rank { preemptible, priority_gap, turn, arrived }) => {
+            QueueRecord::Scan(
+                scan,
+                Rank { preemptible, priority_gap, standing, turn, arrived },
+            ) => {
                 let (kind, subject) = match scan {
                     Scan::WorkerChanged(worker) => ("offer", worker.to_string()),
                     Scan::ReservationEnded(worker) => ("unreserved", worker.to_string()),
@@ -473,6 +523,7 @@ impl Sink {
                 };
                 self.text(kind);
                 self.text(&subject);
+                self.standing(*standing);
                 for number in [u64::from(*preemptible), u64::from(*priority_gap), turn.0, arrived.0]
                 {
                     self.number(number);
@@ -494,6 +545,10 @@ impl Sink {
             requested_at,
             turn,
             status,
+            time,
+            arrived_clock,
+            turn_clock,
+            standing,
         } = request;
         self.text("request");
         self.each(claims.iter(), |sink, claim| sink.claim(claim));
@@ -504,6 +559,8 @@ impl Sink {
         for number in [confirm_within.0, lease.0, arrived.0, requested_at.0, turn.0] {
             self.number(number);
         }
+        self.unless_zero("time", [time.unwrap_or_default().0, arrived_clock.0, turn_clock.0]);
+        self.standing(*standing);
         match status {
             Status::Waiting => self.text("waiting"),
             Status::OverQuota(limit) => self.text(limit.map_or("parked", |limit| limit.name())),

@@ -235,6 +235,10 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if granted <= worker.created || granted > held.version || held.version > state.revision {
         return fail("its revisions are out of order");
     }
+    let starts = held.limit.map(|limit| limit.starts);
+    if held.granted_clock > state.clock.now || starts > Some(state.clock.short_until) {
+        return fail("its times are ahead of the clock");
+    }
     let follows = match &held.last_change {
         None => held.version == granted,
         Some(LastChange { kind: ChangeKind::Lingered { .. }, .. })

@@ -19,3 +19,6 @@ pub const LEVEL_OPTIONAL_REPLACEMENT: u32 = 5;
 pub const LEVEL_SEEN_OPEN: u32 = 5;
 /// From this level on, the leader marks the GPUs that foreign processes use, and placement chooses them last.
 pub const LEVEL_FOREIGN_USE: u32 = 5;
+/// From this level on, the table has a clock. Grants can end, owners get equal shares of the GPUs, and reservations
+/// depend on the age of the holders (decision 31).
+pub const LEVEL_TIME: u32 = 5;

@@ -96,6 +96,7 @@ mod slots;
 mod state;
 #[cfg(test)]
 mod tests;
+mod time;
 mod worker;
 
 pub use access::{AccessToken, AccessTokens, JOIN_TOKENS, TokenHash, WORKER_JOIN_TOKENS};
@@ -119,7 +120,7 @@ pub use place::{Explanation, Place, explain, placement_order};
 pub use ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 pub use queue::{
     Busy, Departure, Excess, Limit, Owner, QueueRecord, Quota, Rank, Request, Reservation, Scan,
-    Status, Terms, Usage, WaitReason,
+    Standing, Status, Terms, Usage, WaitReason,
 };
 pub use refusal::Refusal;
 pub use restore::RESTORE_GAP;
@@ -133,4 +134,5 @@ pub use shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
 pub use sizing::Sizing;
 pub use slots::Kept;
 pub use state::State;
+pub use time::{Clock, TimeLimit};
 pub use worker::*;

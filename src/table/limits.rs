@@ -78,6 +78,14 @@ pub const LEASE_ALLOCATIONS_MAX: usize = 4096;
 pub const SPAN_MIN_MS: u64 = 1_000;
 /// Longest time to live of a lease and longest time to confirm an allocation: 24 hours, in milliseconds.
 pub const SPAN_MAX_MS: u64 = 86_400_000;
+/// Longest time limit, and longest duration in a quota: 3650 days, in milliseconds.
+pub const TIME_MAX_MS: u64 = 3650 * 86_400_000;
+/// The grace of a stop by the cluster if no quota sets another one, in milliseconds.
+pub const GRACE_DEFAULT_MS: u64 = 300_000;
+/// Most allocations that one `Tick` asks to end. The others follow with the next ticks.
+pub const EXPIRIES_PER_TICK_MAX: usize = 4096;
+/// Most allocations in one `StopIdle` command.
+pub const IDLE_ALLOCATIONS_MAX: usize = 256;
 /// Longest cgroup path of a liveness handle, in bytes.
 pub const CGROUP_MAX_BYTES: usize = 1024;
 /// Shortest container id in a liveness handle, in hexadecimal digits.

@@ -253,6 +253,29 @@ pub fn submit(claims: &[Claim], terms: Terms) -> Command {
     Command::Submit { claims, confirm_within: CONFIRM_WITHIN, known: Revision(0), terms }
 }
 
+/// Advances the clock of this table.
+pub fn tick(state: &State, elapsed_ms: u64) -> Command {
+    Command::Tick { from: state.clock().now, elapsed: Millis(elapsed_ms), under: LEADER }
+}
+
+pub fn update_terms(
+    name: &str,
+    token: Token,
+    time: Option<Millis>,
+    priority: Option<i32>,
+) -> Command {
+    Command::Update { name: instance(name), token, time, priority }
+}
+
+pub fn set_notice(name: &str, token: Token, text: &str) -> Command {
+    Command::SetNotice { name: instance(name), token, text: text.into(), under: LEADER }
+}
+
+pub fn stop_idle(request: &str, idle: &[&Allocation]) -> Command {
+    let idle = idle.iter().map(|held| (held.name().clone(), held.token)).collect();
+    Command::StopIdle { request: instance(request), idle, under: LEADER }
+}
+
 /// Terms with priority 0 that wait on a lease.
 pub fn waiting(lease: LeaseId) -> Terms {
     Terms { wait: Some(lease), ..Terms::default() }

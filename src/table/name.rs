@@ -251,6 +251,11 @@ impl Millis {
         }
         Err(Invalid::new(field, Millis(ms), "1s to 24h"))
     }
+
+    /// The difference, or 0 if `earlier` is later.
+    pub fn since(self, earlier: Millis) -> Millis {
+        Millis(self.0.saturating_sub(earlier.0))
+    }
 }
 
 impl fmt::Display for Millis {

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use super::access::AccessToken;
 use super::allocation::{Allocation, Lease, ReleaseReason};
 use super::certificates::CertificateRecord;
-use super::name::{InstanceName, Revision, WorkerName};
+use super::name::{InstanceName, Millis, Revision, WorkerName};
 use super::queue::{Departure, Owner, Request};
 use super::refusal::Refusal;
 use super::sizing::Sizing;
@@ -53,6 +53,10 @@ pub enum Outcome {
     Attached(Arc<Allocation>),
     SeenOpen(Arc<Allocation>),
     LoopbackPortsSet,
+    /// The allocation after a change of its time limit, priority or notice.
+    Updated(Arc<Allocation>),
+    /// The cluster clock after the command.
+    Clock(Millis),
     /// The allocation is `Lingering`: it is without a holder, and its instance may still run.
     Lingers(Arc<Allocation>),
     /// The allocation with its stop mark; `None` if it no longer existed.
@@ -102,6 +106,7 @@ impl Outcome {
             | Outcome::Stopping(Some(allocation))
             | Outcome::Released(Some(allocation))
             | Outcome::SeenOpen(allocation)
+            | Outcome::Updated(allocation)
             | Outcome::Swapped(allocation)
             | Outcome::NotSwapped { allocation, .. }
             | Outcome::Reclaimed { allocation, .. } => std::slice::from_ref(allocation),
@@ -112,6 +117,7 @@ impl Outcome {
             | Outcome::Dispatched
             | Outcome::QuotaSet
             | Outcome::LoopbackPortsSet
+            | Outcome::Clock(_)
             | Outcome::Released(None)
             | Outcome::Stopping(None)
             | Outcome::Lease(_)
@@ -163,7 +169,7 @@ pub enum Event {
     /// The cluster no longer accepts certificates with this name.
     CertificatesRevoked(Arc<str>),
     Queued(Arc<Request>),
-    /// The status of a waiting request changed.
+    /// The status, the standing or the terms of a waiting request changed.
     RequestChanged(Arc<Request>),
     /// A request left the queue. If it was granted, the events for its allocations follow.
     Dequeued {
@@ -178,6 +184,10 @@ pub enum Event {
     UidFenced(InstanceName),
     /// The quota or the members of this owner changed, or the default quota.
     Quota(Option<Owner>),
+    /// The cluster clock advanced to this value.
+    Tick(Millis),
+    /// The time limit, the priority or the notice of an allocation changed.
+    Updated(Arc<Allocation>),
 }
 
 impl Event {
@@ -190,6 +200,7 @@ impl Event {
             | Event::Loopback(allocation)
             | Event::Overdue(allocation)
             | Event::SeenOpen(allocation)
+            | Event::Updated(allocation)
             | Event::Released { allocation, .. } => Some(allocation),
             Event::Worker(_)
             | Event::WorkerRemoved(_)
@@ -204,6 +215,7 @@ impl Event {
             | Event::Dequeued { .. }
             | Event::UidFenced(_)
             | Event::Quota(_)
+            | Event::Tick(_)
             | Event::Sizing(_) => None,
         }
     }

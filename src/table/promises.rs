@@ -1,4 +1,4 @@
-//! Checks the promises of the queue (decision 26) by brute force, for tests with small tables.
+//! Checks the promises of the queue (decisions 26 and 31) by brute force, for tests with small tables.
 //!
 //! The checks share no code with the queue. They find out whether a request fits by sending it to a copy of the table
 //! without a queue. On that copy, a reserved GPU is out of use even if only a share of it is reserved. So a check can miss a
@@ -8,10 +8,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use itertools::Itertools as _;
+
 use crate::make::{ORIGIN, force_now};
 use crate::*;
 
 type Checked = Result<(), String>;
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
 
 macro_rules! ensure {
     ($holds:expr, $($message:tt)*) => {
@@ -27,6 +32,7 @@ pub fn check_step(before: &State, command: &Command, events: &[Event], after: &S
     step.requests_survive()?;
     step.reservations_stay()?;
     step.victims_are_needed()?;
+    step.victims_lose_least()?;
     for event in events {
         match event {
             Event::Allocated(held) if held.claim.adopt.is_none() => {
@@ -35,6 +41,7 @@ pub fn check_step(before: &State, command: &Command, events: &[Event], after: &S
             }
             Event::Dequeued { request, why: Departure::Granted } => step.keeps_order(request)?,
             Event::RequestChanged(head) => step.respects_bound(head)?,
+            Event::Stopping(held) => step.stop_is_justified(held)?,
             _ => {}
         }
     }
@@ -43,6 +50,9 @@ pub fn check_step(before: &State, command: &Command, events: &[Event], after: &S
 
 /// Checks a table that does not need a `Dispatch`.
 pub fn check_settled(state: &State) -> Checked {
+    if state.feature_level >= LEVEL_TIME {
+        check_times(state)?;
+    }
     for head in heads(state) {
         let name = head.name();
         if is_surely_within_quota(state, head) {
@@ -83,6 +93,95 @@ pub fn check_settled(state: &State) -> Checked {
     Ok(())
 }
 
+/// Checks the promises of decision 31 on a settled table. The queue may lag behind the clock by a minute.
+fn check_times(state: &State) -> Checked {
+    let now = state.clock().now.0;
+    for held in state.allocations_after(None) {
+        let is_over = state.remaining(held) == Some(Millis(0));
+        let has_deadline = held.stop.as_ref().is_some_and(|stop| stop.grace.is_some());
+        ensure!(!is_over || has_deadline, "{} continues after its end", held.name());
+    }
+    for head in heads(state) {
+        let (name, waited) = (head.name(), now - head.turn_clock.0);
+        let is_right = match head.standing {
+            Standing::Reserved(_) => head.reservation().is_some(),
+            _ if head.reservation().is_some() => false,
+            Standing::PassedOver => waited >= HOUR_MS,
+            standing => {
+                waited < HOUR_MS + MINUTE_MS
+                    && standing
+                        == standing_of_new(state, &head.owner, &head.claims, head.preemptible)
+            }
+        };
+        ensure!(is_right, "{name} has the standing {:?}", head.standing);
+        let is_whole = places(head).iter().all(|place| place.gpus.iter().all(|gpu| gpu.exclusive));
+        let is_hopeless = |held: &&Arc<Allocation>| {
+            held.gpus.iter().any(|gpu| is_reserved(head, held, gpu))
+                && is_old(state, head, held, MINUTE_MS)
+                && head.priority <= held.priority.min(0)
+        };
+        let hopeless = state.allocations_after(None).find(is_hopeless).filter(|_| is_whole);
+        ensure!(hopeless.is_none(), "{name} keeps GPUs idle behind an old holder");
+    }
+    // No wake-up is missed: a scan of all heads grants nothing.
+    let mut copy = state.clone();
+    copy.schedule_all();
+    let events = settle(&mut copy, &ORIGIN).into_iter().flat_map(|(_, events)| events);
+    match events.filter_map(|event| event.allocation().cloned()).find(|held| held.stop.is_none()) {
+        Some(held) => Err(format!("{} waits, but a new scan grants it", held.name())),
+        None => Ok(()),
+    }
+}
+
+fn horizon_ms(state: &State, head: &Request) -> u64 {
+    ((state.clock().now.0 - head.arrived_clock.0) / 8).max(HOUR_MS)
+}
+
+/// Whether the holder has been too old for the head's reservation for at least this long, and has no near end.
+fn is_old(state: &State, head: &Request, held: &Allocation, for_ms: u64) -> bool {
+    let horizon = horizon_ms(state, head);
+    state.clock().now.0 - held.granted_clock.0 >= horizon + for_ms
+        && state.remaining(held).is_none_or(|remaining| remaining.0 > horizon)
+        && held.preemptible.is_none()
+        && !held.is_leaving()
+}
+
+fn is_reserved(head: &Request, held: &Allocation, gpu: &HeldGpu) -> bool {
+    let here = places(head).iter().filter(|place| place.worker == held.worker);
+    here.flat_map(|place| &place.gpus).any(|reserved| reserved.index == gpu.index)
+}
+
+/// The holders on the reserved workers, which include those in the way.
+fn neighbours<'a>(
+    state: &'a State,
+    head: &'a Request,
+) -> impl Iterator<Item = &'a Arc<Allocation>> {
+    state
+        .allocations_after(None)
+        .filter(|held| places(head).iter().any(|at| at.worker == held.worker))
+}
+
+fn standing_of_new(
+    state: &State,
+    owner: &Owner,
+    claims: &[Arc<Claim>],
+    preemptible: bool,
+) -> Standing {
+    match claims.iter().any(|claim| claim.gpus.is_some()) {
+        _ if state.feature_level < LEVEL_TIME => Standing::default(),
+        true => Standing::Holds(gpus_of(state, owner, preemptible)),
+        false => Standing::Holds(0),
+    }
+}
+
+/// The number of different GPUs on which an owner is.
+fn gpus_of(state: &State, owner: &Owner, preemptible: bool) -> u64 {
+    let own = state.allocations_after(None);
+    let own = own.filter(|held| held.owner == *owner && held.preemptible.is_some() == preemptible);
+    let gpus = own.flat_map(|held| held.gpus.iter().map(|gpu| (&held.worker, gpu.index)));
+    gpus.collect::<BTreeSet<_>>().len() as u64
+}
+
 struct Step<'a> {
     before: &'a State,
     command: &'a Command,
@@ -105,21 +204,41 @@ impl Step<'_> {
         }
         let first =
             heads(self.after).filter(|head| is_equal(head, granted)).min_by_key(|h| order(h));
-        let has_rival = heads(self.after).any(|h| is_equal(h, granted) && h.owner != granted.owner);
-        let keeps_turn = has_rival && first.is_some_and(|first| first.owner == granted.owner);
+        let keeps_turn = first.filter(|first| first.owner == granted.owner).is_some_and(|first| {
+            let mut equal = heads(self.after).filter(|head| is_equal(head, granted));
+            equal.any(|head| head.owner != granted.owner && head.standing <= first.standing)
+        });
         ensure!(!keeps_turn, "{} is first again after {name}", granted.owner);
         Ok(())
     }
 
     /// Promises 2 and 6: a grant takes nothing that an earlier head has reserved, unless it is lent.
     fn respects_reservations(&self, held: &Allocation) -> Checked {
-        let taker = match (self.before.request(held.name()), self.command) {
-            (Some(request), _) => order(request),
-            (None, Command::Submit { terms, .. }) => order_of_new(*terms, self.after.revision),
-            (None, _) => order_of_new(Terms::default(), self.after.revision),
+        let new = |terms: Terms, claims: &[Arc<Claim>]| {
+            let standing = standing_of_new(self.before, &held.owner, claims, terms.preemptible);
+            let now = self.after.revision;
+            (terms, (terms.preemptible, Reverse(terms.priority), standing, now, now))
+        };
+        let (terms, taker) = match (self.before.request(held.name()), self.command) {
+            (Some(request), _) => (request.terms(), order(request)),
+            (None, Command::Submit { terms, claims, .. }) => new(*terms, claims),
+            (None, Command::Allocate { claims, .. }) => new(Terms::default(), claims),
+            (None, command) => return Err(format!("{command:?} grants {}", held.name())),
         };
         let worker = self.after.worker(&held.worker).ok_or("a grant has no worker")?;
-        let is_lent = |head: &Request| held.preemptible.is_some() && !has_victims(head);
+        let is_lent = |head: &Request| {
+            let holders = || neighbours(self.before, head);
+            let ends_later = |other: &Arc<Allocation>| {
+                let remaining = self.before.remaining(other).map_or(15 * MINUTE_MS, |time| time.0);
+                let window = remaining.min(horizon_ms(self.before, head));
+                !other.backfilled && terms.time.is_some_and(|time| time.0 <= window)
+            };
+            let is_old = |other: &Arc<Allocation>| is_old(self.before, head, other, 0);
+            !has_victims(head)
+                && (terms.preemptible
+                    || holders().any(ends_later)
+                    || terms.priority == head.priority && holders().any(is_old))
+        };
         for head in self.before.requests().filter(|head| order(head) < taker && !is_lent(head)) {
             for place in places(head).iter().filter(|place| place.worker == held.worker) {
                 let takes_gpu = |reserved: &HeldGpu| {
@@ -153,7 +272,10 @@ impl Step<'_> {
                 _ => false,
             };
             let is_lost = now.is_some_and(|now| now.status == Status::Waiting);
-            let has_cause = places(old).iter().any(has_changed) || self.events.iter().any(is_cause);
+            let has_cause = places(old).iter().any(has_changed)
+                || self.events.iter().any(is_cause)
+                || matches!(self.command, Command::Update { .. })
+                || neighbours(self.before, old).any(|held| is_old(self.before, old, held, 0));
             ensure!(!is_lost || has_cause, "{} has lost its reservation", old.name());
         }
         Ok(())
@@ -255,16 +377,78 @@ impl Step<'_> {
         }
         Ok(())
     }
+
+    /// No other set of victims for a claim of only GPUs would lose fewer GPUs, or as many in fewer jobs.
+    fn victims_lose_least(&self) -> Checked {
+        let [Event::RequestChanged(head), stops @ ..] = self.events else { return Ok(()) };
+        let [claim] = &head.claims[..] else { return Ok(()) };
+        let running =
+            self.before.allocations_after(None).filter(|held| held.request_to_end().is_none());
+        let running =
+            running.filter(|held| held.preemptible.is_some() && !held.overdue).collect_vec();
+        let gangs: BTreeSet<_> = running.iter().map(|held| held.preemptible).collect();
+        let is_exact = claim.ports.is_empty() && claim.memory_bytes == 0 && gangs.len() <= 6;
+        if !is_exact || *self.command != Command::Dispatch || self.before.feature_level < LEVEL_TIME
+        {
+            return Ok(());
+        }
+        let loss = |gangs: &[Option<Revision>]| {
+            let members = running.iter().filter(|held| gangs.contains(&held.preemptible));
+            (members.map(|held| held.gpus.len()).sum::<usize>(), gangs.len())
+        };
+        let chosen = stops.iter().filter_map(|event| Some(event.allocation()?.preemptible));
+        let chosen = loss(&chosen.sorted().dedup().collect_vec());
+        for others in gangs.into_iter().powerset().filter(|others| loss(others) < chosen) {
+            let table =
+                without(available_to(self.before, head), |h| others.contains(&h.preemptible));
+            ensure!(
+                !fits(table, &head.claims),
+                "{} could have lost less than {chosen:?}",
+                head.name()
+            );
+        }
+        Ok(())
+    }
+
+    /// The cluster stops an allocation only after its time, or for a request that may have its idle GPUs.
+    fn stop_is_justified(&self, held: &Allocation) -> Checked {
+        let (name, stop) = (held.name(), held.stop.as_deref().ok_or("a stop has no mark")?);
+        let had_grace = self.before.allocation(name).and_then(|old| old.stop.as_ref()?.grace);
+        ensure!(had_grace.is_none() || stop.grace == had_grace, "the grace of {name} has changed");
+        let is_justified = match self.command {
+            Command::Tick { .. } => {
+                let age = self.after.clock().now.since(held.granted_clock);
+                held.limit.is_some_and(|limit| age >= limit.time)
+            }
+            Command::StopIdle { request, idle, .. } => {
+                let head = self.after.request(request).ok_or("nobody waits for the idle GPUs")?;
+                idle.contains(&(name.clone(), held.token))
+                    && self
+                        .before
+                        .quota_for(&held.owner, held.granted_by.as_deref())
+                        .max_idle
+                        .is_some()
+                    && (head.owner != held.owner && head.priority >= held.priority)
+                    && (has_victims(head) && !head.preemptible)
+            }
+            Command::Dispatch if self.after.feature_level >= LEVEL_TIME => true,
+            _ => return Ok(()),
+        };
+        ensure!(is_justified && stop.grace.is_some(), "{name} is stopped wrongly: {stop:?}");
+        Ok(())
+    }
 }
 
-type Order = (bool, Reverse<i32>, Revision, Revision);
+type Order = (bool, Reverse<i32>, Standing, Revision, Revision);
 
 fn order(request: &Request) -> Order {
-    (request.preemptible, Reverse(request.priority), request.turn, request.arrived)
-}
-
-fn order_of_new(terms: Terms, now: Revision) -> Order {
-    (terms.preemptible, Reverse(terms.priority), now, now)
+    (
+        request.preemptible,
+        Reverse(request.priority),
+        request.standing,
+        request.turn,
+        request.arrived,
+    )
 }
 
 fn places(request: &Request) -> &[Place] {
@@ -278,7 +462,7 @@ fn has_victims(request: &Request) -> bool {
 fn is_equal(a: &Request, b: &Request) -> bool {
     let asks =
         |c: &Arc<Claim>| (c.placement.clone(), c.ports.clone(), c.gpus.clone(), c.memory_bytes);
-    (a.priority, a.preemptible) == (b.priority, b.preemptible)
+    (a.priority, a.preemptible, a.time) == (b.priority, b.preemptible, b.time)
         && a.claims.iter().map(asks).eq(b.claims.iter().map(asks))
 }
 
@@ -316,12 +500,15 @@ fn lacks_reservation(state: &State, head: &Request) -> bool {
     let GpuChoice::Count(_, share) = gpus.which else { return false };
     let one = GpuRequest { which: GpuChoice::Count(1, share), ..gpus.clone() };
     let one = Claim { gpus: Some(Box::new(one)), ..Claim::clone(claim) };
+    let is_young = |held: &Allocation| {
+        !held.overdue && state.clock().now.since(held.granted_clock).0 < HOUR_MS
+    };
     !state.requests().any(|other| other.reservation().is_some() && order(other) < order(head))
         && state.workers_after(None).any(|worker| {
             let mut table = available_to(state, head);
             keep_ready(&mut table, |name| *name == worker.name);
             fits(table.clone(), &[Arc::new(one.clone())])
-                && fits(without(table, |held| !held.overdue), &head.claims)
+                && fits(without(table, is_young), &head.claims)
         })
 }
 
@@ -342,7 +529,10 @@ fn amounts(held: &Allocation) -> Amounts {
 
 fn held_by(state: &State, owner: &Owner) -> Amounts {
     let all = state.allocations_after(None);
-    sum(all.filter(|held| held.owner == *owner && held.preemptible.is_none()).map(|h| amounts(h)))
+    let own = all.filter(|held| held.owner == *owner && held.preemptible.is_none());
+    let [shares, bytes, ports] = sum(own.map(|held| amounts(held)));
+    let gpus = if state.feature_level < LEVEL_TIME { shares } else { gpus_of(state, owner, false) };
+    [gpus, bytes, ports]
 }
 
 fn wanted(claims: &[Arc<Claim>], bytes_per_gpu: u64) -> Amounts {

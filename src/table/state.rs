@@ -22,9 +22,10 @@ use super::free::{Entries, Free, FreeAmount, Resource};
 use super::gpu_filter::GpuKind;
 use super::levels::FEATURE_LEVEL;
 use super::limits::TOMBSTONES_MAX;
-use super::name::{InstanceName, LabelKey, LabelValue, LeaseId, Revision, WorkerName};
+use super::name::{InstanceName, LabelKey, LabelValue, LeaseId, Millis, Revision, WorkerName};
 use super::queue::{Owner, Queue, Quotas, Usage};
 use super::sizing::Sizing;
+use super::time::Clock;
 use super::worker::{RangeSpec, Specs, Worker, WorkerIdentity, WorkerPhase, WorkerSpec};
 
 /// The data that all replicas agree on, and the indexes derived from it.
@@ -58,6 +59,7 @@ pub struct State {
     pub(super) operator_labels: OrdSet<LabelKey>,
     pub(super) queue: Queue,
     pub(super) quotas: Quotas,
+    pub(super) clock: Clock,
     pub(super) indexes: Indexes,
 }
 
@@ -115,6 +117,14 @@ pub(super) struct Indexes {
     pub usage: OrdMap<Owner, Usage>,
     /// The sum of each owner's preemptible allocations.
     pub preemptible_usage: OrdMap<Owner, Usage>,
+    /// The number of shares that an owner has of a GPU. The owner is paired with whether the shares are preemptible.
+    pub shares: OrdMap<((Owner, bool), WorkerName, u32), u64>,
+    /// The number of an owner's shares beyond the first of each GPU.
+    pub repeated_gpus: OrdMap<(Owner, bool), u64>,
+    /// The number of allocations with GPUs.
+    pub gpu_holders: usize,
+    /// The allocations whose time limit has yet to stop them, by their end on the cluster clock.
+    pub ends: OrdSet<(Millis, InstanceName)>,
     /// The names that have a tombstone, oldest first.
     pub tombstones_by_age: OrdSet<(Revision, InstanceName)>,
 }
@@ -151,6 +161,7 @@ impl Default for State {
             operator_labels: OrdSet::new(),
             queue: Queue::default(),
             quotas: Quotas::default(),
+            clock: Clock::default(),
             indexes: Indexes::default(),
         }
     }
@@ -175,6 +186,7 @@ impl PartialEq for State {
             operator_labels,
             queue,
             quotas,
+            clock,
             indexes: _,
         } = self;
         *feature_level == other.feature_level
@@ -192,6 +204,7 @@ impl PartialEq for State {
             && *operator_labels == other.operator_labels
             && *queue == other.queue
             && *quotas == other.quotas
+            && *clock == other.clock
     }
 }
 
@@ -435,6 +448,7 @@ impl State {
         let worker = Arc::new(worker);
         let old = self.workers.insert(worker.name.clone(), worker.clone());
         self.indexes.replace(old.as_deref(), Some(&worker));
+        self.schedule_for_gpus(old.as_deref(), Some(&worker));
         worker
     }
 
@@ -481,6 +495,7 @@ impl State {
     pub(super) fn drop_worker(&mut self, name: &WorkerName) {
         let old = self.workers.remove(name);
         self.indexes.replace(old.as_deref(), None);
+        self.schedule_for_gpus(old.as_deref(), None);
     }
 
     /// Adds or replaces an allocation, and updates the indexes and its lease.
@@ -540,6 +555,14 @@ impl State {
     }
 }
 
+/// Adds or subtracts one. A key without a count is absent.
+pub(super) fn count<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K, is_added: bool) {
+    match is_added {
+        true => *counts.entry(key.clone()).or_default() += 1,
+        false => count_down(counts, key),
+    }
+}
+
 fn after_bounds<K: Clone>(after: Option<&K>) -> (std::ops::Bound<K>, std::ops::Bound<K>) {
     use std::ops::Bound::{Excluded, Unbounded};
     (after.map_or(Unbounded, |name| Excluded(name.clone())), Unbounded)
@@ -565,10 +588,16 @@ impl Indexes {
         update(&mut self.lingering, |held| held.phase == Phase::Lingering);
         update(&mut self.leaving, Allocation::is_leaving);
         update(&mut self.overdue, |held| held.overdue && held.phase != Phase::Lingering);
+        if let Some(end) = old.and_then(Allocation::pending_end) {
+            self.ends.remove(&(end, held.name().clone()));
+        }
+        self.ends
+            .extend(new.and_then(Allocation::pending_end).map(|end| (end, held.name().clone())));
         // The owner and the amounts of an allocation never change.
         if old.is_some() && new.is_some() {
             return;
         }
+        self.count_gpus(held, new.is_some());
         match (held.preemptible, new) {
             (Some(gang), Some(_)) => {
                 self.preemptible.insert((gang, held.name().clone()));
@@ -586,6 +615,21 @@ impl Indexes {
         usage.count(held, new.is_some());
         if *usage == Usage::default() {
             usages.remove(&held.owner);
+        }
+    }
+
+    /// Adds or subtracts the GPUs of an allocation.
+    fn count_gpus(&mut self, held: &Allocation, is_added: bool) {
+        let one = usize::from(!held.gpus.is_empty());
+        self.gpu_holders = if is_added { self.gpu_holders + one } else { self.gpu_holders - one };
+        for gpu in held.gpus.iter().filter(|gpu| !gpu.exclusive) {
+            let owner = (held.owner.clone(), held.preemptible.is_some());
+            let key = (owner.clone(), held.worker.clone(), gpu.index);
+            let shares_before = self.shares.get(&key).copied().unwrap_or(0);
+            count(&mut self.shares, &key, is_added);
+            if shares_before > u64::from(!is_added) {
+                count(&mut self.repeated_gpus, &owner, is_added);
+            }
         }
     }
 

@@ -14,7 +14,7 @@ use crate::limits::{
     EXPLAINED_WORKERS_MAX, GPU_KINDS_MAX, PLACEMENT_CANDIDATES_MAX, PLACEMENT_PORTS_MAX,
 };
 use crate::name::{Revision, WorkerName};
-use crate::queue::{Owner, QueueSearch, Rank, Terms};
+use crate::queue::{Owner, QueueSearch, Rank, Standing, Terms};
 use crate::shortage::{KINDS_SHOWN, rounded_size};
 use crate::state::State;
 use crate::worker::{Worker, WorkerPhase};
@@ -57,9 +57,9 @@ pub fn explain(state: &mut State, claim: &Claim, granted: Option<&Allocation>) -
 type Verdict = (WorkerName, Result<(), String>);
 
 fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
-    let rank = Rank::new(Terms::default(), Revision(state.revision.0 + 1));
+    let rank = Rank::new(Terms::default(), Standing::Holds(0), Revision(state.revision.0 + 1));
     let owner = &Owner::ANONYMOUS; // without claims, the owner has no effect
-    let search = QueueSearch { state, claims: &[], owner, rank };
+    let search = QueueSearch { state, claims: &[], owner, rank, time: None };
     let check = |worker: &Worker| {
         let fit = |on: &Worker| fits(on, claim, &mut Budget::default()).map(drop);
         let verdict = match (fit(worker), search.rival_on(&worker.name, claim)) {

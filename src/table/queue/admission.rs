@@ -6,18 +6,20 @@ use portwarden_planted::{self as planted, Bug};
 
 use super::dispatch::HEAD_WORK;
 use super::lines::{ResourceKind, named_workers};
-use super::request::{Departure, Request, Shape, Status, Terms};
+use super::request::{Departure, Request, Shape, Standing, Status, Terms};
 use super::search::QueueSearch;
 use crate::claim::Claim;
 use crate::digest::shape;
+use crate::levels::LEVEL_TIME;
 use crate::limits::{CLAIMS_MAX, LINES_MAX, PRIORITY_MAX, QUEUE_MAX, WAITING_DEFAULT_MAX};
-use crate::name::{InstanceName, Invalid, LeaseId, Uid, WorkerName};
+use crate::name::{InstanceName, Invalid, LeaseId, Millis, Token, Uid, WorkerName};
 use crate::outcome::{Event, Outcome};
 use crate::refusal::Refusal;
 use crate::rules::access::may_change;
 use crate::rules::allocate::Grantee;
 use crate::rules::change::{Change, check_room};
 use crate::rules::release::Authority;
+use crate::time::check_time;
 
 impl Change<'_> {
     /// Finds the waiting request of which these claims are a retry. Refuses them if another waiting request has one of
@@ -41,7 +43,10 @@ impl Change<'_> {
             None if !claims.iter().map(|c| &c.name).eq(request.claims.iter().map(|c| &c.name)) => {
                 "gang"
             }
-            None if terms.priority != request.priority => "priority",
+            // From level 5 on, `Update` may have changed the priority and the time limit since the first request.
+            None if terms.priority != request.priority && self.state.feature_level < LEVEL_TIME => {
+                "priority"
+            }
             None if terms.preemptible != request.preemptible => "preemptible",
             None if terms.wait != Some(request.lease) => "wait",
             None => return Ok(Some(request.clone())),
@@ -90,10 +95,12 @@ impl Change<'_> {
     pub(crate) fn enqueue(
         &mut self,
         claims: &[Arc<Claim>],
-        Terms { priority, preemptible, .. }: Terms,
+        terms @ Terms { priority, preemptible, time, .. }: Terms,
         lease: LeaseId,
         to: Grantee,
     ) -> Result<Outcome, Refusal> {
+        let shape = shape(claims, terms);
+        let is_head = self.state.queue.head_of_line(shape, &to.owner).is_none();
         let request = Arc::new(Request {
             claims: claims.to_vec(),
             confirm_within: to.confirm_within,
@@ -106,6 +113,10 @@ impl Change<'_> {
             requested_at: self.at,
             turn: self.revision,
             status: Status::Waiting,
+            time,
+            arrived_clock: self.state.clock.now,
+            turn_clock: self.state.clock.now,
+            standing: if is_head { to.rank.standing } else { Standing::default() },
         });
         let leases: Vec<_> = request.leases().collect();
         for (i, id) in leases.iter().enumerate() {
@@ -116,7 +127,6 @@ impl Change<'_> {
         if let Some(excess) = excess.filter(|excess| excess.is_beyond_quota()) {
             return Err(Refusal::OverQuota(excess));
         }
-        let shape = shape(claims, request.terms());
         self.check_queue_room(&request, shape)?;
         self.state.queue.push(request.clone(), shape);
         self.schedule_if_limited(&request);
@@ -126,19 +136,25 @@ impl Change<'_> {
     }
 
     fn check_queue_room(&self, request: &Request, shape: Shape) -> Result<(), Refusal> {
-        let (queue, owner) = (&self.state.queue, &request.owner);
+        let owner = &request.owner;
         check_room("waiting requests", self.state.queue_len(), 1, QUEUE_MAX)?;
-        let full = |what, limit| Err(Refusal::QueueFull { owner: owner.clone(), what, limit });
         let most = self.state.quota_of(owner).max_waiting.unwrap_or(WAITING_DEFAULT_MAX);
         if self.state.waiting_of(owner) >= most {
-            return full("waiting requests", most);
+            let (owner, what) = (owner.clone(), "waiting requests");
+            return Err(Refusal::QueueFull { owner, what, limit: most });
         }
+        self.check_line_room(request, shape)
+    }
+
+    fn check_line_room(&self, request: &Request, shape: Shape) -> Result<(), Refusal> {
+        let (queue, owner) = (&self.state.queue, &request.owner);
         let is_full =
             |named| queue.heads_by_owner.values((owner.clone(), named)).count() >= LINES_MAX;
         if queue.head_of_line(shape, owner).is_none()
             && named_workers(&request.claims).into_iter().any(is_full)
         {
-            return full("different waiting requests for these workers", LINES_MAX as u64);
+            let (owner, what) = (owner.clone(), "different waiting requests for these workers");
+            return Err(Refusal::QueueFull { owner, what, limit: LINES_MAX as u64 });
         }
         Ok(())
     }
@@ -146,9 +162,8 @@ impl Change<'_> {
     /// Schedules a new head whose owner has a quota, even if it is not the first of its shape. `Dispatch` must mark it
     /// if it is over quota, because only then do the owner's later requests leave a part of the quota for it.
     fn schedule_if_limited(&mut self, request: &Request) {
-        let rank = request.rank();
-        if self.state.is_limited(&request.owner) && self.state.queue.heads.contains(&rank) {
-            self.state.queue.scans.schedule_head(rank);
+        if self.state.is_limited(&request.owner) && self.state.queue.is_head(request) {
+            self.state.queue.scans.schedule_head(request.rank());
         }
     }
 
@@ -160,14 +175,64 @@ impl Change<'_> {
                 self.state.fence.record(&claim.name, &claim.uid, self.revision);
             }
         }
-        let uses_turn = is_granted && !planted::is(Bug::TurnsIgnored);
-        let turn = if uses_turn { self.revision } else { request.turn };
-        if let Some(next) = self.state.queue.remove(request.arrived, turn) {
+        self.leave_line(request, is_granted && !planted::is(Bug::TurnsIgnored));
+        self.events.push(Event::Dequeued { request: request.clone(), why });
+    }
+
+    /// Removes a request from its line. The next one inherits its turn, unless the request has used that up.
+    fn leave_line(&mut self, request: &Request, uses_turn: bool) {
+        if let Some(next) = self.state.queue.remove(request.arrived) {
+            let next = if uses_turn { self.after_turn(next) } else { next.not_before(request) };
+            let next = self.state.put_head(next);
             self.schedule_if_limited(&next);
         }
         self.state.schedule_quota(&request.owner);
         self.work += HEAD_WORK;
-        self.events.push(Event::Dequeued { request: request.clone(), why });
+    }
+
+    /// Changes the terms of a waiting request, which moves it to another line. It keeps its arrival and the turn of its
+    /// line, but no reservation.
+    pub(crate) fn update_request(
+        &mut self,
+        name: &InstanceName,
+        old: &Arc<Request>,
+        token: Token,
+        time: Option<Millis>,
+        priority: Option<i32>,
+    ) -> Result<Outcome, Refusal> {
+        if old.token() != token {
+            return Err(Refusal::WrongToken {
+                name: name.clone(),
+                given: token,
+                held: old.token(),
+            });
+        }
+        self.check_new_priority(&old.owner, priority)?;
+        let gpu_time = time.filter(|_| old.wants_gpus());
+        self.check_max_time(&old.owner, old.requested_by.as_deref(), gpu_time)?;
+        let (time, priority) = (time.or(old.time), priority.unwrap_or(old.priority));
+        let new = Request { time, priority, ..old.behind_head() };
+        if new.terms() == old.terms() {
+            return Ok(Outcome::Waiting(old.clone()));
+        }
+        let [from, to] = [&**old, &new].map(|request| shape(&request.claims, request.terms()));
+        self.check_line_room(&new, to)?;
+        let [left, joined] =
+            [from, to].map(|of| self.state.queue.head_of_line(of, &old.owner).cloned());
+        self.leave_line(old, false);
+        let mut new = new;
+        if joined.as_ref().is_none_or(|head| head.arrived > new.arrived) {
+            new = left.iter().chain(&joined).fold(new, |new, head| new.not_before(head));
+            new.standing = self.state.standing_of(&new);
+            let demoted = joined.map(|head| self.state.queue.demote(head.arrived));
+            self.events.extend(demoted.map(Event::RequestChanged));
+        }
+        let new = Arc::new(new);
+        self.state.queue.push(new.clone(), to);
+        self.schedule_if_limited(&new);
+        self.state.schedule_quota(&new.owner);
+        self.events.push(Event::RequestChanged(new.clone()));
+        Ok(Outcome::Waiting(new))
     }
 
     /// Withdraws claims, whether they wait, were granted in the meantime, or have not arrived yet.
@@ -197,6 +262,7 @@ impl Change<'_> {
 /// Checks the terms of a `Submit`, and that its claims can have them.
 pub(crate) fn check_terms(claims: &[Arc<Claim>], terms: Terms) -> Result<(), Invalid> {
     check_priority("priority", terms.priority)?;
+    check_time("time", terms.time)?;
     for (i, claim) in claims.iter().enumerate() {
         if claim.adopt.is_some() && (terms.wait.is_some() || terms.priority != 0) {
             let limit = "absent in a request that waits or has a priority";
@@ -210,7 +276,7 @@ pub(crate) fn check_terms(claims: &[Arc<Claim>], terms: Terms) -> Result<(), Inv
     Ok(())
 }
 
-pub(super) fn check_priority(field: &str, priority: i32) -> Result<(), Invalid> {
+pub(crate) fn check_priority(field: &str, priority: i32) -> Result<(), Invalid> {
     match (-PRIORITY_MAX..=PRIORITY_MAX).contains(&priority) {
         true => Ok(()),
         false => Err(Invalid::new(field, priority, format!("-{PRIORITY_MAX} to {PRIORITY_MAX}"))),

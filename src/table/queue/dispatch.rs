@@ -45,10 +45,21 @@ impl Change<'_> {
         Outcome::Dispatched
     }
 
-    /// Takes the first of these steps that applies to a head: mark it as over quota, grant it, drop a reservation that
-    /// can no longer be met, preempt, or reserve. The search for its place starts at the worker `changed`.
+    /// Takes the first of these steps that applies to a head: correct its standing, mark it as over quota, grant it,
+    /// drop a reservation that can no longer be met, preempt, reserve, or move its reservation. The search for its place
+    /// starts at the worker `changed`.
     fn serve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
+        if self.state.standing_of(head) != head.standing {
+            let head = self.change_head(Request::clone(head));
+            return self.state.queue.scans.schedule_head(head.rank());
+        }
         if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.rank()) {
+            let fit = |state: &State, budget: &mut _| {
+                QueueSearch::of(state, head).fit_on_own_gpus(budget)
+            };
+            if let Some(places) = self.with_budget(fit) {
+                return self.grant(head, places);
+            }
             let limit = (!excess.is_beyond_quota()).then_some(excess.limit);
             return self.set_status(head, Status::OverQuota(limit));
         }
@@ -72,18 +83,28 @@ impl Change<'_> {
             // If the head is now the first of its shape, this change schedules it again, and it can then reserve.
             return self.set_status(head, Status::Waiting);
         }
-        if !head.preemptible && !self.preempt(head) && head.reservation().is_none() {
-            self.reserve(head);
+        if !head.preemptible && !self.preempt(head) {
+            self.reserve(head, changed);
         }
     }
 
     pub(super) fn set_status(&mut self, head: &Request, status: Status) {
         if head.status != status {
-            let head = self.state.queue.change(head.arrived, |head| head.status = status);
-            self.state.schedule_quota(&head.owner);
-            self.work += HEAD_WORK;
-            self.events.push(Event::RequestChanged(head));
+            self.change_head(Request { status, ..head.clone() });
         }
+    }
+
+    fn change_head(&mut self, head: Request) -> Arc<Request> {
+        let head = self.state.put_head(head);
+        self.state.schedule_quota(&head.owner);
+        self.work += HEAD_WORK;
+        self.events.push(Event::RequestChanged(head.clone()));
+        head
+    }
+
+    /// Returns the request as it is when its line has just had a turn.
+    pub(super) fn after_turn(&self, request: Request) -> Request {
+        Request { turn: self.revision, turn_clock: self.state.clock.now, ..request }
     }
 
     fn grant(&mut self, head: &Arc<Request>, places: Vec<Place>) {
@@ -93,6 +114,7 @@ impl Change<'_> {
             owner: head.owner.clone(),
             by: head.requested_by.clone(),
             rank: head.rank(),
+            terms: head.terms(),
             confirm_within: head.confirm_within,
             waited: Millis(self.at.0.saturating_sub(head.requested_at.0)),
         };
@@ -119,7 +141,7 @@ impl Change<'_> {
                 && head.turn < now
                 && self.with_budget(|state, budget| state.can_use(&head, places, budget));
             if competes && !planted::is(Bug::TurnsIgnored) {
-                self.state.queue.change(arrived, |head| head.turn = now);
+                self.state.put_head(self.after_turn(Request::clone(&head)));
                 self.work += HEAD_WORK;
             }
         }

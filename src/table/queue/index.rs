@@ -40,6 +40,11 @@ impl<K: Ord + Clone, V: Ord + Copy + Default> Index<K, V> {
         entries.into_iter().flatten().map_while(move |entry| (entry.0 == key).then_some(entry.1))
     }
 
+    /// The entries of this key and of all later ones.
+    pub fn entries_from(&self, key: K) -> impl Iterator<Item = &(K, V)> {
+        self.0.range((key, V::default())..)
+    }
+
     /// The values of all keys.
     pub fn all(&self) -> impl Iterator<Item = V> {
         self.0.iter().map(|(_, value)| *value)

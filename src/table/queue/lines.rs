@@ -6,13 +6,13 @@ use imbl::{OrdMap, OrdSet};
 use smallvec::SmallVec;
 
 use super::index::Index;
-use super::quota::Limit;
-use super::request::{Rank, Request, Shape, Status};
+use super::quota::{Limit, single_share};
+use super::request::{Rank, Request, Shape, Standing, Status};
 use super::scans::{PendingScans, Scan};
 use crate::claim::Claim;
 use crate::name::{InstanceName, LeaseId, Revision, WorkerName};
 use crate::owner::Owner;
-use crate::state::{State, count_down};
+use crate::state::{State, count};
 
 /// The worker that a claim names. `None` stands for all claims with selectors.
 pub(super) type NamedWorker = Option<WorkerName>;
@@ -87,44 +87,48 @@ impl Queue {
         self.lines.first(&(shape, owner.clone())).map(|arrived| self.get(arrived))
     }
 
-    /// Appends a request to its line.
+    pub(super) fn is_head(&self, request: &Request) -> bool {
+        self.heads.contains(&request.rank())
+    }
+
+    /// Adds a request to its line. If it becomes the head, the line must have no other one.
     pub(crate) fn push(&mut self, request: Arc<Request>, shape: Shape) {
-        let is_head = self.head_of_line(shape, &request.owner).is_none();
         self.requests.insert(request.arrived, (request.clone(), shape));
         self.index_request(&request, shape, true);
-        if is_head {
+        if self.lines.first(&(shape, request.owner.clone())) == Some(request.arrived) {
             self.index_head(&request, shape, true);
         }
     }
 
-    /// Removes a request. If it was the head, the next request of its line becomes the head, inherits `turn`, and is
-    /// returned.
-    pub(super) fn remove(&mut self, arrived: Revision, turn: Revision) -> Option<Arc<Request>> {
+    /// Removes a request. If it was the head, the next request of its line is returned, and the caller must pass it to
+    /// [`Queue::replace_head`].
+    pub(super) fn remove(&mut self, arrived: Revision) -> Option<Request> {
         let (request, shape) = self.requests.remove(&arrived)?;
         self.index_request(&request, shape, false);
-        if !self.heads.contains(&request.rank()) {
+        if !self.is_head(&request) {
             return None;
         }
         self.index_head(&request, shape, false);
-        let next = self.head_of_line(shape, &request.owner)?;
-        let next = Arc::new(Request { turn: turn.max(next.arrived), ..Request::clone(next) });
-        self.requests.insert(next.arrived, (next.clone(), shape));
-        self.index_head(&next, shape, true);
-        Some(next)
+        self.head_of_line(shape, &request.owner).map(|next| Request::clone(next))
     }
 
-    /// Changes the turn or the status of a head.
-    pub(super) fn change(
-        &mut self,
-        arrived: Revision,
-        change: impl FnOnce(&mut Request),
-    ) -> Arc<Request> {
-        let (mut head, shape) = self.requests[&arrived].clone();
-        self.index_head(&head, shape, false);
-        change(Arc::make_mut(&mut head));
-        self.requests.insert(arrived, (head.clone(), shape));
+    /// Replaces the first request of a line with one of the same shape and arrival, which is then the head.
+    pub(super) fn replace_head(&mut self, head: Arc<Request>) {
+        let (old, shape) = self.requests[&head.arrived].clone();
+        if self.is_head(&old) {
+            self.index_head(&old, shape, false);
+        }
         self.index_head(&head, shape, true);
-        head
+        self.requests.insert(head.arrived, (head, shape));
+    }
+
+    /// Leaves a line without a head, so that an earlier request can be pushed. Returns the former head.
+    pub(super) fn demote(&mut self, arrived: Revision) -> Arc<Request> {
+        let (head, shape) = self.requests[&arrived].clone();
+        self.index_head(&head, shape, false);
+        let demoted = Arc::new(head.behind_head());
+        self.requests.insert(arrived, (demoted.clone(), shape));
+        demoted
     }
 
     fn index_request(&mut self, request: &Request, shape: Shape, is_present: bool) {
@@ -157,6 +161,14 @@ impl Queue {
             Status::OverQuota(None) => {}
             Status::OverQuota(Some(limit)) => {
                 self.over_quota.set((owner.clone(), *limit), rank, is_present);
+                // From level 5 on, the head is granted as soon as a GPU on which its owner already is has room.
+                if let Some(claim) = single_share(&head.claims)
+                    && *limit == Limit::Gpus
+                    && head.standing != Standing::default()
+                {
+                    let key = (ResourceKind::Gpus, claim.placement.worker().cloned());
+                    self.first_of_shape.set(key, rank, is_present);
+                }
             }
             Status::Reserved(reservation) => {
                 self.index_group(head, (shape, Some(reservation.has_victims)), is_present);
@@ -197,13 +209,6 @@ pub(super) fn named_workers(claims: &[Arc<Claim>]) -> SmallVec<[NamedWorker; 1]>
     named_workers.sort();
     named_workers.dedup();
     named_workers
-}
-
-fn count<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K, is_added: bool) {
-    match is_added {
-        true => *counts.entry(key.clone()).or_default() += 1,
-        false => count_down(counts, key),
-    }
 }
 
 impl State {

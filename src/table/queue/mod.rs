@@ -18,7 +18,7 @@
 //! ```text
 //! release a     big does not fit, and reserves GPUs 0 and 1. GPU 0 stays idle, although ann1 would fit.
 //! release b     big is granted.
-//! release big   ann1 is granted. That was ann's turn, so ann2 now ranks behind cy1, and cy1 is granted.
+//! release big   ann1 is granted. ann is now on one GPU and cy on none, so cy1 is granted before ann2.
 //! ```
 //!
 //! `tests/scripts/examples` runs this example.
@@ -42,13 +42,16 @@
 //! | `dispatch` | the grant of a head |
 //! | `search` | the search for a place among reservations and holders |
 //! | `reservation`, `preemption`, `quota` | the rules of each |
+//! | `shares`, `outlook`, `idle` | the rules that depend on time and on what an owner holds (decision 31) |
 //! | `reason` | the order and the reasons that users see |
 //! | `snapshot` | the stored form, and its invariants |
 
 mod admission;
 mod dispatch;
+mod idle;
 mod index;
 mod lines;
+mod outlook;
 mod preemption;
 mod quota;
 mod reason;
@@ -56,16 +59,17 @@ mod request;
 mod reservation;
 mod scans;
 mod search;
+mod shares;
 mod snapshot;
 mod teams;
 
-pub(crate) use self::admission::{check_cancelled, check_terms};
+pub(crate) use self::admission::{check_cancelled, check_priority, check_terms};
 pub(crate) use self::lines::Queue;
 pub(crate) use self::quota::Quotas;
 pub use self::quota::{Excess, Limit, Quota, Usage};
 pub use self::reason::{Busy, WaitReason};
 pub(crate) use self::request::Shape;
-pub use self::request::{Departure, Rank, Request, Status, Terms};
+pub use self::request::{Departure, Rank, Request, Standing, Status, Terms};
 pub use self::reservation::Reservation;
 pub use self::scans::Scan;
 pub(crate) use self::search::QueueSearch;

@@ -9,23 +9,28 @@ use std::fmt;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 use strum::IntoStaticStr;
 
 use super::admission::check_priority;
 use super::request::Rank;
 use super::scans::Scan;
+use super::search::QueueSearch;
 use crate::allocation::Allocation;
 use crate::claim::{Claim, GpuChoice};
-use crate::limits::{GPU_KINDS_MAX, QUEUE_MAX, QUOTAS_MAX};
-use crate::name::{InstanceName, Invalid};
+use crate::levels::LEVEL_TIME;
+use crate::limits::{GPU_KINDS_MAX, PLACEMENT_CANDIDATES_MAX, QUEUE_MAX, QUOTAS_MAX};
+use crate::name::{InstanceName, Invalid, Millis, WorkerName};
 use crate::outcome::{Event, Outcome};
-use crate::owner::Owner;
+use crate::owner::{Owner, USER};
+use crate::place::{Budget, COPY_STEPS, Place, place_among};
 use crate::refusal::Refusal;
 use crate::rules::change::{Change, check_room};
 use crate::shortage::rounded_size;
 use crate::state::State;
-use crate::worker::GpuShare;
+use crate::time::check_time;
+use crate::worker::{GpuShare, WorkerPhase};
 
 /// The limits of one owner. A field that is `None` has the value of the default quota, or else no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -36,6 +41,14 @@ pub struct Quota {
     pub max_priority: Option<i32>,
     /// The number of waiting requests. Without a value, it is [`WAITING_DEFAULT_MAX`](crate::limits).
     pub max_waiting: Option<u64>,
+    /// The default and the maximum for the time limit of a grant with GPUs. 0: no limit. The value of the default
+    /// quota applies only to Unix users.
+    pub max_time: Option<Millis>,
+    /// The time for which GPUs may be idle before a waiting request can have them. 0: no limit. The value of the default
+    /// quota applies only to Unix users.
+    pub max_idle: Option<Millis>,
+    /// The [`grace`](crate::Stop::grace) of a stop. Without a value, it is [`GRACE_DEFAULT_MS`](crate::limits).
+    pub max_grace: Option<Millis>,
 }
 
 /// A resource that quotas limit.
@@ -47,7 +60,8 @@ pub enum Limit {
     Ports,
 }
 
-/// An amount of each resource. A share of a GPU counts as one GPU.
+/// An amount of each resource. A GPU counts once, however many shares of it an owner has. Below feature level 5, each
+/// share counts as one GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
     pub gpus: u64,
@@ -92,7 +106,16 @@ impl Quota {
         if let Some(most) = self.max_waiting.filter(|most| *most > QUEUE_MAX as u64) {
             return Err(Invalid::new("max_waiting", most, format!("at most {QUEUE_MAX}")));
         }
+        let unless_zero = |time: Option<Millis>| time.filter(|time| time.0 > 0);
+        check_time("max_time", unless_zero(self.max_time))?;
+        check_time("max_idle", unless_zero(self.max_idle))?;
+        check_time("max_grace", self.max_grace)?;
         self.max_priority.map_or(Ok(()), |priority| check_priority("max_priority", priority))
+    }
+
+    /// The lowest feature level that has all fields which the quota sets.
+    pub(crate) fn feature_level(&self) -> u32 {
+        if self.max_time.or(self.max_idle).or(self.max_grace).is_some() { LEVEL_TIME } else { 4 }
     }
 }
 
@@ -138,14 +161,28 @@ impl fmt::Display for Excess {
 impl State {
     /// The quota that applies to an owner.
     pub fn quota_of(&self, owner: &Owner) -> Quota {
+        self.quota_for(owner, Some(owner.as_str()))
+    }
+
+    /// The quota that applies to the requests of the caller `by` for an owner, which may be its team. Its durations are
+    /// `None` if there is no limit.
+    pub fn quota_for(&self, owner: &Owner, by: Option<&str>) -> Quota {
         let default = self.quotas.default;
-        self.quotas.by_owner.get(owner).map_or(default, |own| Quota {
+        let own = self.quotas.by_owner.get(owner).copied().unwrap_or_default();
+        let is_user = by.is_some_and(|name| name.starts_with(USER));
+        let for_users = |own: Option<Millis>, default: Option<Millis>| {
+            own.or(default.filter(|_| is_user)).filter(|time| time.0 > 0)
+        };
+        Quota {
             gpus: own.gpus.or(default.gpus),
             gpu_memory_bytes: own.gpu_memory_bytes.or(default.gpu_memory_bytes),
             ports: own.ports.or(default.ports),
             max_priority: own.max_priority.or(default.max_priority),
             max_waiting: own.max_waiting.or(default.max_waiting),
-        })
+            max_time: for_users(own.max_time, default.max_time),
+            max_idle: for_users(own.max_idle, default.max_idle),
+            max_grace: own.max_grace.or(default.max_grace),
+        }
     }
 
     pub fn default_quota(&self) -> Quota {
@@ -158,12 +195,19 @@ impl State {
     }
 
     pub fn usage_of(&self, owner: &Owner) -> Usage {
-        self.indexes.usage.get(owner).copied().unwrap_or_default()
+        self.usage_in(&self.indexes.usage, owner, false)
     }
 
     /// The sum of the owner's preemptible allocations, which its quota does not count.
     pub fn preemptible_usage_of(&self, owner: &Owner) -> Usage {
-        self.indexes.preemptible_usage.get(owner).copied().unwrap_or_default()
+        self.usage_in(&self.indexes.preemptible_usage, owner, true)
+    }
+
+    fn usage_in(&self, sums: &OrdMap<Owner, Usage>, owner: &Owner, preemptible: bool) -> Usage {
+        let sum = sums.get(owner).copied().unwrap_or_default();
+        let repeated = self.indexes.repeated_gpus.get(&(owner.clone(), preemptible));
+        let repeated = repeated.filter(|_| self.feature_level >= LEVEL_TIME);
+        Usage { gpus: sum.gpus - repeated.unwrap_or(&0), ..sum }
     }
 
     /// The owners that hold something or wait. An owner can appear several times.
@@ -189,6 +233,12 @@ impl State {
         if rank.preemptible || !self.is_limited(owner) {
             return None;
         }
+        self.excesses(owner, claims, rank)
+            .into_iter()
+            .min_by_key(|excess| !excess.is_beyond_quota())
+    }
+
+    fn excesses(&self, owner: &Owner, claims: &[Arc<Claim>], rank: Rank) -> Vec<Excess> {
         let (quota, usage, queue) = (self.quota_of(owner), self.usage_of(owner), &self.queue);
         let over_quota = Limit::ALL.map(|limit| queue.over_quota.first(&(owner.clone(), limit)));
         let ahead = over_quota.into_iter().chain([queue.reserved_by.first(owner)]).flatten();
@@ -205,7 +255,7 @@ impl State {
                 Excess { owner: owner.clone(), limit, allowed, held, wanted, kept_for }
             })
         });
-        excesses.min_by_key(|excess| !excess.is_beyond_quota())
+        excesses.collect()
     }
 
     /// The amount of a resource that the claims count against a quota. Before the grant the GPU is unknown, so a whole
@@ -255,6 +305,53 @@ impl State {
     }
 }
 
+impl QueueSearch<'_> {
+    /// Finds a place for shares on GPUs on which their owner already is, if only its quota of GPUs forbids other ones.
+    /// Earlier heads of the owner that are over quota go first, because new shares could keep these GPUs forever.
+    pub(crate) fn fit_on_own_gpus(self, budget: &mut Budget) -> Option<Vec<Place>> {
+        let QueueSearch { state, claims, owner, rank, .. } = self;
+        let claim = single_share(claims).filter(|_| state.feature_level >= LEVEL_TIME)?;
+        let mut waiting =
+            Limit::ALL.iter().filter_map(|l| state.queue.over_quota.first(&(owner.clone(), *l)));
+        let is_only_gpus = |it: &Excess| it.limit == Limit::Gpus && it.held <= it.allowed;
+        if waiting.any(|head| head < rank)
+            || !state.excesses(owner, claims, rank).iter().all(is_only_gpus)
+        {
+            return None;
+        }
+        let (own, first) = ((owner.clone(), false), claim.placement.worker().cloned());
+        let shared = state
+            .indexes
+            .shares
+            .range((own.clone(), first.unwrap_or_else(WorkerName::lowest), 0)..);
+        let shared = shared.take_while(|((of, ..), _)| *of == own).take(PLACEMENT_CANDIDATES_MAX);
+        let mut workers = shared
+            .filter_map(|((_, name, _), _)| state.worker(name))
+            .dedup_by(|a, b| a.name == b.name);
+        workers.find_map(|worker| {
+            budget.spend(COPY_STEPS);
+            (worker.phase == WorkerPhase::Ready && claim.placement.accepts(worker)).then_some(())?;
+            let mut view = self.view(worker, budget).into_owned();
+            for gpu in &mut view.gpus {
+                if !state.indexes.shares.contains_key(&(
+                    own.clone(),
+                    worker.name.clone(),
+                    gpu.index,
+                )) {
+                    gpu.held_bytes = gpu.capacity_bytes;
+                }
+            }
+            place_among(state, vec![view], claims, budget).ok()
+        })
+    }
+}
+
+/// The only claim, if it requests shares and no whole GPUs.
+pub(super) fn single_share(claims: &[Arc<Claim>]) -> Option<&Claim> {
+    let [claim] = claims else { return None };
+    claim.gpus.as_ref()?.which.shares().all(|share| share != GpuShare::Exclusive).then_some(claim)
+}
+
 impl Change<'_> {
     /// Replaces the quota of an owner, or the default quota. A lower quota ends nothing.
     pub(crate) fn set_quota(
@@ -278,9 +375,37 @@ impl Change<'_> {
         Ok(Outcome::QuotaSet)
     }
 
-    /// Refuses a priority above that of the owner's quota.
+    /// Refuses a time limit for GPUs above that of the quota.
+    pub(crate) fn check_max_time(
+        &self,
+        owner: &Owner,
+        by: Option<&str>,
+        time: Option<Millis>,
+    ) -> Result<(), Refusal> {
+        match time.and_then(|time| Some((time, self.state.quota_for(owner, by).max_time?))) {
+            Some((time, most)) if time > most => Err(Refusal::Denied {
+                caller: owner.as_str().into(),
+                what: format!("can hold GPUs for up to {most}, and not {time}"),
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the priority of an `Update`. An operator may exceed the owner's quota.
+    pub(crate) fn check_new_priority(
+        &self,
+        owner: &Owner,
+        new: Option<i32>,
+    ) -> Result<(), Refusal> {
+        new.filter(|_| !self.is_by_operator())
+            .map_or(Ok(()), |new| self.check_max_priority(owner, new))
+    }
+
+    /// Refuses a priority above that of the owner's quota. Without one, an ordinary Unix user can use at most 0.
     pub(crate) fn check_max_priority(&self, owner: &Owner, priority: i32) -> Result<(), Refusal> {
-        match self.state.quota_of(owner).max_priority {
+        let is_ordinary = self.caller.is_some_and(|caller| caller.is_limited_to_own())
+            && self.state.feature_level >= LEVEL_TIME;
+        match self.state.quota_of(owner).max_priority.or(is_ordinary.then_some(0)) {
             Some(most) if priority > most => Err(Refusal::Denied {
                 caller: owner.as_str().into(),
                 what: format!("can use priorities up to {most}, and not {priority}"),

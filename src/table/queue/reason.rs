@@ -6,12 +6,12 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 
 use super::quota::Excess;
-use super::request::{Rank, Request};
+use super::request::{Rank, Request, Standing};
 use super::search::{QueueSearch, could_serve};
 use crate::allocation::{Allocation, HeldGpu};
 use crate::claim::Claim;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
-use crate::name::{Millis, WorkerName};
+use crate::name::{InstanceName, Millis, WorkerName};
 use crate::place::{Budget, Order, Place, candidates_for, usable_gpus};
 use crate::shortage::HOLDERS_SHOWN;
 use crate::state::State;
@@ -26,7 +26,13 @@ pub enum WaitReason {
     /// elsewhere.
     Resources(Vec<Busy>),
     /// The resources that the request needs are reserved for this other request.
-    Reserved(Arc<Request>),
+    Reserved {
+        head: Arc<Request>,
+        /// The longest time limit with which the request would start now.
+        backfill: Option<Millis>,
+        /// The request would start now if it were preemptible.
+        is_lent: bool,
+    },
     /// The workers or GPUs that could serve the request are quarantined, removed or not ready. The value is an example
     /// of a worker that is not ready.
     Unavailable(Option<Arc<Worker>>),
@@ -45,19 +51,31 @@ pub struct Busy {
     pub holders: Vec<Arc<Allocation>>,
     /// Another worker that could serve the claim.
     pub alternative: Option<Arc<Worker>>,
+    /// The time until enough holders have reached their time limits. `None` if too few have one.
+    pub free_in: Option<Millis>,
 }
 
 impl State {
     /// The requests in the order in which they would start if all competed for the same resources. Takes O(n log n).
     pub fn queue_order(&self) -> Vec<Arc<Request>> {
-        // For each owner and priority: the rank of its oldest request, and the number of its requests so far.
+        // For each owner and priority: the rank of its oldest request, and its requests and their GPUs so far.
         let mut owners = BTreeMap::new();
         let keyed = self.requests().map(|request| {
             let rank @ Rank { preemptible, priority_gap, .. } = request.rank();
-            let (first, round) =
-                owners.entry((preemptible, priority_gap, &request.owner)).or_insert((rank, 0));
+            let (first, round, gpus) =
+                owners.entry((preemptible, priority_gap, &request.owner)).or_insert((rank, 0, 0));
+            let standing = match self.queue.is_head(request) {
+                true => request.standing,
+                false => self.standing_of_new(&request.owner, &request.claims, preemptible),
+            };
+            let standing = match standing {
+                Standing::Holds(held) => Standing::Holds(held + *gpus),
+                other => other,
+            };
+            let wanted = request.claims.iter().flat_map(|claim| &claim.gpus);
+            *gpus += wanted.map(|ask| ask.which.count() as u64).sum::<u64>();
             *round += 1;
-            ((preemptible, priority_gap, *round, *first), request)
+            ((preemptible, priority_gap, standing, *round, first.turn, first.arrived), request)
         });
         keyed.sorted_by_key(|(key, _)| *key).map(|(_, request)| request.clone()).collect()
     }
@@ -69,10 +87,11 @@ impl State {
         let Some((request, shape)) = self.queue.requests.get(&request.arrived).cloned() else {
             return WaitReason::Turn;
         };
-        if let Some(excess) = self.excess(&request.owner, &request.claims, request.rank()) {
+        let head = self.queue.head_of_line(shape, &request.owner);
+        let rank = Rank { standing: head.unwrap_or(&request).standing, ..request.rank() };
+        if let Some(excess) = self.excess(&request.owner, &request.claims, rank) {
             return WaitReason::Quota(excess);
         }
-        let head = self.queue.head_of_line(shape, &request.owner);
         if let Some(head) = head.filter(|head| head.arrived != request.arrived) {
             return WaitReason::Behind(head.clone());
         }
@@ -80,6 +99,11 @@ impl State {
         let search = QueueSearch::of(self, &request);
         let own = request.reservation().map(|reservation| reservation.places.clone());
         let unhindered = QueueSearch { rank: Rank::default(), ..search };
+        if own.is_none()
+            && let Some(reason) = reserved_now(search)
+        {
+            return reason;
+        }
         let (places, is_own) = match own.or_else(|| possible_places(search)) {
             Some(places) => (places, true),
             None => match possible_places(unhindered) {
@@ -100,7 +124,9 @@ impl State {
             .filter_map(|(claim, at)| self.busy(search, claim, at));
         let busy = busy.collect_vec();
         match places.iter().flat_map(|place| search.ahead_on(&place.worker)).next() {
-            Some(ahead) if busy.is_empty() || !is_own => WaitReason::Reserved(ahead.clone()),
+            Some(ahead) if busy.is_empty() || !is_own => {
+                WaitReason::Reserved { head: ahead.clone(), backfill: None, is_lent: false }
+            }
             _ if busy.is_empty() => WaitReason::Turn,
             _ => WaitReason::Resources(busy),
         }
@@ -142,7 +168,7 @@ impl State {
         let numbers = place.ports.iter().map(|port| port.number);
         let ports = numbers.filter(|port| worker.pool_of(*port).is_none_or(|p| !p.is_free(*port)));
         let (gpus, ports) = (gpus.collect_vec(), ports.collect_vec());
-        let holders = if !gpus.is_empty() || !ports.is_empty() {
+        let holders: Vec<_> = if !gpus.is_empty() || !ports.is_empty() {
             let of_ports = ports.iter().filter_map(|port| worker.pool_of(*port)?.holder(*port));
             let names = gpus.iter().flat_map(|gpu| gpu.holders.keys()).chain(of_ports);
             names.sorted().dedup().filter_map(|name| self.allocation(name)).cloned().collect()
@@ -152,10 +178,43 @@ impl State {
         } else {
             return None;
         };
+        let last_end = |names: &mut dyn Iterator<Item = &InstanceName>| {
+            let ends = names.map(|name| self.remaining(self.allocation(name)?));
+            ends.collect::<Option<Vec<_>>>()?.into_iter().max()
+        };
+        let gpu_ends = gpus.iter().filter_map(|gpu| last_end(&mut gpu.holders.keys()));
+        let free_in = match missing_gpus {
+            1.. if ports.is_empty() => gpu_ends.sorted().nth(missing_gpus - 1),
+            _ => last_end(&mut holders.iter().map(|held| held.name())),
+        };
         let gpus = gpus.iter().map(|gpu| gpu.index).collect();
         let alternative = self.alternative(claim, Some(&worker.name));
-        Some(Busy { worker: worker.name.clone(), gpus, missing_gpus, ports, holders, alternative })
+        Some(Busy {
+            worker: worker.name.clone(),
+            gpus,
+            missing_gpus,
+            ports,
+            holders,
+            alternative,
+            free_in,
+        })
     }
+}
+
+/// Explains the wait of a request that would fit now without the reservations of others. `None` for any other request.
+fn reserved_now(search: QueueSearch<'_>) -> Option<WaitReason> {
+    let fit = |search: QueueSearch<'_>| search.fit(None, &mut Budget::default());
+    let places =
+        fit(QueueSearch { rank: Rank::default(), ..search }).filter(|_| fit(search).is_none())?;
+    let mut claims = search.claims.iter().zip(&places);
+    let head = claims.find_map(|(claim, place)| search.rival_on(&place.worker, claim))?.clone();
+    let window = search.state.backfill_window(&head).0;
+    // The window shrinks while the user types, so it is rounded down to minutes.
+    let time = Some(Millis(window - window % 60_000)).filter(|time| time.0 > 0);
+    let backfill = time.filter(|_| fit(QueueSearch { time, ..search }).is_some());
+    let preemptible = Rank { preemptible: true, ..search.rank };
+    let is_lent = fit(QueueSearch { rank: preemptible, ..search }).is_some();
+    Some(WaitReason::Reserved { head, backfill, is_lent })
 }
 
 /// The places that the request would reserve. It counts on overdue holders only if there is no other place.
@@ -163,11 +222,18 @@ fn possible_places(search: QueueSearch<'_>) -> Option<Vec<Place>> {
     [false, true].into_iter().find_map(|with_overdue| {
         let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
         let may_end = |held: &Allocation| with_overdue || !held.overdue;
-        Some(search.clear(names, may_end, &mut Budget::default())?.places)
+        Some(search.clear(names, may_end, |_| 0, &mut Budget::default())?.places)
     })
 }
 
 impl WaitReason {
+    /// An estimate of the time until the start, if the holders in the way have time limits. They can end earlier, and
+    /// other requests can go first.
+    pub fn starts_in(&self) -> Option<Millis> {
+        let WaitReason::Resources(all) = self else { return None };
+        all.iter().map(|busy| busy.free_in).collect::<Option<Vec<_>>>()?.into_iter().max()
+    }
+
     /// The reason as a sentence about the request. `now` is the Unix time.
     pub fn sentence(&self, now: Millis) -> String {
         let of = |request: &Request| request.owner.qualify(request.name());
@@ -179,7 +245,12 @@ impl WaitReason {
                 let more = if all.len() > HOLDERS_SHOWN { "; and for more" } else { "" };
                 format!("waits for {}{more}", shown.format("; and for "))
             }
-            WaitReason::Reserved(head) => format!("needs what is reserved for {}", of(head)),
+            WaitReason::Reserved { head, backfill, is_lent } => {
+                let time = backfill.map(|time| format!("--time {}m", time.0 / 60_000));
+                let flags = time.into_iter().chain(is_lent.then(|| "--preemptible".into())).join(" or ");
+                let hint = if flags.is_empty() { "" } else { "; would start now with " };
+                format!("needs what is reserved for {}{hint}{flags}", of(head))
+            }
             WaitReason::Unavailable(Some(worker)) => format!("waits for {}", with_phase(worker)),
             WaitReason::Unavailable(None) => {
                 "waits for a worker: the ports or GPUs that could serve it are quarantined or removed".into()

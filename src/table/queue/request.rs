@@ -21,6 +21,8 @@ pub struct Terms {
     pub preemptible: bool,
     /// If the claims do not fit now, they wait while this lease exists.
     pub wait: Option<LeaseId>,
+    /// The allocations are asked to end this long after their grant.
+    pub time: Option<Millis>,
 }
 
 /// A gang of claims that waits in the queue. No other request or allocation can use their names meanwhile.
@@ -44,6 +46,32 @@ pub struct Request {
     /// competing grant to the same owner sets it to the revision of that grant, which lets other owners go first.
     pub turn: Revision,
     pub status: Status,
+    /// The time limit for its allocations.
+    pub time: Option<Millis>,
+    /// The cluster clock at the arrival.
+    pub arrived_clock: Millis,
+    /// The cluster clock when the request became the head of its line, or when `turn` last changed.
+    pub turn_clock: Millis,
+    /// It has the default value unless the request is the head of its line.
+    pub standing: Standing,
+}
+
+/// The order of the heads of one priority, before their turns decide. Below feature level 5, all heads have the default
+/// value, which is the lowest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    /// The head has had a reservation since this revision.
+    Reserved(Revision),
+    /// The head's line has had no turn for an hour.
+    PassedOver,
+    /// The owner is on this many GPUs.
+    Holds(u64),
+}
+
+impl Default for Standing {
+    fn default() -> Self {
+        Standing::Reserved(Revision(0))
+    }
 }
 
 /// A request that is not the head of its line is always `Waiting`.
@@ -63,16 +91,17 @@ pub struct Rank {
     pub preemptible: bool,
     /// `PRIORITY_MAX` minus the priority, so that a higher priority sorts first.
     pub priority_gap: u32,
+    pub standing: Standing,
     pub turn: Revision,
     pub arrived: Revision,
 }
 
 impl Rank {
     /// The rank of a request that arrives at this revision.
-    pub(crate) fn new(terms: Terms, arrived: Revision) -> Rank {
+    pub(crate) fn new(terms: Terms, standing: Standing, arrived: Revision) -> Rank {
         let priority = if planted::is(Bug::PriorityIgnored) { 0 } else { terms.priority };
         let priority_gap = PRIORITY_MAX.abs_diff(priority);
-        Rank { preemptible: terms.preemptible, priority_gap, turn: arrived, arrived }
+        Rank { preemptible: terms.preemptible, priority_gap, standing, turn: arrived, arrived }
     }
 
     /// The lowest rank after this one.
@@ -81,7 +110,7 @@ impl Rank {
     }
 }
 
-/// A hash of the priority of a request, and of the workers and resources that its claims ask for.
+/// A hash of the priority and the time limit of a request, and of the workers and resources that its claims ask for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Shape(pub u128);
 
@@ -97,11 +126,33 @@ impl Request {
     }
 
     pub fn terms(&self) -> Terms {
-        Terms { priority: self.priority, preemptible: self.preemptible, wait: Some(self.lease) }
+        let Request { priority, preemptible, lease, time, .. } = *self;
+        Terms { priority, preemptible, wait: Some(lease), time }
     }
 
     pub fn rank(&self) -> Rank {
-        Rank { turn: self.turn, ..Rank::new(self.terms(), self.arrived) }
+        Rank { turn: self.turn, ..Rank::new(self.terms(), self.standing, self.arrived) }
+    }
+
+    pub(super) fn wants_gpus(&self) -> bool {
+        self.claims.iter().any(|claim| claim.gpus.is_some())
+    }
+
+    /// Returns the request as it is behind another one in its line.
+    pub(super) fn behind_head(&self) -> Request {
+        Request {
+            status: Status::Waiting,
+            standing: Standing::default(),
+            turn: self.arrived,
+            turn_clock: self.arrived_clock,
+            ..self.clone()
+        }
+    }
+
+    /// Moves the turn back to that of another request, if that one is later.
+    pub(super) fn not_before(self, other: &Request) -> Request {
+        let (turn, turn_clock) = (self.turn.max(other.turn), self.turn_clock.max(other.turn_clock));
+        Request { turn, turn_clock, ..self }
     }
 
     pub fn reservation(&self) -> Option<&Reservation> {

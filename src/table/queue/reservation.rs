@@ -4,6 +4,8 @@
 //! needs two GPUs reserves when the first one becomes free. A head that needs one GPU just takes it, and never
 //! reserves.
 //!
+//! From feature level 5 on, a head reserves only behind holders that are expected to end: see `outlook`.
+//!
 //! A reservation overlaps those of earlier heads only if there is no other place. A head ignores the reservations of
 //! later heads, so two gangs cannot deadlock with half of the GPUs each.
 
@@ -122,13 +124,19 @@ impl State {
     }
 
     /// Whether the head's reservation on this worker can still be met once the holders have ended. It cannot if, for
-    /// example, the worker was cordoned or a reserved GPU was quarantined.
+    /// example, the worker was cordoned or a reserved GPU was quarantined, or if a holder has become too old.
     pub(super) fn can_be_met(
         &self,
         head: &Request,
         worker: Option<&WorkerName>,
         budget: &mut Budget,
     ) -> bool {
+        if self.considers_ages(head)
+            && !head.has_victims()
+            && !self.obstacles(head, |held| !self.may_wait_for(head, held)).is_empty()
+        {
+            return false;
+        }
         let Some(name) = worker else { return true };
         head.reserved_on(name).all(|(claim, place)| {
             self.worker(name).is_some_and(|worker| {
@@ -194,9 +202,9 @@ impl State {
 }
 
 impl Change<'_> {
-    /// Gives a head a reservation if it needs one and may have one.
-    pub(super) fn reserve(&mut self, head: &Arc<Request>) {
-        let found = self.with_budget(|state, budget| find(state, head, budget));
+    /// Gives a head a reservation if it needs one and may have one, or moves its reservation to a better place.
+    pub(super) fn reserve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
+        let found = self.with_budget(|state, budget| find(state, head, changed, budget));
         let Some((places, own_rivals)) = found else { return };
         let reservation = Reservation { places, has_victims: false };
         self.set_status(head, Status::Reserved(Arc::new(reservation)));
@@ -227,23 +235,22 @@ impl Change<'_> {
     /// Ends the reservations that overlap with a new allocation, if their heads rank after `rank`. These heads keep
     /// their ranks, and reserve again.
     pub(crate) fn displace(&mut self, held: &Allocation, rank: Rank) {
-        let overlaps = |(claim, place): (&Arc<Claim>, &Place)| {
-            let numbers: BTreeSet<_> = place.ports.iter().map(|port| port.number).collect();
-            held.gpus.iter().any(|gpu| place.gpus.iter().any(|other| other.index == gpu.index))
-                || held.ports.iter().any(|port| numbers.contains(&port.number))
-                || held.claim.memory_bytes > 0 && claim.memory_bytes > 0
-        };
-        let queue = &self.state.queue;
-        let later = queue.reserved_on.values(held.worker.clone()).filter(|other| *other > rank);
-        let later = later.map(|other| queue.get(other.arrived));
-        let displaced = later.filter(|head| head.reserved_on(&held.worker).any(overlaps));
+        let displaced = self.state.heads_waiting_for(held).filter(|head| head.rank() > rank);
         for head in displaced.cloned().collect_vec() {
             self.set_status(&head, Status::Waiting);
         }
     }
 }
 
-/// Finds the places for a reservation. Also returns the later heads of the same owner that compete for these places,
+/// Whether an allocation holds a resource of a place on its worker.
+pub(super) fn overlaps(held: &Allocation, (claim, place): (&Arc<Claim>, &Place)) -> bool {
+    let numbers: BTreeSet<_> = place.ports.iter().map(|port| port.number).collect();
+    held.gpus.iter().any(|gpu| place.gpus.iter().any(|other| other.index == gpu.index))
+        || held.ports.iter().any(|port| numbers.contains(&port.number))
+        || held.claim.memory_bytes > 0 && claim.memory_bytes > 0
+}
+
+/// Finds the places for a new or a better reservation. Also returns the later heads of the same owner that compete for these places,
 /// and must give up their reservations.
 ///
 /// The first of several competing heads may always reserve. The others may reserve only within the bound on reserved
@@ -251,9 +258,15 @@ impl Change<'_> {
 fn find(
     state: &State,
     head: &Request,
+    changed: Option<&WorkerName>,
     budget: &mut Budget,
 ) -> Option<(Vec<Place>, Vec<Arc<Request>>)> {
     let (search, rank) = (QueueSearch::of(state, head), head.rank());
+    let soon = Some(state.short_horizon(head)).filter(|h| h.0 > 0 && state.considers_ages(head));
+    let is_moving = head.reservation().is_some();
+    if is_moving && soon.is_none_or(|soon| state.is_expected_to_start(head, soon)) {
+        return None;
+    }
     if !head.claims.iter().any(|claim| could_lose(search, claim, budget)) {
         return None;
     }
@@ -268,13 +281,27 @@ fn find(
     }
     let names = |claim, budget: &mut _| search.all_candidates(claim, budget);
     let clear = |rank, budget: &mut _| {
-        Some(QueueSearch { rank, ..search }.clear(names, |held| !held.overdue, budget)?.places)
+        let may_end = |held: &Allocation| state.may_wait_for(head, held);
+        Some(QueueSearch { rank, ..search }.clear(names, may_end, |_| 0, budget)?.places)
     };
-    let places = clear(rank, budget).or_else(|| {
-        // No place avoids the reservations of earlier heads. So this one overlaps them, and the head is served after
+    let best = soon.and_then(|soon| {
+        // Each release can lead here. Only the changed worker can have become better, so a single claim tries no other.
+        let names = |claim, budget: &mut _| match changed.filter(|_| head.claims.len() == 1) {
+            Some(worker) => Box::new(std::iter::once(worker)),
+            None => names(claim, budget),
+        };
+        let may_end = |held: &Allocation| state.is_expected_to_end(held, soon);
+        Some(search.clear(names, may_end, |_| 0, budget)?.places)
+    });
+    let places = match best {
+        Some(places) => places,
+        None if is_moving => return None,
+        // If no place avoids the reservations of earlier heads, this one overlaps them, and the head is served after
         // them. That is only worthwhile if it protects a resource that is free now.
-        clear(Rank::default(), budget).filter(|places| search.has_part_of(places, budget))
-    })?;
+        None => clear(rank, budget).or_else(|| {
+            clear(Rank::default(), budget).filter(|places| search.has_part_of(places, budget))
+        })?,
+    };
     let workers: BTreeSet<_> = places.iter().map(|place| &place.worker).collect();
     let new = workers.iter().filter(|name| !state.queue.reserved_workers.contains_key(**name));
     let is_allowed =

@@ -4,11 +4,14 @@
 //! `Dispatch` always advances the scan with the lowest cursor, as in a merge of sorted lists. So the heads are served
 //! in the order of their ranks, even if several workers become free at once.
 
+use std::collections::BTreeSet;
+
 use imbl::{OrdMap, OrdSet};
 
 use super::lines::ResourceKind;
 use super::request::Rank;
 use crate::allocation::Phase;
+use crate::levels::LEVEL_TIME;
 use crate::name::{Revision, WorkerName};
 use crate::outcome::Event;
 use crate::owner::Owner;
@@ -29,7 +32,7 @@ pub enum Scan {
     Head(Revision),
     /// The owner's usage has changed, so its heads with reservations may now exceed its quota.
     Owner(Owner),
-    /// A quota has changed, which may concern each head.
+    /// A change may concern each head: a quota or the GPUs of a worker have changed, or a minute has passed.
     All,
 }
 
@@ -81,7 +84,10 @@ impl State {
     pub(super) fn next_head(&self, scan: &Scan, cursor: Rank) -> Option<Rank> {
         let queue = &self.queue;
         let (name, with_gpus) = match scan {
-            Scan::Head(arrived) => return Some(queue.requests.get(arrived)?.0.rank()),
+            Scan::Head(arrived) => {
+                return Some(queue.requests.get(arrived)?.0.rank())
+                    .filter(|rank| queue.heads.contains(rank));
+            }
             Scan::Owner(owner) => return queue.reserved_by.first_from(owner, cursor),
             Scan::All => return queue.heads.get_next(&cursor).copied(),
             Scan::ReservationEnded(name) => (name, true),
@@ -125,6 +131,22 @@ impl State {
         })
     }
 
+    pub(crate) fn schedule_all(&mut self) {
+        if !self.queue.is_empty() {
+            self.queue.scans.schedule(Scan::All, Rank::default());
+        }
+    }
+
+    /// Schedules all heads if a quota may count another size for their whole GPUs now.
+    pub(crate) fn schedule_for_gpus(&mut self, old: Option<&Worker>, new: Option<&Worker>) {
+        let [old, new] =
+            [old, new].map(|worker| worker.map_or(&[][..], |worker| &worker.spec.gpus));
+        let is_relevant = !self.queue.is_empty() && self.feature_level >= LEVEL_TIME;
+        if is_relevant && old != new && self.quotas != Default::default() {
+            self.schedule_all();
+        }
+    }
+
     pub(crate) fn schedule_worker_scan(&mut self, worker: &WorkerName) {
         let scan = Scan::WorkerChanged(worker.clone());
         if let Some(first) = self.next_head(&scan, Rank::default()) {
@@ -141,6 +163,12 @@ impl Change<'_> {
             return;
         }
         for at in 0..self.events.len() {
+            // The standings come first, because a scan starts at the rank that its first head has now.
+            if let Event::Allocated(held) | Event::Released { allocation: held, .. } =
+                &self.events[at]
+            {
+                self.update_standings(&held.clone());
+            }
             match &self.events[at] {
                 Event::Worker(worker) => self.state.schedule_worker_scan(&worker.name),
                 Event::WorkerRemoved(name) => self.state.schedule_worker_scan(name),
@@ -153,7 +181,17 @@ impl Change<'_> {
                 Event::Changed(held) if held.phase == Phase::Reserved && held.swaps > 0 => {
                     self.displace(&held.clone(), Rank::default());
                 }
-                Event::Quota(_) => self.state.queue.scans.schedule(Scan::All, Rank::default()),
+                Event::Quota(_) | Event::FeatureLevel(_) => self.state.schedule_all(),
+                // The expected end has changed, so heads may now reserve behind this holder, or backfill beside it.
+                Event::Updated(held) | Event::Stopping(held)
+                    if self.state.feature_level >= LEVEL_TIME =>
+                {
+                    let places = self.state.heads_waiting_for(held).flat_map(|head| head.places());
+                    let workers = places.map(|place| &place.worker).chain([&held.worker]);
+                    for worker in workers.cloned().collect::<BTreeSet<_>>() {
+                        self.state.schedule_worker_scan(&worker);
+                    }
+                }
                 _ => {}
             }
         }

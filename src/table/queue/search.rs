@@ -4,6 +4,7 @@
 //! reserved are marked as held, and the allocations that the request may wait for are removed.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::allocation::Allocation;
 use crate::claim::Claim;
 use crate::levels::LEVEL_KEPT_PORTS;
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
-use crate::name::WorkerName;
+use crate::name::{Millis, WorkerName};
 use crate::owner::Owner;
 use crate::place::{Budget, COPY_STEPS, Names, Order, Place, have_ports, place_among};
 use crate::place::{candidates_for, suitable, usable_gpus};
@@ -33,6 +34,8 @@ pub(crate) struct QueueSearch<'a> {
     pub claims: &'a [Arc<Claim>],
     pub owner: &'a Owner,
     pub rank: Rank,
+    /// The time limit, with which the claims may backfill.
+    pub time: Option<Millis>,
 }
 
 /// A place for each claim, and the allocations that have to end first.
@@ -45,21 +48,26 @@ type Copies = OrdMap<WorkerName, Arc<Worker>>;
 
 impl<'a> QueueSearch<'a> {
     pub(super) fn of(state: &'a State, request: &'a Request) -> Self {
-        QueueSearch { state, claims: &request.claims, owner: &request.owner, rank: request.rank() }
+        QueueSearch {
+            state,
+            claims: &request.claims,
+            owner: &request.owner,
+            rank: request.rank(),
+            time: request.time,
+        }
     }
 
-    /// The earlier heads whose reservations on this worker the request must respect. A preemptible request respects
-    /// only reservations with victims.
+    /// The earlier heads whose reservations on this worker the request must respect.
     pub(super) fn ahead_on(
         self,
         worker: &WorkerName,
     ) -> impl Iterator<Item = &'a Arc<Request>> + use<'a> {
-        let QueueSearch { state, rank, .. } = self;
+        let QueueSearch { state, rank, time, .. } = self;
         let ahead = state.queue.reserved_on.values(worker.clone()).take_while(move |r| *r < rank);
         ahead.map(|head| state.queue.get(head.arrived)).filter(move |head| {
-            let lends = head.reservation().is_some_and(|reservation| !reservation.has_victims);
-            let lends = lends || planted::is(Bug::VictimsPlaceIsLent);
-            !(rank.preemptible && lends || planted::is(Bug::ReservationIgnored))
+            let is_ignored = planted::is(Bug::ReservationIgnored)
+                || rank.preemptible && planted::is(Bug::VictimsPlaceIsLent);
+            !is_ignored && !state.lends(head, rank, time)
         })
     }
 
@@ -159,14 +167,18 @@ impl<'a> QueueSearch<'a> {
     /// Finds places among the workers in `names`, and a minimal set of holders that must end to free them.
     ///
     /// The search first removes all holders that `may_end` from copies of the workers. It then puts them back one by
-    /// one, and keeps each one if the claims still fit. It begins with the least preferred worker and the oldest
-    /// holder, so these are the most likely to be spared. A preemptible gang counts as one holder.
+    /// one, and keeps each one if the claims still fit. It begins with the highest `weight`, then with the least
+    /// preferred worker and the oldest holder, so these are the most likely to be spared. A preemptible gang counts as
+    /// one holder.
     pub(super) fn clear(
-        self,
+        mut self,
         names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,
         may_end: impl Fn(&Allocation) -> bool,
+        weight: impl Fn(&Allocation) -> usize,
         budget: &mut Budget,
     ) -> Option<Clearance<'a>> {
+        // The claims start later, when it may be too late to backfill.
+        self.time = None;
         let view = |worker, budget: &mut _| {
             let (cleared, _) = self.without_holders(worker, &may_end, budget);
             Cow::Owned(self.view(&cleared, budget).into_owned())
@@ -179,7 +191,7 @@ impl<'a> QueueSearch<'a> {
             removed.extend(holders);
         }
         let mut found = Clearance { places: self.place_on(&copies, budget)?, holders: Vec::new() };
-        for gang in gangs(removed) {
+        for gang in gangs(removed).into_iter().sorted_by_key(|gang| Reverse(weight(gang[0]))) {
             let mut trial = copies.clone();
             for held in &gang {
                 budget.spend(COPY_STEPS + held.ports.len() as u64);
@@ -301,7 +313,7 @@ pub(super) fn could_serve(
 
 /// Groups the holders by preemptible gang, in the order of each gang's first member. Any other holder is a group of
 /// one.
-fn gangs(holders: Vec<&Arc<Allocation>>) -> Vec<Vec<&Arc<Allocation>>> {
+pub(super) fn gangs(holders: Vec<&Arc<Allocation>>) -> Vec<Vec<&Arc<Allocation>>> {
     let (mut gangs, mut positions) = (Vec::<Vec<_>>::new(), OrdMap::new());
     for held in holders {
         let next = gangs.len();

@@ -78,7 +78,7 @@ impl Queue {
             return fail("it is out of order");
         }
         let shape = shape(&request.claims, request.terms());
-        let is_untouched = request.status == Status::Waiting && request.turn == request.arrived;
+        let is_untouched = *request == request.behind_head();
         if !is_untouched && self.head_of_line(shape, &request.owner).is_some() {
             return fail("it has a status or a turn, but is not the head of its line");
         }
@@ -112,24 +112,18 @@ pub(crate) fn check_queue(state: &State) -> Result<(), String> {
             .map_err(|what| format!("request {}: {what}", request.name()))?;
     }
     rebuilt.scans = queue.scans.clone();
-    if rebuilt != *queue {
-        return Err("the indexes of the queue do not match its requests".into());
-    }
-    let is_for_head = |(scan, _): (&Scan, _)| match scan {
-        Scan::Head(arrived) => {
-            queue.requests.get(arrived).is_none_or(|(head, _)| queue.heads.contains(&head.rank()))
-        }
-        _ => true,
-    };
-    match queue.scans.iter().all(is_for_head) {
+    match rebuilt == *queue {
         true => Ok(()),
-        false => Err("a scan names a request that is not the head of its line".into()),
+        false => Err("the indexes of the queue do not match its requests".into()),
     }
 }
 
 fn check_request(state: &State, request: &Request) -> Result<(), &'static str> {
     if request.arrived.0 == 0 || request.arrived > request.turn || request.turn > state.revision {
         return Err("its revisions are out of order");
+    }
+    if request.arrived_clock > request.turn_clock || request.turn_clock > state.clock.now {
+        return Err("its times are out of order");
     }
     for claim in &request.claims {
         let has_name = state.request(&claim.name).is_some_and(|r| r.arrived == request.arrived);

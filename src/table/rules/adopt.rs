@@ -17,8 +17,6 @@
 
 use std::sync::Arc;
 
-use portwarden_identity::Role;
-
 use super::allocate::Grantee;
 use super::allocations::check_handle;
 use super::change::Change;
@@ -46,9 +44,8 @@ impl Change<'_> {
         check_handle(&before, handle)
             .map_err(|e| Invalid { field: "adopt.boot_id".into(), ..e })?;
 
-        let is_operator = self.caller.is_none_or(|caller| caller.role.allows(Role::Operator));
         let mut draft = self.state.clone();
-        draft.put_worker(opened_for(claim, &before, is_operator));
+        draft.put_worker(opened_for(claim, &before, self.is_by_operator()));
         let mut budget = Budget::default();
         let fit = place(&draft, claim, &mut budget);
         self.work += budget.work();

@@ -12,7 +12,7 @@ use super::access::may_change;
 use super::change::{Change, PORTS_PER_UNIT, check_room};
 use crate::allocation::{Allocation, Phase};
 use crate::claim::Claim;
-use crate::levels::LEVEL_KEPT_PORTS;
+use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_TIME};
 use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
 use crate::name::{Invalid, Millis, Revision, Token, check_count};
 use crate::outcome::{Event, Outcome};
@@ -27,6 +27,7 @@ pub(crate) struct Grantee {
     pub owner: Owner,
     pub by: Option<Arc<str>>,
     pub rank: Rank,
+    pub terms: Terms,
     /// The time to confirm, for claims that do not set their own.
     pub confirm_within: Millis,
     /// The time that the request has spent in the queue.
@@ -35,7 +36,7 @@ pub(crate) struct Grantee {
 
 impl Grantee {
     pub fn search<'a>(&'a self, state: &'a State, claims: &'a [Arc<Claim>]) -> QueueSearch<'a> {
-        QueueSearch { state, claims, owner: &self.owner, rank: self.rank }
+        QueueSearch { state, claims, owner: &self.owner, rank: self.rank, time: self.terms.time }
     }
 }
 
@@ -69,8 +70,10 @@ impl Change<'_> {
         if let Some(request) = self.find_waiting(claims, terms)? {
             return Ok(Outcome::Waiting(request));
         }
-        let (owner, rank) = (self.state.owner_of(self.caller), Rank::new(terms, self.revision));
-        let to = Grantee { owner, by: self.by(), rank, confirm_within, waited: Millis(0) };
+        let owner = self.state.owner_of(self.caller);
+        let standing = self.state.standing_of_new(&owner, claims, terms.preemptible);
+        let rank = Rank::new(terms, standing, self.revision);
+        let to = Grantee { owner, by: self.by(), rank, terms, confirm_within, waited: Millis(0) };
         if let Some(claim) = adoption {
             let rank = Rank { preemptible: terms.preemptible, ..Rank::default() };
             let held = self.adopt(claim, &Grantee { rank, ..to })?;
@@ -81,6 +84,8 @@ impl Change<'_> {
         self.check_uids(claims, known)?;
         self.check_allocation_room(claims.len())?;
         self.check_max_priority(&to.owner, terms.priority)?;
+        let gpu_time = terms.time.filter(|_| claims.iter().any(|claim| claim.gpus.is_some()));
+        self.check_max_time(&to.owner, to.by.as_deref(), gpu_time)?;
         // The index is derived data, so a request that is refused later may still update it.
         if claims.iter().any(|claim| claim.has_selector()) {
             self.state.refresh_free_index();
@@ -118,7 +123,10 @@ impl Change<'_> {
         budget: &mut Budget,
     ) -> Result<Decision, Refusal> {
         if let Some(excess) = self.state.excess(&to.owner, claims, to.rank) {
-            return Err(Refusal::OverQuota(excess));
+            let places = to.search(self.state, claims).fit_on_own_gpus(budget);
+            let places = places.ok_or(Refusal::OverQuota(excess))?;
+            self.check_leases(claims)?;
+            return self.detour(claims, places, to);
         }
         let plan = match self.plan(claims, budget) {
             Err(refusal) if self.may_lack_kept_ports(claims, &refusal) => {
@@ -280,7 +288,9 @@ impl Change<'_> {
             self.state.record_demand(request, &worker, &gpus);
         }
         let confirmed = claim.bound || claim.adopt.is_some();
-        let allocation = self.state.put_allocation(Allocation {
+        let quota = (!gpus.is_empty()).then(|| self.state.quota_for(&to.owner, to.by.as_deref()));
+        let time = to.terms.time.into_iter().chain(quota.and_then(|quota| quota.max_time)).min();
+        let mut allocation = Allocation {
             claim: claim.clone(),
             worker,
             ports: ports.into(),
@@ -307,7 +317,16 @@ impl Change<'_> {
             waited: to.waited,
             replaced: Box::default(),
             loopback_ports: Box::default(),
-        });
+            granted_clock: self.state.clock.now,
+            limit: time.map(|time| self.state.start_limit(time)),
+            priority: if self.state.feature_level >= LEVEL_TIME { to.terms.priority } else { 0 },
+            backfilled: false,
+            notice: None,
+        };
+        allocation.backfilled = to.terms.time.is_some()
+            && !to.rank.preemptible
+            && self.state.heads_waiting_for(&allocation).any(|head| head.rank() < to.rank);
+        let allocation = self.state.put_allocation(allocation);
         self.state.remove_tombstone(&claim.name);
         self.events.push(Event::Allocated(allocation.clone()));
         self.displace(&allocation, to.rank);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use portwarden_identity::Principal;
+use portwarden_identity::{Principal, Role};
 
 use crate::allocation::Allocation;
 use crate::name::{InstanceName, Leader, Millis, Revision, Token, WorkerName};
@@ -65,6 +65,11 @@ impl Change<'_> {
         self.caller.map(|caller| caller.name.clone())
     }
 
+    /// Whether the caller has the rights of an operator. All callers have them if the node does not identify callers.
+    pub(crate) fn is_by_operator(&self) -> bool {
+        self.caller.is_none_or(|caller| caller.role.allows(Role::Operator))
+    }
+
     /// Runs a search with a budget of its own, and counts its work.
     pub(crate) fn with_budget<T>(&mut self, search: impl FnOnce(&State, &mut Budget) -> T) -> T {
         let mut budget = Budget::default();
@@ -82,7 +87,7 @@ impl Change<'_> {
     }
 
     /// The allocation with this name, if the token is the one of its grant.
-    pub(super) fn allocation_with_token(
+    pub(crate) fn allocation_with_token(
         &self,
         name: &InstanceName,
         token: Token,

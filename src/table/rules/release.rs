@@ -9,8 +9,9 @@ use super::change::{Change, check_token};
 use crate::allocation::{
     Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
 };
-use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_STATED_END};
-use crate::name::{InstanceName, Revision, Token};
+use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_STATED_END, LEVEL_TIME};
+use crate::limits::GRACE_DEFAULT_MS;
+use crate::name::{InstanceName, Millis, Revision, Token};
 use crate::outcome::{Event, Outcome};
 use crate::queue::Departure;
 use crate::refusal::Refusal;
@@ -129,10 +130,20 @@ impl Change<'_> {
 
     /// Returns a copy of the allocation with a new stop mark; `None` if it keeps the one that it has.
     fn marked(&self, held: &Allocation, cause: StopCause, reason: &str) -> Option<Allocation> {
-        held.stop.as_ref().is_none_or(|stop| stop.cause < cause).then(|| {
-            let stop = Stop { cause, reason: reason.into(), by: self.by(), at: self.at };
-            Allocation { stop: Some(Arc::new(stop)), ..held.clone() }
-        })
+        let old = held.stop.as_deref();
+        let sets_grace =
+            matches!(cause, StopCause::Preempted | StopCause::Idle | StopCause::Expired)
+                && self.state.feature_level >= LEVEL_TIME;
+        let new_grace =
+            || self.state.quota_of(&held.owner).max_grace.unwrap_or(Millis(GRACE_DEFAULT_MS));
+        // The grace is independent of the cause, so that a holder cannot evade it with a mark of its own.
+        let grace = old.and_then(|old| old.grace).or_else(|| sets_grace.then(new_grace));
+        let stop = match old.filter(|old| old.cause >= cause) {
+            Some(old) if old.grace == grace => return None,
+            Some(old) => Stop { grace, ..old.clone() },
+            None => Stop { cause, reason: reason.into(), by: self.by(), at: self.at, grace },
+        };
+        Some(Allocation { stop: Some(Arc::new(stop)), ..held.clone() })
     }
 
     /// Releases an allocation for its holder or an operator. This succeeds even if the allocation no longer exists.
@@ -361,10 +372,14 @@ impl Change<'_> {
 }
 
 /// Refuses a holder's change of an allocation that was released. For the holder, it has ended with the release.
-pub(super) fn check_not_released(held: &Allocation) -> Result<(), Refusal> {
-    let Some(Stop { cause, reason, by, at }) = held.stop.as_deref() else { return Ok(()) };
+pub(crate) fn check_not_released(held: &Allocation) -> Result<(), Refusal> {
+    let Some(Stop { cause, reason, by, at, .. }) = held.stop.as_deref() else { return Ok(()) };
     let why = match cause {
-        StopCause::Unlisted | StopCause::Preempted | StopCause::Requested => return Ok(()),
+        StopCause::Unlisted
+        | StopCause::Preempted
+        | StopCause::Idle
+        | StopCause::Expired
+        | StopCause::Requested => return Ok(()),
         StopCause::Released => ReleaseReason::ByHolder,
         StopCause::Forced => ReleaseReason::Forced { reason: reason.clone() },
     };

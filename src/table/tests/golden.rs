@@ -260,6 +260,7 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
             ("stated ends, kept ports and replacements", ends_and_kept_ports()),
             ("foreign use", foreign_use()),
             ("discovery", discovery()),
+            ("time", time()),
         ],
         _ => Vec::new(),
     }
@@ -371,6 +372,36 @@ fn foreign_use() -> Vec<Command> {
         allocate(&[claim("fa", "f1").gpus_alone(1)]),
         allocate(&[claim("fb", "f1").gpus_alone(1)]),
         mark_foreign_use("f1", &[1]),
+    ]
+}
+
+fn time() -> Vec<Command> {
+    // The revision of the lease.
+    const LEASE: u64 = 117;
+    let job = |name: &str, gpus, minutes: Option<u64>| {
+        let time = minutes.map(|minutes| Millis(minutes * 60_000));
+        submit(&[claim(name, "t1").gpus_alone(gpus)], Terms { time, ..waiting(LeaseId(LEASE)) })
+    };
+    let tick = |from, elapsed| Command::Tick {
+        from: Millis(from),
+        elapsed: Millis(elapsed),
+        under: LEADER,
+    };
+    let (request, idle) = (instance("tb"), vec![(instance("ta"), Token(LEASE + 2))]);
+    vec![
+        grant_lease(10_000),
+        register("t1", machine(&[(2, "L4", 24)])),
+        job("ta", 1, None),
+        job("tb", 2, None),
+        job("tc", 1, Some(20)),
+        update_terms("tc", Token(LEASE + 5), Some(Millis(600_000)), None),
+        tick(0, 5000),
+        tick(0, 5000),
+        tick(1000, 1000),
+        tick(2000, 4_000_000),
+        set_notice("ta", Token(LEASE + 2), "idle"),
+        set_quota(None, Quota { max_time: Some(Millis(1000)), ..Quota::default() }),
+        Command::StopIdle { request, idle, under: LEADER },
     ]
 }
 

@@ -212,6 +212,8 @@ fn answer(outcome: &Result<Outcome, Refusal>) -> String {
         Ok(Outcome::Dispatched) => "dispatched".into(),
         Ok(Outcome::QuotaSet) => "quota set".into(),
         Ok(Outcome::LoopbackPortsSet) => "loopback".into(),
+        Ok(Outcome::Updated(a)) => format!("updated {}", a.name()),
+        Ok(Outcome::Clock(now)) => format!("clock {now}"),
         Ok(Outcome::Confirmed(a)) => format!("confirmed {}", describe_allocation(a)),
         Ok(Outcome::Attached(a)) => format!("attached {}", describe_allocation(a)),
         Ok(Outcome::SeenOpen(a)) => format!("marked {}", a.name()),

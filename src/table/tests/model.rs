@@ -365,6 +365,10 @@ impl Model {
             | Command::Cancel { .. }
             | Command::Dispatch
             | Command::MarkOverdue { .. }
+            | Command::Tick { .. }
+            | Command::Update { .. }
+            | Command::SetNotice { .. }
+            | Command::StopIdle { .. }
             | Command::SetQuota { .. }
             | Command::SetTeam { .. } => unreachable!("the model has no queue"),
             Command::SetSizing { sizing, initial } => {
@@ -1008,10 +1012,8 @@ impl Model {
     fn unreleased(&mut self, name: &InstanceName, token: u64) -> Result<Held, &'static str> {
         let held = self.owned(name, token)?;
         match held.stop {
-            None | Some(StopCause::Unlisted | StopCause::Preempted | StopCause::Requested) => {
-                Ok(held.clone())
-            }
             Some(StopCause::Released | StopCause::Forced) => Err("NoAllocation"),
+            _ => Ok(held.clone()),
         }
     }
 

@@ -628,6 +628,7 @@ fn is_in_table(
             | Outcome::Attached(a)
             | Outcome::Lingers(a)
             | Outcome::SeenOpen(a)
+            | Outcome::Updated(a)
             | Outcome::Swapped(a),
         ) => vec![a],
         Ok(Outcome::Released(a) | Outcome::Stopping(a)) => a.iter().collect(),
@@ -645,6 +646,7 @@ fn is_in_table(
             | Outcome::Dispatched
             | Outcome::QuotaSet
             | Outcome::LoopbackPortsSet
+            | Outcome::Clock(_)
             | Outcome::AccessToken(_)
             | Outcome::Certificates { .. }
             | Outcome::AccessTokenRevoked { .. },

@@ -18,7 +18,13 @@ const OWNERS: [&str; 3] = ["ann", "bob", "cy"];
 /// Number of sequences in CI.
 const CASES: u32 = 100;
 /// Events and refusals that must occur in a full run.
-const RESULTS: [&str; 11] = [
+const RESULTS: [&str; 17] = [
+    "expired",
+    "idle",
+    "backfilled",
+    "passed over",
+    "updated",
+    "refused Denied",
     "granted",
     "cancelled",
     "stopped",
@@ -50,6 +56,12 @@ enum Op {
     Cancel(usize),
     Stop(usize),
     EndLease,
+    /// This many minutes pass.
+    Wait(u64),
+    /// Changes the time limit in minutes, or the priority.
+    Update(usize, Option<u64>, Option<i32>),
+    /// Each second allocation is idle.
+    Idle(usize),
     /// The agent of `w0` has seen all ports closed.
     Sample,
     As(Box<Command>),
@@ -91,15 +103,24 @@ fn any_submit() -> impl Strategy<Value = Op> {
     let claims = prop_oneof![4 => Just(1), 1 => 2..=3_usize]
         .prop_flat_map(|count| proptest::collection::vec(any_claim(), count));
     let priority = select(vec![0, 0, 0, 0, 5, -5]);
-    let terms = (priority, prop::bool::weighted(0.2), prop::option::weighted(0.85, 0..2_u64));
+    let wait = prop::option::weighted(0.85, (0..2_u64).prop_map(LeaseId));
+    let terms = (priority, prop::bool::weighted(0.2), wait, any_minutes(0.3));
     (select(OWNERS.to_vec()), claims, terms).prop_map(|(owner, claims, terms)| {
-        let (priority, preemptible, wait) = terms;
+        let (priority, preemptible, wait, time) = terms;
         Op::Submit {
             owner,
             claims,
-            terms: Terms { priority, preemptible, wait: wait.map(LeaseId) },
+            terms: Terms { priority, preemptible, wait, time: time.map(minutes) },
         }
     })
+}
+
+fn any_minutes(probability: f64) -> impl Strategy<Value = Option<u64>> {
+    prop::option::weighted(probability, select(vec![5, 5, 15, 50, 600]))
+}
+
+fn minutes(count: u64) -> Millis {
+    Millis(count * 60_000)
 }
 
 /// Equal requests form lines, and their owners take turns.
@@ -114,12 +135,17 @@ fn common_job(owner: &'static str) -> Op {
 fn any_setting() -> impl Strategy<Value = Command> {
     let name = || select(vec!["w0", "w1"]);
     let limit = |most: u64| prop::option::weighted(0.5, 1..most);
-    let quota = (limit(6), limit(4), limit(5)).prop_map(|(gpus, cards, ports)| Quota {
-        gpus,
-        gpu_memory_bytes: cards.map(|n| n * 80 * GIB),
-        ports,
-        ..Quota::default()
-    });
+    let quota =
+        (limit(6), limit(4), limit(5), any_minutes(0.3)).prop_map(|(gpus, cards, ports, time)| {
+            Quota {
+                max_time: time.map(minutes),
+                max_idle: Some(minutes(10)),
+                gpus,
+                gpu_memory_bytes: cards.map(|n| n * 80 * GIB),
+                ports,
+                ..Quota::default()
+            }
+        });
     let owner = select(vec![None, Some("ann"), Some("ann"), Some("@team")]);
     prop_oneof![
         3 => (owner, quota).prop_map(|(owner, quota)| set_quota(owner, quota)),
@@ -150,6 +176,10 @@ fn any_op() -> impl Strategy<Value = Op> {
         3 => of(Op::Cancel),
         1 => of(Op::Stop),
         1 => Just(Op::EndLease),
+        8 => select(vec![1, 10, 10, 45, 300]).prop_map(Op::Wait),
+        5 => (0..64_usize, any_minutes(0.6), prop::option::of(select(vec![-5, 0, 5])))
+            .prop_map(|(n, time, priority)| Op::Update(n, time, priority)),
+        4 => of(Op::Idle),
         4 => Just(Op::Sample),
         8 => any_setting().prop_map(|command| Op::As(command.into())),
     ]
@@ -195,6 +225,30 @@ impl Op {
                 nth(state.requests(), *n).map(|r| stop(r.name().as_str(), r.token(), ""))?
             }
             Op::EndLease => return Some(vec![expire(lease(0)?), grant_lease(10_000)]),
+            Op::Wait(count) => {
+                // A tick may count for only a second. Those whose `from` is not reached change nothing.
+                let (now, end) = (state.clock().now.0, state.clock().now.0 + minutes(*count).0);
+                let tick = |from| Command::Tick {
+                    from: Millis(from),
+                    elapsed: Millis(end - from),
+                    under: LEADER,
+                };
+                return Some([now, now + 1000, now + 2000].map(tick).into());
+            }
+            Op::Update(n, time, priority) => {
+                let waiting = state.requests().map(|request| (request.name(), request.token()));
+                let held = state.allocations_after(None).map(|held| (held.name(), held.token));
+                let (name, token) = nth(waiting.chain(held), *n)?;
+                update_terms(name.as_str(), token, time.map(minutes), *priority)
+            }
+            Op::Idle(n) => {
+                let idle: Vec<_> =
+                    state.allocations_after(None).skip(n % 2).step_by(2).cloned().collect();
+                let proposed =
+                    state.clone().blocked_by_idle(&idle, true).pop().map(|(head, _)| head);
+                let head = proposed.or_else(|| nth(state.requests(), *n).cloned())?;
+                stop_idle(head.name().as_str(), &Vec::from_iter(idle.iter().map(|held| &**held)))
+            }
             Op::Sample => clear("w0", &[40000, 40001, 40002, 40003], state.revision),
             Op::As(command) => Command::clone(command),
         }])
@@ -220,7 +274,13 @@ impl Run {
         }
         let events = events.iter().filter_map(|event| match event {
             Event::Dequeued { why, .. } => Some(why.name()),
+            Event::RequestChanged(head) if head.standing == Standing::PassedOver => {
+                Some("passed over")
+            }
             Event::RequestChanged(head) => Some(status(head)),
+            Event::Stopping(held) => held.stop.as_ref().map(|stop| stop.cause.name()),
+            Event::Allocated(held) if held.backfilled => Some("backfilled"),
+            Event::Updated(_) => Some("updated"),
             Event::Overdue(_) => Some("overdue"),
             _ => None,
         });
@@ -272,6 +332,10 @@ fn play(workers: usize, ops: &[(Op, bool)], snapshot_at: usize) -> BTreeMap<Stri
     let mut run = Run::default();
     (0..workers).for_each(|i| run.apply(&ORIGIN, &register(&format!("w{i}"), worker_spec(i))));
     (0..2).for_each(|_| run.apply(&ORIGIN, &grant_lease(10_000)));
+    run.apply(
+        &ORIGIN,
+        &set_quota(Some("bob"), Quota { max_idle: Some(minutes(10)), ..Quota::default() }),
+    );
     for (step, (op, dispatches)) in ops.iter().enumerate() {
         let origin = match op {
             Op::Submit { owner, .. } => origin_of(owner),

@@ -7,7 +7,8 @@
 //!
 //! - `!` marks a command that must be refused, and `(…)` hides the output of one that only prepares the table.
 //! - The prefix `leader:` sends a command as the leader instead of an operator. The prefixes `agent:` and
-//!   `operator:` send it as an identified caller with this role. Any other prefix is the name of a scheduler.
+//!   `operator:` send it as an identified caller with this role. `unix_ann:` is the Unix user ann.
+//!   Any other prefix is the name of a scheduler.
 //! - The tag `[gang]` keeps the claim of an `allocate`, and sends it together with that of the next one.
 //!
 //! Each command passes the checks of [`Table`]. It prints its outcome, and below it the revision and the events.
@@ -99,7 +100,16 @@ enum Line {
         priority: i32,
         #[arg(key, optional)]
         preemptible: bool,
+        #[arg(key)]
+        time: Option<String>,
     },
+    /// Lets this much time pass, such as `"90m"`. Only the last tick is shown.
+    Wait(String),
+    /// One tick, from this value of the clock.
+    Tick(#[arg(key = "from_s")] u64, #[arg(key = "elapsed_s")] u64),
+    Update(String, #[arg(key = "time")] Option<String>, #[arg(key = "priority")] Option<i32>),
+    /// `idle` is a list of allocations with commas.
+    StopIdle(String, #[arg(key = "idle")] String),
     Cancel(String),
     MarkOverdue(String),
     QuarantineGpus(String, u32),
@@ -117,6 +127,12 @@ enum Line {
         max_priority: Option<i32>,
         #[arg(key)]
         max_waiting: Option<u64>,
+        #[arg(key)]
+        max_time: Option<String>,
+        #[arg(key)]
+        max_idle: Option<String>,
+        #[arg(key)]
+        max_grace: Option<String>,
     },
     /// `members` is a list with commas.
     SetTeam(String, #[arg(key = "members")] String),
@@ -279,6 +295,7 @@ impl goldenscript::Runner for Runner {
                 wait,
                 priority,
                 preemptible,
+                time,
             } => {
                 let mut asked = match worker {
                     Some(worker) => claim(name, worker),
@@ -299,20 +316,62 @@ impl goldenscript::Runner for Runner {
                     priority: *priority,
                     preemptible: *preemptible,
                     wait: wait.map(LeaseId),
+                    time: time.as_ref().map(duration),
                 };
                 match terms == Terms::default() {
                     true => allocate(&claims),
                     false => submit(&claims, terms),
                 }
             }
+            Line::Wait(time) => {
+                let (end, mut text) =
+                    (Millis(state.clock().now.0 + duration(time).0), String::new());
+                while let left @ 1.. = end.since(self.table.state.clock().now).0 {
+                    text = self.apply(&ORIGIN, tick(&self.table.state, left))?;
+                }
+                return Ok(text);
+            }
+            Line::Tick(from_s, elapsed_s) => Command::Tick {
+                from: Millis(from_s * 1000),
+                elapsed: Millis(elapsed_s * 1000),
+                under: LEADER,
+            },
+            Line::Update(name, time, priority) => {
+                update_terms(name, token_of(name, None), time.as_ref().map(duration), *priority)
+            }
+            Line::StopIdle(name, idle) => stop_idle(
+                name,
+                &Vec::from_iter(idle.split(',').filter_map(held).map(|held| &**held)),
+            ),
             Line::Cancel(name) => cancel(&[claim(name, "any")]),
             Line::MarkOverdue(name) => mark_overdue(name, token_of(name, None)),
             Line::QuarantineGpus(name, index) => quarantine_gpus(name, &[*index]),
-            &Line::SetQuota { ref owner, gpus, gpu_gib, ports, max_priority, max_waiting } => {
+            &Line::SetQuota {
+                ref owner,
+                gpus,
+                gpu_gib,
+                ports,
+                max_priority,
+                max_waiting,
+                ref max_time,
+                ref max_idle,
+                ref max_grace,
+            } => {
+                let [max_time, max_idle, max_grace] =
+                    [max_time, max_idle, max_grace].map(|text| text.as_ref().map(duration));
                 let gpu_memory_bytes = gpu_gib.map(|gib| gib * GIB);
                 set_quota(
                     owner.as_deref(),
-                    Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting },
+                    Quota {
+                        gpus,
+                        gpu_memory_bytes,
+                        ports,
+                        max_priority,
+                        max_waiting,
+                        max_time,
+                        max_idle,
+                        max_grace,
+                    },
                 )
             }
             Line::SetTeam(team, members) => set_team(team, &Vec::from_iter(members.split(','))),
@@ -378,7 +437,7 @@ impl goldenscript::Runner for Runner {
             }
             Line::Show => return Ok(describe_table(state)?),
         };
-        let name = context.prefix.as_deref().unwrap_or_default();
+        let name = &context.prefix.as_deref().unwrap_or_default().replace("unix_", "unix:");
         self.apply(&Origin { caller: role.map(|role| caller(name, role)), ..ORIGIN }, command)
     }
 }
@@ -404,6 +463,10 @@ impl Runner {
     }
 }
 
+fn duration(text: impl AsRef<str>) -> Millis {
+    Millis(humantime::parse_duration(text.as_ref()).expect("a duration").as_millis() as u64)
+}
+
 /// A caller without a scope.
 fn caller(name: &str, role: Role) -> Arc<Principal> {
     Arc::new(Principal { name: name.into(), role, scope: Scope::default() })
@@ -414,7 +477,16 @@ fn describe_event(event: &Event) -> String {
         Event::Worker(worker) => format!("worker {}", worker.name),
         Event::Allocated(held) => format!("allocated {}", held.name()),
         Event::Changed(held) => format!("changed {}", held.name()),
-        Event::Stopping(held) => format!("stopping {}", held.name()),
+        Event::Stopping(held) => {
+            let grace = held.stop.as_ref().and_then(|stop| stop.grace);
+            format!(
+                "stopping {}{}",
+                held.name(),
+                grace.map_or(String::new(), |grace| format!(" within {grace}"))
+            )
+        }
+        Event::Updated(held) => format!("updated {}", held.name()),
+        Event::Tick(now) => format!("clock {now}"),
         Event::Released { allocation, why } => format!("{} {why}", allocation.name()),
         Event::LeaseGranted(lease) => format!("lease {} granted for {}", lease.id, lease.ttl),
         Event::LeaseEnded { lease, expired: true } => format!("lease {} expired", lease.id),
@@ -443,12 +515,9 @@ fn describe_event(event: &Event) -> String {
 fn describe_queue(mut state: State) -> Result<String, std::fmt::Error> {
     let (mut text, now) = (String::new(), Millis(ORIGIN.at.0 + 2 * 3_600_000));
     for (request, position) in state.queue_order().iter().zip(1..) {
-        writeln!(
-            text,
-            "{position}. {} {}",
-            request.name(),
-            state.wait_reason(request).sentence(now)
-        )?;
+        let reason = state.wait_reason(request);
+        let start = reason.starts_in().map_or(String::new(), |time| format!(" (starts in {time})"));
+        writeln!(text, "{position}. {} {}{start}", request.name(), reason.sentence(now))?;
     }
     let Usage { gpus, ports, .. } = state.idle_reserved();
     writeln!(text, "idle but reserved: {gpus} GPUs, {ports} ports")?;
@@ -472,6 +541,9 @@ fn describe_table(state: &State) -> Result<String, std::fmt::Error> {
     }
     for held in state.allocations_after(None).map(Arc::as_ref) {
         write!(text, "allocation {}", describe_allocation(held))?;
+        if let Some(remaining) = state.remaining(held) {
+            write!(text, ", {remaining} left")?;
+        }
         if let Some(reason) = &held.reason {
             write!(text, " ({reason}), confirmed: {}", held.confirmed)?;
         }

@@ -1,0 +1,149 @@
+//! The expected ends of holders, which decide where a head reserves, and who may use its reserved GPUs meanwhile
+//! (decision 31).
+//!
+//! # Example
+//!
+//! `big` needs four GPUs and has waited for 2 hours, so its *horizon* is the minimum of one hour. Each worker has three
+//! free GPUs, and one holder:
+//!
+//! ```text
+//! worker  holder    age     remaining  expected to end within the horizon?
+//! w1      service   3 days  unknown    no: it has run for long, so it will probably continue
+//! w2      train     5 h     9 days     no: users declare the maximum, so a late end is no information
+//! w3      eval      5 h     40 min     yes
+//! ```
+//!
+//! `big` reserves `w3`, and other jobs keep using `w1` and `w2`. A job with a time limit of up to 40 minutes may
+//! *backfill* the free GPUs of `w3`, because it ends before `eval`.
+
+use itertools::Itertools as _;
+
+use super::request::{Rank, Request};
+use super::reservation::overlaps;
+use crate::allocation::Allocation;
+use crate::levels::LEVEL_TIME;
+use crate::name::{InstanceName, Millis};
+use crate::state::State;
+
+const HORIZON_MIN: Millis = Millis(3_600_000);
+/// The horizon of a head grows by one part in this many of its wait.
+const WAIT_DIVISOR: u64 = 8;
+/// The time for which backfilling expects a holder without a time limit to continue.
+const UNKNOWN_REMAINING: Millis = Millis(900_000);
+
+impl State {
+    /// The part of the head's wait that it may spend on a reservation, without the minimum of an hour.
+    pub(super) fn short_horizon(&self, head: &Request) -> Millis {
+        Millis(self.clock.now.since(head.arrived_clock).0 / WAIT_DIVISOR)
+    }
+
+    fn horizon(&self, head: &Request) -> Millis {
+        self.short_horizon(head).max(HORIZON_MIN)
+    }
+
+    pub(super) fn is_expected_to_end(&self, held: &Allocation, within: Millis) -> bool {
+        let is_young = self.clock.now.since(held.granted_clock) < within;
+        let ends = self.remaining(held).is_some_and(|remaining| remaining <= within);
+        !held.overdue && (is_young || ends || held.preemptible.is_some() || held.is_leaving())
+    }
+
+    /// Whether the ages of holders matter for this head. Idle ports cost little, so a head without GPUs always reserves.
+    pub(super) fn considers_ages(&self, head: &Request) -> bool {
+        self.feature_level >= LEVEL_TIME && head.wants_gpus()
+    }
+
+    /// Whether the head may reserve resources of this holder.
+    pub(super) fn may_wait_for(&self, head: &Request, held: &Allocation) -> bool {
+        let always = !self.considers_ages(head) || head.priority > held.priority.min(0);
+        !held.overdue && (always || self.is_expected_to_end(held, self.horizon(head)))
+    }
+
+    /// The holders that keep the head from its reserved places after all others have ended. A holder of a share is no
+    /// obstacle if the GPU has room for both.
+    pub(super) fn obstacles(
+        &self,
+        head: &Request,
+        stays: impl Fn(&Allocation) -> bool,
+    ) -> Vec<&Allocation> {
+        let staying =
+            |name: &InstanceName| self.allocation(name).map(|h| &**h).filter(|h| stays(h));
+        let mut found = Vec::new();
+        for (claim, place) in head.claims.iter().zip(head.places()) {
+            let Some(worker) = self.worker(&place.worker) else { continue };
+            for wanted in &place.gpus {
+                let Some(gpu) = worker.gpus.iter().find(|gpu| gpu.index == wanted.index) else {
+                    continue;
+                };
+                let holders =
+                    gpu.holders().filter_map(|(name, share)| Some((staying(name)?, share)));
+                let holders = holders.collect_vec();
+                let taken: u64 = holders.iter().map(|(_, share)| gpu.taken_bytes(*share)).sum();
+                if wanted.exclusive || taken + wanted.memory_bytes > gpu.capacity_bytes {
+                    found.extend(holders.into_iter().map(|(held, _)| held));
+                }
+            }
+            let ports = place.ports.iter().map(|port| port.number);
+            found.extend(ports.filter_map(|port| staying(worker.pool_of(port)?.holder(port)?)));
+            if claim.memory_bytes > worker.free_memory_bytes() {
+                let holders = worker.allocations.keys().filter_map(staying);
+                let holders = holders.filter(|held| held.claim.memory_bytes > 0).collect_vec();
+                let taken: u64 = holders.iter().map(|held| held.claim.memory_bytes).sum();
+                if taken + claim.memory_bytes > worker.spec.memory_bytes {
+                    found.extend(holders);
+                }
+            }
+        }
+        found
+    }
+
+    /// Whether all holders in the way of the head's reservation are expected to end within this time.
+    pub(super) fn is_expected_to_start(&self, head: &Request, within: Millis) -> bool {
+        self.obstacles(head, |held| !self.is_expected_to_end(held, within)).is_empty()
+    }
+
+    /// The longest time limit with which a request may use the head's reserved GPUs.
+    pub(super) fn backfill_window(&self, head: &Request) -> Millis {
+        if head.has_victims() || !self.considers_ages(head) {
+            return Millis(0);
+        }
+        let counts = |held: &Allocation| {
+            !held.backfilled && held.preemptible.is_none() && !held.is_leaving()
+        };
+        let holders = self.obstacles(head, counts).into_iter();
+        let last = holders.map(|held| self.remaining(held).unwrap_or(UNKNOWN_REMAINING)).max();
+        last.unwrap_or_default().min(self.horizon(head))
+    }
+
+    /// Whether a later request with this rank and time limit may use the head's reserved resources.
+    pub(super) fn lends(&self, head: &Request, rank: Rank, time: Option<Millis>) -> bool {
+        // A reservation behind old holders exists only because of the head's priority.
+        let binds_only_lower = || {
+            self.considers_ages(head)
+                && rank.priority_gap == head.rank().priority_gap
+                && !self.is_expected_to_start(head, self.horizon(head))
+        };
+        let backfills = || time.is_some_and(|time| time <= self.backfill_window(head));
+        !head.has_victims() && (rank.preemptible || backfills() || binds_only_lower())
+    }
+
+    /// The heads that have reserved a resource of this allocation.
+    pub(crate) fn heads_waiting_for<'a>(
+        &'a self,
+        held: &'a Allocation,
+    ) -> impl Iterator<Item = &'a Request> {
+        let heads = self.queue.reserved_on.values(held.worker.clone());
+        let heads = heads.map(|rank| &**self.queue.get(rank.arrived));
+        heads.filter(|head| head.reserved_on(&held.worker).any(|at| overlaps(held, at)))
+    }
+
+    /// The head that limits the remaining time of a backfilled allocation the most, and that limit.
+    pub(crate) fn narrowest_backfill<'a>(
+        &'a self,
+        held: &'a Allocation,
+    ) -> Option<(&'a InstanceName, Millis)> {
+        let heads = self.heads_waiting_for(held).filter(|_| held.backfilled);
+        heads
+            .map(|head| (head.name(), self.backfill_window(head)))
+            .min_by_key(|(_, window)| *window)
+    }
+}
