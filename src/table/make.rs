@@ -509,6 +509,7 @@ pub struct Parts {
     pub sizing: Option<Sizing>,
     pub demand: Demand,
     pub queue: Vec<QueueRecord>,
+    pub clock: Clock,
 }
 
 /// The record of a worker.
@@ -551,6 +552,7 @@ impl Parts {
             sizing: state.sizing(),
             demand: state.demand().clone(),
             queue: state.queue_records().collect(),
+            clock: state.clock(),
         }
     }
 
@@ -560,6 +562,7 @@ impl Parts {
         let lease = |(id, ttl, owner)| restore.lease(id, ttl, owner);
         self.leases.into_iter().try_for_each(lease)?;
         restore.access_tokens(self.access_tokens);
+        restore.clock(self.clock);
         for WorkerPart {
             name,
             spec,
