@@ -147,6 +147,9 @@ class Fake:
     def allocator_attach(self, request: Json) -> Answer:
         return self.update(request, lease=request["lease"])
 
+    def allocator_update(self, request: Json) -> Answer:
+        return self.update(request, timeMs=request["timeMs"])
+
     def allocator_reportconflict(self, request: Json) -> Answer:
         if request["name"] not in self.held:
             return self.update(request)
