@@ -282,8 +282,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             claim.lease = args.lease.unwrap_or(0);
         }
     }
-    let (RankFlags { priority, preemptible }, dry_run) = (args.rank, args.dry_run);
-    let mut request = v1::AllocateRequest { claims, dry_run, priority, preemptible, wait_lease: 0 };
+    let mut request = v1::AllocateRequest { dry_run: args.dry_run, ..args.rank.request(claims) };
     // The first attempt does not join the queue. If the user retries a command that was granted, this attempt returns
     // its allocations. A waiting request would release them if it were interrupted.
     let granted = match client.submit(request.clone()).await {
@@ -293,7 +292,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             // ones if a restore from a backup has dropped the request.
             let chosen = request.claims.iter_mut().filter(|claim| !has_own_uid && claim.uid == uid);
             chosen.for_each(|claim| claim.uid.clear());
-            queue::wait_for_grant(&client, request, args.wait).await?
+            queue::wait_for_grant(&client, request, Some(args.wait)).await?
         }
         Err(error) => {
             let again = CliError::repeat_with(format!("--uid {uid} --known-revision {known}"));

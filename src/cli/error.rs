@@ -266,6 +266,9 @@ fn refusal_hint(refused: &Refused, reason: Option<Reason>) -> Option<String> {
         (Code::PermissionDenied, _) if refused.status.message().contains("can use priorities") => {
             "an operator raises the limit with `portwarden quota set OWNER --max-priority N`"
         }
+        (Code::PermissionDenied, _) if refused.status.message().contains("can hold GPUs for") => {
+            "use a shorter --time; an operator raises the limit with `portwarden quota set OWNER --max-time TIME`"
+        }
         (Code::PermissionDenied, _) if refused.status.message().starts_with("unix:") => {
             "users can change only their own allocations (`portwarden list --mine`); root and the user of \
              `portwarden up` can change all, except on a machine that has joined as a worker"

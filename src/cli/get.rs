@@ -44,6 +44,8 @@ fn text(allocation: &v1::Allocation, has_uid: bool) -> String {
         _ => String::new(),
     };
     output::allocations([allocation])
+        .column(Wide, "TIME LIMIT", |a| output::time_limit(a.time_ms))
+        .column(Wide, "PRIORITY", |a| a.priority)
         .column(Wide, "GRANTED BY", |a| &a.granted_by)
         .column(Wide, "CONFIRM WITHIN", deadline)
         .column(Wide, "HANDLE", |a| a.handle().map(ToString::to_string).unwrap_or_default())

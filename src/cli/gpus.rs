@@ -35,7 +35,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
   portwarden gpus --worker gpu1 -o json
 
 The bar shows the used memory (█), the rest of the granted memory (▒), and the
-free memory (·). Each holder has its owner, program, age and name.
+free memory (·). Each holder has its owner, program, age, time left and name.
 A process that was started without portwarden has its user, program and pid.
 
 The agents measure the usage, by default every 5 s. A `?` means that it is
@@ -120,6 +120,7 @@ struct Holder {
     program: Option<String>,
     phase: &'static str,
     granted_at_ms: u64,
+    remaining_ms: Option<u64>,
     granted_bytes: u64,
     exclusive: bool,
     used_bytes: Option<u64>,
@@ -281,6 +282,7 @@ impl Holder {
             program: output::non_empty(&held.program).map(String::from),
             phase: held.phase().as_str_name(),
             granted_at_ms: held.granted_at_ms,
+            remaining_ms: held.remaining_ms,
             granted_bytes: share.memory_bytes,
             exclusive: share.exclusive,
             used_bytes: measured.map(|holder| holder.used_bytes),

@@ -60,6 +60,8 @@ pub enum Kind {
     Name,
     /// Numbers, times and keywords. The column never shrinks.
     Fixed,
+    /// Like `Fixed`, but the column is shown only if a row has a value.
+    Optional,
     /// The cell is cut, and ends with `…`.
     Elastic,
     /// An address or ports, which users need to connect. Like `Elastic`, but the column is the last to shrink.
@@ -175,7 +177,7 @@ impl Column {
     fn is_shown(&self, format: Format) -> bool {
         match self.kind {
             Kind::Wide => format == Format::Wide,
-            Kind::Remark => self.cells.iter().any(|cell| !cell.is_empty()),
+            Kind::Remark | Kind::Optional => self.cells.iter().any(|cell| !cell.is_empty()),
             _ => true,
         }
     }

@@ -48,6 +48,7 @@ mod globals;
 mod gpus;
 mod help;
 mod history;
+mod hold;
 mod join_token;
 mod layout;
 mod lease;
@@ -75,6 +76,7 @@ mod tests;
 mod token;
 mod ui;
 mod up;
+mod update;
 mod watch;
 mod worker;
 
@@ -179,6 +181,10 @@ pub enum Everyday {
     Ui(ui::Args),
     /// Stop what `up` has started; programs keep running
     Down(down::Args),
+    /// Hold GPUs without a program, and print their variables
+    Hold(hold::Args),
+    /// Change the time limit or the priority of a job
+    Update(update::Args),
     /// Show one allocation
     Get(get::Args),
     /// Show and limit what each user can hold
@@ -322,6 +328,8 @@ async fn run(cli: Cli) -> ExitCode {
         Command::Everyday(command) => match command {
             Everyday::Up(args) => up::run(*args, globals).await,
             Everyday::Run(args) => run::run(*args, globals).await,
+            Everyday::Hold(args) => hold::run(args, globals).await,
+            Everyday::Update(args) => update::run(args, globals).await,
             Everyday::Stop(args) => stop::run(args, globals).await,
             Everyday::Adopt(args) => adopt::run(args, globals).await,
             Everyday::List(args) => list::run(args, globals).await,

@@ -1,16 +1,17 @@
-//! `portwarden list`: lists allocations. `release` and `stop` use the same selection.
+//! `portwarden list`: lists allocations. `release`, `stop` and `update` use the same selection.
 
 use std::process::ExitCode;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
-use portwarden_table::WorkerName;
+use portwarden_table::{InstanceName, WorkerName};
 
 use super::globals::Globals;
 use super::layout::Kind::Wide;
 use super::output::Format;
-use super::{output, parse};
+use super::queue::{self, Named};
+use super::{output, parse, question};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -75,7 +76,7 @@ fn phase() -> impl TypedValueParser<Value = v1::Phase> {
 
 impl Selection {
     /// Returns the selected requests of the queue, by position. They have neither a phase nor ports yet.
-    pub async fn waiting(&self, client: &Client) -> Result<Vec<v1::WaitingRequest>, ClientError> {
+    async fn waiting(&self, client: &Client) -> Result<Vec<v1::WaitingRequest>, ClientError> {
         if self.phase.is_some() || self.port.is_some() {
             return Ok(Vec::new());
         }
@@ -110,6 +111,58 @@ impl Selection {
             client.worker_get(worker, Some(read)).await?;
         }
         Ok(found)
+    }
+}
+
+// A name or a selection, for commands that change both waiting requests and allocations.
+#[derive(Debug, clap::Args)]
+pub(super) struct Targets {
+    /// Name of the instance
+    #[arg(
+        value_parser = parse::name::<InstanceName>,
+        required_unless_present_any = SELECTION,
+        conflicts_with_all = SELECTION
+    )]
+    name: Option<String>,
+    /// Do not ask before changing a selection
+    #[arg(long, conflicts_with = "name")]
+    yes: bool,
+    #[command(flatten, next_help_heading = "Selection")]
+    selection: Selection,
+}
+
+impl Targets {
+    /// Returns the requests and allocations. For a selection, the user must first agree to `question`.
+    pub async fn find(
+        &self,
+        client: &Client,
+        question: &str,
+        format: Format,
+    ) -> anyhow::Result<(Vec<v1::WaitingRequest>, Vec<v1::Allocation>)> {
+        if let Some(name) = &self.name {
+            return Ok(match queue::look_up(client, name).await? {
+                Named::Granted(held) => (Vec::new(), vec![*held]),
+                Named::Waiting(request) => (vec![*request], Vec::new()),
+            });
+        }
+        let waiting = self.selection.waiting(client).await?;
+        let found = self.selection.clone().list(client, v1::ReadOptions::default(), false).await?;
+        if self.yes || waiting.is_empty() && found.is_empty() {
+            return Ok((waiting, found));
+        }
+        let mut selected = Vec::new();
+        if !waiting.is_empty() {
+            let table = queue::table(&waiting).render(format);
+            output::note(&format!("these waiting requests are selected:\n{table}"));
+            selected.push(format!("{} waiting requests", waiting.len()));
+        }
+        if !found.is_empty() {
+            let table = output::allocations(&found).render(format);
+            output::note(&format!("these allocations are selected:\n{table}"));
+            selected.push(format!("{} allocations", found.len()));
+        }
+        question::ask(&format!("{} are selected", selected.join(" and ")), question)?;
+        Ok((waiting, found))
     }
 }
 

@@ -18,7 +18,7 @@ use portwarden_table::{Millis, Sizing};
 use serde::Serialize;
 
 pub use super::layout::Format;
-use super::layout::Kind::{Elastic, Endpoint, Fixed, Name, Remark, Wide};
+use super::layout::Kind::{Elastic, Endpoint, Fixed, Name, Optional, Remark, Wide};
 use super::layout::{Table, printable, wrap};
 
 /// Writes to stdout. It is not an error if the reader has closed the pipe, as in `portwarden list | head`.
@@ -125,10 +125,16 @@ json_objects! {
         confirm_within_ms, swaps, memory_bytes,
         program: non_empty(&a.program),
         stop: a.stop.as_ref().map(Stop),
-        preemptible,
+        preemptible, priority,
+        time_ms: NonZero::new(a.time_ms),
+        remaining_ms,
+        notice: non_empty(&a.notice),
     }
 
-    Stop(s: v1::Stop) { cause: s.cause().as_str_name(), reason: non_empty(&s.reason), by: non_empty(&s.by), at_ms }
+    Stop(s: v1::Stop) {
+        cause: s.cause().as_str_name(), reason: non_empty(&s.reason), by: non_empty(&s.by), at_ms,
+        grace_ms: NonZero::new(s.grace_ms),
+    }
 
     Port(p: v1::Port) { name: non_empty(&p.name), range, number }
 
@@ -235,6 +241,7 @@ pub fn allocations<'a>(
         .column(Endpoint, "PORTS", |a| ports_text(&a.ports))
         .column(Elastic, "GPUS", |a| gpus_text(&a.gpus))
         .column(Fixed, "AGE", |a| since(a.granted_at_ms))
+        .column(Optional, "LEFT", |a| a.remaining_ms.map(duration).unwrap_or_default())
         .column(Wide, "PHASE", |a| a.phase().as_str_name())
         .column(Remark, "NOTE", allocation_note)
         .column(Wide, "ADDRESS", |a| &a.address)
@@ -254,7 +261,9 @@ fn allocation_note(a: &v1::Allocation) -> String {
         v1::Phase::Bound | v1::Phase::Unspecified => None,
     };
     let stop = a.stop.as_ref().map(|stop| format!("{stop} ({} ago)", since(stop.at_ms)));
-    [phase, stop, a.preemptible.then(|| "preemptible".into())].into_iter().flatten().join("; ")
+    let notice = non_empty(&a.notice).filter(|_| stop.is_none()).map(String::from);
+    let preemptible = a.preemptible.then(|| "preemptible".into());
+    [phase, stop, notice, preemptible].into_iter().flatten().join("; ")
 }
 
 pub fn labels_text(labels: &BTreeMap<String, String>) -> String {
@@ -271,6 +280,11 @@ pub fn duration(ms: u64) -> String {
         _ => (seconds / 86_400, 'd', seconds / 3_600 % 24, 'h'),
     };
     if small == 0 { format!("{large}{unit}") } else { format!("{large}{unit}{small}{small_unit}") }
+}
+
+/// Formats a time limit, for which 0 means "none".
+pub fn time_limit(ms: u64) -> String {
+    if ms == 0 { String::new() } else { duration(ms) }
 }
 
 /// Formats the time that has passed since a Unix time in milliseconds.

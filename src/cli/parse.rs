@@ -54,6 +54,20 @@ pub fn stop_delay(text: &str) -> Result<Duration, String> {
     duration_in(Duration::ZERO..=DAY, "0s to 24h", text)
 }
 
+/// Parses a time limit.
+pub fn time(text: &str) -> Result<Duration, String> {
+    let [least, most] = [limits::SPAN_MIN_MS, limits::TIME_MAX_MS].map(Duration::from_millis);
+    duration_in(least..=most, "1s to 3650d", text)
+}
+
+/// Parses a time in a quota, in which 0 means no limit.
+pub fn time_or_none(text: &str) -> Result<Duration, String> {
+    match text {
+        "none" | "0" | "0s" => Ok(Duration::ZERO),
+        _ => time(text).map_err(|why| format!("{why}, or `none`")),
+    }
+}
+
 pub fn priority(text: &str) -> Result<i32, String> {
     let most = limits::PRIORITY_MAX;
     let priority = text.parse().ok().filter(|priority| (-most..=most).contains(priority));

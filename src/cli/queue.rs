@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::error::CliError;
 use super::globals::Globals;
-use super::layout::Kind::{Elastic, Fixed, Name, Remark, Wide};
+use super::layout::Kind::{Elastic, Fixed, Name, Optional, Remark, Wide};
 use super::layout::Table;
 use super::output::{self, json_objects};
 use super::parse;
@@ -26,8 +26,10 @@ const INTERRUPTED: u8 = 130;
   portwarden queue
   portwarden queue --worker gpu1 -o json
 
-A higher priority goes first. At equal priority, owners take turns. The position
-is an estimate: a request can pass those that need other ports and GPUs.
+A higher priority goes first. At equal priority, the owner on the fewest GPUs
+goes first. The position is an estimate: a request can pass those that need
+other ports and GPUs. STARTS IN is an estimate too, from the time limits of the
+jobs in the way.
 
 `portwarden stop NAME` takes a request out of the queue.")]
 pub struct Args {
@@ -39,9 +41,13 @@ pub struct Args {
     selector: Option<String>,
 }
 
-// The flags that decide the rank of a request.
+// The flags that decide when a request is granted, and for how long.
 #[derive(Debug, clap::Args)]
 pub(super) struct RankFlags {
+    /// Time limit from the grant, such as 4h (1s to 3650d); a short one can start earlier [default: that of your quota,
+    /// or none]
+    #[arg(long, value_name = "DURATION", value_parser = parse::time)]
+    pub time: Option<Duration>,
     /// Priority in the queue, -1000 to 1000; a higher one goes first
     #[arg(
         long,
@@ -57,6 +63,14 @@ pub(super) struct RankFlags {
     pub preemptible: bool,
 }
 
+impl RankFlags {
+    pub fn request(&self, claims: Vec<v1::Claim>) -> v1::AllocateRequest {
+        let &RankFlags { time, priority, preemptible } = self;
+        let time_ms = time.map_or(0, parse::ms);
+        v1::AllocateRequest { claims, priority, preemptible, time_ms, ..Default::default() }
+    }
+}
+
 json_objects! {
     Request(r: v1::WaitingRequest) {
         name: r.name(),
@@ -64,6 +78,8 @@ json_objects! {
         owner, priority,
         reason: output::non_empty(&r.reason),
         names, uid, ticket, preemptible, lease, queued_at_ms, gpus, ports,
+        time_ms: std::num::NonZero::new(r.time_ms),
+        starts_in_ms,
     }
 }
 
@@ -91,7 +107,9 @@ pub(super) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingReq
         .column(Fixed, "NEEDS", |r| output::amounts(r.gpus.into(), r.ports.into()))
         .column(Fixed, "PRIORITY", |r| r.priority)
         .column(Wide, "PREEMPTIBLE", |r| if r.preemptible { "yes" } else { "no" })
+        .column(Wide, "TIME LIMIT", |r| output::time_limit(r.time_ms))
         .column(Fixed, "WAITING", |r| output::since(r.queued_at_ms))
+        .column(Optional, "STARTS IN", |r| r.starts_in_ms.map(output::duration).unwrap_or_default())
         .column(Remark, "REASON", |r| &r.reason)
 }
 
@@ -100,7 +118,7 @@ pub(super) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingReq
 pub(super) async fn wait_for_grant(
     client: &Client,
     request: v1::AllocateRequest,
-    wait: Duration,
+    wait: Option<Duration>,
 ) -> anyhow::Result<Vec<v1::Allocation>> {
     let interrupted = stop_signals(1)?;
     let mut waiter = Keeper::start(client.clone()).wait_for(request);
@@ -109,7 +127,7 @@ pub(super) async fn wait_for_grant(
         report.update(place).iter().for_each(|text| output::note(text))
     };
     let granted = tokio::select! {
-        granted = waiter.granted_before(Some(Instant::now() + wait), show) => granted.map_err(to_cli_error),
+        granted = waiter.granted_before(wait.map(|wait| Instant::now() + wait), show) => granted.map_err(to_cli_error),
         () = interrupted => {
             Err(CliError::Program { text: "stopped by a signal".into(), code: INTERRUPTED }.into())
         }
@@ -177,7 +195,7 @@ pub(super) async fn remove(
 }
 
 /// Returns the allocations of a request that has left the queue.
-async fn allocations_of(
+pub(super) async fn allocations_of(
     client: &Client,
     request: &v1::WaitingRequest,
 ) -> Result<Vec<v1::Allocation>, ClientError> {

@@ -1,6 +1,7 @@
 //! `portwarden quota`: limits what each owner can hold, and groups owners into teams.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use itertools::Itertools as _;
 use nix::unistd::User;
@@ -21,7 +22,7 @@ const DEFAULT: &str = "(default)";
 #[command(after_long_help = "Examples:
   portwarden quota list
   portwarden quota set alice --gpus 4 --ports 100
-  portwarden quota set --default --gpus 2 --max-priority 0
+  portwarden quota set --default --max-time 24h --max-idle 2h
 
 An owner is a Unix user (unix:alice), a token or certificate (token:ci), or a
 team (@ml). A name without a prefix is a token or certificate if the cluster has
@@ -85,10 +86,12 @@ struct Target {
     after_long_help = "Examples:
   portwarden quota set alice --gpus 4 --ports 100
   portwarden quota set @ml --gpu-memory 640GiB --max-priority 10
-  portwarden quota set --default --gpus 2 --max-priority 0
+  portwarden quota set --default --gpus 2 --max-time 24h --max-idle 2h
+  portwarden quota set llm-service --max-time none --max-idle none
 
 Limits that you do not give stay as they are. An owner without a limit of its
-own has that of the default quota. `quota remove` removes all limits."
+own has that of the default quota. `quota remove` removes all limits. The
+default quota applies --max-time and --max-idle only to Unix users."
 )]
 struct Set {
     #[command(flatten)]
@@ -100,7 +103,7 @@ struct Set {
 #[derive(Debug, clap::Args)]
 #[group(required = true)]
 struct Limits {
-    /// Number of GPUs; a shared one counts as a whole
+    /// Number of GPUs; a shared one counts once, as a whole
     #[arg(long, value_name = "N")]
     gpus: Option<u64>,
     /// Memory on all GPUs together, such as 80GiB
@@ -109,12 +112,21 @@ struct Limits {
     /// Number of ports
     #[arg(long, value_name = "N")]
     ports: Option<u64>,
-    /// Highest priority of a request
+    /// Highest priority of a request [default: 0 for Unix users who are no operators]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse::priority)]
     max_priority: Option<i32>,
     /// Number of waiting requests
     #[arg(long, value_name = "N")]
     max_waiting: Option<u64>,
+    /// Default and maximum of --time for later grants of GPUs, or `none`
+    #[arg(long, value_name = "DURATION", value_parser = parse::time_or_none)]
+    max_time: Option<Duration>,
+    /// Time after which idle GPUs go to a waiting request, or `none`
+    #[arg(long, value_name = "DURATION", value_parser = parse::time_or_none)]
+    max_idle: Option<Duration>,
+    /// Time in which a program must end when the cluster stops it [default: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = parse::time)]
+    max_grace: Option<Duration>,
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
@@ -124,9 +136,16 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Command::List { owner } => owner,
         Command::Set(Set { target, limits }) => {
             let owner = target.owner.unwrap_or_default();
-            let Limits { gpus, gpu_memory, ports, max_priority, max_waiting } = limits;
-            let given =
-                v1::Quota { gpus, gpu_memory_bytes: gpu_memory, ports, max_priority, max_waiting };
+            let given = v1::Quota {
+                gpus: limits.gpus,
+                gpu_memory_bytes: limits.gpu_memory,
+                ports: limits.ports,
+                max_priority: limits.max_priority,
+                max_waiting: limits.max_waiting,
+                max_time_ms: limits.max_time.map(parse::ms),
+                max_idle_ms: limits.max_idle.map(parse::ms),
+                max_grace_ms: limits.max_grace.map(parse::ms),
+            };
             let old = rows(&client, Some(&owner)).await?.pop().map(|row| row.quota);
             client.quota_set(&owner, or(given, old.unwrap_or_default())).await?;
             Some(owner)
@@ -177,6 +196,9 @@ fn or(first: v1::Quota, second: v1::Quota) -> v1::Quota {
         ports: first.ports.or(second.ports),
         max_priority: first.max_priority.or(second.max_priority),
         max_waiting: first.max_waiting.or(second.max_waiting),
+        max_time_ms: first.max_time_ms.or(second.max_time_ms),
+        max_idle_ms: first.max_idle_ms.or(second.max_idle_ms),
+        max_grace_ms: first.max_grace_ms.or(second.max_grace_ms),
     }
 }
 
@@ -214,6 +236,11 @@ async fn rows(client: &Client, only: Option<&str>) -> anyhow::Result<Vec<Row>> {
             preemptible_ports: row.preemptible_ports,
         };
         let (owner, quota, members) = (row.owner, row.quota.unwrap_or_default(), row.members);
+        let default =
+            match owner.starts_with("unix:") || members.iter().any(|it| it.starts_with("unix:")) {
+                true => default,
+                false => v1::Quota { max_time_ms: None, max_idle_ms: None, ..default },
+            };
         Row { owner: Some(owner), quota, limits: or(quota, default), used: Some(used), members }
     });
     Ok(match only {
@@ -241,8 +268,19 @@ fn print(format: Format, rows: &[Row]) -> anyhow::Result<()> {
         .column(Elastic, "PREEMPTIBLE", |r| r.used.map(preemptible).unwrap_or_default())
         .column(Fixed, "WAITING", waiting)
         .column(Fixed, "MAX PRIORITY", |r| r.limits.max_priority.iter().join(""))
-        .column(Remark, "MEMBERS", |r| r.members.join(", "));
+        .column(Remark, "NOTE", note);
     output::print(format, &rows, || table.render(format))
+}
+
+/// Describes the time limits of an owner, and the members of a team.
+fn note(row: &Row) -> String {
+    let v1::Quota { max_time_ms, max_idle_ms, max_grace_ms, .. } = row.limits;
+    let times = [("time", max_time_ms), ("idle", max_idle_ms), ("grace", max_grace_ms)];
+    let times = times.into_iter().filter_map(|(what, ms)| {
+        Some(format!("max {what} {}", output::duration(ms.filter(|ms| *ms > 0)?)))
+    });
+    let members = (!row.members.is_empty()).then(|| format!("members {}", row.members.join(", ")));
+    times.chain(members).join("; ")
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@ use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
 use portwarden_machine::agent::worker_of_host;
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
-use portwarden_proto::PRIVATE_LABEL;
 use portwarden_proto::v1::claim::Placement;
+use portwarden_proto::{HOLD_PROGRAM, PRIVATE_LABEL};
 use portwarden_table::{InstanceName, WorkerName, limits};
 use tracing::info;
 
@@ -32,6 +32,8 @@ use super::{output, parse};
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
 /// The exit code after a preemption: `EX_TEMPFAIL` of sysexits.h.
 const PREEMPTED: u8 = 75;
+/// The exit code after the time limit, as of timeout(1).
+const EXPIRED: u8 = 124;
 /// The exit code after `portwarden stop`. A shell shows it for a program that SIGTERM has ended.
 const STOPPED: u8 = 143;
 /// Length of the program's name in a generated name.
@@ -47,7 +49,7 @@ const NAME_STEM_BYTES: usize = 32;
     override_usage = "portwarden run [OPTIONS] [NAME] -- <CMD>...",
     after_long_help = "Examples:
   portwarden run --gpus 1 -- python train.py
-  portwarden run --gpus 2 --wait 10m --priority 10 -- python train.py
+  portwarden run --gpus 2 --time 4h --wait 10m -- python train.py
   portwarden run --gpus 4 --preemptible --requeue -- python sweep.py
   portwarden run web --ports 1 -- python3 -m http.server {port}
   portwarden run llm --ports 1 --ready /health -- llama-server --port {port}
@@ -63,6 +65,15 @@ program have ended.
 
 If the ports or GPUs are busy, `run` waits for its turn, and prints its place
 and the reason. Ctrl-C leaves the queue; `portwarden queue` shows it.
+
+`run` warns shortly before the end of --time, and `portwarden update` extends
+it. If the cluster stops the program (time, idleness or preemption), the quota's
+grace of 5m limits --stop-delay and --stop-timeout: SIGTERM comes after half of
+it at the latest, and SIGKILL after nine tenths.
+
+If NAME is a `portwarden hold` of yours, the program runs in it, with its time
+limit and priority. The hold stays afterwards, unless the job was asked to stop
+or `run` has received SIGTERM.
 
 {port}, {ports}, {port:NAME}, {gpus}, {address} and {cidfile} are replaced in
 the arguments, except after a $. The environment has PORT (the first port),
@@ -108,8 +119,10 @@ Otherwise:
   5        nothing was free within --wait, or the request can never fit
   6        the program was not ready in time, or the lease was lost
   75       the program was preempted
+  124      the time limit is over
   126, 127 the program cannot be started; `run` also checks before it waits
-  143      `portwarden stop` has ended the program or the wait"
+  143      `portwarden stop` has ended the program or the wait, or the
+           program's GPUs were idle for longer than the quota allows"
 )]
 pub struct Args {
     /// Name of the instance, unique in the cluster [default: the program's name with a random suffix]
@@ -281,6 +294,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         wait: args.wait,
         priority: args.rank.priority,
         preemptible: args.rank.preemptible,
+        time: args.rank.time,
         requeue: args.requeue,
         retries: args.retries,
         lease_ttl: args.lease_ttl,
@@ -326,16 +340,16 @@ pub(super) fn with_tip(
     error
 }
 
-/// The file name of a program, in a form that a claim accepts.
+/// The file name of a program, in a form that a claim accepts and that does not mark it as a hold.
 pub(super) fn program_name(program: &OsStr) -> String {
     let file = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
     let mut name = file.replace(char::is_control, "?");
     name.truncate(name.floor_char_boundary(limits::PROGRAM_MAX_BYTES));
-    name
+    if name == HOLD_PROGRAM { format!("./{name}") } else { name }
 }
 
 /// A name such as `python3-5f3a9c01`. It has nothing of the arguments, which can contain secrets.
-fn generated_name(program: &OsStr, random: u32) -> String {
+pub(super) fn generated_name(program: &OsStr, random: u32) -> String {
     let file = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
     let words = file.split(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c));
     let words = words.map(|word| word.trim_matches(['.', '_'])).filter(|word| !word.is_empty());
@@ -387,6 +401,7 @@ fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
             CliError::Program { text, code }.into()
         }
         RunError::Preempted(_) => CliError::Program { text, code: PREEMPTED }.into(),
+        RunError::Expired(_) => CliError::Program { text, code: EXPIRED }.into(),
         RunError::Host(_) => anyhow::anyhow!(text),
     })
 }

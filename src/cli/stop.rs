@@ -11,16 +11,13 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Filter};
 use portwarden_proto::{Precondition, v1};
-use portwarden_table::InstanceName;
 use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
 use super::error::CliError;
 use super::globals::Globals;
-use super::list::{SELECTION, Selection};
-use super::output::Format;
-use super::queue::{self, Named};
-use super::{output, parse, question};
+use super::list::Targets;
+use super::{output, parse, queue};
 
 /// The command reports what it waits for after this time. Most programs have ended by then.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,24 +44,14 @@ and asks first; scripts must pass --yes.
 Exit code 3: there is no such allocation. Exit code 6: --wait is over. The
 request to stop stays valid then, and also if you interrupt the command.")]
 pub struct Args {
-    /// Name of the instance
-    #[arg(
-        value_parser = parse::name::<InstanceName>,
-        required_unless_present_any = SELECTION,
-        conflicts_with_all = SELECTION
-    )]
-    name: Option<String>,
     /// Reason to show to the holder
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
     /// How long to wait for the end; 0s does not wait [default: as long as a holder renews its lease, and 1m more]
     #[arg(long, value_name = "DURATION", value_parser = parse::wait)]
     wait: Option<Duration>,
-    /// Do not ask before stopping a selection
-    #[arg(long, conflicts_with = "name")]
-    yes: bool,
-    #[command(flatten, next_help_heading = "Selection")]
-    selection: Selection,
+    #[command(flatten)]
+    targets: Targets,
 }
 
 /// The JSON of the command: the names of the allocations, grouped by the result.
@@ -80,13 +67,7 @@ type Marked = BTreeMap<String, v1::Allocation>;
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let client = globals.client()?;
-    let (waiting, found) = match &args.name {
-        Some(name) => match queue::look_up(&client, name).await? {
-            Named::Granted(held) => (Vec::new(), vec![*held]),
-            Named::Waiting(request) => (vec![*request], Vec::new()),
-        },
-        None => select(&client, args.selection, args.yes, globals.output).await?,
-    };
+    let (waiting, found) = args.targets.find(&client, "Stop them?", globals.output).await?;
     // The waiting requests leave first, so that they do not get what the others release.
     let (dequeued, granted) = queue::remove(&client, &waiting, &args.reason).await?;
     let found = found.into_iter().chain(granted).unique_by(|held| held.name.clone()).collect_vec();
@@ -112,33 +93,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         if lines.is_empty() { "no allocation is selected".into() } else { lines }
     })?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Returns the selected requests and allocations, after the user has agreed.
-async fn select(
-    client: &Client,
-    selection: Selection,
-    has_agreed: bool,
-    format: Format,
-) -> anyhow::Result<(Vec<v1::WaitingRequest>, Vec<v1::Allocation>)> {
-    let waiting = selection.waiting(client).await?;
-    let found = selection.list(client, v1::ReadOptions::default(), false).await?;
-    if has_agreed || waiting.is_empty() && found.is_empty() {
-        return Ok((waiting, found));
-    }
-    let mut selected = Vec::new();
-    if !waiting.is_empty() {
-        let table = queue::table(&waiting).render(format);
-        output::note(&format!("these waiting requests are selected:\n{table}"));
-        selected.push(format!("{} waiting requests", waiting.len()));
-    }
-    if !found.is_empty() {
-        let table = output::allocations(&found).render(format);
-        output::note(&format!("these allocations are selected:\n{table}"));
-        selected.push(format!("{} allocations", found.len()));
-    }
-    question::ask(&format!("{} are selected", selected.join(" and ")), "Stop them?")?;
-    Ok((waiting, found))
 }
 
 /// Sets the stop marks. Returns the allocations that still exist.
@@ -210,6 +164,7 @@ fn describe_wait(held: &v1::Allocation) -> String {
     let v1::Allocation { name, worker, .. } = held;
     let instance = held.handle().map_or("the instance".into(), ToString::to_string);
     let what = match held.lease {
+        0 if held.is_hold() => "it is a hold, which ends when the agent sees it unused".into(),
         0 => format!(
             "it has no lease, so its holder may be gone or suspended; end {instance} yourself, \
              and release it if the worker has no agent"

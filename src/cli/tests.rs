@@ -708,7 +708,7 @@ fn json_of_an_allocation_has_the_documented_fields() {
         "token": 7, "version": 9, "phase": "BOUND", "lease": null, "labels": {"k": "v"},
         "reason": "shown to people", "liveness": null, "granted_at_ms": 0, "granted_by": "alice",
         "changed_at_ms": 0, "changed_by": null, "confirm_within_ms": 0, "program": null, "stop": null, "preemptible": false, "swaps": 1,
-        "memory_bytes": 0,
+        "memory_bytes": 0, "priority": 0, "time_ms": null, "remaining_ms": null, "notice": null,
     });
     assert_eq!(shown, expected);
 }

@@ -4,8 +4,14 @@ use crate::v1::{Allocation, Phase, Port};
 
 /// The label with the value `true` that `run --private` sets.
 pub const PRIVATE_LABEL: &str = "portwarden/private";
+/// The `program` of an allocation that `portwarden hold` has made.
+pub const HOLD_PROGRAM: &str = "hold";
 
 impl Allocation {
+    pub fn is_hold(&self) -> bool {
+        self.program == HOLD_PROGRAM
+    }
+
     /// Whether the instance serves only its own machine, and so is never listed.
     pub fn is_private(&self) -> bool {
         self.labels.get(PRIVATE_LABEL).is_some_and(|value| value == "true")
@@ -14,9 +20,11 @@ impl Allocation {
     /// Returns the port to which clients should connect: the first one with this name, or the first of all.
     ///
     /// Returns `None` if the instance is not discoverable: it is not `BOUND`, was asked to stop, is private, has no
-    /// such port, or listens on it only at a loopback address that is not the worker's.
+    /// such port, or listens on it only at a loopback address that is not the worker's. A hold is discoverable only
+    /// while it has a lease, which `run` attaches when its program is ready.
     pub fn discoverable_port(&self, name: Option<&str>) -> Option<&Port> {
-        let is_serving = self.phase() == Phase::Bound && self.stop.is_none() && !self.is_private();
+        let is_ready = self.phase() == Phase::Bound && !(self.is_hold() && self.lease == 0);
+        let is_serving = is_ready && self.stop.is_none() && !self.is_private();
         let port = self.ports.iter().find(|port| name.is_none_or(|name| port.name == name));
         port.filter(|port| is_serving && !self.loopback_ports.contains(&port.number))
     }
@@ -57,6 +65,7 @@ mod tests {
             Allocation { phase: Phase::Lingering.into(), ..bound.clone() },
             Allocation { stop: Some(Default::default()), ..bound.clone() },
             Allocation { ports: Vec::new(), ..bound.clone() },
+            Allocation { program: HOLD_PROGRAM.into(), ..bound.clone() },
             Allocation { labels: private, ..bound.clone() },
         ] {
             assert_eq!(found(&hidden, None), None, "{hidden:?}");

@@ -107,7 +107,7 @@ fn agent_registers_new_worker_and_updates_existing_one() {
 pub fn wait_for_reports(cluster: &Cluster, more: f64) {
     let reports = || {
         let counted = |at| cluster.metric(at, "portwarden_reports_total").unwrap_or(0.0);
-        (0..3).map(counted).sum::<f64>()
+        (0..cluster.nodes.len()).map(counted).sum::<f64>()
     };
     let so_far = reports();
     wait_for(&format!("{more} more reports"), || (reports() >= so_far + more).then_some(()));

@@ -64,6 +64,7 @@ fn allocation() -> Value {
         "labels": "map", "reason": "string?", "liveness": "string?", "granted_at_ms": "number",
         "owner": "string?", "granted_by": "string?", "changed_at_ms": "number", "changed_by": "string?",
         "program": "string?", "stop": "object?", "preemptible": "bool",
+        "priority": "number", "time_ms": "number?", "remaining_ms": "number?", "notice": "string?",
         "confirm_within_ms": "number", "swaps": "number", "memory_bytes": "number",
     })
 }

@@ -12,14 +12,14 @@ use crate::spawned::Spawned;
 use crate::support::{BINARY, Cluster, connect_client, wait_for};
 
 #[path = "../../src/agent/host/stand_in.rs"]
-mod stand_in;
+pub mod stand_in;
 
 /// Starts a cluster, a worker `w`, and its agent, which reads the simulated GPUs once a second.
 fn cluster_with_gpus(library: &StandIn) -> (Cluster, Spawned) {
     with_agent(Cluster::start(1), library)
 }
 
-fn with_agent(cluster: Cluster, library: &StandIn) -> (Cluster, Spawned) {
+pub fn with_agent(cluster: Cluster, library: &StandIn) -> (Cluster, Spawned) {
     worker_here(&cluster, 4);
     let library = library.path();
     let library = library.to_str().expect("a path in UTF-8");
@@ -36,7 +36,7 @@ fn gpus(cluster: &Cluster) -> Value {
 }
 
 /// Waits until [`gpus`] returns `expected`.
-fn wait_until(cluster: &Cluster, expected: &Value) {
+pub fn wait_until(cluster: &Cluster, expected: &Value) {
     wait_for(&format!("the GPUs to be {expected}"), || (gpus(cluster) == *expected).then_some(()));
 }
 

@@ -13,7 +13,7 @@ use crate::spawned::{
     Spawned, as_child, foreign_listener, free_ports, is_child, is_listened_on, is_running, send,
     server,
 };
-use crate::support::{Cluster, WAIT_MAX, port, wait_for, wait_within};
+use crate::support::{BINARY, Cluster, WAIT_MAX, port, wait_for, wait_within};
 
 /// A lease that does not expire during a test.
 const LONG_LEASE: [&str; 2] = ["--lease-ttl", "24h"];
@@ -325,6 +325,40 @@ fn container_keeps_its_allocation_while_its_engine_cannot_be_asked() {
     assert_eq!(port(&wait_until_bound(&cluster, "a")), first);
     container.kill();
     assert_eq!(run.ended(), 0, "{}", run.stderr());
+    assert!(cluster.list().is_empty());
+}
+
+/// The container belongs to another user, and `run` lacks the permission to signal it.
+#[test]
+#[ignore = "needs root and setpriv"]
+fn engine_kills_a_container_within_the_grace() {
+    let cluster = Cluster::start(1);
+    worker_here(&cluster, 1);
+    cluster.cli(&["quota", "set", "--default", "--max-grace", "1s"]).ok();
+    let cgroup = Cgroup::new(4);
+    let as_nobody = ["setpriv", "--reuid", "65534", "sleep", "1000"].map(String::from);
+    let mut container = cgroup.start(&cluster, &as_nobody, "");
+    let [docker, calls] = ["docker", "calls"].map(|name| cluster.dir().join(name));
+    let script = format!(
+        "#!/bin/sh\ntrap '' TERM\n[ $1 = run ] && exec sleep 1000\nsleep 0.5; echo $* > {}\n",
+        calls.display()
+    );
+    let mut write = Command::new("sh");
+    write.args(["-c", r#"printf %s "$1" > "$0" && chmod +x "$0""#]).arg(&docker).arg(script);
+    assert!(write.status().expect("sh runs").success());
+    let mut command = Command::new("setpriv");
+    command.args(["--bounding-set", "-kill", BINARY, "--endpoints", &cluster.endpoints()]);
+    command
+        .args("run a --worker w --ports 1 --listens none --time 1s --stop-timeout 24h".split(' '));
+    command.args(["--container", &cgroup.id, "--"]).arg(docker).arg("run");
+    let mut run = Spawned::start(&cluster, "run".into(), command);
+    let expected = format!("kill {}\n", cgroup.id);
+    wait_for("the call of the engine", || {
+        fs::read_to_string(&calls).ok().filter(|it| *it == expected)
+    });
+    container.assert_running();
+    container.kill();
+    assert_eq!(run.ended(), 124, "{}", run.stderr());
     assert!(cluster.list().is_empty());
 }
 

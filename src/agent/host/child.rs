@@ -261,8 +261,10 @@ impl Child {
     ///
     /// If the program has ended within `grace` after a termination signal, the processes that got this signal are
     /// skipped. They are still shutting down, and many programs abort at a second signal.
-    pub fn terminate(&self, grace: Duration) -> bool {
+    pub fn terminate(&mut self, grace: Duration) -> bool {
         let all = scan();
+        // The caller can then tell whether the program had ended before this signal.
+        self.reap();
         let recent = self.termination.filter(|(_, at)| self.has_ended() && at.elapsed() < grace);
         let Some((Received { signal, sender }, _)) = recent else {
             self.signal_members(Signal::TERM, &all);

@@ -134,6 +134,10 @@ pub struct Running {
     /// The last signal that requested termination. The client of an engine may end without forwarding it, so it may
     /// have to be sent to the container.
     termination_signal: Option<Signal>,
+    /// The program or its container was still running when `run` sent it a signal to end.
+    was_terminated: bool,
+    /// The engine was asked to kill the container.
+    has_asked_engine: bool,
     check_failure: RepeatedWarning,
 }
 
@@ -162,6 +166,8 @@ impl Running {
             found: None,
             container_outlives: false,
             termination_signal: None,
+            was_terminated: false,
+            has_asked_engine: false,
             check_failure: RepeatedWarning::default(),
         })
     }
@@ -234,6 +240,10 @@ impl Running {
                 && let Some(signal) = self.termination_signal.take()
             {
                 signal_contained(container, signal);
+                self.was_terminated = true;
+                if signal == Signal::KILL {
+                    self.kill_through_engine();
+                }
             } else if let Err(error) = lives {
                 let kept = "the allocation is kept, because its container may be running";
                 self.check_failure.warn(&format!("{kept}: {error}"));
@@ -245,6 +255,19 @@ impl Running {
             pause = (pause * 2).min(CHECK_PAUSE_MAX);
         }
         self.container_outlives = false;
+    }
+
+    /// Asks the engine once to kill the container, because its processes usually belong to another user.
+    fn kill_through_engine(&mut self) {
+        if let (Some(lookup), Some(Handle::Container(id))) = (&self.lookup, &self.found)
+            && !std::mem::replace(&mut self.has_asked_engine, true)
+        {
+            let mut kill = Command::new(&lookup.engine);
+            kill.args(["kill", id]).stdout(Stdio::null()).stderr(Stdio::null());
+            if let Err(error) = kill.spawn() {
+                warn!("cannot start `{} kill`: {error}", lookup.engine.display());
+            }
+        }
     }
 
     /// Forwards a signal to the program. The client of an engine forwards it to the container. If the client ends and
@@ -259,13 +282,22 @@ impl Running {
     /// Sends SIGTERM as [`Child::terminate`] does, and later to the container.
     pub fn terminate(&mut self, grace: Duration) -> bool {
         self.termination_signal = Some(Signal::TERM);
-        self.child.terminate(grace)
+        let has_processes = self.child.terminate(grace);
+        self.was_terminated |= !self.child.has_ended();
+        has_processes
+    }
+
+    pub fn was_terminated(&self) -> bool {
+        self.was_terminated
     }
 
     /// Sends SIGKILL to all processes of the program, and later to the container.
     pub fn kill(&mut self) {
         self.termination_signal = Some(Signal::KILL);
-        self.child.signal_all(Signal::KILL);
+        // Once the engine was asked, the only remaining child is its `kill` command.
+        if !self.has_asked_engine {
+            self.child.signal_all(Signal::KILL);
+        }
     }
 
     /// Whether the program may have sockets whose owners this user cannot see. The processes of an engine usually

@@ -49,12 +49,15 @@ pub enum RunError {
         "the program was stopped because the cluster has reclaimed its allocation or its ports: {0}"
     )]
     Gone(String),
-    /// A caller has asked the program to end, with `portwarden stop`.
+    /// A caller has asked the program to end with `portwarden stop`, or the cluster has because its GPUs were idle.
     #[error("{0}")]
     Requested(String),
     /// The program was stopped, because a waiting request needs its ports or GPUs.
     #[error("{0}")]
     Preempted(String),
+    /// The program was stopped at the end of its time limit.
+    #[error("{0}")]
+    Expired(String),
     /// The request was still in the queue at the end of [`Job::wait`](super::Job::wait).
     #[error("{0}")]
     NotGranted(String),
@@ -65,4 +68,11 @@ pub enum RunError {
     /// A signal arrived while the program did not run.
     #[error("cancelled by signal {} before the start of the program", .0.as_raw())]
     Stopped(Signal),
+}
+
+impl RunError {
+    /// Whether the program was stopped because of a stop mark.
+    pub(super) fn is_stop(&self) -> bool {
+        matches!(self, RunError::Requested(_) | RunError::Preempted(_) | RunError::Expired(_))
+    }
 }

@@ -23,10 +23,12 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::{debug, info, warn};
 
+use super::deadlines::Deadlines;
 use super::error::RunError;
 use super::job::OnLeaseLost;
 use super::monitor::{Monitor, stop_reason};
 use super::ports::{port_numbers, probe_ports};
+use super::reuse;
 use crate::loopback;
 use crate::warning::RepeatedWarning;
 
@@ -57,12 +59,15 @@ pub enum StopReason {
     /// The allocation was released or changed, or belongs to another instance; the text has the details.
     #[error("{0}")]
     Gone(String),
-    /// A caller has asked the program to end; the text has the details.
+    /// A caller has asked the program to end, or its GPUs were idle; the text has the details.
     #[error("{0}")]
     Requested(String),
     /// A waiting request needs the ports or GPUs; the text has the details.
     #[error("{0}")]
     Preempted(String),
+    /// The time limit is over; the text has the details.
+    #[error("{0}")]
+    Expired(String),
 }
 
 impl From<StopReason> for RunError {
@@ -72,6 +77,7 @@ impl From<StopReason> for RunError {
             StopReason::Gone(why) => RunError::Gone(why),
             StopReason::Requested(why) => RunError::Requested(why),
             StopReason::Preempted(why) => RunError::Preempted(why),
+            StopReason::Expired(why) => RunError::Expired(why),
         }
     }
 }
@@ -89,6 +95,7 @@ pub struct Hold {
     pub held: v1::Allocation,
     /// The loopback ports to record before each confirmation.
     pub loopback_ports: Vec<u32>,
+    pub deadlines: Deadlines,
     /// [`Monitor`] signals that the cluster was restored from a backup, which may lack the confirmation.
     restored: Arc<Notify>,
 }
@@ -102,6 +109,8 @@ impl Hold {
         requested_at: Duration,
         held: v1::Allocation,
     ) -> Self {
+        let deadlines = Deadlines::default();
+        deadlines.observe(&held);
         Hold {
             client,
             keeper,
@@ -110,6 +119,7 @@ impl Hold {
             requested_at,
             held,
             loopback_ports: Vec::new(),
+            deadlines,
             restored: Arc::default(),
         }
     }
@@ -245,10 +255,13 @@ impl Hold {
     /// [`Monitor`] adopts the program or stops it.
     async fn refresh(&mut self) -> Result<(), StopReason> {
         match find_again(&self.client, &self.held).await {
-            Ok(Some(found)) => match stop_reason(&self.held, &found) {
-                Some(reason) => return Err(reason),
-                None => self.held = found,
-            },
+            Ok(Some(found)) => {
+                self.deadlines.observe(&found);
+                if let Some(reason) = stop_reason(&self.held, &found) {
+                    return Err(reason);
+                }
+                self.held = found;
+            }
             Ok(None) => debug!("another instance has the name"),
             Err(error) => debug!(%error, "cannot look up the allocation yet"),
         }
@@ -286,7 +299,21 @@ impl Hold {
     /// Resolves when the program must stop although the lease is valid, for example after `portwarden stop`.
     pub fn wait_until_lost(&self) -> impl Future<Output = StopReason> + use<> {
         let (client, held) = (self.client.clone(), self.held.clone());
-        Monitor::new(client, held, self.restored.clone()).run(self.lease.ttl() / 3)
+        let monitor = Monitor::new(client, held, self.restored.clone(), self.deadlines.clone());
+        monitor.run(self.lease.ttl() / 3)
+    }
+
+    /// Resolves when `percent` of the grace of a stop by the cluster has passed.
+    pub fn wait_for_grace(&self, percent: u32) -> impl Future<Output = ()> + use<> {
+        self.deadlines.clone().wait_for_grace(self.client.clone(), self.held.clone(), percent)
+    }
+
+    /// Keeps an allocation of `portwarden hold` for the next program, and revokes the lease.
+    pub async fn leave(self) {
+        match reuse::leave(&self.client, &self.held, self.lease.id()).await {
+            Ok(()) => revoke(&self.client, self.lease.id()).await,
+            Err(error) => warn!("the hold is in use until the lease expires: {error}"),
+        }
     }
 
     /// Releases the allocation and its lease. The caller ensures that the program has ended. Returns the stop mark that

@@ -26,6 +26,8 @@ pub struct Job {
     pub wait: Option<Duration>,
     pub priority: i32,
     pub preemptible: bool,
+    /// The time limit of each allocation of the job. `None`: that of the quota.
+    pub time: Option<Duration>,
     /// Whether the program starts again after a preemption.
     pub requeue: bool,
     /// How many port conflicts to report before giving up. After each one, the cluster grants another port.

@@ -19,6 +19,8 @@
 //! - The program is the client of a container engine, such as `docker run`: see [`container`].
 //! - `run` receives SIGTERM: the instance leaves service discovery before the program gets the signal ([`drain`]).
 //! - The allocation is preempted: `run` stops the program. With [`Job::requeue`], it starts again at step 1.
+//! - The time limit is over, or the cluster stops the program for another reason: see [`deadlines`].
+//! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
 //! - The lease is lost: see [`hold`].
 //! - `run` itself is killed: the kernel kills the program. Processes that the program has started may survive. The
 //!   agent finds them by their environment, and the allocation stays.
@@ -27,6 +29,7 @@
 //! daemons that have left its process group. A release tells the cluster that the ports are free.
 
 mod container;
+mod deadlines;
 mod drain;
 mod error;
 mod foreign;
@@ -40,6 +43,7 @@ mod predecessor;
 mod program;
 mod readiness;
 mod reserve;
+mod reuse;
 mod supervisor;
 mod waiting;
 
@@ -57,13 +61,14 @@ pub use self::error::RunError;
 use self::hold::{Hold, StopReason};
 pub use self::job::{Job, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 pub(crate) use self::predecessor::supervisor_handle;
-pub use self::program::{check as check_command, check_executable, names_cidfile};
+pub use self::program::{check as check_command, check_executable, names_cidfile, summary};
 use self::reserve::{Reserved, reserve};
+pub use self::reuse::find_hold;
 use self::supervisor::Supervisor;
 use self::waiting::Pending;
 pub use self::waiting::PlaceReport;
 use super::host::signals::{Received, Sender, Signals, raise_with_default_action};
-use super::host::{Host, boot_clock};
+use super::host::{Host, TOKEN_VARIABLE, boot_clock};
 
 /// The release is tried for at least this long, even if signals arrive that ask `run` to stop.
 const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
@@ -90,6 +95,14 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
         raise_with_default_action(Signal::INT);
     }
     ended
+}
+
+/// The environment variables for the programs that a user starts in a hold. They lack the token, by which `run` and the
+/// agent recognise the processes of a supervised program.
+pub async fn variables_of_hold(client: &Client, held: &v1::Allocation) -> Vec<(String, String)> {
+    let mut env = program::environment(held, false, gpu_names::choose(client, held, false).await);
+    env.retain(|(key, _)| key != TOKEN_VARIABLE);
+    env
 }
 
 /// The end of one allocation of a job.
@@ -132,7 +145,9 @@ async fn run_job(
     let foreign_use = foreign::warn_of_processes(client.clone(), held.clone());
     let mut hold = Hold::new(client, keeper, lease, on_lease_lost, requested_at, held);
     let mut supervisor = Supervisor::new(host, job, signals, &hold);
+    let warning = hold.deadlines.clone().warn_before_end(hold.held.name.clone());
     let ended = tokio::select! {
+        never = warning => match never {},
         ended = supervisor.supervise(&mut hold) => ended,
         never = foreign_use, if may_see_foreign_use => match never {},
     };
@@ -141,13 +156,20 @@ async fn run_job(
         return ended.map(Ended::Exited);
     }
     let exit_code = supervisor.exit_code;
+    let is_stopped = ended.as_ref().is_err_and(RunError::is_stop)
+        || signals.last_termination().is_some_and(|received| received.signal == Signal::TERM);
+    if hold.held.is_hold() && !is_stopped {
+        hold.leave().await;
+        return ended.map(Ended::Exited);
+    }
     let last_reason = release(hold, exit_code, signals).await;
     match (ended, last_reason) {
-        // `portwarden stop` has replaced the mark of the preemption while the program was ending.
-        (
-            Err(RunError::Preempted(_)),
-            Some(reason @ (StopReason::Requested(_) | StopReason::Gone(_))),
-        ) => Err(reason.into()),
+        // Another mark, such as that of `portwarden stop`, has replaced the preemption while the program was ending.
+        (Err(RunError::Preempted(_)), Some(reason))
+            if !matches!(reason, StopReason::Preempted(_)) =>
+        {
+            Err(reason.into())
+        }
         (Err(RunError::Preempted(why)), _)
             if job.requeue && signals.last_termination().is_none() =>
         {

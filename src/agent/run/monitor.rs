@@ -21,14 +21,15 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Watch};
 use portwarden_proto::v1::liveness::Handle;
-use portwarden_proto::{Reason, v1};
+use portwarden_proto::{Reason, ms, v1};
 use portwarden_runtime::spawn_blocking;
-use portwarden_table::Revision;
+use portwarden_table::{Revision, limits};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::{debug, warn};
 
+use super::deadlines::Deadlines;
 use super::hold::{StopReason, is_same_allocation};
 use super::ports::port_numbers;
 use crate::host::gpus::NoGpus;
@@ -44,12 +45,18 @@ pub struct Monitor {
     held: v1::Allocation,
     /// Notified when the allocation has a new token.
     restored: Arc<Notify>,
+    deadlines: Deadlines,
     adoption_failure: RepeatedWarning,
 }
 
 impl Monitor {
-    pub fn new(client: Client, held: v1::Allocation, restored: Arc<Notify>) -> Self {
-        Monitor { client, held, restored, adoption_failure: RepeatedWarning::default() }
+    pub fn new(
+        client: Client,
+        held: v1::Allocation,
+        restored: Arc<Notify>,
+        deadlines: Deadlines,
+    ) -> Self {
+        Monitor { client, held, restored, deadlines, adoption_failure: RepeatedWarning::default() }
     }
 
     /// Returns when the program must stop. A watch shows most changes at once. A lookup after each `interval`, and
@@ -92,6 +99,7 @@ impl Monitor {
     async fn follow(&self, watch: &mut Watch) -> Result<StopReason, ClientError> {
         let reason_in = |event: &v1::WatchEvent| {
             let found = event.allocation.as_ref().filter(|found| self.is_own(found))?;
+            self.deadlines.observe(found);
             match event.r#type.as_str() {
                 "released" | "reclaimed" => {
                     Some(StopReason::Gone(format!("{} was {}", found.name, event.reason)))
@@ -115,6 +123,7 @@ impl Monitor {
     async fn look_up(&mut self) -> Result<Option<u64>, StopReason> {
         let missing = match self.client.get(&self.held.name, None).await {
             Ok(v1::GetResponse { allocation: Some(found), revision }) if self.is_own(&found) => {
+                self.deadlines.observe(&found);
                 if found.token != self.held.token {
                     self.held.token = found.token;
                     self.restored.notify_one();
@@ -135,8 +144,15 @@ impl Monitor {
     async fn adopt(&mut self, missing: String) -> Result<(), StopReason> {
         let handle = self.handle().map_err(|why| StopReason::Gone(format!("{missing}; {why}")))?;
         let (claims, preemptible) = (vec![adoption(&self.held, handle)], self.held.preemptible);
-        let request = v1::AllocateRequest { claims, preemptible, ..Default::default() };
-        let error = match self.client.submit(request).await {
+        let time_ms =
+            self.deadlines.remaining().map_or(0, |left| ms(left).max(limits::SPAN_MIN_MS));
+        let request = v1::AllocateRequest { claims, preemptible, time_ms, ..Default::default() };
+        let mut result = self.client.submit(request.clone()).await;
+        // The quota in the backup may allow less time. Without a time, the allocation gets that maximum.
+        if result.as_ref().is_err_and(|error| error.code() == Some(Code::PermissionDenied)) {
+            result = self.client.submit(v1::AllocateRequest { time_ms: 0, ..request }).await;
+        }
+        let error = match result {
             Ok(mut granted) => {
                 // After a restore, this client may have a new certificate, and so another name as a caller.
                 self.held.granted_by = granted.allocations.pop().unwrap_or_default().granted_by;
@@ -210,7 +226,8 @@ pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<Stop
         return Some(match stop.cause() {
             Cause::Released | Cause::Forced => StopReason::Gone(format!("{name} was {stop}")),
             Cause::Preempted => StopReason::Preempted(format!("{name} was {stop}")),
-            Cause::Requested | Cause::Unlisted | Cause::Unspecified => {
+            Cause::Expired => StopReason::Expired(format!("{name} was {stop}")),
+            Cause::Requested | Cause::Idle | Cause::Unlisted | Cause::Unspecified => {
                 StopReason::Requested(format!("{name} was {stop}"))
             }
         });
@@ -226,7 +243,7 @@ pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<Stop
 
 /// The handle of `run` itself. An adoption uses it in place of the program's, because the program may still be
 /// starting, or run as another user. The next confirmation replaces it.
-fn own_handle() -> std::io::Result<v1::Liveness> {
+pub(super) fn own_handle() -> std::io::Result<v1::Liveness> {
     Ok(v1::Liveness { boot_id: boot_id()?, handle: Some(Handle::Process(own_process()?)) })
 }
 
@@ -286,7 +303,7 @@ mod tests {
         let (_, client) = start_node().await;
         let (_, _, earlier) = allocate_on_lease(&client, Duration::from_secs(60)).await;
         let held = v1::Allocation { name: "late".into(), uid: "late".into(), ..earlier.clone() };
-        (Monitor::new(client, held, Arc::default()), earlier)
+        (Monitor::new(client, held, Arc::default(), Deadlines::default()), earlier)
     }
 
     #[tokio::test]
@@ -294,7 +311,8 @@ mod tests {
         let (_, client) = start_node().await;
         let (_, _, held) = allocate_on_lease(&client, Duration::from_secs(60)).await;
         client.stop(&held.name, held.token, "enough").await.unwrap();
-        let reason = Monitor::new(client, held, Arc::default()).run(Duration::MAX).await;
+        let monitor = Monitor::new(client, held, Arc::default(), Deadlines::default());
+        let reason = monitor.run(Duration::MAX).await;
         assert!(
             matches!(&reason, StopReason::Requested(why) if why.ends_with(": enough")),
             "{reason:?}"
@@ -306,6 +324,8 @@ mod tests {
         let (mut monitor, earlier) = monitor_after_restore().await;
         let client = monitor.client.clone();
         monitor.held.preemptible = true;
+        let (time_ms, remaining_ms) = (7_200_000, Some(600_000));
+        monitor.deadlines.observe(&v1::Allocation { time_ms, remaining_ms, ..Default::default() });
         assert_eq!(monitor.look_up().await.unwrap(), None, "the earlier holder may have ended");
         client.release(&earlier.name, earlier.token).await.unwrap();
         monitor.look_up().await.unwrap();
@@ -313,6 +333,7 @@ mod tests {
         let found = client.get("late", None).await.unwrap().allocation.unwrap();
         assert_eq!((found.phase(), &found.ports), (v1::Phase::Bound, &earlier.ports));
         assert!(found.preemptible);
+        assert!((500_000..=600_000).contains(&found.time_ms), "{}", found.time_ms);
         client.release("late", found.token).await.unwrap();
         assert!(matches!(monitor.look_up().await, Err(StopReason::Gone(_))));
     }
@@ -346,7 +367,7 @@ mod tests {
         let taken = client.allocate(vec![claim("b")]).await.unwrap().allocations.remove(0);
         client.stop(&taken.name, taken.token, "").await.unwrap();
         let held = v1::Allocation { token: 9, granted_by: "unix:alice".into(), ..taken.clone() };
-        let mut monitor = Monitor::new(client.clone(), held, Arc::default());
+        let mut monitor = Monitor::new(client.clone(), held, Arc::default(), Deadlines::default());
         assert_eq!(monitor.look_up().await.unwrap(), None);
         client.release(&taken.name, taken.token).await.unwrap();
         assert_eq!(monitor.look_up().await.unwrap(), None);

@@ -87,9 +87,10 @@ pub async fn prepare(
             return Ok(probed);
         }
         // A port is reported only once. If the allocation still has it, the range has no better one.
-        let has_retries = replaced.len() < job.retries as usize;
+        // A hold keeps its ports, so that a restarted service has the same address.
+        let may_replace = replaced.len() < job.retries as usize && !held.is_hold();
         for port in probed.closing.keys().copied().filter(|port| !replaced.contains(port)) {
-            if has_retries && has_replacement(client, &job.claim, held, port).await {
+            if may_replace && has_replacement(client, &job.claim, held, port).await {
                 let why = "connections of its last user are still closing".into();
                 probed.in_use = Some(Conflict { port, why, is_tolerable: true });
                 return Ok(probed);

@@ -10,9 +10,12 @@
 
 use std::io;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
+use portwarden_runtime::spawn_blocking;
+use tracing::debug;
 
 use super::ports::port_numbers;
 use crate::host::gpus::{Driver, Gpus as _};
@@ -91,25 +94,43 @@ pub enum Predecessor {
     Unknown,
 }
 
-/// Looks for remaining processes of an allocation's holder on this host. It blocks, because it reads `/proc`.
-pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor> {
-    let Some(supervisor) = Supervisor::of(&held.uid) else { return Ok(Predecessor::Unknown) };
-    let this = Supervisor::this_process()?;
-    if this == supervisor {
-        return Ok(Predecessor::Own);
+/// Looks for processes of an allocation's holder on this host.
+pub async fn find_remains(held: v1::Allocation, host: &Arc<dyn Host>) -> Predecessor {
+    let host = host.clone();
+    let looked = spawn_blocking(move || remains_of(&held, &*host)).await;
+    match looked.map_err(std::io::Error::other).flatten() {
+        Ok(left) => left,
+        Err(error) => {
+            debug!(%error, "cannot determine whether the holder has ended");
+            Predecessor::Unknown
+        }
     }
-    if (this.pid_namespace, &this.boot_id) != (supervisor.pid_namespace, &supervisor.boot_id) {
-        return Ok(Predecessor::Unknown);
-    }
+}
+
+/// The blocking part of [`find_remains`], which reads `/proc`.
+fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor> {
+    let (this, supervisor) = (Supervisor::this_process()?, Supervisor::of(&held.uid));
+    let is_here =
+        |it: &Supervisor| (it.pid_namespace, &it.boot_id) == (this.pid_namespace, &this.boot_id);
+    let supervisor = match supervisor {
+        Some(supervisor) if supervisor == this => return Ok(Predecessor::Own),
+        Some(supervisor) if is_here(&supervisor) => Some(supervisor.process),
+        // The uid of a hold names no `run`. Its handle is the last `run` in it, or the program of that one.
+        None if held.is_hold() => None,
+        _ => return Ok(Predecessor::Unknown),
+    };
     let liveness = held.liveness.iter().filter(|liveness| liveness.boot_id == this.boot_id);
     let handle = liveness.filter_map(|liveness| liveness.handle.clone());
-    let handles: Vec<_> =
-        std::iter::once(Handle::Process(supervisor.process)).chain(handle).collect();
+    let handles: Vec<_> = supervisor.map(Handle::Process).into_iter().chain(handle).collect();
     let ports: Vec<RangeInclusive<u16>> =
         port_numbers(held).into_iter().map(|port| port..=port).collect();
     let mut seen = host.look(&SampleRequest { ports, handles: handles.clone() })?;
-    let v1::Process { pid, start_ticks } = supervisor.process;
-    if seen.processes.iter().any(|p| (p.pid, p.start_ticks, p.dead) == (pid, start_ticks, false)) {
+    if let Some(v1::Process { pid, start_ticks }) = supervisor
+        && seen
+            .processes
+            .iter()
+            .any(|p| (p.pid, p.start_ticks, p.dead) == (pid, start_ticks, false))
+    {
         return Ok(Predecessor::Supervisor(pid));
     }
     if seen.processes.unread.is_some() || !sees_other_users() {
@@ -133,7 +154,7 @@ pub fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predeces
     if seen.may_miss_orphan(held) {
         return Err(io::Error::other("a GPU of the allocation has not responded"));
     }
-    for (handle, alive) in handles.iter().zip(&seen.alive).skip(1) {
+    for (handle, alive) in handles.iter().zip(&seen.alive).skip(supervisor.iter().len()) {
         match (alive, handle) {
             (Some(false), _) => {}
             // The handle's state is unknown to an agent here, because it would not see all processes of the host. But

@@ -212,7 +212,7 @@ fn placeholder(inside: &[u8]) -> Option<Placeholder<'_>> {
     }
 }
 
-fn environment(
+pub fn environment(
     held: &v1::Allocation,
     all_gpus_visible: bool,
     indexes: Indexes,

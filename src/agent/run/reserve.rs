@@ -6,6 +6,7 @@
 //! | the remaining ports were just released | the agent has seen them closed |
 //! | a `run` that was killed holds the name, a port or a GPU | its last process has ended |
 //! | the holder lingers, or is on a lease that may expire | the cluster has reclaimed the allocation |
+//! | another program runs in the hold with this name | its last process has ended |
 //! | no node is reachable, or the cluster is low on disk space | the cluster has recovered |
 //!
 //! A supervisor such as systemd restarts a service after 100 ms, and gives up after five attempts. All conditions in
@@ -18,14 +19,13 @@ use std::time::Duration;
 
 use portwarden_client::{Client, ClientError, Holding, Keeper};
 use portwarden_proto::{Precondition, Reason, v1};
-use portwarden_runtime::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
-use super::predecessor::{self, Predecessor, remains_of};
+use super::predecessor::{self, Predecessor, find_remains};
 use super::waiting::{self, Pending};
-use super::{Job, RunError, check_host, hold};
+use super::{Job, RunError, check_host, hold, reuse};
 use crate::host::Host;
 
 /// Pause between two attempts.
@@ -45,6 +45,8 @@ pub struct Reserved {
 enum AfterRefusal {
     /// The cause is resolved: retry at once.
     Again,
+    /// The name belongs to a hold, which this process has entered.
+    Entered(Box<v1::Allocation>),
     /// The error is transient: retry after a delay.
     Wait(RunError),
     /// The error is permanent.
@@ -78,6 +80,11 @@ pub async fn reserve(
         }
         let why = match after_refusal(client, host, job, refused).await {
             AfterRefusal::Again => continue,
+            AfterRefusal::Entered(held) => {
+                let has_agent = check_host(client, &**host, &held.worker).await?;
+                let lease = keeper.grant(job.lease_ttl).await?;
+                return Ok(Reserved { lease, requested_at: keeper.now(), held: *held, has_agent });
+            }
             AfterRefusal::GiveUp(error) => return Err(error),
             AfterRefusal::Wait(error) => error,
         };
@@ -196,8 +203,9 @@ async fn any_holder_may_end(client: &Client, host: &Arc<dyn Host>, holders: &str
             Err(error) if error.code() == Some(Code::NotFound) => return true,
             Err(_) => continue,
         };
-        if held.phase() == v1::Phase::Lingering
-            || find_remains(held, host).await == Predecessor::Nothing
+        if !held.is_hold()
+            && (held.phase() == v1::Phase::Lingering
+                || find_remains(held, host).await == Predecessor::Nothing)
         {
             return true;
         }
@@ -222,6 +230,9 @@ async fn take_over_name(
         }
         Err(_) => return AfterRefusal::Wait(refused),
     };
+    if held.is_hold() {
+        return enter_hold(client, host, job, refused).await;
+    }
     match find_remains(held.clone(), host).await {
         Predecessor::Nothing | Predecessor::Own => {
             let released = match held.phase() {
@@ -257,15 +268,26 @@ async fn take_over_name(
     }
 }
 
-/// Looks for processes of an allocation's holder on this host.
-async fn find_remains(held: v1::Allocation, host: &Arc<dyn Host>) -> Predecessor {
-    let host = host.clone();
-    let looked = spawn_blocking(move || remains_of(&held, &*host)).await;
-    match looked.map_err(std::io::Error::other).flatten() {
-        Ok(left) => left,
-        Err(error) => {
-            debug!(%error, "cannot determine whether the holder has ended");
-            Predecessor::Unknown
+/// Handles a name that belongs to a hold.
+async fn enter_hold(
+    client: &Client,
+    host: &Arc<dyn Host>,
+    job: &Job,
+    refused: RunError,
+) -> AfterRefusal {
+    let entered = match reuse::find_hold(client, &job.claim).await {
+        Ok(Some(held)) => reuse::enter(client, host, held).await,
+        // The hold is ending, or belongs to another caller.
+        Ok(None) => return AfterRefusal::Wait(refused),
+        Err(error) => Err(error),
+    };
+    match entered {
+        Ok(Some(held)) => AfterRefusal::Entered(Box::new(held)),
+        Ok(None) => {
+            let name = &job.claim.name;
+            AfterRefusal::Wait(RunError::Held(format!("another program may still run in {name}")))
         }
+        Err(error @ (RunError::Call(_) | RunError::AgentBehind(_))) => AfterRefusal::Wait(error),
+        Err(error) => AfterRefusal::GiveUp(error),
     }
 }

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::container::Running;
+use super::deadlines::{KILL_PERCENT, TERM_PERCENT};
 use super::drain::Drain;
 use super::gpu_names::{self, Indexes};
 use super::health::wait_until_healthy;
@@ -140,6 +141,13 @@ impl<'a> Supervisor<'a> {
         }
         self.end_all(&mut child, hold, was_ready).await;
         self.exit_code = child.process().exit_code();
+        let outcome = match (outcome, self.exit_code) {
+            // The program has finished between the stop mark and its signal, so it must not be requeued.
+            (Err(error), Some(code)) if error.is_stop() && !child.was_terminated() => {
+                Ok(Outcome::Exited(code))
+            }
+            (outcome, _) => outcome,
+        };
         if self.processes_left {
             // The remaining processes run as another user, as below `sudo`, or wait for a device. The oldest becomes
             // the handle, so the allocation stays after `run` has exited.
@@ -284,15 +292,17 @@ impl<'a> Supervisor<'a> {
                 ChildEvent::Suspended => self.suspend(child, hold).await?,
             }
         };
-        let is_asked = matches!(lost, StopReason::Requested(_) | StopReason::Preempted(_));
+        let is_asked = !matches!(lost, StopReason::LeaseEnds | StopReason::Gone(_));
         if is_asked && !self.job.stop_delay.is_zero() {
             let delay = self.job.stop_delay;
             info!(target: SUMMARY_TARGET, "{lost}; delaying SIGTERM by {delay:?}");
+            let half_of_grace = hold.wait_for_grace(TERM_PERCENT);
             tokio::select! {
                 event = self.next_event(child) => if let ChildEvent::Ended(code) = event {
                     return Ok(code);
                 },
                 () = hold.wait_until_ending() => {}
+                () = half_of_grace => {}
                 () = sleep(delay) => {}
             }
         }
@@ -366,29 +376,17 @@ impl<'a> Supervisor<'a> {
         received.into_iter().for_each(|received| self.forward(child, received));
     }
 
-    /// Ends all remaining processes of the program, with SIGTERM and after the grace period with SIGKILL.
-    ///
-    /// If the program `was_ready` and its processes are slow to end, `run` makes itself the liveness handle. Otherwise
-    /// the agent could report the instance as gone, because it does not recognise an orphan that has changed its
-    /// environment.
+    /// Ends all remaining processes of the program with SIGTERM. SIGKILL follows after the stop timeout, or before the
+    /// grace of a stop by the cluster ends.
     async fn end_all(&mut self, child: &mut Running, hold: &mut Hold, was_ready: bool) {
-        let had_ended = child.has_ended();
-        if had_ended && self.wait_until_all_ended(child, hold, ORPHAN_DELAY).await {
-            return;
-        }
-        if child.terminate(self.job.stop_grace) && had_ended {
-            warn!("the program has ended; stopping its orphaned child processes");
-        }
-        let kill_at = Instant::now() + self.job.stop_grace;
-        let grace = || kill_at.saturating_duration_since(Instant::now());
-        if self.wait_until_all_ended(child, hold, ORPHAN_DELAY.min(grace())).await {
-            return;
-        }
-        if was_ready {
-            let at_most = HANDLE_TIMEOUT.min(grace()).min(hold.time_until_kill());
-            replace_handle(child, hold, own_process().ok(), at_most).await;
-        }
-        if self.wait_until_all_ended(child, hold, grace()).await {
+        let most_of_grace = hold.wait_for_grace(KILL_PERCENT);
+        let have_ended = tokio::select! {
+            // The program gets its SIGTERM even if the grace is already over.
+            biased;
+            have_ended = self.terminate_all(child, hold, was_ready) => have_ended,
+            () = most_of_grace => false,
+        };
+        if have_ended {
             return;
         }
         warn!("killing the remaining processes of the program");
@@ -400,6 +398,36 @@ impl<'a> Supervisor<'a> {
             }
         }
         self.processes_left = true;
+    }
+
+    /// Sends SIGTERM, and returns whether all processes have ended within the stop timeout.
+    ///
+    /// If the program `was_ready` and its processes are slow to end, `run` makes itself the liveness handle. Otherwise
+    /// the agent could report the instance as gone, because it does not recognise an orphan that has changed its
+    /// environment.
+    async fn terminate_all(
+        &mut self,
+        child: &mut Running,
+        hold: &mut Hold,
+        was_ready: bool,
+    ) -> bool {
+        let had_ended = child.has_ended();
+        if had_ended && self.wait_until_all_ended(child, hold, ORPHAN_DELAY).await {
+            return true;
+        }
+        if child.terminate(self.job.stop_grace) && had_ended {
+            warn!("the program has ended; stopping its orphaned child processes");
+        }
+        let kill_at = Instant::now() + self.job.stop_grace;
+        let grace = || kill_at.saturating_duration_since(Instant::now());
+        if self.wait_until_all_ended(child, hold, ORPHAN_DELAY.min(grace())).await {
+            return true;
+        }
+        if was_ready {
+            let at_most = HANDLE_TIMEOUT.min(grace()).min(hold.time_until_kill());
+            replace_handle(child, hold, own_process().ok(), at_most).await;
+        }
+        self.wait_until_all_ended(child, hold, grace()).await
     }
 
     /// Forwards signals until all processes have ended. Returns false after `at_most`, or when the lease is about to

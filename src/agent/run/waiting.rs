@@ -104,6 +104,7 @@ pub fn request(job: &Job, claim: v1::Claim) -> v1::AllocateRequest {
         claims: vec![claim],
         priority: job.priority,
         preemptible: job.preemptible,
+        time_ms: job.time.map_or(0, portwarden_proto::ms),
         dry_run: false,
     }
 }

@@ -199,7 +199,8 @@ fn foreign_text(process: &ForeignProcess) -> String {
 }
 
 fn holder_text(holder: &Holder, now_ms: u64) -> String {
-    let since = duration(now_ms.saturating_sub(holder.granted_at_ms));
+    let left = holder.remaining_ms.map(|ms| format!(", {} left", duration(ms)));
+    let since = duration(now_ms.saturating_sub(holder.granted_at_ms)) + &left.unwrap_or_default();
     let owner = holder.owner.as_deref().map(short_owner);
     let phase = Some(holder.phase).filter(|phase| *phase != "BOUND");
     let parts = [owner, holder.program.as_deref(), Some(&since), phase];

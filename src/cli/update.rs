@@ -1,0 +1,96 @@
+//! `portwarden update`: changes the time limit or the priority of waiting requests and allocations.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::ArgGroup;
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError};
+use portwarden_proto::{Precondition, v1};
+use serde_json::json;
+
+use super::globals::Globals;
+use super::list::Targets;
+use super::{output, parse, queue};
+
+#[derive(Debug, clap::Args)]
+#[command(
+    group(ArgGroup::new("change").args(["time", "priority"]).required(true).multiple(true)),
+    override_usage = "portwarden update [OPTIONS] [NAME]",
+    after_long_help = "Examples:
+  portwarden update train-7 --time 8h
+  portwarden update --selector batch=sweep --priority 5 --yes
+
+The time still counts from the grant, so a limit that has already passed stops
+the program. The first limit of a running program counts from now. Your quota
+limits both values, unless you are an operator.
+
+Without a name, the command changes every allocation and request that matches
+the other flags. It shows them and asks first; scripts must pass --yes. If some
+changes are refused, the others still take effect, and the command fails."
+)]
+pub struct Args {
+    /// New time limit, such as 8h (1s to 3650d)
+    #[arg(long, value_name = "DURATION", value_parser = parse::time)]
+    time: Option<Duration>,
+    /// New priority, -1000 to 1000
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse::priority)]
+    priority: Option<i32>,
+    #[command(flatten)]
+    targets: Targets,
+}
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    let client = globals.client()?;
+    let (waiting, found) = args.targets.find(&client, "Update them?", globals.output).await?;
+    let mut results = Vec::new();
+    for request in &waiting {
+        results.extend(update_request(&client, request, &args).await);
+    }
+    for held in &found {
+        results.push(client.update(&held.name, held.token, args.time, args.priority).await);
+    }
+    let (updated, mut errors): (Vec<_>, Vec<_>) = results.into_iter().partition_result();
+    let allocations = updated.iter().flat_map(|it| &it.allocation).unique_by(|held| &held.name);
+    let requests = updated.iter().flat_map(|it| &it.waiting);
+    let json = json!({
+        "allocations": allocations.clone().map(output::Allocation).collect_vec(),
+        "waiting": requests.clone().map(queue::Request).collect_vec(),
+    });
+    if !updated.is_empty() || errors.is_empty() {
+        output::print(globals.output, &json, || {
+            let requests = requests.map(|it| line(it.name(), it.priority, it.time_ms, None));
+            let held =
+                allocations.map(|it| line(&it.name, it.priority, it.time_ms, it.remaining_ms));
+            let lines = requests.chain(held).join("\n");
+            if lines.is_empty() { "no allocation is selected".into() } else { lines }
+        })?;
+    }
+    let last = errors.pop();
+    errors.iter().for_each(|error| output::note(&error.to_string()));
+    last.map_or(Ok(ExitCode::SUCCESS), |error| Err(error.into()))
+}
+
+/// Updates a waiting request, or its allocations if it was granted in the meantime.
+async fn update_request(
+    client: &Client,
+    request: &v1::WaitingRequest,
+    &Args { time, priority, .. }: &Args,
+) -> Vec<Result<v1::UpdateAllocationResponse, ClientError>> {
+    let first = client.update(request.name(), request.ticket, time, priority).await;
+    if matches!(&first, Err(ClientError::Refused(why)) if why.is_for(Precondition::Token))
+        && let Ok(granted) = queue::allocations_of(client, request).await
+        && !granted.is_empty()
+    {
+        let updates = granted.iter().map(|it| client.update(&it.name, it.token, time, priority));
+        return futures::future::join_all(updates).await;
+    }
+    vec![first]
+}
+
+fn line(name: &str, priority: i32, time_ms: u64, remaining_ms: Option<u64>) -> String {
+    let time = (time_ms > 0).then(|| format!("time limit {}", output::duration(time_ms)));
+    let left = remaining_ms.map(|ms| format!("{} left", output::duration(ms)));
+    let values = [Some(format!("priority {priority}")), time, left];
+    format!("updated {name}: {}", values.into_iter().flatten().join(", "))
+}
