@@ -56,6 +56,7 @@ export const heldFor = (fromMs, untilMs, isUpperBound) =>
   untilMs < fromMs ? "an unknown time" : atMost(isUpperBound, duration(untilMs - fromMs));
 
 export const age = (sinceMs) => duration(Date.now() - sinceMs);
+export const timeUntil = (atMs) => duration(atMs - Date.now());
 
 /** Joins consecutive numbers: "0–3, 6". */
 export function spans(numbers) {

@@ -1,7 +1,7 @@
 // The state of each GPU, and the two ways to draw it: a row with bars, and a square on the map.
 
 import { h } from "./dom.js";
-import { age, byName, duration, gib, percent, spans, sum } from "./format.js";
+import { age, byName, duration, gib, percent, spans, sum, timeUntil } from "./format.js";
 import { ownerName, ownerStyle } from "./owners.js";
 import { href } from "./route.js";
 
@@ -78,7 +78,8 @@ function index({ index }, group) {
 
 function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner) {
   const grant = ({ allocation, fraction, grantedBytes, usedBytes }) => {
-    const { name, program = "unknown program", grantedAtMs } = allocation;
+    const { name, program = "unknown program", grantedAtMs, endsAtMs } = allocation;
+    const left = endsAtMs ? `, ${timeUntil(endsAtMs)} left` : "";
     const used = usedBytes === undefined ? "usage unknown" : `${gib(usedBytes)} GiB used`;
     return h(
       "a.grant.owned",
@@ -86,12 +87,12 @@ function grantBar({ state, holders, quarantine, reservedFor, foreignUse }, owner
         key: name,
         class: owner && owner !== allocation.owner && "faded",
         href: href("allocation", { name }),
-        title: `${name} of ${ownerName(allocation.owner)}: ${program} for ${age(grantedAtMs)}, ${gib(grantedBytes)} GiB granted, ${used}`,
+        title: `${name} of ${ownerName(allocation.owner)}: ${program} for ${age(grantedAtMs)}${left}, ${gib(grantedBytes)} GiB granted, ${used}`,
         style: { ...ownerStyle(allocation.owner), width: percent(fraction, 1) },
       },
       h("b", name),
       " ",
-      ownerName(allocation.owner),
+      ownerName(allocation.owner) + left,
     );
   };
   const texts = {

@@ -13,14 +13,18 @@ const labels = (map) =>
     .map(([key, value]) => `${key}=${value}`)
     .sort();
 
+/** Converts an optional duration that has just arrived to a Unix time. */
+const fromNow = (ms) => (ms === undefined ? undefined : Date.now() + Number(ms));
+
 export function toAllocation(json) {
   return {
-    ...withNumbers(json, "grantedAtMs", "changedAtMs", "memoryBytes"),
+    ...withNumbers(json, "grantedAtMs", "changedAtMs", "memoryBytes", "timeMs"),
     owner: json.owner ?? "",
     ports: json.ports ?? [],
     gpus: each(json.gpus, "index", "memoryBytes"),
     labels: labels(json.labels),
     stop: json.stop && withNumbers(json.stop, "atMs"),
+    endsAtMs: fromNow(json.remainingMs),
   };
 }
 
@@ -62,7 +66,8 @@ export function toUsage(json) {
 }
 
 export function toRequest(json) {
-  return { ...withNumbers(json, "position", "priority", "queuedAtMs", "gpus", "ports"), name: json.names[0] };
+  const request = withNumbers(json, "position", "priority", "queuedAtMs", "gpus", "ports", "timeMs");
+  return { ...request, name: json.names[0], startsAtMs: fromNow(json.startsInMs) };
 }
 
 export function toRecord(json) {

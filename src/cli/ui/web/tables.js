@@ -2,7 +2,7 @@
 
 import { dequeueButton } from "./actions.js";
 import { h } from "./dom.js";
-import { age, atMost, byName, count, exactTime, gpuIndexes, heldFor, portNumbers, spans } from "./format.js";
+import { age, atMost, byName, count, exactTime, gpuIndexes, heldFor, portNumbers, spans, timeUntil } from "./format.js";
 import { ownerLabel, ownerName } from "./owners.js";
 import { allocationBadge, allocationLink, badge, recordHref, table, workerLink } from "./widgets.js";
 
@@ -21,7 +21,13 @@ export function allocationsTable(allocations) {
     Address: ({ address }) => address,
     Program: ({ program = "–" }) => program,
     Age: ({ grantedAtMs }) => age(grantedAtMs),
+    "Time left": countdown(allocations, "endsAtMs"),
   });
+}
+
+/** Returns a column with the time until a field of each item, or false if no item has that field. */
+function countdown(items, field) {
+  return items.some((item) => item[field]) && ((item) => (item[field] ? timeUntil(item[field]) : "–"));
 }
 
 export function demand({ names, gpus, ports }) {
@@ -37,6 +43,7 @@ export function requestsTable(requests) {
     Needs: demand,
     Priority: ({ priority, preemptible }) => [priority, preemptible && [" ", badge("preemptible")]],
     Waiting: ({ queuedAtMs }) => age(queuedAtMs),
+    "Starts in": countdown(requests, "startsAtMs"),
     Reason: ({ reason = "unknown" }) => reason,
     Action: requests.some(dequeueButton) && dequeueButton,
   });

@@ -2,7 +2,7 @@
 
 import { dequeueButton, stopButton } from "../actions.js";
 import { h } from "../dom.js";
-import { age, DAY_MS, duration, exactTime, gib, gpuIndexes, portNumbers, spans } from "../format.js";
+import { age, DAY_MS, duration, exactTime, gib, gpuIndexes, portNumbers, spans, timeUntil } from "../format.js";
 import { gpuRows, gpusOf } from "../gpus.js";
 import { allocationsByWorker, live } from "../live.js";
 import { ownerLabel, ownerName } from "../owners.js";
@@ -25,7 +25,12 @@ import {
 import { phaseNote } from "./fleet.js";
 
 const ADDRESSES_MAX = 16;
-const STOP_TITLES = { PREEMPTED: "Preempted", UNLISTED: "Left service discovery" };
+const STOP_TITLES = {
+  PREEMPTED: "Preempted",
+  IDLE: "Stopped as idle",
+  EXPIRED: "Out of time",
+  UNLISTED: "Left service discovery",
+};
 /** Without a time in the link, the page shows the last allocation with this name in this period. */
 const RECENT_MS = 7 * DAY_MS;
 
@@ -70,6 +75,8 @@ function waiting(name, request) {
         Owner: ownerLabel(owner),
         Requested: `${exactTime(queuedAtMs)}, ${age(queuedAtMs)} ago`,
         Needs: demand(request),
+        "Time limit": request.timeMs > 0 && duration(request.timeMs),
+        "Starts in": request.startsAtMs && `about ${timeUntil(request.startsAtMs)}`,
         Gang: names.length > 1 && names.join(", "),
         Priority: `${priority}${preemptible ? ", preemptible" : ""}`,
       }),
@@ -85,6 +92,7 @@ function current(held, record) {
   const own = gpus.filter(({ holders }) => holders.some(({ allocation }) => allocation === held));
   return [
     title(held.name, allocationBadge(held), stopButton(held)),
+    held.notice && !held.stop && notice("", held.notice),
     worker &&
       phaseNote(worker) &&
       notice(
@@ -126,6 +134,7 @@ function details(of) {
     GPUs: gpuIndexes(of),
     Ports: spans(portNumbers(of)),
     "Host memory": of.memoryBytes > 0 && `${gib(of.memoryBytes)} GiB`,
+    "Time limit": of.endsAtMs && `${duration(of.timeMs)}, ${timeUntil(of.endsAtMs)} left`,
     Preemptible: of.preemptible && "yes",
     Labels: labelLinks(of.labels),
     Process: process && String(process.pid),

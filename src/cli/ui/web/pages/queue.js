@@ -1,7 +1,7 @@
 // The waiting requests with their reasons, and the quotas with their use.
 
 import { h } from "../dom.js";
-import { compare, count, gib, number } from "../format.js";
+import { compare, count, duration, gib, number } from "../format.js";
 import { ownerLabel, ownerName } from "../owners.js";
 import { queue, quotas } from "../poll.js";
 import { requestsTable } from "../tables.js";
@@ -47,12 +47,19 @@ function quotasTable(owners, defaults) {
       const [used, max] = [of[field], Number(limit)];
       return h("span.quota", `${format(used)} of ${format(max)}`, meter(used, max, used >= max && "warning"));
     };
+  const isUser = (name) => name.startsWith("unix:");
+  const time = (field) => (of) => {
+    const ms = Number([of.owner, ...(of.members ?? [])].some(isUser) ? limitOf(of, field) : of.quota?.[field]);
+    return ms > 0 ? duration(ms) : "–";
+  };
   return table(owners, ({ owner }) => owner, {
     Owner: ({ owner, members }) => [ownerLabel(owner), members && h("small", ` ${members.map(ownerName).join(", ")}`)],
     GPUs: use("gpus", number),
     "GPU memory": use("gpuMemoryBytes", (bytes) => `${gib(bytes)} GiB`),
     Ports: use("ports", number),
     Waiting: use("waiting", number, "maxWaiting"),
-    "Highest priority": (of) => limitOf(of, "maxPriority") ?? "any",
+    "Highest priority": (of) => limitOf(of, "maxPriority") ?? (isUser(of.owner) ? "0, unless operator" : "any"),
+    "Max time": time("maxTimeMs"),
+    "Max idle": time("maxIdleMs"),
   });
 }
