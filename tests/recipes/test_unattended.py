@@ -53,7 +53,7 @@ def test_batch_survives_a_hangup(machine: Machine) -> None:
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
 @pytest.mark.parametrize("section", [SYSTEM_SERVICE, USER_SERVICE], ids=["system", "user"])
-def test_unit_is_valid_and_its_command_runs(machine: Machine, section: str) -> None:
+def test_unit_is_valid_and_keeps_its_gpu_through_a_crash(machine: Machine, section: str) -> None:
     [text] = blocks(section, "ini")
     file = HOME / "llm.service"
     file.write_text(text)
@@ -65,10 +65,31 @@ def test_unit_is_valid_and_its_command_runs(machine: Machine, section: str) -> N
 
     unit = configparser.ConfigParser(interpolation=None)
     unit.read_string(text)
-    machine.stand_in("vllm", 'exec python3 -m http.server "$4"')
+    machine.stand_in("vllm", 'echo $$ >pid; exec python3 -m http.server "$4"')
     machine.run(f"touch health; mkdir venv; ln -s {PROGRAMS} venv/bin", "alice")
-    command = unit["Service"]["ExecStart"].replace("/home/alice", "%h").replace("%h", str(HOME))
+    command = unit["Service"]["ExecStart"].replace("/home/serving", "%h").replace("%h", str(HOME))
     machine.up(gpus=1)
-    service = machine.start(command, "alice")
-    machine.run("portwarden resolve llm --wait; portwarden stop llm", "alice")
-    assert service.wait(TIMEOUT) == unit.getint("Service", "SuccessExitStatus")
+    machine.run("portwarden quota set --default --max-time 1h --max-idle 1h")
+    [exemption] = (line for line in SYSTEM_SERVICE.splitlines() if "quota set" in line)
+    machine.run(exemption.removeprefix("sudo ").replace("serving", "alice"))
+
+    def start() -> subprocess.Popen[bytes]:
+        machine.run(unit["Service"]["ExecStartPre"], "alice")
+        service = machine.start(command, "alice")
+        machine.run("portwarden resolve llm --wait", "alice")
+        return service
+
+    service = start()
+    before = query(machine, "get llm")
+    assert before["time_ms"] is None
+    sweep = machine.start("portwarden run sweep --gpus 1 -- true", "bob")
+    wait_for(lambda: query(machine, "queue"), "the sweep waits")
+    machine.run("kill -KILL $(cat pid)", "alice")
+    assert service.wait(TIMEOUT) == 137
+
+    service = start()
+    assert query(machine, "get llm")["token"] == before["token"]
+    assert sweep.poll() is None
+    machine.run("portwarden stop llm", "alice")
+    assert service.wait(TIMEOUT) == unit.getint("Service", "RestartPreventExitStatus")
+    assert sweep.wait(TIMEOUT) == 0
