@@ -3,8 +3,9 @@
 use itertools::Itertools as _;
 
 use crate::Curve;
+use crate::svg::{BLUE, GRAY, ORANGE, document, text};
 
-const COLORS: [&str; 3] = ["#777777", "#d55e00", "#0072b2"];
+const COLORS: [&str; 3] = [GRAY, ORANGE, BLUE];
 /// The percentage at the top of the plot.
 const REFUSED_MAX: u32 = 20;
 
@@ -16,18 +17,9 @@ fn y(refused: f64) -> f64 {
     330.0 - 260.0 * refused / f64::from(REFUSED_MAX)
 }
 
-fn text(x: f64, y: f64, anchor: &str, color: &str, text: &str) -> String {
-    format!(r#"<text x="{x:.0}" y="{y:.0}" text-anchor="{anchor}" fill="{color}">{text}</text>"#)
-}
-
 pub fn svg(curves: &[(&str, Curve)]) -> String {
-    let mut lines = vec![
-        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 740 385" font-family="sans-serif" font-size="13">"#.into(),
-        r#"<rect width="740" height="385" fill="white"/>"#.into(),
-        r#"<text x="20" y="26" font-size="15" font-weight="bold">Refused demand as a fleet of 6 212 GPUs fills up</text>"#.into(),
-        text(20.0, 46.0, "start", "#444", "In percent of the capacity; lower is better. A third of the demand names its models."),
-        text(x(50.0), 374.0, "middle", "#444", "requested, in percent of the capacity"),
-    ];
+    let mut lines =
+        vec![text(x(50.0), 374.0, "middle", "#444", "requested, in percent of the capacity")];
     for refused in (0..=REFUSED_MAX).step_by(5).map(f64::from) {
         lines.push(format!(
             r##"<path d="M{} {}H{}" stroke="#ddd"/>"##,
@@ -52,5 +44,9 @@ pub fn svg(curves: &[(&str, Curve)]) -> String {
         let label = format!("{policy}: {:.1} % granted", granted[100]);
         lines.push(text(x(100.0) + 8.0, y(100.0 - granted[100]) + 4.0, "start", color, &label));
     }
-    lines.join("\n") + "\n</svg>\n"
+    document(
+        "Refused demand as a fleet of 6 212 GPUs fills up",
+        "In percent of the capacity; lower is better. A third of the demand names its models.",
+        lines,
+    )
 }

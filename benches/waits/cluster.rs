@@ -1,0 +1,109 @@
+//! Runs jobs on the real table in simulated time. A job starts at its grant, and is released after its run time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use portwarden_table::limits::QUEUE_MAX;
+use portwarden_table::make::{self, Ask as _, ORIGIN};
+use portwarden_table::{
+    Allocation, Command, Event, LEVEL_TIME, LeaseId, Origin, Policy, Quota, State, Terms, apply,
+    settle,
+};
+
+use crate::workload::{DAY, MINUTE};
+
+/// The feature level of release 0.2.0, whose reservations stay until their jobs start.
+pub const LEVEL_0_2_0: u32 = 4;
+
+pub struct Cluster {
+    state: State,
+    pub now: u64,
+    /// In the order of their submission.
+    pub jobs: Vec<Submitted>,
+    /// The running jobs, by their end and their index in `jobs`.
+    running: BTreeMap<(u64, usize), Arc<Allocation>>,
+}
+
+pub struct Submitted {
+    pub owner: &'static str,
+    pub run_time: u64,
+    pub start: Option<u64>,
+}
+
+impl Cluster {
+    pub fn new(feature_level: u32, machines: u32, gpus: u32) -> Cluster {
+        let state = State::at_level(feature_level);
+        let mut cluster = Cluster { state, now: 0, jobs: Vec::new(), running: BTreeMap::new() };
+        for i in 0..machines {
+            let spec = make::machine(&[(gpus as usize, "A100", 80)]);
+            cluster.apply(&ORIGIN, &make::register(&format!("w{i}"), spec));
+        }
+        let quota = Quota { max_waiting: Some(QUEUE_MAX as u64), ..Quota::default() };
+        cluster.apply(&ORIGIN, &make::set_quota(None, quota));
+        cluster
+    }
+
+    /// Submits a job that waits on a lease of its own, and returns its index in `jobs`.
+    pub fn submit(&mut self, owner: &'static str, gpus: u32, run_time: u64, terms: Terms) -> usize {
+        let (id, origin) = (self.jobs.len(), make::origin_of(owner));
+        self.jobs.push(Submitted { owner, run_time, start: None });
+        let wait = Some(LeaseId(self.state.revision.0 + 1));
+        self.apply(&origin, &make::grant_lease(DAY));
+        let claim = make::claim(&format!("job{id}"), "any").select("", Policy::Binpack);
+        self.apply(&origin, &make::submit(&[claim.gpus_alone(gpus)], Terms { wait, ..terms }));
+        id
+    }
+
+    /// The number of waiting jobs of an owner.
+    pub fn waiting(&self, owner: &str) -> usize {
+        let owner = make::origin_of(owner).caller.map(|caller| caller.name.clone());
+        self.state.requests().filter(|request| request.requested_by == owner).count()
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    pub fn run_until(&mut self, time: u64) {
+        while self.now < time {
+            self.step(time);
+        }
+    }
+
+    /// Advances to the next end of a job or the next review of the queue, but not beyond `limit`.
+    ///
+    /// A leader proposes a tick in each minute. Between the arrivals and ends of jobs, a tick can start a job only by
+    /// ending or moving the reservation of another one. So all other ticks are combined.
+    pub fn step(&mut self, limit: u64) {
+        let has_clock = self.state.feature_level >= LEVEL_TIME;
+        let needs_review = has_clock
+            && self.state.queue_len() > 1
+            && self.state.requests().any(|request| request.reservation().is_some());
+        let review = needs_review.then(|| (self.now + 1).next_multiple_of(MINUTE));
+        let end = self.running.first_key_value().map(|((end, _), _)| *end);
+        self.now = review.into_iter().chain(end).fold(limit, u64::min);
+        // The first ticks after a grant with a time limit count for one second at most.
+        while has_clock && self.state.clock().now.0 < self.now {
+            let tick = make::tick(&self.state, self.now - self.state.clock().now.0);
+            apply(&mut self.state, &ORIGIN, &tick).0.outcome.expect("the tick is valid");
+        }
+        self.apply(&ORIGIN, &Command::Dispatch);
+        if let Some(ended) = self.running.first_entry().filter(|entry| entry.key().0 == self.now) {
+            let held = ended.remove();
+            self.apply(&ORIGIN, &make::release(held.name().as_str(), held.token));
+        }
+    }
+
+    /// Applies a command, serves the queue, and starts the granted jobs.
+    fn apply(&mut self, origin: &Origin, command: &Command) {
+        let (applied, events) = apply(&mut self.state, origin, command);
+        applied.outcome.expect("the command is not refused");
+        let later = settle(&mut self.state, &ORIGIN).into_iter().flat_map(|(_, events)| events);
+        for event in events.into_iter().chain(later) {
+            let Event::Allocated(held) = event else { continue };
+            let id: usize = held.name().as_str()["job".len()..].parse().expect("the name of a job");
+            self.jobs[id].start = Some(self.now);
+            self.running.insert((self.now + self.jobs[id].run_time, id), held);
+        }
+    }
+}
