@@ -59,8 +59,9 @@ impl Watcher {
     /// the node no longer has the requested one.
     async fn one_stream(&self, caller: &Caller, from: u64) -> Result<(), Option<u64>> {
         let mut client = AllocatorClient::new(caller.channel()).max_decoding_message_size(16 << 20);
-        let worker = self.worker.clone();
-        let request = v1::WatchRequest { from_revision: from, worker, ..Default::default() };
+        // Each tick has a revision, and the checker needs all revisions.
+        let (worker, ticks) = (self.worker.clone(), self.worker.is_empty());
+        let request = v1::WatchRequest { from_revision: from, worker, ticks, ..Default::default() };
         let opened = timeout(OPEN_MAX, client.watch(request)).await.map_err(|_| None)?;
         let mut stream = opened.map_err(|status| oldest_revision(&status))?.into_inner();
         let (watcher, endpoint) = (self.number, caller.endpoint().to_string());

@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 
 use crate::caller::{Caller, Credentials, Endpoints};
 use crate::checker::inspect;
+use crate::notebooks;
 use crate::sim::Sim;
 use crate::watcher::Watcher;
 use crate::workload::{Actor, HOT, WORKLOADS, queue};
@@ -50,6 +51,14 @@ pub fn start_clients(sim: &mut Sim) {
         let host = (owner, owner.map_or(number % CLIENT_HOSTS, |_| 0));
         hosts.entry(host).or_default().push(Box::new(move |endpoints| {
             Box::pin(workload.run(Actor::new(recorder, me, endpoints, rng, &credentials), pace))
+        }));
+    }
+    for owner in notebooks::OWNERS {
+        let (me, recorder) = (sim.fresh_process(), sim.recorder.clone());
+        let credentials = Credentials { name: owner.into(), ..Default::default() };
+        hosts.entry((Some(owner), 0)).or_default().push(Box::new(move |endpoints| {
+            let caller = Caller::new(recorder, me, endpoints, me as usize);
+            Box::pin(notebooks::work(caller.with_credentials(&credentials), owner))
         }));
     }
     for (number, ((owner, _), work)) in hosts.into_iter().enumerate() {

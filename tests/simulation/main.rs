@@ -48,6 +48,7 @@ mod invariants;
 mod log;
 mod moves;
 mod nemesis;
+mod notebooks;
 mod plan;
 mod restore;
 mod run;

@@ -17,6 +17,7 @@ use crate::clients::{self, WatcherProgress};
 use crate::cluster::NodeState;
 use crate::history::{ClusterSize, Header, History, Record, Recorder};
 use crate::nemesis;
+use crate::notebooks;
 use crate::plan::{AVAILABLE_WITHIN, Plan};
 use crate::sim::{Failure, Sim};
 use crate::site::{Kernel, Site};
@@ -24,6 +25,11 @@ use crate::workload;
 
 /// How long the cluster may take to free resources that nobody uses any more.
 pub const FREED_WITHIN: Duration = Duration::from_secs(40);
+/// How much later than its time limit a healthy cluster may ask an allocation to end. This includes the 2 s before the
+/// limit starts, and one election.
+const EXPIRED_WITHIN: Duration = Duration::from_secs(6);
+/// The run waits for the end of time limits up to this length.
+const SHORT_TIME_MAX: Duration = Duration::from_secs(3);
 /// How long watches may take to deliver everything at the end.
 const DELIVERED_WITHIN: Duration = Duration::from_secs(30);
 /// Timeout of the requests that test whether a node serves.
@@ -85,6 +91,9 @@ impl Sim {
         self.wait_until_available()?;
         self.add_spares()?;
         self.register_workers()?;
+        for owner in notebooks::OWNERS {
+            self.call_until_answered(notebooks::limit_idleness(owner))?;
+        }
         let progress = clients::start_watchers(self);
         clients::start_clients(self);
         for at in 0..self.sites.len() {
@@ -296,6 +305,7 @@ impl Sim {
                 Ok(state.reserved().map(|held| held.name().to_string()).chain(leases).collect())
             },
         )?;
+        self.wait_for_expiries()?;
         if self.plan.checks_backlog {
             self.check_backlog()?;
         }
@@ -319,6 +329,22 @@ impl Sim {
             }))?;
         }
         self.compare_copies()
+    }
+
+    /// Waits until the cluster has asked all allocations with a short time limit to end.
+    fn wait_for_expiries(&mut self) -> Result<(), Failure> {
+        self.run_until_empty(
+            "short time limits have ended",
+            SHORT_TIME_MAX + EXPIRED_WITHIN,
+            |sim| {
+                let pending = sim.reference().allocations_after(None).filter(|held| {
+                    let time = held.limit.map(|limit| Duration::from_millis(limit.time.0));
+                    time.is_some_and(|time| time <= SHORT_TIME_MAX)
+                        && held.stop.as_ref().is_none_or(|stop| stop.grace.is_none())
+                });
+                Ok(pending.map(|held| format!("{held:?}")).collect())
+            },
+        )
     }
 
     fn stop_clients(&mut self) {

@@ -33,15 +33,18 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::caller::{Caller, Ended, Endpoints};
 use crate::history::{Record, Recorder};
+use crate::notebooks;
 use crate::workload::queue::wait_for_grant;
 use crate::world::HostId;
 
 /// The port range of each site: the first port and the number of ports.
 const FIRST_PORT: u32 = 41_000;
 const PORTS: u32 = 24;
-/// The number of GPUs of a site with an agent. The driver shows only the last one.
-const GPUS: u32 = 2;
-/// A foreign process computes on that GPU during this time of a run.
+/// The model of each GPU of a site with an agent. The driver does not show GPU 0, and reports no utilization for GPU 1.
+const GPUS: [&str; 3] = [MODEL, MODEL, notebooks::MODEL];
+/// The model that instances request.
+const MODEL: &str = "instance";
+/// A foreign process computes on GPU 1 during this time of a run.
 const FOREIGN_USE: Range<Duration> = Duration::from_secs(4)..Duration::from_secs(8);
 /// Start of the message with which an agent exits if the table has another boot id for its worker. This can
 /// happen when a request arrives late after a reboot. The simulation then restarts the agent.
@@ -68,12 +71,17 @@ impl Site {
     /// The specification with which the site is registered.
     pub fn spec(&self) -> v1::WorkerSpec {
         let last = FIRST_PORT + PORTS - 1;
-        let gpu = |index| v1::GpuSpec { index, memory_bytes: 1 << 30, ..Default::default() };
+        let gpu = |(index, model): (u32, &str)| v1::GpuSpec {
+            index,
+            model: model.into(),
+            memory_bytes: 1 << 30,
+            ..Default::default()
+        };
         v1::WorkerSpec {
             // The table refuses workers that share an address and ports.
             address: format!("{}.example", self.worker),
             ranges: vec![v1::PortRange { name: "service".into(), first: FIRST_PORT, last }],
-            gpus: (0..GPUS).filter(|_| self.agent.is_some()).map(gpu).collect(),
+            gpus: (0..).zip(GPUS).filter(|_| self.agent.is_some()).map(gpu).collect(),
             identity: self.agent.map(|_| self.kernel.own_identity()),
             ..Default::default()
         }
@@ -334,11 +342,14 @@ impl Host for Kernel {
             start_ticks: process.start_ticks,
             ..Process::default()
         };
-        let index = GPUS - 1;
+        let index = 1;
         let on_gpu = machine.processes.iter().filter(|(_, process)| process.gpu == Some(index));
         let foreign = FOREIGN_USE.contains(&machine.now).then_some(u32::MAX);
         let processes = on_gpu.map(|(pid, _)| *pid).chain(foreign).map(|pid| (pid, 1)).collect();
-        let gpus = vec![GpuSeen { index, processes, ..GpuSeen::default() }];
+        let gpus = vec![
+            GpuSeen { index, processes, ..GpuSeen::default() },
+            GpuSeen { index: 2, utilization_percent: Some(0), ..GpuSeen::default() },
+        ];
         Ok(Seen {
             gpus: Some(Look { gpus, ..Look::default() }),
             sockets: sockets.collect(),
@@ -460,7 +471,8 @@ impl Supervisor {
             _ => v1::port_request::Ports::Count(1),
         };
         let share = Some(v1::gpu_request::Share::Exclusive(true));
-        let gpus = v1::GpuRequest { count: 1, share, ..Default::default() };
+        let gpus =
+            v1::GpuRequest { count: 1, share, models: vec![MODEL.into()], ..Default::default() };
         v1::Claim {
             gpus: (self.has_agent && self.rng.random_bool(0.3)).then_some(gpus),
             name: format!("s{}-{}", self.me, self.rounds),

@@ -52,6 +52,7 @@ pub fn allocations(response: &Response) -> &[v1::Allocation] {
         Response::Attach(r) => r.allocation.as_slice(),
         Response::Stop(r) => r.allocation.as_slice(),
         Response::ReportConflict(r) if !r.reclaimed => r.allocation.as_slice(),
+        Response::UpdateAllocation(r) => r.allocation.as_slice(),
         Response::Get(r) => r.allocation.as_slice(),
         Response::List(r) => &r.allocations,
         Response::Await(r) => &r.allocations,
@@ -64,6 +65,7 @@ pub fn waiting(response: &Response) -> &[v1::WaitingRequest] {
     match response {
         Response::Allocate(r) => r.waiting.as_slice(),
         Response::Await(r) => r.waiting.as_slice(),
+        Response::UpdateAllocation(r) => r.waiting.as_slice(),
         Response::ListQueue(r) => &r.requests,
         _ => &[],
     }
@@ -78,6 +80,7 @@ pub fn revision(response: &Response) -> Option<u64> {
         Response::Release(r) => r.revision,
         Response::Stop(r) => r.revision,
         Response::ReportConflict(r) => r.revision,
+        Response::UpdateAllocation(r) => r.revision,
         Response::GrantLease(r) => r.revision,
         Response::RevokeLease(r) => r.revision,
         Response::Register(r)
@@ -134,9 +137,17 @@ pub fn without_times(allocation: &v1::Allocation) -> v1::Allocation {
     allocation
 }
 
-/// The part of an allocation that its version determines. A stop mark and loopback ports do not change the version.
+/// The part of an allocation that its version determines. A stop mark, an update, a notice and loopback ports
+/// do not change the version.
 pub fn of_version(allocation: &v1::Allocation) -> v1::Allocation {
-    v1::Allocation { stop: None, loopback_ports: Vec::new(), ..without_times(allocation) }
+    v1::Allocation {
+        stop: None,
+        time_ms: 0,
+        priority: 0,
+        notice: String::new(),
+        loopback_ports: Vec::new(),
+        ..without_times(allocation)
+    }
 }
 
 /// The event without its timestamps.
@@ -162,6 +173,10 @@ pub fn response_without_times(response: &Response) -> Response {
         Response::Release(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Stop(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::ReportConflict(r) => r.allocation.iter_mut().for_each(clear_times),
+        Response::UpdateAllocation(r) => {
+            r.allocation.iter_mut().for_each(clear_times);
+            r.waiting.iter_mut().for_each(clear_request_times);
+        }
         Response::Get(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::List(r) => r.allocations.iter_mut().for_each(clear_times),
         _ => {}
@@ -169,14 +184,16 @@ pub fn response_without_times(response: &Response) -> Response {
     response
 }
 
+/// The remaining time is that of the moment in which the node sent the message, which can be after later ticks.
 fn clear_times(allocation: &mut v1::Allocation) {
+    allocation.remaining_ms = None;
     (allocation.granted_at_ms, allocation.changed_at_ms) = (0, 0);
     allocation.stop.iter_mut().for_each(|stop| stop.at_ms = 0);
 }
 
 /// The reason contains durations.
 fn clear_request_times(request: &mut v1::WaitingRequest) {
-    (request.queued_at_ms, request.reason) = (0, String::new());
+    (request.queued_at_ms, request.starts_in_ms, request.reason) = (0, None, String::new());
 }
 
 /// The events of each revision, merged from all watches without a filter.

@@ -16,6 +16,8 @@
 //! | state machine safety, and the invariants of the table | [`tables`] | Raft §5.4.3; `portwarden_table` |
 //! | a release changes only the allocation with its token | [`fencing`] | decision 3 |
 //! | order, reservations, quotas and preemption | [`queue`] | decision 26 |
+//! | a time limit never ends early | [`ends`] | decision 31 |
+//! | only idle holders are stopped as idle, after a warning | [`idleness`] | decision 31 |
 //!
 //! "Raft" is Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX ATC 2014.
 //! The leader id of openraft is (term, node), so two leaders of one term differ by their node. This code
@@ -24,7 +26,9 @@
 mod commits;
 mod durability;
 mod elections;
+mod ends;
 mod fencing;
+mod idleness;
 mod leaders;
 mod logs;
 mod members;

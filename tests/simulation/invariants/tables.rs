@@ -14,8 +14,10 @@ use portwarden_storage::codec::{self, MembershipRecord, Payload, Position};
 use portwarden_table::{self as table, Command, State, check_invariants};
 
 use super::commits::Commits;
-use super::{NodeView, fencing, queue};
+use super::ends::Ends;
+use super::{NodeView, fencing, idleness, queue};
 use crate::checker::inspect;
+use crate::entropy::simulated_now;
 
 /// Number of earlier reference tables. The check skips nodes that are further behind.
 const TABLES_KEPT: usize = 4096;
@@ -31,6 +33,7 @@ pub struct Reference {
     next: u64,
     /// Watch messages that [`Tables::changes`] has not returned yet.
     unread: Vec<v1::WatchResponse>,
+    ends: Ends,
 }
 
 impl Reference {
@@ -84,6 +87,8 @@ impl Reference {
         let before = self.state.clone();
         let Some((applied, events)) = apply(&mut self.state) else { return Ok(false) };
         fencing::check(command, &events)?;
+        idleness::check(command, &events)?;
+        self.ends.check(command, &events, simulated_now())?;
         queue::check_step(&before, command, &events, &self.state)?;
         if !events.is_empty() {
             let caller = origin.caller.as_ref().map_or("", |caller| &caller.name);

@@ -283,6 +283,7 @@ pub fn subjects(request: &Request) -> Vec<String> {
         Request::Release(r) => instance(&r.name),
         Request::Stop(r) => instance(&r.name),
         Request::ReportConflict(r) => instance(&r.name),
+        Request::UpdateAllocation(r) => instance(&r.name),
         Request::Cancel(r) => r.claims.iter().flat_map(|claim| instance(&claim.name)).collect(),
         Request::SetQuota(_) => vec!["a quota".into()],
         Request::GrantLease(_) => vec!["a new lease".into()],

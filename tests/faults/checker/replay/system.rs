@@ -1,4 +1,4 @@
-//! Commands that the leader proposes automatically: deadlines, expired leases, lost workers, evidence of
+//! Commands that the leader proposes automatically: ticks, deadlines, expired leases, lost workers, evidence of
 //! agents. The history does not contain them, so the replay derives candidates from watch events, or from
 //! the state of the table.
 
@@ -7,15 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use portwarden_proto::v1;
 use portwarden_table::{
     Actor, Command, InstanceName, Leader, LeaseId, Millis, Port, ReclaimReason, Revision, Sizing,
-    State, Worker, WorkerName, WorkerPhase,
+    State, Token, Worker, WorkerName, WorkerPhase,
 };
 
 use crate::history::Header;
 
 /// The commands of the leader that may have caused these watch events.
 pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Command> {
-    let mut commands = Vec::new();
+    let mut commands = idle_stops(events);
     for event in events {
+        if event.r#type == "tick" {
+            commands.push(tick(state, Millis(event.clock_ms).since(state.clock().now)));
+        }
         if let Some(name) =
             event.allocation.as_ref().and_then(|a| InstanceName::parse(&a.name).ok())
         {
@@ -24,6 +27,7 @@ pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Comm
             commands.extend(seen_open(state, &name).filter(|_| event.r#type == "seen_open"));
             commands.extend(gone(state, &name, &event.reason));
             commands.extend(loopback(state, &name, event));
+            commands.extend(notice(&name, event));
         }
         if let Some(lease) = event.lease.as_ref().filter(|_| event.r#type == "lease_ended") {
             commands.push(Command::ExpireLease { id: LeaseId(lease.id), under: Leader::default() });
@@ -37,7 +41,8 @@ pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Comm
 }
 
 /// All commands that the leader may propose in this state, for a revision without watch events. Reclaims on
-/// evidence are left out, because their reason is unknown.
+/// evidence and notices are left out, because their text is unknown. The length of a tick is a guess, which the next
+/// delivered tick corrects.
 pub fn possible_system_commands(state: &State) -> Vec<Command> {
     let leases = state.leases_after(None).map(|lease| lease.id);
     let mut commands: Vec<_> =
@@ -53,6 +58,7 @@ pub fn possible_system_commands(state: &State) -> Vec<Command> {
             lift(worker.name.as_str(), vec![u32::from(number)], state.revision)
         }));
     }
+    commands.extend(state.tick_interval().map(|interval| tick(state, interval)));
     commands
 }
 
@@ -62,6 +68,31 @@ pub fn initial_sizing(header: &Header, state: &State) -> Option<Command> {
     let size = header.initial_size.filter(|_| state.sizing().is_none())?;
     let sizing = Sizing { voters: size.voters, replace_after: Millis(size.replace_after_ms) };
     Some(Command::SetSizing { sizing, initial: true })
+}
+
+fn tick(state: &State, elapsed: Millis) -> Command {
+    Command::Tick { from: state.clock().now, elapsed, under: Leader::default() }
+}
+
+/// The command that sets the notice in a watch event.
+fn notice(name: &InstanceName, event: &v1::WatchEvent) -> Option<Command> {
+    let seen = event.allocation.as_ref().filter(|_| event.r#type == "updated")?;
+    let (token, text) = (Token(seen.token), seen.notice.clone());
+    Some(Command::SetNotice { name: name.clone(), token, text, under: Leader::default() })
+}
+
+/// The commands that stop the allocations in these events as idle, one for each request in them.
+fn idle_stops(events: &[v1::WatchEvent]) -> Vec<Command> {
+    let stopping = events.iter().filter(|event| event.r#type == "stopping");
+    let idle: Vec<_> = stopping
+        .filter_map(|event| event.allocation.as_ref())
+        .filter_map(|held| Some((InstanceName::parse(&held.name).ok()?, Token(held.token))))
+        .collect();
+    let requests = events.iter().filter_map(|event| event.waiting.as_ref()?.names.first());
+    let requests = requests.filter(|_| !idle.is_empty()).flat_map(|name| InstanceName::parse(name));
+    let stop =
+        |request| Command::StopIdle { request, idle: idle.clone(), under: Leader::default() };
+    requests.map(stop).collect()
 }
 
 /// The command that reclaims an allocation whose confirmation deadline has passed.
