@@ -28,9 +28,16 @@ use crate::samples;
 fn later_commands() -> Vec<(Command, &'static str)> {
     let sizing = Sizing { voters: 5, replace_after: Millis(0) };
     let [register, update, allocate] = choice_of_gpus();
-    let terms = Terms { priority: -1, preemptible: true, wait: Some(LeaseId(7)) };
+    let terms = Terms { priority: -1, preemptible: true, wait: Some(LeaseId(7)), time: None };
     let (name, under) = (make::instance("a"), Leader { term: 1, node: 2 });
-    let overdue = Command::MarkOverdue { name, token: Token(7), under };
+    let (token, time) = (Token(7), Some(Millis(9)));
+    let idle = vec![(make::instance("b"), token)];
+    let stop_idle = Command::StopIdle { request: name.clone(), idle, under };
+    let notice = Command::SetNotice { name: name.clone(), token, text: "n".into(), under };
+    let new_terms = Command::Update { name: name.clone(), token, time, priority: Some(-1) };
+    let tick = Command::Tick { from: Millis(8), elapsed: Millis(9), under };
+    let overdue = Command::MarkOverdue { name, token, under };
+    let times = Quota { max_time: time, max_grace: Some(Millis(8)), ..Quota::default() };
     let quota = Quota { gpus: Some(4), ..Quota::default() };
     vec![
         (Command::SetSizing { sizing, initial: false }, "450301fd0068e5cf8b010000011705000000"),
@@ -61,6 +68,15 @@ fn later_commands() -> Vec<(Command, &'static str)> {
         (make::mark_seen_open("a", Token(7), 8), "450501fd0068e5cf8b010000012101610708010200"),
         (make::unlist("a", Token(7)), "450501fd0068e5cf8b01000001240161070000"),
         (make::set_loopback_ports("a", Token(7), &[9]), "450501fd0068e5cf8b0100000123016107010900"),
+        (
+            make::submit(&[], Terms { time, ..terms }),
+            "450501fd0068e5cf8b010000011b00fcc02709000001010107010900",
+        ),
+        (make::set_quota(None, times), "450501fd0068e5cf8b010000011f000000000000010900010800"),
+        (tick, "450501fd0068e5cf8b01000001250809010200"),
+        (new_terms, "450501fd0068e5cf8b01000001260161070109010100"),
+        (notice, "450501fd0068e5cf8b0100000127016107016e010200"),
+        (stop_idle, "450501fd0068e5cf8b0100000128016101016207010200"),
     ]
 }
 
@@ -346,6 +362,39 @@ fn snapshot_keeps_kept_ports_and_ports_that_were_seen_open() {
     }
     assert_eq!(state.worker(&make::worker("w")).unwrap().pools[0].kept().count(), 2);
     assert_snapshot_matches("kept", &state);
+}
+
+#[test]
+fn snapshot_keeps_the_clock_time_limits_and_standings() {
+    let gpus = |name, count| [make::claim(name, "w").gpus_alone(count)];
+    let timed = |ms| Terms { time: Some(Millis(ms)), ..make::waiting(LeaseId(2)) };
+    let mut state = State::at_level(5);
+    let mut run = |command: &dyn Fn(&State) -> Command| {
+        let command = command(&state);
+        portwarden_table::apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
+        portwarden_table::settle(&mut state, &make::ORIGIN);
+        assert_eq!(decode(&blocks(&state)).as_ref(), Ok(&state), "after {command:?}");
+    };
+    run(&|_| make::register("w", make::spec(&[], &[16; 3])));
+    run(&|_| make::grant_lease(10_000));
+    run(&|state| make::tick(state, 5000));
+    run(&|_| make::submit(&gpus("over", 1), timed(1000)));
+    run(&|_| make::submit(&gpus("long", 1), Terms { priority: -1, ..timed(600_000) }));
+    run(&|_| make::submit(&gpus("large", 3), timed(700_000)));
+    run(&|_| make::submit(&gpus("short", 1), timed(60_000)));
+    run(&|_| make::submit(&gpus("next", 2), timed(800_000)));
+    for _ in 0..3 {
+        run(&|state| make::tick(state, 1000));
+    }
+    let held = |state: &State, name| state.allocation(&make::instance(name)).unwrap().clone();
+    run(&|state| make::set_notice("long", held(state, "long").token, "idle"));
+    assert!(held(&state, "over").stop.as_ref().is_some_and(|stop| stop.grace.is_some()));
+    assert!(held(&state, "short").backfilled);
+
+    // The new quota leaves a scan unfinished.
+    let quota = make::set_quota(None, Quota { max_idle: Some(Millis(9000)), ..Quota::default() });
+    portwarden_table::apply(&mut state, &make::ORIGIN, &quota).0.outcome.unwrap();
+    assert_snapshot_matches("time", &state);
 }
 
 #[test]

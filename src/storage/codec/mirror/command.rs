@@ -8,7 +8,7 @@ use portwarden_table::{self as table, LeaseId, Millis, Port, Revision, Token};
 
 use super::certificates::CertificateRecord;
 use super::claim::{Claim, Liveness, restore_claims};
-use super::convert::{Checked, each, optional, port};
+use super::convert::{Checked, each, ms, optional, port};
 use super::queue::{Quota, Terms};
 use super::worker::{WorkerIdentity, WorkerPatch, WorkerPhase, WorkerSpec};
 use crate::codec::version::Since;
@@ -174,6 +174,14 @@ pub enum Command<'a> {
         token: u64,
         reason: &'a str,
     },
+    /// The value of the clock, and the time that has elapsed since.
+    Tick(u64, u64, Leader),
+    /// The name, the token, the time limit and the priority.
+    Update(&'a str, u64, Option<u64>, Option<i32>),
+    /// The name and the token of the allocation, and the text.
+    SetNotice(&'a str, u64, &'a str, Leader),
+    /// The name of the request, and the names and tokens of the idle allocations.
+    StopIdle(&'a str, Vec<(&'a str, u64)>, Leader),
 }
 
 /// The number of voters that the leader keeps.
@@ -531,6 +539,19 @@ impl<'a> From<&'a table::Command> for Command<'a> {
                 team: team.as_str(),
                 members: members.iter().map(table::Owner::as_str).collect(),
             },
+            table::Command::Tick { from, elapsed, under } => {
+                Command::Tick(from.0, elapsed.0, (*under).into())
+            }
+            table::Command::Update { name, token, time, priority } => {
+                Command::Update(name.as_str(), token.0, ms(*time), *priority)
+            }
+            table::Command::SetNotice { name, token, text, under } => {
+                Command::SetNotice(name.as_str(), token.0, text, (*under).into())
+            }
+            table::Command::StopIdle { request, idle, under } => {
+                let idle = idle.iter().map(|(name, token)| (name.as_str(), token.0));
+                Command::StopIdle(request.as_str(), idle.collect(), (*under).into())
+            }
         }
     }
 }
@@ -731,6 +752,28 @@ impl Command<'_> {
             Command::SetTeam { team, members } => table::Command::SetTeam {
                 team: table::Owner::parse(team)?,
                 members: each(members, |member| Ok(table::Owner::parse(member)?))?,
+            },
+            Command::Tick(from, elapsed, under) => table::Command::Tick {
+                from: Millis(from),
+                elapsed: Millis(elapsed),
+                under: under.into(),
+            },
+            Command::Update(name, token, time, priority) => table::Command::Update {
+                name: instance(name)?,
+                token: Token(token),
+                time: time.map(Millis),
+                priority,
+            },
+            Command::SetNotice(name, token, text, under) => table::Command::SetNotice {
+                name: instance(name)?,
+                token: Token(token),
+                text: text.into(),
+                under: under.into(),
+            },
+            Command::StopIdle(request, idle, under) => table::Command::StopIdle {
+                request: instance(request)?,
+                idle: each(idle, |(name, token)| Ok((instance(name)?, Token(token))))?,
+                under: under.into(),
             },
         })
     }

@@ -1,6 +1,6 @@
 //! Helpers for the conversions between mirror structs and the types of the table.
 
-use portwarden_table::{Invalid, Port};
+use portwarden_table::{Invalid, Millis, Port};
 
 /// Defines the mirror of an enum without data, and the conversions in both directions.
 macro_rules! mirror_enum {
@@ -72,6 +72,10 @@ pub fn each<T, U>(
 /// Converts the item if there is one.
 pub fn optional<T, U>(item: Option<T>, one: impl FnOnce(T) -> Checked<U>) -> Checked<Option<U>> {
     item.map(one).transpose()
+}
+
+pub fn ms(time: Option<Millis>) -> Option<u64> {
+    time.map(|time| time.0)
 }
 
 pub fn port(number: u16) -> Checked<Port> {

@@ -37,11 +37,13 @@ pub fn take_record(progress: &mut Option<PartialState>, record: Record<'_>) -> C
     let out_of_place = |what: &str| Err(InvalidData(format!("{what} is out of place")));
     let (record, progress) = match (record, progress) {
         (
-            Record::Header { feature_level, revision, counts, lists, demand, queue_records },
+            Record::Header { feature_level, revision, counts, lists, demand, queue_records, clock },
             slot @ None,
         ) => {
             let mut restore = table::StateBuilder::new(feature_level, Revision(revision));
             restore.demand(demand.0.restore());
+            let [now, short_until] = clock.0.map(Millis);
+            restore.clock(table::Clock { now, short_until });
             *slot = Some(PartialState {
                 restore,
                 left: counts,

@@ -6,24 +6,26 @@ use bincode::{BorrowDecode, Encode};
 use portwarden_table::{self as table, LeaseId, Millis, Owner, Revision, WorkerName};
 
 use super::claim::{Claim, HeldGpu, restore_claims};
-use super::convert::{Checked, each, mirror_enum};
+use super::convert::{Checked, each, mirror_enum, ms};
+use crate::codec::version::Since;
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub struct Terms {
     priority: i32,
     preemptible: bool,
     wait: Option<u64>,
+    time: Since<5, Option<u64>>,
 }
 
 impl From<table::Terms> for Terms {
-    fn from(table::Terms { priority, preemptible, wait }: table::Terms) -> Self {
-        Terms { priority, preemptible, wait: wait.map(|lease| lease.0) }
+    fn from(table::Terms { priority, preemptible, wait, time }: table::Terms) -> Self {
+        Terms { priority, preemptible, wait: wait.map(|lease| lease.0), time: Since(ms(time)) }
     }
 }
 
 impl From<Terms> for table::Terms {
-    fn from(Terms { priority, preemptible, wait }: Terms) -> Self {
-        table::Terms { priority, preemptible, wait: wait.map(LeaseId) }
+    fn from(Terms { priority, preemptible, wait, time }: Terms) -> Self {
+        table::Terms { priority, preemptible, wait: wait.map(LeaseId), time: time.0.map(Millis) }
     }
 }
 
@@ -36,18 +38,31 @@ pub struct Quota<'a> {
     ports: Option<u64>,
     max_priority: Option<i32>,
     max_waiting: Option<u64>,
+    /// `max_time`, `max_idle` and `max_grace`.
+    times: Since<5, [Option<u64>; 3]>,
 }
 
 impl<'a> Quota<'a> {
     pub(super) fn of(owner: Option<&'a Owner>, quota: table::Quota) -> Self {
-        let table::Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting } = quota;
+        let table::Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting, .. } = quota;
         let owner = owner.map(Owner::as_str);
-        Quota { owner, gpus, gpu_memory_bytes, ports, max_priority, max_waiting }
+        let times = Since([quota.max_time, quota.max_idle, quota.max_grace].map(ms));
+        Quota { owner, gpus, gpu_memory_bytes, ports, max_priority, max_waiting, times }
     }
 
     pub(super) fn restore(self) -> Checked<(Option<Owner>, table::Quota)> {
-        let Quota { owner, gpus, gpu_memory_bytes, ports, max_priority, max_waiting } = self;
-        let quota = table::Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting };
+        let Quota { owner, gpus, gpu_memory_bytes, ports, max_priority, max_waiting, times } = self;
+        let [max_time, max_idle, max_grace] = times.0.map(|time| time.map(Millis));
+        let quota = table::Quota {
+            gpus,
+            gpu_memory_bytes,
+            ports,
+            max_priority,
+            max_waiting,
+            max_time,
+            max_idle,
+            max_grace,
+        };
         Ok((owner.map(Owner::parse).transpose()?, quota))
     }
 }
@@ -57,7 +72,7 @@ pub enum QueueRecord<'a> {
     Quota(Quota<'a>),
     Member { member: &'a str, team: &'a str },
     Request(Request<'a>),
-    Scan { scan: Scan<'a>, preemptible: bool, priority_gap: u32, turn: u64, arrived: u64 },
+    Scan(Scan<'a>, Rank),
 }
 
 impl<'a> From<&'a table::QueueRecord> for QueueRecord<'a> {
@@ -70,14 +85,7 @@ impl<'a> From<&'a table::QueueRecord> for QueueRecord<'a> {
                 QueueRecord::Member { member: member.as_str(), team: team.as_str() }
             }
             table::QueueRecord::Request(request) => QueueRecord::Request((&**request).into()),
-            table::QueueRecord::Scan(
-                scan,
-                table::Rank { preemptible, priority_gap, turn, arrived },
-            ) => {
-                let (preemptible, priority_gap, turn, arrived) =
-                    (*preemptible, *priority_gap, turn.0, arrived.0);
-                QueueRecord::Scan { scan: scan.into(), preemptible, priority_gap, turn, arrived }
-            }
+            table::QueueRecord::Scan(scan, cursor) => QueueRecord::Scan(scan.into(), cursor.into()),
         }
     }
 }
@@ -96,12 +104,67 @@ impl QueueRecord<'_> {
             QueueRecord::Request(request) => {
                 table::QueueRecord::Request(Arc::new(request.restore()?))
             }
-            QueueRecord::Scan { scan, preemptible, priority_gap, turn, arrived } => {
-                let (turn, arrived) = (Revision(turn), Revision(arrived));
-                let cursor = table::Rank { preemptible, priority_gap, turn, arrived };
-                table::QueueRecord::Scan(scan.restore()?, cursor)
+            QueueRecord::Scan(scan, cursor) => {
+                table::QueueRecord::Scan(scan.restore()?, cursor.into())
             }
         })
+    }
+}
+
+#[derive(Debug, Encode, BorrowDecode)]
+pub struct Rank {
+    preemptible: bool,
+    priority_gap: u32,
+    turn: u64,
+    arrived: u64,
+    standing: Since<5, Standing>,
+}
+
+impl From<&table::Rank> for Rank {
+    fn from(rank: &table::Rank) -> Self {
+        let table::Rank { preemptible, priority_gap, standing, turn, arrived } = *rank;
+        let standing = Since(standing.into());
+        Rank { preemptible, priority_gap, standing, turn: turn.0, arrived: arrived.0 }
+    }
+}
+
+impl From<Rank> for table::Rank {
+    fn from(Rank { preemptible, priority_gap, standing, turn, arrived }: Rank) -> Self {
+        let (turn, arrived) = (Revision(turn), Revision(arrived));
+        table::Rank { preemptible, priority_gap, standing: standing.0.into(), turn, arrived }
+    }
+}
+
+#[derive(Debug, PartialEq, Encode, BorrowDecode)]
+enum Standing {
+    Reserved(u64),
+    PassedOver,
+    Holds(u64),
+}
+
+impl Default for Standing {
+    fn default() -> Self {
+        table::Standing::default().into()
+    }
+}
+
+impl From<table::Standing> for Standing {
+    fn from(standing: table::Standing) -> Self {
+        match standing {
+            table::Standing::Reserved(since) => Standing::Reserved(since.0),
+            table::Standing::PassedOver => Standing::PassedOver,
+            table::Standing::Holds(gpus) => Standing::Holds(gpus),
+        }
+    }
+}
+
+impl From<Standing> for table::Standing {
+    fn from(standing: Standing) -> Self {
+        match standing {
+            Standing::Reserved(since) => table::Standing::Reserved(Revision(since)),
+            Standing::PassedOver => table::Standing::PassedOver,
+            Standing::Holds(gpus) => table::Standing::Holds(gpus),
+        }
     }
 }
 
@@ -153,6 +216,10 @@ pub struct Request<'a> {
     requested_at: u64,
     turn: u64,
     status: Status<'a>,
+    time: Since<5, Option<u64>>,
+    arrived_clock: Since<5, u64>,
+    turn_clock: Since<5, u64>,
+    standing: Since<5, Standing>,
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -185,6 +252,10 @@ impl<'a> From<&'a table::Request> for Request<'a> {
             arrived: request.arrived.0,
             requested_at: request.requested_at.0,
             turn: request.turn.0,
+            time: Since(ms(request.time)),
+            arrived_clock: Since(request.arrived_clock.0),
+            turn_clock: Since(request.turn_clock.0),
+            standing: Since(request.standing.into()),
             status: match &request.status {
                 table::Status::Waiting => Status::Waiting,
                 table::Status::OverQuota(limit) => Status::OverQuota(limit.map(Limit::from)),
@@ -210,6 +281,10 @@ impl Request<'_> {
             arrived: Revision(self.arrived),
             requested_at: Millis(self.requested_at),
             turn: Revision(self.turn),
+            time: self.time.0.map(Millis),
+            arrived_clock: Millis(self.arrived_clock.0),
+            turn_clock: Millis(self.turn_clock.0),
+            standing: self.standing.0.into(),
             status: match self.status {
                 Status::Waiting => table::Status::Waiting,
                 Status::OverQuota(limit) => table::Status::OverQuota(limit.map(Limit::into)),

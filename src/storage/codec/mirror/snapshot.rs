@@ -10,7 +10,7 @@ use portwarden_table::{self as table, LeaseId, Millis, Revision, Token};
 use super::certificates::CertificateRecord;
 use super::claim::{Claim, HeldGpu, Liveness};
 use super::command::{Principal, Sizing};
-use super::convert::{Checked, InvalidData, each, mirror_enum, optional};
+use super::convert::{Checked, InvalidData, each, mirror_enum, ms, optional};
 use super::log::Membership;
 use super::queue::QueueRecord;
 use super::worker::{WorkerPhase, WorkerSpec};
@@ -63,6 +63,8 @@ pub enum Record<'a> {
         lists: Option<u8>,
         demand: Since<4, Demand<'a>>,
         queue_records: Since<4, u64>,
+        /// `now` and `short_until` of the cluster clock.
+        clock: Since<5, [u64; 2]>,
     },
     Lease {
         id: u64,
@@ -289,6 +291,12 @@ pub struct Allocation<'a> {
     replaced: Since<4, Vec<(u16, u16, u64)>>,
     seen_open: Since<5, bool>,
     loopback_ports: Since<5, Vec<u16>>,
+    granted_clock: Since<5, u64>,
+    /// The length and the start of the time limit.
+    limit: Since<5, Option<(u64, u64)>>,
+    priority: Since<5, i32>,
+    backfilled: Since<5, bool>,
+    notice: Since<5, Option<&'a str>>,
 }
 
 #[derive(Debug, PartialEq, Encode, BorrowDecode)]
@@ -297,24 +305,27 @@ struct Stop<'a> {
     reason: &'a str,
     by: Option<&'a str>,
     at: u64,
+    grace: Since<5, Option<u64>>,
 }
 
-mirror_enum!(StopCause { Requested, Released, Forced, Preempted, Unlisted });
+mirror_enum!(StopCause { Requested, Released, Forced, Preempted, Unlisted, Idle, Expired });
 
 impl<'a> From<&'a table::Stop> for Stop<'a> {
-    fn from(table::Stop { cause, reason, by, at }: &'a table::Stop) -> Self {
-        Stop { cause: (*cause).into(), reason, by: by.as_deref(), at: at.0 }
+    fn from(table::Stop { cause, reason, by, at, grace }: &'a table::Stop) -> Self {
+        let grace = Since(ms(*grace));
+        Stop { cause: (*cause).into(), reason, by: by.as_deref(), at: at.0, grace }
     }
 }
 
 impl Stop<'_> {
     fn restore(self) -> table::Stop {
-        let Stop { cause, reason, by, at } = self;
+        let Stop { cause, reason, by, at, grace } = self;
         table::Stop {
             cause: cause.into(),
             reason: reason.into(),
             by: by.map(Arc::from),
             at: Millis(at),
+            grace: grace.0.map(Millis),
         }
     }
 }
@@ -377,6 +388,7 @@ pub fn records_before(state: &table::State) -> impl Iterator<Item = Record<'_>> 
         lists: Some(has_lists(state).map(u8::from).iter().sum()),
         demand: Since(state.demand().into()),
         queue_records: Since(state.queue_records().count() as u64),
+        clock: Since([state.clock().now.0, state.clock().short_until.0]),
     };
     let leases = state.leases_after(None).map(|lease| Record::Lease {
         id: lease.id.0,
@@ -625,6 +637,11 @@ impl<'a> From<&'a table::Allocation> for Allocation<'a> {
             waited: Since(held.waited.0),
             replaced: Since(held.replaced.iter().map(|r| (r.position, r.number, r.at.0)).collect()),
             loopback_ports: Since(held.loopback_ports.to_vec()),
+            granted_clock: Since(held.granted_clock.0),
+            limit: Since(held.limit.map(|limit| (limit.time.0, limit.starts.0))),
+            priority: Since(held.priority),
+            backfilled: Since(held.backfilled),
+            notice: Since(held.notice.as_deref()),
         }
     }
 }
@@ -637,6 +654,10 @@ impl Allocation<'_> {
         if !self.gpus.is_sorted_by(|a, b| a.index < b.index) {
             return Err(InvalidData(format!("allocation {name}: its GPUs are out of order")));
         }
+        let limit = |(time, starts): (u64, u64)| match starts.checked_add(time) {
+            Some(_) => Ok(table::TimeLimit { time: Millis(time), starts: Millis(starts) }),
+            None => Err(InvalidData(format!("allocation {name}: its end is out of range"))),
+        };
         into.allocation(table::Allocation {
             worker: table::WorkerName::parse(self.worker)?,
             ports: each(self.ports, |port| port.restore(&claim))?.into(),
@@ -685,6 +706,11 @@ impl Allocation<'_> {
                 })
                 .collect(),
             loopback_ports: self.loopback_ports.0.into(),
+            granted_clock: Millis(self.granted_clock.0),
+            limit: optional(self.limit.0, limit)?,
+            priority: self.priority.0,
+            backfilled: self.backfilled.0,
+            notice: self.notice.0.map(Arc::from),
             claim: Arc::new(claim),
         })?;
         Ok(name)
