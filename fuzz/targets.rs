@@ -80,6 +80,7 @@ fn next_request(bytes: &[u8]) -> Option<(Option<Request>, &[u8])> {
         SetQuota: SetQuotaRequest,
         Await: AwaitRequest,
         ListQueue: ListQueueRequest,
+        UpdateAllocation: UpdateAllocationRequest,
     };
     Some((request, rest))
 }

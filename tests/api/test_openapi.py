@@ -125,6 +125,8 @@ def test_responses_are_as_described(http: httpx.Client) -> None:
     assert call(http, "Allocator/Allocate", {"claims": [rival], "waitLease": lease})["waiting"]
     call(http, "Queue/Await", {"claims": [{"name": "b", "uid": "u"}]})
     call(http, "Allocator/Batch", {"commands": [{"get": {"name": "a"}}, {"get": {"name": "c"}}]})
+    updated = call(http, "Allocator/Update", {**own, "timeMs": "3600000"})["allocation"]
+    assert 0 < int(updated["remainingMs"]) <= 3600000
     call(http, "Allocator/Stop", own)
     for path in UNARY:
         if "/List" in path:
@@ -153,6 +155,7 @@ def test_watch_is_as_described(http: httpx.Client) -> None:
     path = PREFIX + "Allocator/Watch"
     operation = DESCRIPTION["paths"][path]["get"]
     query = {"fromRevision": "1", "worker": "gpu1", "selector": "app=llm", "namePrefix": "a"}
+    query["ticks"] = "false"
     assert set(query) == {one["name"] for one in operation["parameters"] if one["in"] == "query"}
     call(http, "Allocator/Allocate", {"claims": [CLAIM]})
     with http.stream("GET", path, params=query) as response:

@@ -18,7 +18,7 @@ use futures::stream;
 use portwarden_proto::v1;
 use prost::Message as _;
 use prost::bytes::Bytes;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -64,7 +64,11 @@ pub async fn watch(
 
 /// Reads the request from the query and the header `Last-Event-ID`.
 fn read_request(parts: &http::request::Parts) -> Result<Bytes, Status> {
-    let fields = query_fields(&parts.uri)?.into_iter().collect();
+    let mut fields: Value = query_fields(&parts.uri)?.into_iter().collect();
+    // Protobuf JSON accepts a number as a string, but not a boolean.
+    if let Some(ticks) = fields["ticks"].as_str().and_then(|text| text.parse::<bool>().ok()) {
+        fields["ticks"] = ticks.into();
+    }
     let message = messages::encode_fields(parts.uri.path(), fields)?;
     let Some(id) = parts.headers.get("last-event-id").filter(|id| !id.is_empty()) else {
         return Ok(message);

@@ -17,7 +17,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::convert::FindSpec;
+use super::convert::Lookup;
 use super::filter::Filter;
 use super::freshness::Freshness;
 use super::method::{Encoded, Listing, Method, Read, Reply, Write, propose};
@@ -60,10 +60,12 @@ impl Method for Allocate {
     fn parse(request: &v1::AllocateRequest) -> Result<Claims, Status> {
         let claims = convert::claims(&request.claims)?;
         let known = convert::oldest_known_revision(&request.claims);
-        let v1::AllocateRequest { dry_run, priority, preemptible, wait_lease, .. } = *request;
+        let v1::AllocateRequest { dry_run, priority, preemptible, wait_lease, time_ms, .. } =
+            *request;
         let wait = convert::lease(wait_lease).filter(|_| !dry_run);
+        let time = (time_ms != 0).then_some(Millis(time_ms));
         let parsed =
-            Claims { claims, known, terms: Terms { priority, preemptible, wait }, dry_run };
+            Claims { claims, known, terms: Terms { priority, preemptible, wait, time }, dry_run };
         parsed.command(Millis(limits::SPAN_MAX_MS)).validate().map_err(errors::invalid)?;
         Ok(parsed)
     }
@@ -91,13 +93,13 @@ impl Allocate {
     pub(crate) fn answer(
         revision: u64,
         outcome: Outcome,
-        specs: &impl FindSpec,
+        lookup: &dyn Lookup,
     ) -> Option<v1::AllocateResponse> {
         let mut response = v1::AllocateResponse { revision, ..Default::default() };
         match outcome {
             Outcome::Allocated { allocations, repeated } => {
                 response.allocations =
-                    allocations.iter().map(|a| convert::allocation(a, specs)).collect();
+                    allocations.iter().map(|a| convert::allocation(a, lookup)).collect();
                 response.repeated_request = repeated;
             }
             Outcome::Waiting(request) => response.waiting = Some(queue::message(&request)),
@@ -129,13 +131,9 @@ impl Write for Confirm {
         })
     }
 
-    fn answer(
-        revision: u64,
-        outcome: Outcome,
-        specs: &impl FindSpec,
-    ) -> Option<v1::ConfirmResponse> {
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::ConfirmResponse> {
         let Outcome::Confirmed(allocation) = outcome else { return None };
-        let allocation = Some(convert::allocation(&allocation, specs));
+        let allocation = Some(convert::allocation(&allocation, lookup));
         Some(v1::ConfirmResponse { allocation, revision })
     }
 }
@@ -156,13 +154,9 @@ impl Write for Attach {
         })
     }
 
-    fn answer(
-        revision: u64,
-        outcome: Outcome,
-        specs: &impl FindSpec,
-    ) -> Option<v1::AttachResponse> {
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::AttachResponse> {
         let Outcome::Attached(allocation) = outcome else { return None };
-        let allocation = Some(convert::allocation(&allocation, specs));
+        let allocation = Some(convert::allocation(&allocation, lookup));
         Some(v1::AttachResponse { allocation, revision })
     }
 }
@@ -211,11 +205,7 @@ impl Write for Release {
         Ok(Command::Release { name: convert::instance(&request.name)?, authority })
     }
 
-    fn answer(
-        revision: u64,
-        outcome: Outcome,
-        specs: &impl FindSpec,
-    ) -> Option<v1::ReleaseResponse> {
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::ReleaseResponse> {
         let (allocation, lingering) = match outcome {
             Outcome::Released(allocation) => (allocation, false),
             Outcome::Lingers(allocation) => (Some(allocation), true),
@@ -223,7 +213,7 @@ impl Write for Release {
         };
         Some(v1::ReleaseResponse {
             released: allocation.is_some(),
-            allocation: allocation.map(|a| convert::allocation(&a, specs)),
+            allocation: allocation.map(|a| convert::allocation(&a, lookup)),
             revision,
             lingering,
         })
@@ -245,13 +235,39 @@ impl Write for Stop {
         })
     }
 
-    fn answer(revision: u64, outcome: Outcome, specs: &impl FindSpec) -> Option<v1::StopResponse> {
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::StopResponse> {
         let allocation = match outcome {
-            Outcome::Stopping(allocation) => allocation.map(|a| convert::allocation(&a, specs)),
+            Outcome::Stopping(allocation) => allocation.map(|a| convert::allocation(&a, lookup)),
             Outcome::Cancelled => None,
             _ => return None,
         };
         Some(v1::StopResponse { allocation, revision })
+    }
+}
+
+pub(crate) struct Update;
+
+impl Write for Update {
+    type Request = v1::UpdateAllocationRequest;
+    type Response = v1::UpdateAllocationResponse;
+    const METHOD: methods::Method<Self::Request, Self::Response> = methods::UPDATE;
+
+    fn command(request: &Self::Request) -> Result<Command, Status> {
+        Ok(Command::Update {
+            name: convert::instance(&request.name)?,
+            token: Token(request.token),
+            time: request.time_ms.map(Millis),
+            priority: request.priority,
+        })
+    }
+
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<Self::Response> {
+        let (allocation, waiting) = match outcome {
+            Outcome::Updated(held) => (Some(convert::allocation(&held, lookup)), None),
+            Outcome::Waiting(request) => (None, Some(queue::message(&request))),
+            _ => return None,
+        };
+        Some(Self::Response { allocation, waiting, revision })
     }
 }
 
@@ -270,8 +286,8 @@ impl Write for Unlist {
         })
     }
 
-    fn answer(revision: u64, outcome: Outcome, specs: &impl FindSpec) -> Option<v1::StopResponse> {
-        <Stop as Write>::answer(revision, outcome, specs)
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<v1::StopResponse> {
+        <Stop as Write>::answer(revision, outcome, lookup)
     }
 }
 
@@ -290,7 +306,7 @@ impl Write for SetLoopbackPorts {
         })
     }
 
-    fn answer(revision: u64, outcome: Outcome, _: &impl FindSpec) -> Option<Self::Response> {
+    fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<Self::Response> {
         matches!(outcome, Outcome::LoopbackPortsSet).then_some(Self::Response { revision })
     }
 }
@@ -315,7 +331,7 @@ impl Write for ReportConflict {
     fn answer(
         revision: u64,
         outcome: Outcome,
-        specs: &impl FindSpec,
+        lookup: &dyn Lookup,
     ) -> Option<v1::ReportConflictResponse> {
         let (allocation, reclaimed, kept, reason) = match outcome {
             Outcome::Swapped(allocation) => (allocation, false, false, String::new()),
@@ -323,7 +339,7 @@ impl Write for ReportConflict {
             Outcome::NotSwapped { allocation, reason } => (allocation, false, true, reason),
             _ => return None,
         };
-        let allocation = Some(convert::allocation(&allocation, specs));
+        let allocation = Some(convert::allocation(&allocation, lookup));
         Some(v1::ReportConflictResponse { allocation, reclaimed, reason, revision, kept })
     }
 }

@@ -8,13 +8,13 @@ use portwarden_identity::Principal;
 use portwarden_proto::batch::Size;
 use portwarden_proto::{methods, v1};
 use portwarden_server::{CallError, Written};
-use portwarden_table::{Command, InstanceName, Invalid, Millis, Outcome, Specs, State};
+use portwarden_table::{Command, InstanceName, Invalid, Millis, Outcome, State};
 use tonic::Status;
 use v1::batch_command::Command as CommandMessage;
 use v1::batch_result::Answer;
 
 use super::allocator::{Allocate, Attach, Claims, Confirm, Get, Release, ReportConflict};
-use super::convert;
+use super::convert::{self, Lookup};
 use super::method::{Encoded, Method, Read as _, Reply, Write, denial_of, respond, validated};
 use super::state::Services;
 use crate::api::Context;
@@ -180,18 +180,18 @@ fn not_leader_error(
 }
 
 /// Creates the answer to a write.
-fn write_answer(revision: u64, outcome: Outcome, specs: &Specs) -> Option<Answer> {
+fn write_answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<Answer> {
     match &outcome {
         Outcome::Allocated { .. } | Outcome::Waiting(_) => {
-            Allocate::answer(revision, outcome, specs).map(Answer::Allocate)
+            Allocate::answer(revision, outcome, lookup).map(Answer::Allocate)
         }
-        Outcome::Confirmed(_) => Confirm::answer(revision, outcome, specs).map(Answer::Confirm),
-        Outcome::Attached(_) => Attach::answer(revision, outcome, specs).map(Answer::Attach),
+        Outcome::Confirmed(_) => Confirm::answer(revision, outcome, lookup).map(Answer::Confirm),
+        Outcome::Attached(_) => Attach::answer(revision, outcome, lookup).map(Answer::Attach),
         Outcome::Released(_) | Outcome::Lingers(_) => {
-            Release::answer(revision, outcome, specs).map(Answer::Release)
+            Release::answer(revision, outcome, lookup).map(Answer::Release)
         }
         Outcome::Swapped(_) | Outcome::NotSwapped { .. } | Outcome::Reclaimed { .. } => {
-            ReportConflict::answer(revision, outcome, specs).map(Answer::ReportConflict)
+            ReportConflict::answer(revision, outcome, lookup).map(Answer::ReportConflict)
         }
         _ => None,
     }

@@ -12,6 +12,7 @@ use itertools::Itertools as _;
 use portwarden_identity::{Principal, Role};
 use portwarden_net::connections::Caller;
 use portwarden_proto::v1;
+use portwarden_server::Node;
 use portwarden_server::history::stop_message;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
 use portwarden_table::{
@@ -490,28 +491,46 @@ fn non_empty(text: &str) -> Option<&str> {
 
 // Responses.
 
-/// Looks up the specs of workers, which complete the responses about their allocations.
-pub trait FindSpec {
+/// Looks up the parts of the table that complete the responses about allocations.
+pub trait Lookup {
     /// Returns `None` if there is no such worker.
     fn find_spec(&self, worker: &WorkerName) -> Option<&WorkerSpec>;
+
+    /// Returns the cluster clock.
+    fn now(&self) -> Millis;
 }
 
-impl FindSpec for State {
+impl Lookup for State {
     fn find_spec(&self, worker: &WorkerName) -> Option<&WorkerSpec> {
         self.worker(worker).map(|found| &*found.spec)
     }
+
+    fn now(&self) -> Millis {
+        self.clock().now
+    }
 }
 
-impl FindSpec for Specs {
+/// The specs that came with outcomes or events, and the node that has applied them. Only an allocation with a time limit
+/// needs the lock of the node's table.
+pub struct NodeLookup<'a> {
+    pub specs: &'a Specs,
+    pub node: &'a Node,
+}
+
+impl Lookup for NodeLookup<'_> {
     fn find_spec(&self, worker: &WorkerName) -> Option<&WorkerSpec> {
-        self.get(worker).map(|spec| &**spec)
+        self.specs.get(worker).map(|spec| &**spec)
+    }
+
+    fn now(&self) -> Millis {
+        self.node.with_state(|state| state.clock().now)
     }
 }
 
 /// Converts an allocation for a caller. The fencing token is 0 unless the caller can change the allocation.
-pub fn allocation_for(caller: &Caller, held: &Allocation, specs: &impl FindSpec) -> v1::Allocation {
+pub fn allocation_for(caller: &Caller, held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
     let token = if sees_token(caller, held) { held.token.0 } else { 0 };
-    v1::Allocation { token, ..allocation(held, specs) }
+    v1::Allocation { token, ..allocation(held, lookup) }
 }
 
 /// Returns true if the caller can see the fencing token of an allocation.
@@ -525,8 +544,8 @@ pub fn sees_token(caller: &Caller, allocation: &Allocation) -> bool {
     })
 }
 
-pub fn allocation(allocation: &Allocation, specs: &impl FindSpec) -> v1::Allocation {
-    let spec = specs.find_spec(&allocation.worker);
+pub fn allocation(allocation: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
+    let spec = lookup.find_spec(&allocation.worker);
     v1::Allocation {
         name: allocation.name().as_str().into(),
         uid: allocation.claim.uid.as_str().into(),
@@ -553,6 +572,10 @@ pub fn allocation(allocation: &Allocation, specs: &impl FindSpec) -> v1::Allocat
         owner: allocation.owner.as_str().into(),
         preemptible: allocation.preemptible.is_some(),
         loopback_ports: allocation.loopback_ports.iter().copied().map(u32::from).collect(),
+        time_ms: allocation.limit.map_or(0, |limit| limit.time.0),
+        remaining_ms: allocation.limit.map(|limit| limit.remaining(lookup.now()).0),
+        priority: allocation.priority,
+        notice: allocation.notice.as_deref().unwrap_or_default().into(),
     }
 }
 

@@ -12,6 +12,8 @@ pub(crate) struct Filter {
     /// Matches the labels of the allocation.
     selector: Selector,
     pub prefix: String,
+    /// A watch also receives the ticks of the cluster clock.
+    pub ticks: bool,
 }
 
 impl Filter {
@@ -22,6 +24,7 @@ impl Filter {
             worker: worker.map(|name| convert::worker_name("worker", name)).transpose()?,
             selector: convert::selector(selector)?,
             prefix: prefix.into(),
+            ticks: false,
         })
     }
 

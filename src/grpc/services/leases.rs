@@ -5,7 +5,7 @@ use portwarden_table::{Command, Invalid, LeaseId, Millis, Outcome, Refusal, Stat
 use tonic::Status;
 
 use super::convert;
-use super::convert::FindSpec;
+use super::convert::Lookup;
 use super::freshness::Freshness;
 use super::method::{Encoded, Listing, Method, Read, Reply, Write};
 use super::pagination::Paged;
@@ -25,7 +25,7 @@ impl Write for Grant {
         Ok(Command::GrantLease { ttl })
     }
 
-    fn answer(revision: u64, outcome: Outcome, _: &impl FindSpec) -> Option<v1::GrantResponse> {
+    fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<v1::GrantResponse> {
         let Outcome::Lease(lease) = outcome else { return None };
         Some(v1::GrantResponse { lease: Some(convert::lease_message(&lease)), revision })
     }
@@ -42,7 +42,7 @@ impl Write for Revoke {
         Ok(Command::RevokeLease { id: lease_id(request.id)? })
     }
 
-    fn answer(revision: u64, outcome: Outcome, _: &impl FindSpec) -> Option<v1::RevokeResponse> {
+    fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<v1::RevokeResponse> {
         let Outcome::LeaseEnded(lease) = outcome else { return None };
         Some(v1::RevokeResponse { revoked: lease.is_some(), revision })
     }

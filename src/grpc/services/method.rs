@@ -16,12 +16,12 @@ use std::sync::Arc;
 use portwarden_identity::{Principal, Role};
 use portwarden_proto::methods;
 use portwarden_server::{CallError, Node, Written};
-use portwarden_table::{Command, Outcome, Revision, Specs, State};
+use portwarden_table::{Command, Outcome, Revision, State};
 use prost::Message;
 use prost::bytes::Bytes;
 use tonic::Status;
 
-use super::convert::FindSpec;
+use super::convert::{Lookup, NodeLookup};
 use super::freshness::Freshness;
 use super::pagination::Paged;
 use super::state::Services;
@@ -120,19 +120,19 @@ pub(crate) trait Write: Send + Sync + 'static {
     /// Creates the response from the outcome of the command. Returns `None` if the outcome belongs
     /// to another kind of command.
     ///
-    /// `specs` contains worker specs at the revision of the outcome or later.
-    fn answer(revision: u64, outcome: Outcome, specs: &impl FindSpec) -> Option<Self::Response>;
+    /// `lookup` shows the table at the revision of the outcome or later.
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<Self::Response>;
 }
 
 /// Creates a response as [`Write::answer`] does.
-type Answer<R> = fn(u64, Outcome, &Specs) -> Option<R>;
+type Answer<R> = fn(u64, Outcome, &dyn Lookup) -> Option<R>;
 
 pub(super) const fn write<W: Write>() -> Handler<Services> {
     assert!(W::METHOD.info.writes(), "the dispatcher would retry this write");
     let parse: Parse<Services> = |request| {
         let command = validated(W::command(&decode(W::METHOD.info, request)?)?)?;
         let answer: Answer<Bytes> =
-            |revision, outcome, specs| Some(encode(&W::answer(revision, outcome, specs)?));
+            |revision, outcome, lookup| Some(encode(&W::answer(revision, outcome, lookup)?));
         Ok(Box::new(WriteCall { command, answer }))
     };
     Handler { method: W::METHOD.info, is_large: false, parse }
@@ -186,7 +186,8 @@ pub(super) async fn propose<R>(
 pub(super) fn respond<R>(node: &Node, written: Written, answer: Answer<R>) -> Result<R, Failure> {
     let Written { applied, specs } = written;
     let refused = |refusal| errors::timed_refusal(refusal, node.worker_lost_after());
-    let response = answer(applied.revision.0, applied.outcome.map_err(refused)?, &specs);
+    let lookup = NodeLookup { specs: &specs, node };
+    let response = answer(applied.revision.0, applied.outcome.map_err(refused)?, &lookup);
     // The change is made at this point, so an error must not suggest that it was not.
     let mismatch = || CallError::Unknown("the outcome does not match the command".into());
     Ok(response.ok_or_else(mismatch)?)

@@ -63,6 +63,7 @@ const HANDLERS: &[Handler<Services>] = &[
     write::<allocator::Attach>(),
     write::<allocator::Release>(),
     write::<allocator::Stop>(),
+    write::<allocator::Update>(),
     write::<allocator::Unlist>(),
     write::<allocator::SetLoopbackPorts>(),
     write::<allocator::ReportConflict>(),

@@ -23,7 +23,7 @@ use prost::bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use super::convert::{self, FindSpec};
+use super::convert::{self, Lookup};
 use super::filter::Filter;
 use super::freshness::Freshness;
 use super::method::{Encoded, Listing, Method, Reply, Write};
@@ -70,6 +70,7 @@ pub(crate) fn message(request: &Request) -> v1::WaitingRequest {
         queued_at_ms: request.requested_at.0,
         gpus: gpus.sum::<usize>() as u32,
         ports: ports.sum(),
+        time_ms: request.time.unwrap_or_default().0,
         ..Default::default()
     }
 }
@@ -125,8 +126,11 @@ async fn await_response(
     Ok(turn.run(with_place).await?)
 }
 
-fn reason(copy: &mut State, request: &Arc<Request>) -> String {
-    copy.wait_reason(request).sentence(wall_clock())
+/// Converts a request with its reason and the estimate of its start, but without its position.
+fn explained(copy: &mut State, request: &Arc<Request>) -> v1::WaitingRequest {
+    let reason = copy.wait_reason(request);
+    let starts_in_ms = reason.starts_in().map(|time| time.0);
+    v1::WaitingRequest { starts_in_ms, reason: reason.sentence(wall_clock()), ..message(request) }
 }
 
 fn find<'a>(view: &'a State, claims: &ClaimIds) -> Option<&'a Arc<Request>> {
@@ -146,8 +150,7 @@ pub(crate) fn explained_state_of(
 ) -> v1::AwaitResponse {
     let waiting = find(view, claims).map(|request| v1::WaitingRequest {
         position: order().position(request) as u64,
-        reason: reason(&mut view.clone(), request),
-        ..message(request)
+        ..explained(&mut view.clone(), request)
     });
     v1::AwaitResponse { waiting, ..state_of(view, claims, context) }
 }
@@ -206,7 +209,7 @@ impl Write for Cancel {
         Ok(Command::Cancel { claims: claim_ids(&request.claims)? })
     }
 
-    fn answer(revision: u64, outcome: Outcome, _: &impl FindSpec) -> Option<v1::CancelResponse> {
+    fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<v1::CancelResponse> {
         matches!(outcome, Outcome::Cancelled).then_some(v1::CancelResponse { revision })
     }
 }
@@ -257,12 +260,11 @@ impl Listing for List {
         let explain_until = Instant::now() + (context.deadline - Instant::now()) / 2;
         let mut copy = view.clone();
         let mut shown = |request: &Arc<Request>| {
-            let mut shown = message(request);
-            shown.position = order.position(request) as u64;
-            if Instant::now() < explain_until {
-                shown.reason = reason(&mut copy, request);
-            }
-            shown
+            let shown = match Instant::now() < explain_until {
+                true => explained(&mut copy, request),
+                false => message(request),
+            };
+            v1::WaitingRequest { position: order.position(request) as u64, ..shown }
         };
         let requests = order.requests.iter().skip(skipped).map(|request| {
             (request.name().as_str(), matches(&query.filter, request).then(|| shown(request)))
@@ -340,13 +342,43 @@ mod tests {
         let node = TestNode::start().await;
         let first = submit(&node, "alice", busy("b")).await;
         for (user, difference, repeat) in [
-            ("alice", "priority", v1::AllocateRequest { priority: 1, ..first.clone() }),
             ("alice", "preemptible", v1::AllocateRequest { preemptible: true, ..first.clone() }),
             ("alice", "wait", v1::AllocateRequest { wait_lease: 0, ..first.clone() }),
             ("bob", "owner", v1::AllocateRequest { wait_lease: 0, ..first.clone() }),
         ] {
             let status = call(&node, user, methods::ALLOCATE, repeat).await.unwrap_err();
             assert_eq!(status.get_details_error_info().unwrap().metadata["difference"], difference);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_owner_updates_a_request_and_its_retry_keeps_the_new_terms() {
+        let node = TestNode::start().await;
+        let first = submit(&node, "alice", busy("b")).await;
+        let update = v1::UpdateAllocationRequest {
+            name: "b".into(),
+            token: node.state().requests().next().unwrap().arrived.0,
+            time_ms: Some(60_000),
+            priority: Some(-1),
+        };
+        let denied = call(&node, "bob", methods::UPDATE, update.clone()).await.unwrap_err();
+        assert_eq!(denied.code(), Code::PermissionDenied);
+        let updated = call(&node, "alice", methods::UPDATE, update).await.unwrap().waiting.unwrap();
+        assert_eq!((updated.time_ms, updated.priority), (60_000, -1));
+        let retried = call(&node, "alice", methods::ALLOCATE, first).await.unwrap();
+        assert_eq!(retried.waiting, Some(updated));
+    }
+
+    #[tokio::test]
+    async fn time_limit_is_between_one_second_and_the_maximum() {
+        let node = TestNode::start().await;
+        let most = limits::TIME_MAX_MS;
+        for (time_ms, is_valid) in [(999, false), (1000, true), (most, true), (most + 1, false)] {
+            let claims = vec![claim(&format!("t{time_ms}"))];
+            let request = v1::AllocateRequest { claims, time_ms, ..Default::default() };
+            let granted = call(&node, "alice", methods::ALLOCATE, request).await;
+            let expected = if is_valid { Ok(time_ms) } else { Err(Code::InvalidArgument) };
+            assert_eq!(granted.map(|r| r.allocations[0].time_ms).map_err(|e| e.code()), expected);
         }
     }
 

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use portwarden_proto::{methods, v1};
 use portwarden_server::Node;
-use portwarden_table::{Command, Invalid, Outcome, Owner, Quota, State, limits};
+use portwarden_table::{Command, Invalid, Millis, Outcome, Owner, Quota, State, limits};
 use tonic::Status;
 
-use super::convert::FindSpec;
+use super::convert::Lookup;
 use super::freshness::Freshness;
 use super::method::{Encoded, Listing, Method, Reply, propose, validated};
 use super::pagination::Paged;
@@ -36,7 +36,7 @@ async fn set(
 pub(crate) fn answer(
     revision: u64,
     outcome: Outcome,
-    _: &impl FindSpec,
+    _: &dyn Lookup,
 ) -> Option<v1::SetQuotaResponse> {
     matches!(outcome, Outcome::QuotaSet).then_some(v1::SetQuotaResponse { revision })
 }
@@ -45,9 +45,17 @@ pub(crate) struct SetQuota;
 
 impl SetQuota {
     pub(crate) fn command(request: &v1::SetQuotaRequest, view: &State) -> Result<Command, Invalid> {
-        let v1::Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting } =
-            request.quota.unwrap_or_default();
-        let quota = Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting };
+        let given = request.quota.unwrap_or_default();
+        let quota = Quota {
+            gpus: given.gpus,
+            gpu_memory_bytes: given.gpu_memory_bytes,
+            ports: given.ports,
+            max_priority: given.max_priority,
+            max_waiting: given.max_waiting,
+            max_time: given.max_time_ms.map(Millis),
+            max_idle: given.max_idle_ms.map(Millis),
+            max_grace: given.max_grace_ms.map(Millis),
+        };
         Ok(Command::SetQuota { owner: owner_or_default(view, &request.owner)?, quota })
     }
 }
@@ -155,6 +163,14 @@ impl Listing for List {
 }
 
 fn message(quota: &Quota) -> v1::Quota {
-    let Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting } = *quota;
-    v1::Quota { gpus, gpu_memory_bytes, ports, max_priority, max_waiting }
+    v1::Quota {
+        gpus: quota.gpus,
+        gpu_memory_bytes: quota.gpu_memory_bytes,
+        ports: quota.ports,
+        max_priority: quota.max_priority,
+        max_waiting: quota.max_waiting,
+        max_time_ms: quota.max_time.map(|time| time.0),
+        max_idle_ms: quota.max_idle.map(|time| time.0),
+        max_grace_ms: quota.max_grace.map(|time| time.0),
+    }
 }

@@ -9,7 +9,7 @@ use portwarden_table::{
 };
 use tonic::Status;
 
-use super::convert::FindSpec;
+use super::convert::Lookup;
 use super::freshness::Freshness;
 use super::method::{Read, Write};
 use crate::api::Context;
@@ -88,7 +88,7 @@ impl Write for Create {
         command(request.token.as_ref().ok_or_else(missing)?, hash(&request.hash)?, false)
     }
 
-    fn answer(revision: u64, outcome: Outcome, _: &impl FindSpec) -> Option<Self::Response> {
+    fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<Self::Response> {
         created(revision, outcome)
     }
 }
@@ -105,7 +105,7 @@ impl Write for Bootstrap {
         command(&v1::AccessToken { name, role, ..Default::default() }, hash(&request.hash)?, true)
     }
 
-    fn answer(revision: u64, outcome: Outcome, _: &impl FindSpec) -> Option<Self::Response> {
+    fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<Self::Response> {
         created(revision, outcome)
     }
 }
@@ -121,7 +121,7 @@ impl Write for Revoke {
         Ok(Command::RevokeAccessToken { name: request.name.as_str().into() })
     }
 
-    fn answer(revision: u64, outcome: Outcome, _: &impl FindSpec) -> Option<Self::Response> {
+    fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<Self::Response> {
         let Outcome::AccessTokenRevoked { revoked } = outcome else { return None };
         Some(v1::RevokeTokenResponse { revoked, revision })
     }

@@ -19,7 +19,7 @@ use portwarden_server::watch::{
 use portwarden_server::{Deadline, RETRY_AFTER};
 use portwarden_table::{
     self as table, Allocation, ChangeKind, Departure, Event, ReleaseReason, Request, Revision,
-    Specs, WorkerName,
+    WorkerName,
 };
 use prost::Message;
 use prost::bytes::Bytes;
@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::convert::{FindSpec, sees_token};
+use super::convert::{Lookup, NodeLookup, sees_token};
 use super::filter::Filter;
 use super::{convert, queue};
 use crate::api::Api;
@@ -64,6 +64,7 @@ fn is_selected(filter: &Filter, event: &Event) -> bool {
     match event {
         Event::Worker(worker) => of_worker(&worker.name),
         Event::WorkerRemoved(name) => of_worker(name),
+        Event::Tick(_) => filter.ticks,
         other => match other.allocation() {
             Some(allocation) => filter.matches(allocation),
             None => filter.worker.is_none() && !filter.is_allocations_only(),
@@ -75,7 +76,7 @@ fn is_selected(filter: &Filter, event: &Event) -> bool {
 pub(crate) fn watch_event(
     event: &Event,
     revision: Revision,
-    specs: &impl FindSpec,
+    lookup: &dyn Lookup,
 ) -> v1::WatchEvent {
     let shown = |kind: &str| v1::WatchEvent {
         r#type: kind.into(),
@@ -83,7 +84,7 @@ pub(crate) fn watch_event(
         ..Default::default()
     };
     let of = |kind: &str, allocation: &Allocation, reason: String| v1::WatchEvent {
-        allocation: Some(convert::allocation(allocation, specs)),
+        allocation: Some(convert::allocation(allocation, lookup)),
         reason,
         ..shown(kind)
     };
@@ -117,6 +118,8 @@ pub(crate) fn watch_event(
         Event::Loopback(allocation) => of("loopback", allocation, String::new()),
         Event::Overdue(allocation) => of("overdue", allocation, String::new()),
         Event::SeenOpen(allocation) => of("seen_open", allocation, String::new()),
+        Event::Updated(allocation) => of("updated", allocation, String::new()),
+        Event::Tick(now) => v1::WatchEvent { clock_ms: now.0, ..shown("tick") },
         Event::Queued(request) => of_request("queued", request, ""),
         Event::RequestChanged(request) => {
             let status = match request.status {
@@ -240,7 +243,8 @@ impl Watcher {
             let (caller, from, batch) = (self.identity.caller.clone(), self.from, batch.clone());
             let make = move || {
                 let specs = batch.specs(|workers| node.specs_of(workers));
-                let next = next_message(&filter, &caller, from, &batch.batch, specs, position);
+                let lookup = NodeLookup { specs, node: &node };
+                let next = next_message(&filter, &caller, from, &batch.batch, &lookup, position);
                 (next.0.as_ref().map(encode), next.1)
             };
             let (message, next) = match is_large {
@@ -287,7 +291,7 @@ fn next_message(
     caller: &Caller,
     from: Revision,
     groups: &[Group],
-    specs: &Specs,
+    lookup: &dyn Lookup,
     mut at: Position,
 ) -> (Option<v1::WatchResponse>, Position) {
     let (mut events, mut bytes) = (Vec::new(), 0);
@@ -302,7 +306,7 @@ fn next_message(
                     at.is_split = true;
                     return (message(events, at.sent, true), at);
                 }
-                let event = shown_event(group, event, caller, specs);
+                let event = shown_event(group, event, caller, lookup);
                 bytes += event.encoded_len() + EVENT_OVERHEAD_BYTES;
                 events.push(event);
             }
@@ -323,9 +327,14 @@ fn next_message(
 }
 
 /// Converts an event for a client. Only callers that can change an allocation see its fencing token.
-fn shown_event(group: &Group, event: &Event, caller: &Caller, specs: &Specs) -> v1::WatchEvent {
+fn shown_event(
+    group: &Group,
+    event: &Event,
+    caller: &Caller,
+    lookup: &dyn Lookup,
+) -> v1::WatchEvent {
     let shows_token = event.allocation().is_none_or(|of| sees_token(caller, of));
-    let mut event = watch_event(event, group.revision, specs);
+    let mut event = watch_event(event, group.revision, lookup);
     event.at_ms = group.at.0;
     event.by = group.by.as_deref().unwrap_or_default().into();
     if let (Some(allocation), false) = (&mut event.allocation, shows_token) {
@@ -384,7 +393,8 @@ async fn start_watch(
     identity: Authenticated,
     deadline: Deadline,
 ) -> Result<mpsc::Receiver<Result<Bytes, Status>>, Status> {
-    let filter = Filter::parse(&request.worker, &request.selector, &request.name_prefix)?;
+    let mut filter = Filter::parse(&request.worker, &request.selector, &request.name_prefix)?;
+    filter.ticks = request.ticks;
     let now = api.latest_revision(deadline).await?;
     let from = match request.from_revision {
         0 => Revision(now.0 + 1),
@@ -439,9 +449,9 @@ mod tests {
         let mut at = Position { sent: Revision(4), group: 0, event: 0, is_split: false };
         let (mut messages, mut events) = (Vec::new(), 0);
         while at.group < groups.len() {
-            let specs = Specs::new();
+            let state = table::State::default();
             let (message, next) =
-                next_message(&filter, &Caller::Unchecked, from, &groups, &specs, at);
+                next_message(&filter, &Caller::Unchecked, from, &groups, &state, at);
             let message = message.unwrap();
             assert!(message.encoded_len() < MESSAGE_SOFT_BYTES + 1024);
             messages.push((message.revision, message.partial));

@@ -9,7 +9,7 @@ use portwarden_table::{
 use tonic::Status;
 
 use super::convert;
-use super::convert::FindSpec;
+use super::convert::Lookup;
 use super::freshness::Freshness;
 use super::method::{Encoded, Listing, Method, Read, Reply, Write};
 use super::pagination::Paged;
@@ -32,11 +32,7 @@ macro_rules! worker_write {
                 command(request)
             }
 
-            fn answer(
-                revision: u64,
-                outcome: Outcome,
-                _: &impl FindSpec,
-            ) -> Option<Self::Response> {
+            fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<Self::Response> {
                 let Outcome::Worker(worker) = outcome else { return None };
                 Some(v1::WorkerResponse { worker: Some(convert::worker(&worker)), revision })
             }
@@ -167,7 +163,7 @@ impl Write for Remove {
         })
     }
 
-    fn answer(revision: u64, outcome: Outcome, _: &impl FindSpec) -> Option<v1::RemoveResponse> {
+    fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<v1::RemoveResponse> {
         let Outcome::WorkerRemoved { removed } = outcome else { return None };
         Some(v1::RemoveResponse { removed, revision })
     }
