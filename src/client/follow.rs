@@ -91,7 +91,8 @@ impl Follow {
         self.allocations = listing.items.into_iter().map(|a| (a.name.clone(), a)).collect();
         let Filter { worker, selector, name_prefix } = self.filter.clone();
         let from_revision = listing.revision + 1;
-        let request = v1::WatchRequest { from_revision, worker, selector, name_prefix };
+        let request =
+            v1::WatchRequest { from_revision, worker, selector, name_prefix, ticks: false };
         self.watch = Some(self.client.watch(request));
         Ok(FollowUpdate::Listed)
     }

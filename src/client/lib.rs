@@ -375,7 +375,7 @@ impl Client {
         self.submit(v1::AllocateRequest { claims, ..Default::default() }).await
     }
 
-    /// Like [`Client::allocate`], with full control over the request, such as its priority.
+    /// Like [`Client::allocate`], with full control over the request, such as its priority and its time limit.
     pub async fn submit(
         &self,
         mut request: v1::AllocateRequest,

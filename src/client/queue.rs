@@ -40,6 +40,20 @@ impl Client {
         Ok(response)
     }
 
+    /// Changes the time limit or the priority of an allocation, or of a waiting request with its ticket as `token`.
+    /// `None` keeps a value. A changed limit still counts from the grant. Needs feature level 5.
+    pub async fn update(
+        &self,
+        name: &str,
+        token: u64,
+        time: Option<Duration>,
+        priority: Option<i32>,
+    ) -> Result<v1::UpdateAllocationResponse, ClientError> {
+        let time_ms = time.map(portwarden_proto::ms);
+        let request = v1::UpdateAllocationRequest { name: name.into(), token, time_ms, priority };
+        self.call(methods::UPDATE, request).await
+    }
+
     /// Returns the waiting requests by position, at one revision, like [`Client::list`].
     pub async fn queue(
         &self,

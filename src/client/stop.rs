@@ -32,8 +32,8 @@ impl Client {
     }
 
     /// Waits until the instance of an allocation should end. Returns the stop mark, or `None` if
-    /// the allocation no longer exists. The holder then ends the instance and releases the
-    /// allocation.
+    /// the allocation no longer exists. The holder then ends the instance, within the `grace_ms` of
+    /// the mark if it has one, and releases the allocation.
     ///
     /// The wait continues while the cluster is unavailable. The caller may drop the future.
     pub async fn wait_for_stop(
@@ -80,5 +80,35 @@ mod tests {
         assert_eq!(stop.unwrap().unwrap().reason, "maintenance");
         client.release(&held.name, held.token).await.unwrap();
         assert_eq!(client.wait_for_stop(&held).await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn watch_shows_an_update_and_the_end_and_ticks_only_on_request() {
+        let address = TestNode::start().await.listen().await;
+        let client = Client::connect(vec![address], Options::default()).unwrap();
+        let claims = vec![claim("job")];
+        let request = v1::AllocateRequest { claims, time_ms: 3_600_000, ..Default::default() };
+        let held = client.submit(request).await.unwrap().allocations.remove(0);
+        assert_eq!(held.remaining_ms, Some(3_600_000));
+        let second = Some(std::time::Duration::from_secs(1));
+        client.update("job", held.token, second, None).await.unwrap();
+        let stop = client.wait_for_stop(&held).await.unwrap().unwrap();
+        assert_eq!((stop.cause(), stop.grace_ms), (v1::stop::Cause::Expired, 300_000));
+
+        for ticks in [false, true] {
+            let from_revision = held.token + 1;
+            let mut watch =
+                client.watch(v1::WatchRequest { from_revision, ticks, ..Default::default() });
+            let mut events = Vec::<v1::WatchEvent>::new();
+            while events.last().is_none_or(|event| event.r#type != "stopping") {
+                events.extend(watch.next().await.unwrap().events);
+            }
+            let (of_clock, others): (Vec<_>, Vec<_>) =
+                events.into_iter().partition(|event| event.r#type == "tick");
+            assert_eq!(of_clock.iter().any(|tick| tick.clock_ms >= 3000), ticks);
+            let remaining = |event: &v1::WatchEvent| event.allocation.as_ref()?.remaining_ms;
+            let others: Vec<_> = others.iter().map(|e| (&*e.r#type, remaining(e))).collect();
+            assert_eq!(others, [("updated", Some(0)), ("stopping", Some(0))]);
+        }
     }
 }
