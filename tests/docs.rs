@@ -34,12 +34,12 @@ fn limits_page_lists_every_table_limit() {
     assert_eq!(listed.next(), None, "the page lists a limit that the code does not have");
 }
 
-/// The value of a constant such as `1_024;` or `16 << 20;`. `None` if it is computed from other constants.
+/// The value of a constant such as `1_024;`, `16 << 20;` or `24 * 60;`. `None` if it is computed from other constants.
 fn number(value: &str) -> Option<u64> {
     let value = value.trim_end_matches(';').replace('_', "");
     match value.split_once(" << ") {
         Some((base, shift)) => Some(base.parse::<u64>().ok()? << shift.parse::<u32>().ok()?),
-        None => value.parse().ok(),
+        None => value.split(" * ").map(|factor| factor.parse::<u64>().ok()).product(),
     }
 }
 
