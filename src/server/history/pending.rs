@@ -3,11 +3,12 @@
 //! An overflow drops the oldest revisions. If it happens during the replay of the log after a restart, the store
 //! usually has those already.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
+use std::sync::Arc;
 
 use portwarden_history::Span;
-use portwarden_table::{Authority, Command, Event, Origin, Revision};
+use portwarden_table::{Authority, Command, Event, Origin, Revision, State, Worker, WorkerName};
 
 use super::record::Ended;
 
@@ -21,12 +22,14 @@ pub(super) struct Pending {
     span: Span,
     ended: VecDeque<Ended>,
     bytes: usize,
+    /// The workers with GPUs as of the last revision, because a record has the capacity of its shared GPUs.
+    workers: BTreeMap<WorkerName, Arc<Worker>>,
 }
 
 impl Default for Pending {
     fn default() -> Self {
         let span = Span { first: 1, last: 0, from_ms: 0, until_ms: 0 };
-        Pending { span, ended: VecDeque::new(), bytes: 0 }
+        Pending { span, ended: VecDeque::new(), bytes: 0, workers: BTreeMap::new() }
     }
 }
 
@@ -57,6 +60,11 @@ impl Pending {
         }
         (self.span.last, self.span.until_ms) = (revision.0, at.0);
         for event in events {
+            match event {
+                Event::Worker(worker) => self.track(worker),
+                Event::WorkerRemoved(name) => drop(self.workers.remove(name)),
+                _ => {}
+            }
             let Event::Released { allocation, why } = event else { continue };
             let exit_code = match command {
                 Command::Release { authority: Authority::HolderSawExit { code, .. }, .. } => {
@@ -67,6 +75,7 @@ impl Pending {
             let by = origin.caller.as_ref().map(|caller| caller.name.clone());
             let ended = Ended {
                 allocation: allocation.clone(),
+                worker: self.workers.get(&allocation.worker).cloned(),
                 why: why.clone(),
                 revision,
                 at,
@@ -87,8 +96,21 @@ impl Pending {
         fits
     }
 
+    fn track(&mut self, worker: &Arc<Worker>) {
+        if !worker.gpus.is_empty() {
+            self.workers.insert(worker.name.clone(), worker.clone());
+        }
+    }
+
+    /// Continues with a table from a snapshot.
+    pub fn restart_at(&mut self, state: &State) {
+        self.skip_to(state.revision);
+        self.workers.clear();
+        state.workers_after(None).for_each(|worker| self.track(worker));
+    }
+
     /// Empties the queue, which then continues after this revision.
-    pub fn skip_to(&mut self, revision: Revision) {
+    fn skip_to(&mut self, revision: Revision) {
         (self.span.first, self.span.last) = (revision.0 + 1, revision.0);
         (self.ended, self.bytes) = (VecDeque::new(), 0);
     }
@@ -104,7 +126,7 @@ impl Pending {
 #[cfg(test)]
 mod tests {
     use portwarden_table::make::{self, Ask as _};
-    use portwarden_table::{Millis, ReleaseReason, State, apply};
+    use portwarden_table::{Millis, ReleaseReason, apply};
 
     use super::*;
 
@@ -127,6 +149,29 @@ mod tests {
     fn push(pending: &mut Pending, revision: u64, events: &[Event]) -> bool {
         let origin = Origin { at: Millis(revision), ..Origin::default() };
         pending.push(&origin, &Command::Dispatch, Revision(revision), events)
+    }
+
+    #[test]
+    fn record_of_a_share_has_the_capacity_of_its_gpu_even_if_the_worker_is_removed() {
+        let commands = [
+            make::register("w", make::spec(&[], &[80])),
+            make::allocate(&[make::claim("a", "w").gpu_gib(1, 10)]),
+            make::evict("w", "sold"),
+        ];
+        for has_snapshot in [false, true] {
+            let (mut pending, mut state) = (Pending::default(), State::default());
+            for command in &commands {
+                if has_snapshot {
+                    pending = Pending::default();
+                    pending.restart_at(&state);
+                }
+                let (applied, events) = apply(&mut state, &make::ORIGIN, command);
+                push(&mut pending, applied.revision.0, &events);
+            }
+            let stored = pending.ended.pop_back().unwrap().into_stored();
+            let record = crate::history::decode_record(&stored.data).unwrap();
+            assert_eq!(record.gpu_capacity_bytes, [(0, 80 << 30)].into());
+        }
     }
 
     #[test]

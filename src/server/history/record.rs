@@ -6,7 +6,7 @@ use std::sync::Arc;
 use portwarden_history::{EXPORT_TERMS_MAX, Export, IndexTerm, Record, Span, Tag};
 use portwarden_proto::{peer, v1};
 use portwarden_table::{
-    Allocation, Cause, Millis, Ports, ReleaseReason, Revision, Stop, StopCause,
+    Allocation, Cause, Millis, Ports, ReleaseReason, Revision, Stop, StopCause, Worker,
 };
 use prost::Message as _;
 
@@ -17,6 +17,7 @@ const INFERRED_CAUSES: [Cause; 4] =
 /// An allocation, and how it ended.
 pub(super) struct Ended {
     pub allocation: Arc<Allocation>,
+    pub worker: Option<Arc<Worker>>,
     pub why: ReleaseReason,
     pub revision: Revision,
     pub at: Millis,
@@ -40,13 +41,17 @@ impl Ended {
             exit_code: self.exit_code,
             ..Default::default()
         };
-        let record = record_of(&self.allocation, Some(end));
+        let record = record_of(&self.allocation, self.worker.as_ref(), Some(end));
         stored(&record, record.encode_to_vec())
     }
 }
 
 /// Returns the record of an allocation. Without `end`, it still exists.
-pub fn record_of(held: &Allocation, end: Option<v1::HistoryEnd>) -> v1::HistoryRecord {
+pub fn record_of(
+    held: &Allocation,
+    worker: Option<&Arc<Worker>>,
+    end: Option<v1::HistoryEnd>,
+) -> v1::HistoryRecord {
     let claim = &held.claim;
     let gpus = held.gpus.iter().map(|gpu| v1::Gpu {
         index: gpu.index,
@@ -55,6 +60,8 @@ pub fn record_of(held: &Allocation, end: Option<v1::HistoryEnd>) -> v1::HistoryR
         exclusive: gpu.exclusive,
         vendor: String::new(),
     });
+    let is_shared = |index| held.gpus.iter().any(|gpu| gpu.index == index && !gpu.exclusive);
+    let shared = worker.iter().flat_map(|worker| &worker.gpus).filter(|gpu| is_shared(gpu.index));
     let labels =
         claim.labels.iter().map(|(key, value)| (key.as_str().into(), value.as_str().into()));
     v1::HistoryRecord {
@@ -72,6 +79,7 @@ pub fn record_of(held: &Allocation, end: Option<v1::HistoryEnd>) -> v1::HistoryR
         granted_at_ms: held.granted_at.0,
         end,
         stop: held.request_to_end().map(stop_message),
+        gpu_capacity_bytes: shared.map(|gpu| (gpu.index, gpu.capacity_bytes)).collect(),
     }
 }
 
@@ -99,16 +107,19 @@ fn port_periods(held: &Allocation, end_ms: u64) -> Vec<v1::PortPeriod> {
     periods
 }
 
-pub fn stop_message(Stop { cause, reason, by, at }: &Stop) -> v1::Stop {
+pub fn stop_message(Stop { cause, reason, by, at, grace }: &Stop) -> v1::Stop {
     let cause = match cause {
         StopCause::Unlisted => v1::stop::Cause::Unlisted,
         StopCause::Preempted => v1::stop::Cause::Preempted,
+        StopCause::Idle => v1::stop::Cause::Idle,
+        StopCause::Expired => v1::stop::Cause::Expired,
         StopCause::Requested => v1::stop::Cause::Requested,
         StopCause::Released => v1::stop::Cause::Released,
         StopCause::Forced => v1::stop::Cause::Forced,
     };
     let by = by.as_deref().unwrap_or_default().into();
-    v1::Stop { cause: cause.into(), reason: reason.clone(), by, at_ms: at.0 }
+    let grace_ms = grace.unwrap_or_default().0;
+    v1::Stop { cause: cause.into(), reason: reason.clone(), by, at_ms: at.0, grace_ms }
 }
 
 /// A Unix user has the same tag as a token of that name, so one query finds both.

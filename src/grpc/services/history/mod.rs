@@ -102,15 +102,14 @@ impl Filter {
             && self.name.as_ref().is_none_or(|name| name.as_str() == record.name)
             && (self.owners.is_empty() || self.owners.contains(&record.owner))
             && self.port.is_none_or(had_port)
-            && (self.gpu.is_none() && !self.with_gpus || self.gpu_count(record) > 0)
+            && (self.gpu.is_none() && !self.with_gpus || self.gpus(record).next().is_some())
             && (self.selector.terms().is_empty()
                 || convert::parse_labels(&record.labels)
                     .is_ok_and(|labels| self.selector.matches(&labels)))
     }
 
-    fn gpu_count(&self, record: &v1::HistoryRecord) -> u64 {
-        record.gpus.iter().filter(|gpu| self.gpu.is_none_or(|index| index == gpu.index)).count()
-            as u64
+    fn gpus<'a>(&self, record: &'a v1::HistoryRecord) -> impl Iterator<Item = &'a v1::Gpu> {
+        record.gpus.iter().filter(|gpu| self.gpu.is_none_or(|index| index == gpu.index))
     }
 
     /// The query for the records that may match.
@@ -306,7 +305,8 @@ impl Walk<'_> {
             Some(worker) => Either::Left(self.view.allocations_on(worker, after)),
             None => Either::Right(self.view.allocations_named(prefix, after)),
         };
-        held.filter(|held| held.token.0 <= self.revision.0).map(|held| record_of(held, None))
+        held.filter(|held| held.token.0 <= self.revision.0)
+            .map(|held| record_of(held, self.view.worker(&held.worker), None))
     }
 
     /// The allocations of the first page's revision that have ended since, by name. `None` if finding them takes too
@@ -464,7 +464,12 @@ fn use_of(record: &v1::HistoryRecord, filter: &Filter, now_ms: u64) -> v1::Histo
     let held_ms = until_ms.saturating_sub(record.granted_at_ms.max(filter.since_ms));
     let grants = u64::from(record.granted_at_ms >= filter.since_ms);
     let wait_ms = grants * record.granted_at_ms.saturating_sub(record.requested_at_ms);
-    let gpu_ms = held_ms.saturating_mul(filter.gpu_count(record));
+    let of_gpu = |gpu: &v1::Gpu| {
+        let capacity = record.gpu_capacity_bytes.get(&gpu.index);
+        let fraction = capacity.map_or(1.0, |capacity| gpu.memory_bytes as f64 / *capacity as f64);
+        (held_ms as f64 * fraction).round() as u64
+    };
+    let gpu_ms = filter.gpus(record).map(of_gpu).fold(0, u64::saturating_add);
     v1::HistorySum {
         group: String::new(),
         allocations: 1,

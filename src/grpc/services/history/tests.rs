@@ -100,6 +100,21 @@ fn sums_count_only_the_use_within_the_period() {
     assert_eq!(sum(&v1::HistoryRecord { end: None, ..record() }, "{}"), (16_000, 1, 400));
 }
 
+/// Field failure opencost-3828: each share of a GPU was counted as a whole GPU.
+#[test]
+fn opencost_3828() {
+    const HOUR_MS: u64 = 3_600_000;
+    let share = v1::HistoryRecord {
+        gpus: vec![v1::Gpu { memory_bytes: 10 << 30, ..Default::default() }],
+        gpu_capacity_bytes: [(0, 80 << 30)].into(),
+        ..Default::default()
+    };
+    let gpu_ms = |record| use_of(record, &filter("{}").unwrap(), 12 * HOUR_MS).gpu_ms;
+    assert_eq!(8 * gpu_ms(&share), 12 * HOUR_MS);
+    let of_older_version = v1::HistoryRecord { gpu_capacity_bytes: [].into(), ..share.clone() };
+    assert_eq!(gpu_ms(&of_older_version), 12 * HOUR_MS);
+}
+
 #[test]
 fn gaps_affect_all_earlier_periods_and_the_oldest_are_merged() {
     let gap =
