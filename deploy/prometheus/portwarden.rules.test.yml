@@ -491,3 +491,18 @@ tests:
             exp_annotations:
               summary: A request has waited in the queue for more than 6 hours
               description: "`portwarden queue` shows the reason, and names the holders."
+  - name: a request waits for idle GPUs
+    interval: 1m
+    input_series:
+      # In cluster b, the holder is stopped 10 minutes after its warning.
+      - {series: 'portwarden_queue_awaited_idle_gpus{cluster="a"}', values: '2x40'}
+      - {series: 'portwarden_queue_awaited_idle_gpus{cluster="b"}', values: '0x25 1x10 0x5'}
+    alert_rule_test:
+      - {eval_time: 29m, alertname: PortwardenIdleGpusAwaited}
+      - eval_time: 35m
+        alertname: PortwardenIdleGpusAwaited
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a}
+            exp_annotations:
+              summary: Requests wait for 2 GPUs that are held but idle
+              description: "`portwarden status` names a holder, and `portwarden gpus --all` marks the idle GPUs."

@@ -202,6 +202,13 @@ groups:
         annotations:
           summary: A request has waited in the queue for more than 6 hours
           description: "`portwarden queue` shows the reason, and names the holders."
+      - alert: PortwardenIdleGpusAwaited
+        expr: max by (cluster) (portwarden_queue_awaited_idle_gpus) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Requests wait for {{ $value }} GPUs that are held but idle
+          description: "`portwarden status` names a holder, and `portwarden gpus --all` marks the idle GPUs."
       - alert: PortwardenDrift
         expr: sum by (cluster, kind) (portwarden_drift) > 0
         for: 10m

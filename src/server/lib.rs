@@ -33,6 +33,7 @@ pub mod formation;
 mod forward;
 mod health;
 pub mod history;
+mod last_change;
 pub mod leader;
 mod moves;
 mod node;

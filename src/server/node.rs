@@ -15,13 +15,13 @@ use portwarden_net::tls::ServerTls;
 use portwarden_raft::NodeId;
 use portwarden_raft::{self as raft, ClusterCell, PeerNetwork, Raft, TableView};
 use portwarden_storage::{DataDir, LogStore, StoreError};
-use portwarden_table::Leader;
+use portwarden_table::{Applied, Leader};
 use portwarden_table::{Command, Millis, Request, Revision, Specs, State, TokenHash, WorkerName};
 use prost::bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
 use crate::certificates::CertificateCache;
@@ -31,6 +31,7 @@ use crate::health::digests::ConsistencyCheck;
 use crate::health::disk_space::{self, Space};
 use crate::health::table_stats::{StatsCache, TableStats};
 use crate::history::History;
+use crate::last_change::LastChange;
 use crate::leader::membership_view::MembershipView;
 use crate::leader::replacements::Replacements;
 use crate::leader::sweeper::samples::Sweeper;
@@ -91,6 +92,7 @@ pub(crate) struct Inner {
     pub readers: ReaderLimits,
     pub hub: watch::Hub,
     pub departures: Departures,
+    pub last_change: Arc<LastChange>,
     pub history: Arc<History>,
     pub leader: LeaderState,
     pub health: Health,
@@ -152,6 +154,8 @@ impl Inner {
 
 /// Maximum number of stale reads that wait until this node has reached their `min_revision`.
 pub(crate) const STALE_READERS_MAX: usize = 1_024;
+/// Timeout of one attempt of [`Node::propose_until_applied`].
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
     pub fn id(&self) -> NodeId {
@@ -183,6 +187,21 @@ impl Node {
         Ok(written)
     }
 
+    /// Retries an idempotent command of the leader until it is applied. Returns `None` if the term ends first.
+    pub(crate) async fn propose_until_applied(
+        &self,
+        command: Command,
+        under: Leader,
+    ) -> Option<Applied> {
+        while self.leads() == Some(under) {
+            match self.propose(command.clone(), Instant::now() + ATTEMPT_TIMEOUT).await {
+                Ok(written) => return Some(written.applied),
+                Err(_) => sleep(RETRY_AFTER).await,
+            }
+        }
+        None
+    }
+
     /// Waits until a new or restarted leader has applied the entries that may raise its feature level. Otherwise it
     /// would refuse commands of a level that the cluster has.
     async fn wait_for_feature_level(&self, deadline: Deadline) -> Result<(), CallError> {
@@ -209,7 +228,7 @@ impl Node {
         command.check_level(portwarden_table::FEATURE_LEVEL_MIN).err()?;
         self.inner.view.with_table(|raft::Table { state, .. }| {
             let outcome = Err(command.check_level(state.feature_level).err()?);
-            let applied = portwarden_table::Applied { revision: state.revision, outcome };
+            let applied = Applied { revision: state.revision, outcome };
             Some(Written { applied, specs: Arc::default() })
         })
     }
@@ -461,7 +480,8 @@ impl Node {
 
     /// Returns statistics of this node's own copy of the table.
     pub(crate) async fn table_stats(&self) -> TableStats {
-        self.inner.health.table_stats.of(|| self.table().state.clone()).await
+        let now = || (self.table().state.clone(), self.inner.last_change.revision());
+        self.inner.health.table_stats.of(now).await
     }
 
     /// Returns Raft's metrics. For tests and simulations.

@@ -32,7 +32,10 @@ use super::health::{
     table_stats,
 };
 use super::history::{History, copy_missing};
-use super::leader::{dispatcher, membership, replacements, sizing, sweeper, timer_queue, timers};
+use super::last_change::LastChange;
+use super::leader::{
+    clock, dispatcher, membership, replacements, sizing, sweeper, timer_queue, timers,
+};
 use super::node::{
     Health, Inner, LeaderState, Node, PeerListener, ReaderLimits, Recovery, STALE_READERS_MAX,
 };
@@ -117,6 +120,7 @@ impl Node {
         let certificates =
             CertificateCache::new(config.machine.is_some() && credentials.has_certificates());
         let (departures, backlog) = (Departures::default(), Arc::<dispatcher::Backlog>::default());
+        let last_change = Arc::<LastChange>::default();
         let history = Arc::new(History::new(&config));
         if pristine {
             history.discard();
@@ -129,6 +133,7 @@ impl Node {
             Arc::new(certificates.clone()),
             Arc::new(departures.clone()),
             backlog.clone(),
+            last_change.clone(),
             Arc::new(hub.clone()),
         ]);
         if history.is_enabled() {
@@ -138,6 +143,7 @@ impl Node {
         // Watchers cannot resume before the snapshot: its changes are not known one by one.
         hub.installed(&view.table().state);
         certificates.installed(&view.table().state);
+        last_change.installed(&view.table().state);
         if history.is_enabled() {
             history.installed(&view.table().state);
         }
@@ -202,6 +208,7 @@ impl Node {
                 },
                 hub,
                 departures,
+                last_change,
                 history: history.clone(),
                 leader: LeaderState {
                     timers,
@@ -249,6 +256,8 @@ impl Node {
         spawn_critical("the leader failure check", leader_failure::watch(node.clone()));
         spawn_critical("the timers", timers::run(node.clone()));
         spawn_critical("the dispatcher of the queue", dispatcher::run(node.clone(), backlog));
+        spawn_critical("the cluster clock", clock::run(node.clone()));
+        spawn_critical("the review of idle GPUs", sweeper::idle::run(node.clone()));
         spawn_critical("compaction", compaction::run(node.clone(), log));
         if history.is_enabled() {
             spawn_critical("the writer of the history", history.write_pending(node.clone()));

@@ -115,6 +115,10 @@ pub fn describe() {
         ("portwarden_queue_length", "Requests that wait for ports and GPUs"),
         ("portwarden_queue_oldest_seconds", "Age of the oldest waiting request; 0 without one"),
         ("portwarden_queue_idle", "GPUs and ports that are free but reserved, by kind"),
+        (
+            "portwarden_queue_awaited_idle_gpus",
+            "Held GPUs that are idle while requests wait for them",
+        ),
         ("portwarden_ports", "Managed ports, by state"),
         (
             "portwarden_ranges",

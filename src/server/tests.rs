@@ -11,10 +11,11 @@ use portwarden_identity::CertificateId;
 use portwarden_net::connections::Connection;
 use portwarden_raft::{Dial, Vote};
 use portwarden_storage::{DataDir, SimulatedDisk};
-use portwarden_table::Command;
+use portwarden_table::make::{self, Ask as _};
+use portwarden_table::{Claim, Command, Millis, State, Terms};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::{CallError, ClusterStart, Deadline, Lifecycle, Node, NodeConfig, Retention, Upkeep};
 
@@ -79,4 +80,52 @@ async fn new_leader_refuses_a_certificate_whose_revocation_it_has_not_applied_ye
     assert_eq!(confirmed.as_mut().now_or_never(), None);
     unblock.send(()).unwrap();
     assert_eq!(confirmed.await, Ok(false));
+}
+
+/// Grants `a` with this time limit. Returns the moment of the request.
+async fn grant_for(node: &Node, time: Duration) -> Instant {
+    let terms = Terms { time: Some(Millis(time.as_millis() as u64)), ..Terms::default() };
+    let claim = Claim { bound: true, ..make::claim("a", "w").gpus_alone(1) };
+    let requested = Instant::now();
+    for command in [make::register("w", make::spec(&[], &[80])), make::submit(&[claim], terms)] {
+        node.propose(command, deadline()).await.unwrap().applied.outcome.unwrap();
+    }
+    requested
+}
+
+/// Checks that `a` gets its stop mark at this time, or at most 3 s later.
+async fn assert_ends_at(node: &Node, end: Instant) {
+    let is_stopped = |state: &State| state.allocation(&make::instance("a")).unwrap().stop.is_some();
+    sleep_until(end).await;
+    assert!(!node.with_state(is_stopped), "the end is early");
+    sleep(Duration::from_secs(3)).await;
+    assert!(node.with_state(is_stopped), "the end is late");
+}
+
+#[tokio::test(start_paused = true)]
+async fn clock_runs_only_while_it_is_needed_and_does_not_drift() {
+    let (node, _dir) = start_leader().await;
+    sleep(Duration::from_secs(70)).await;
+    assert_eq!(node.with_state(State::clock).now, Millis(0));
+    let time = Duration::from_secs(300);
+    let granted = grant_for(&node, time).await;
+
+    sleep(Duration::from_secs(70)).await;
+    let checked = node.inner.health.consistency.latest().unwrap().revision;
+    sleep(Duration::from_secs(140)).await;
+    let latest = node.inner.health.consistency.latest().unwrap();
+    assert_eq!(latest.revision, checked, "ticks alone need no consistency check");
+    assert_ends_at(&node, granted + time).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn tick_with_an_unknown_outcome_counts_once() {
+    let (node, _dir) = start_leader().await;
+    let time = Duration::from_secs(40);
+    let granted = grant_for(&node, time).await;
+    sleep(Duration::from_secs(5)).await;
+    // The state machine is blocked for longer than two attempts take.
+    let blocked = sleep(Duration::from_secs(12));
+    node.inner.raft.external_state_machine_request(move |_| Box::pin(blocked)).await.unwrap();
+    assert_ends_at(&node, granted + time).await;
 }

@@ -27,14 +27,14 @@ use std::time::Duration;
 
 use metrics::counter;
 use portwarden_raft::{CommandAt, NodeId};
-use portwarden_table::{Checkpoint, Command};
+use portwarden_table::{Checkpoint, Command, Revision};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::digests::{Taken, from_proto};
 use crate::Node;
 use crate::probe::PROBE_TIMEOUT;
 
-/// Time after which a check starts if the table has changed, even if there were too few entries.
+/// Time after which a check starts if more than the cluster clock has changed, even if there were too few entries.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,12 +59,14 @@ pub(crate) async fn run(node: Node, every_entries: u64) {
         }
         let table = node.table();
         let latest = node.inner.health.consistency.latest();
-        if latest.map_or(0, |taken| taken.revision.0) == table.state.revision.0 {
+        let checked = latest.map_or(Revision(0), |taken| taken.revision);
+        if checked == table.state.revision {
             continue;
         }
         let applied = table.applied.map_or(0, |at| at.index);
         let entries = applied.saturating_sub(latest.map_or(0, |taken| taken.at.0));
-        if entries < every_entries && last.elapsed() < CHECKPOINT_INTERVAL {
+        let has_changed = node.inner.last_change.revision() > checked;
+        if entries < every_entries && (last.elapsed() < CHECKPOINT_INTERVAL || !has_changed) {
             continue;
         }
         drop(table);
@@ -146,7 +148,7 @@ fn majority(votes: &BTreeMap<NodeId, Taken>, voters: usize) -> Option<Taken> {
 
 #[cfg(test)]
 mod tests {
-    use portwarden_table::{Digest, Revision};
+    use portwarden_table::Digest;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use metrics::gauge;
 use portwarden_proto::v1;
 use portwarden_runtime::blocking;
-use portwarden_table::{Pool, Quarantine, Revision, State, Usage, WorkerName, WorkerPhase};
+use portwarden_table::{Gpu, Pool, Quarantine, Revision, State, Usage, WorkerName, WorkerPhase};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -38,6 +38,10 @@ pub(crate) struct TableStats {
     idle: Usage,
     /// An example of a quarantined GPU, with the reason.
     quarantined_gpu: Option<String>,
+    /// The number of held GPUs that are idle while requests wait for them.
+    idle_held_gpus: u64,
+    /// An example of such a GPU, with its holder and the way out.
+    idle_held_gpu: Option<String>,
     /// For each phase, the first worker by name.
     examples: [Option<WorkerName>; WorkerPhase::ALL.len()],
 }
@@ -89,6 +93,9 @@ impl TableStats {
                 stats.load.gpus += 1;
                 stats.gpu_bytes += gpu.capacity_bytes;
                 stats.gpu_held_bytes += gpu.held_bytes();
+                if stats.load.waiting > 0 {
+                    stats.count_if_idle(state, gpu);
+                }
                 if let Some(Quarantine { reason, .. }) = worker.gpu_quarantine(gpu.index) {
                     stats.quarantined_gpus += 1;
                     stats.quarantined_gpu.get_or_insert_with(|| {
@@ -103,6 +110,21 @@ impl TableStats {
             }
         }
         stats
+    }
+
+    /// Counts a GPU if the leader has warned one of its holders. Idleness is the only reason for a notice.
+    fn count_if_idle(&mut self, state: &State, gpu: &Gpu) {
+        let mut holders = gpu.holders().filter_map(|(name, _)| state.allocation(name));
+        let Some(held) = holders.find(|held| held.notice.is_some()) else { return };
+        let (name, owner) = (held.name(), held.owner.short());
+        self.idle_held_gpus += 1;
+        self.idle_held_gpu.get_or_insert_with(|| {
+            format!(
+                "GPU {} of worker {}, held by {name} of {owner}; ask the owner, run `portwarden stop {name}`, or \
+                 set a limit with `portwarden quota set --max-idle`",
+                gpu.index, held.worker
+            )
+        });
     }
 
     /// Describes everything that an operator should check.
@@ -129,6 +151,10 @@ impl TableStats {
                 1 => format!("{example} is quarantined"),
                 count => format!("{count} GPUs are quarantined, for example {example}"),
             }),
+            self.idle_held_gpu.as_ref().map(|example| match self.idle_held_gpus {
+                1 => format!("a request waits for an idle GPU: {example}"),
+                count => format!("requests wait for {count} idle GPUs, for example {example}"),
+            }),
         ]
         .into_iter()
         .flatten()
@@ -154,6 +180,8 @@ impl TableStats {
         }
         set("portwarden_queue_idle", ("kind", "gpus"), self.idle.gpus);
         set("portwarden_queue_idle", ("kind", "ports"), self.idle.ports);
+        gauge!("portwarden_queue_awaited_idle_gpus", "node" => node.to_string())
+            .set(self.idle_held_gpus as f64);
         set("portwarden_ranges", ("state", "full"), self.full.count);
         set("portwarden_ranges", ("state", "nearly_full"), self.nearly_full.count);
         set("portwarden_gpu_bytes", ("state", "held"), self.gpu_held_bytes);
@@ -166,15 +194,15 @@ impl TableStats {
 pub(crate) struct StatsCache(Mutex<(TableStats, Option<Instant>)>);
 
 impl StatsCache {
-    /// Returns statistics of the table that `now` returns. A caller that arrives while they are being counted
-    /// waits, and then shares the result if the table has not changed.
-    pub async fn of(&self, now: impl FnOnce() -> State) -> TableStats {
+    /// Returns statistics of the table that `now` returns with its last change. A caller that arrives while they are
+    /// being counted waits, and then shares the result if the table has not changed.
+    pub async fn of(&self, now: impl FnOnce() -> (State, Revision)) -> TableStats {
         let mut newest = self.0.lock().await;
         let (known, at) = &*newest;
-        let state = now();
+        let (state, last_change) = now();
         let large = state.worker_count() > SMALL_WORKERS;
         let still_valid = large && at.is_some_and(|at| at.elapsed() < LARGE_TABLE_TTL);
-        if known.revision != state.revision
+        if known.revision < last_change.min(state.revision)
             && !still_valid
             && let Ok(stats) = blocking(move || TableStats::of(&state)).await
         {
@@ -260,14 +288,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_table_is_counted_at_intervals() {
         let cache = StatsCache::default();
+        let free = async |state: &State| cache.of(|| (state.clone(), state.revision)).await.free;
         let mut state = State::default();
         register(&mut state, "w0", 1);
-        assert_eq!(cache.of(|| state.clone()).await.free, 1);
+        assert_eq!(free(&state).await, 1);
         register(&mut state, "w1", 1);
-        assert_eq!(cache.of(|| state.clone()).await.free, 2);
+        assert_eq!(free(&state).await, 2);
         (2..=SMALL_WORKERS).for_each(|i| register(&mut state, &format!("w{i}"), 1));
-        assert_eq!(cache.of(|| state.clone()).await.free, 2, "the last result is still valid");
+        assert_eq!(free(&state).await, 2, "the last result is still valid");
         tokio::time::advance(LARGE_TABLE_TTL).await;
-        assert_eq!(cache.of(|| state.clone()).await.free, 1 + SMALL_WORKERS as u64);
+        assert_eq!(free(&state).await, 1 + SMALL_WORKERS as u64);
     }
 }

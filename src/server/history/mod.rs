@@ -39,6 +39,7 @@ use self::clock::StepDetector;
 pub(crate) use self::copier::copy_missing;
 use self::pending::Pending;
 pub use self::record::{decode_record, owner_tag, record_of, stop_message};
+use crate::last_change::changes_more_than_clock;
 use crate::{CallError, Deadline, Node, NodeConfig, wall_clock};
 
 /// The name of the store in the data directory.
@@ -207,19 +208,18 @@ impl ApplyObserver for History {
         if !pending.push(origin, command, applied.revision, events) {
             self.note_loss();
         }
-        if pending.len() >= WRITE_BATCH_RECORDS {
+        // A tick is not worth a sync of the disk. The next write covers its revision.
+        if changes_more_than_clock(events) {
             self.changed.notify_one();
+        }
+        if pending.len() >= WRITE_BATCH_RECORDS {
             self.urgent.notify_one();
         }
     }
 
-    fn published(&self, _: &State) {
-        self.changed.notify_one();
-    }
-
     fn installed(&self, state: &State) {
-        guard(&self.pending).skip_to(state.revision);
-        self.published(state);
+        guard(&self.pending).restart_at(state);
+        self.changed.notify_one();
         self.note_loss();
     }
 

@@ -1,6 +1,7 @@
 //! Work that only the leader does: it expires leases and unconfirmed allocations, judges the reports of agents,
-//! continues to serve the queue, and changes the membership.
+//! advances the cluster clock, continues to serve the queue, and changes the membership.
 
+pub(crate) mod clock;
 pub(crate) mod dispatcher;
 pub(crate) mod machines;
 mod member_change;

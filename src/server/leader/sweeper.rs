@@ -10,6 +10,7 @@
 //! - The cost of a sample is proportional to the size of its worker.
 
 mod evidence;
+pub(crate) mod idle;
 pub(crate) mod samples;
 #[cfg(test)]
 mod tests;

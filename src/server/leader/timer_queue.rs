@@ -18,7 +18,8 @@ use crate::outcome::CallError;
 
 /// A longer pause between two ticks means that this process was stalled. Keepalives may then still be queued.
 pub const TICK_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long an allocation can linger or have a stop mark until waiting requests no longer count on its end.
+/// How long an allocation can linger or have a stop mark until waiting requests no longer count on its end. It
+/// begins after the grace of the stop.
 const OVERDUE_TIMEOUT: Millis = Millis(60_000);
 /// How long a closed port stays kept for its last holder. A waiting client retries every second. With the 5 s between
 /// two reports of an agent, any other claim still gets the port within the default timeout of 10 s.
@@ -181,14 +182,16 @@ impl TimerQueue {
         });
     }
 
-    /// Starts the timer of an allocation when it begins to linger or gets a stop mark. Further changes do not restart it.
+    /// Starts the timer of an allocation when it begins to linger or gets a stop mark. Further changes do not restart it,
+    /// except a stop with a grace.
     fn track_end(&mut self, allocation: &Allocation) {
         let (name, token) = (allocation.name().clone(), allocation.token);
         let key = TimerKey::Overdue(name.clone());
         if !allocation.is_leaving() {
             self.stop(&key);
         } else if !self.deadlines.contains_key(&key) {
-            self.start(key, OVERDUE_TIMEOUT, |under| Command::MarkOverdue { name, token, under });
+            let within = Millis(grace(allocation).unwrap_or_default().0 + OVERDUE_TIMEOUT.0);
+            self.start(key, within, |under| Command::MarkOverdue { name, token, under });
         }
     }
 
@@ -297,6 +300,10 @@ impl TimerQueue {
                 self.track(allocation);
                 self.track_end(allocation);
             }
+            Event::Stopping(allocation) if grace(allocation).is_some() => {
+                self.stop(&TimerKey::Overdue(allocation.name().clone()));
+                self.track_end(allocation);
+            }
             Event::Stopping(allocation) | Event::Overdue(allocation) => self.track_end(allocation),
             Event::Released { allocation, .. } => {
                 self.stop(&TimerKey::Confirm(allocation.name().clone()));
@@ -311,6 +318,8 @@ impl TimerQueue {
             | Event::SeenOpen(_)
             | Event::UidFenced(_)
             | Event::Quota(_)
+            | Event::Tick(_)
+            | Event::Updated(_)
             | Event::FeatureLevel(_)
             | Event::AccessToken { .. }
             | Event::Sizing(_)
@@ -436,6 +445,10 @@ impl TimerQueue {
 /// comes from a backup and its agent has not reported yet.
 fn expects_reports(worker: &Worker) -> bool {
     worker.has_agent() && !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified)
+}
+
+fn grace(allocation: &Allocation) -> Option<Millis> {
+    allocation.stop.as_ref()?.grace
 }
 
 pub(crate) fn millis(span: Duration) -> Millis {
@@ -694,6 +707,29 @@ mod tests {
         let (_, command) = timers.take_due(&mut Instant::now()).remove(0);
         change(&mut state, command).iter().for_each(|event| timers.on_event(event));
         assert_eq!((state.overdue().count(), keys(&timers)), (1, Vec::new()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn allocation_is_not_overdue_during_its_grace() {
+        let (mut state, _) = unwatched();
+        let claim = Claim { bound: true, ..make::claim("a", "w").count(1) };
+        let terms = portwarden_table::Terms { time: Some(Millis(1000)), ..Default::default() };
+        change(&mut state, make::submit(&[claim], terms));
+        let (token, mut timers) =
+            (state.allocation(&make::instance("a")).unwrap().token, leading());
+        change(&mut state, make::stop("a", token, ""))
+            .iter()
+            .for_each(|event| timers.on_event(event));
+        // The end of the time limit adds a grace to the earlier mark.
+        for _ in 0..3 {
+            let tick =
+                Command::Tick { from: state.clock().now, elapsed: Millis(1000), under: LEADER };
+            change(&mut state, tick).iter().for_each(|event| timers.on_event(event));
+        }
+        pass(portwarden_table::limits::GRACE_DEFAULT_MS + OVERDUE_TIMEOUT.0 - 1).await;
+        assert!(!timers.is_due());
+        pass(1).await;
+        assert!(timers.is_due());
     }
 
     #[tokio::test(start_paused = true)]

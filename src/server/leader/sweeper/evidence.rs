@@ -28,6 +28,7 @@
 //! | the process or container has ended | an allocation with a liveness handle | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, no process is on the GPUs, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a released allocation without a handle that the agent can see | reclaimed | [`GONE_SAMPLES`] |
+//! | the ports are closed, and the GPUs are vacant | a hold with a stop mark; the rules below do not end a hold | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an allocation that was not confirmed by its confirm deadline | reclaimed | [`GONE_SAMPLES`] |
 //! | its `run` has ended, the ports are closed, and no process is on its whole GPUs | an unconfirmed allocation that lingers | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an unconfirmed allocation whose lease expired before its confirm deadline | reclaimed | its whole `confirm_within` |
@@ -66,7 +67,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use portwarden_planted::{self as planted, Bug};
-use portwarden_proto::v1;
+use portwarden_proto::{HOLD_PROGRAM, v1};
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
     Actor, Allocation, Cause, ChangeKind, Command, Gpu, GpuShare, GpuSpec, HeldGpu, InstanceName,
@@ -215,6 +216,8 @@ pub(super) struct WorkerEvidence {
     former_runs: VecDeque<String>,
     number: u64,
     at: Option<Instant>,
+    /// The time that the current series of consecutive samples covers.
+    pub observed_for: Duration,
     /// Allocations that seem to be gone.
     gone: BTreeMap<InstanceName, Streak>,
     /// Ports in use that no allocation holds: the number of consecutive samples that showed it, and since when.
@@ -273,6 +276,8 @@ fn end_evidence(
     let namespace_ended = cause == Some(&ChangeKind::Lingered { cause: Cause::NamespaceEnded });
     if let Some(liveness) = held.liveness.as_deref().filter(of_this_boot) {
         match sample.handles.get(held.name()) {
+            // A hold outlives the programs that `run` starts in it.
+            Some(state) if is_hold(held) && *state == (held.token, false) => {}
             Some((token, alive)) => {
                 let gone = *token == held.token && !alive;
                 return gone.then(|| (Proof::Samples(GONE_SAMPLES), format!("{liveness} is gone")));
@@ -327,6 +332,12 @@ fn end_evidence(
     // earlier boot.
     let names_other_boot = held.liveness.is_some() && !names_this_boot;
     let of_earlier_boot = before_boot || names_other_boot;
+    if is_hold(held) {
+        let is_unused = closed && vacant().all(|vacant| vacant == Some(true));
+        let reason = "it was asked to end, and its ports and GPUs are not in use";
+        let has_ended = is_unused && held.request_to_end().is_some();
+        return has_ended.then(|| (Proof::Samples(GONE_SAMPLES), reason.into()));
+    }
     if uses_own_gpu && !of_earlier_boot {
         return None;
     }
@@ -362,10 +373,17 @@ fn end_evidence(
     }
 }
 
+/// Whether the allocation is one of `portwarden hold`. It is meant to be unused at times, so it ends only after a stop
+/// mark, a release or a boot.
+fn is_hold(held: &Allocation) -> bool {
+    held.confirmed && held.claim.program.as_deref() == Some(HOLD_PROGRAM)
+}
+
 /// Whether anything suggests that the instance runs or starts, or that its holder is alive.
 fn shows_life(held: &Allocation, sample: &Sample) -> bool {
     held.phase == Phase::Reserved
         || held.lease.is_some()
+        || (is_hold(held) && held.request_to_end().is_none())
         || sample.handles.get(held.name()) == Some(&(held.token, true))
         || held.ports.iter().any(|port| sample.in_use.contains_key(&port.number))
         || held.gpus.iter().any(|gpu| is_vacant(held, gpu, sample) == Some(false))
@@ -374,12 +392,13 @@ fn shows_life(held: &Allocation, sample: &Sample) -> bool {
 /// Whether the instance does not use one of its GPUs. `None` if the sample has no data for the GPU.
 fn is_vacant(held: &Allocation, gpu: &HeldGpu, sample: &Sample) -> Option<bool> {
     let seen = sample.gpus.get(&gpu.index)?;
+    let has_ended = sample.handles.get(held.name()) == Some(&(held.token, false));
     Some(match gpu.exclusive {
         // An agent in a container may see the memory of a process, but not the process.
         true => seen.processes == 0 && seen.used_bytes <= GPU_OVERHEAD_BYTES,
         // On a shared GPU, `seen.pid` is a process that matches no holder's handle. If there is none, and this
-        // allocation has no handle, all processes belong to other holders.
-        false => seen.processes == 0 || (held.liveness.is_none() && seen.pid == 0),
+        // allocation has no live handle, all processes belong to other holders.
+        false => seen.processes == 0 || ((held.liveness.is_none() || has_ended) && seen.pid == 0),
     })
 }
 
@@ -464,6 +483,7 @@ impl WorkerEvidence {
             }
             _ => {}
         }
+        self.observed_for += since.filter(|_| !restarted).unwrap_or_default();
         if silent || falls {
             self.reset_streaks();
         }
@@ -494,6 +514,7 @@ impl WorkerEvidence {
 
     /// Resets everything that requires consecutive samples.
     fn reset_streaks(&mut self) {
+        self.observed_for = Duration::ZERO;
         self.gone.clear();
         self.foreign_ports.clear();
         self.free.clear();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use itertools::Itertools as _;
 use metrics::gauge;
@@ -10,7 +11,7 @@ use portwarden_runtime::guard;
 use portwarden_table::{Applied, Command, Event, InstanceName, Leader, Origin, WorkerName};
 
 use super::evidence::{Drift, SampleContext, WorkerEvidence, attributed_gpus};
-use super::usage::Measurement;
+use super::usage::{Measurement, Measurements};
 
 /// Maximum number of allocations with closed ports that the status names, and of problems of single workers.
 const NAMED_MAX: usize = 8;
@@ -108,7 +109,9 @@ impl Sweeps {
         if taken.is_ok() {
             samples.unprovable = samples.evidence.unprovable(context);
             let (revision, gpus) = (sample.revision, sample.gpus.clone());
-            samples.measurement = Some(Arc::new(Measurement { received: now, revision, gpus }));
+            let observed_for = samples.evidence.observed_for;
+            samples.measurement =
+                Some(Arc::new(Measurement { received: now, revision, gpus, observed_for }));
         }
         samples.closed = sample.not_listening.iter().take(NAMED_MAX + 1).cloned().collect();
         samples.reported = reported_problems(context);
@@ -120,6 +123,15 @@ impl Sweeps {
 
     pub(super) fn measurement(&self, worker: &WorkerName) -> Option<Arc<Measurement>> {
         self.workers.get(worker)?.measurement.clone()
+    }
+
+    /// The last measurement of each worker, unless it is older than `max_age`.
+    pub(super) fn measurements(&self, max_age: Duration) -> Measurements {
+        let all = self
+            .workers
+            .iter()
+            .filter_map(|(name, it)| Some((name.clone(), it.measurement.clone()?)));
+        all.filter(|(_, last)| last.received.elapsed() <= max_age).collect()
     }
 
     pub(super) fn change_drift(&mut self, before: Drift, after: Drift) {

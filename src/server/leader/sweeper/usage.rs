@@ -2,13 +2,17 @@
 //!
 //! The leader keeps the GPUs of each worker's last sample in memory, and compares them with the table when a client
 //! reads them. The marks `idle` and `overused` are decided here, so that all clients show the same ones. They are for
-//! display only: no rule frees or stops an allocation because of them.
+//! display only. [`super::idle`] has the rules for idle GPUs for which requests wait.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_proto::v1;
-use portwarden_table::{Gpu, GpuShare, InstanceName, Revision, State, Worker, WorkerPhase};
+use portwarden_table::{
+    Allocation, Gpu, GpuShare, HeldGpu, InstanceName, Revision, State, Worker, WorkerName,
+    WorkerPhase,
+};
 use tokio::time::Instant;
 
 use super::evidence::{GPU_OVERHEAD_BYTES, GpuUse, excess_memory};
@@ -23,6 +27,23 @@ pub(super) struct Measurement {
     /// The revision of the sample.
     pub revision: Revision,
     pub gpus: BTreeMap<u32, GpuUse>,
+    /// For how long this leader had received samples of this agent process without a gap.
+    pub observed_for: Duration,
+}
+
+pub(super) type Measurements = BTreeMap<WorkerName, Arc<Measurement>>;
+
+impl Measurement {
+    /// For how long all GPUs of an allocation were observed to be idle. `None` if one is busy, or its usage is unknown.
+    pub fn idle_for(&self, held: &Allocation) -> Option<Duration> {
+        let of_gpu = |gpu: &HeldGpu| {
+            let seen = self.gpus.get(&gpu.index)?;
+            (seen.utilization_percent == Some(0)).then_some(seen.idle_for)
+        };
+        // `None` is less than any duration.
+        let shortest = held.gpus.iter().map(of_gpu).min()??;
+        (held.token.0 <= self.revision.0).then_some(shortest.min(self.observed_for))
+    }
 }
 
 pub(super) fn of_worker(
