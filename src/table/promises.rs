@@ -42,6 +42,7 @@ pub fn check_step(before: &State, command: &Command, events: &[Event], after: &S
             Event::Dequeued { request, why: Departure::Granted } => step.keeps_order(request)?,
             Event::RequestChanged(head) => step.respects_bound(head)?,
             Event::Stopping(held) => step.stop_is_justified(held)?,
+            Event::Tick(_) => step.ends_are_not_missed()?,
             _ => {}
         }
     }
@@ -96,11 +97,6 @@ pub fn check_settled(state: &State) -> Checked {
 /// Checks the promises of decision 31 on a settled table. The queue may lag behind the clock by a minute.
 fn check_times(state: &State) -> Checked {
     let now = state.clock().now.0;
-    for held in state.allocations_after(None) {
-        let is_over = state.remaining(held) == Some(Millis(0));
-        let has_deadline = held.stop.as_ref().is_some_and(|stop| stop.grace.is_some());
-        ensure!(!is_over || has_deadline, "{} continues after its end", held.name());
-    }
     for head in heads(state) {
         let (name, waited) = (head.name(), now - head.turn_clock.0);
         let is_right = match head.standing {
@@ -406,6 +402,15 @@ impl Step<'_> {
                 "{} could have lost less than {chosen:?}",
                 head.name()
             );
+        }
+        Ok(())
+    }
+
+    fn ends_are_not_missed(&self) -> Checked {
+        for held in self.after.allocations_after(None) {
+            let is_over = self.after.remaining(held) == Some(Millis(0));
+            let has_grace = held.stop.as_ref().is_some_and(|stop| stop.grace.is_some());
+            ensure!(!is_over || has_grace, "{} continues after its end", held.name());
         }
         Ok(())
     }
