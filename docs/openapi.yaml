@@ -322,13 +322,40 @@ paths:
 
         With the `ticket` of a waiting request as its token, the call removes that request from the queue.
 
-        A holder that receives SIGTERM calls this with the reason "its holder received SIGTERM", to leave service
-        discovery. The history omits such a mark, and from feature level 5 on, a call with another reason replaces it.
-
         Idempotent by name and token: the first mark stays. The call also succeeds if the allocation does not exist.
 
         Role: `scheduler`.
       operationId: Allocator_Stop
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/StopRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/StopResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/Unlist:
+    post:
+      description: |-
+        Takes an instance out of service discovery for good, without asking it to end: sets a `stop` mark with the cause
+        UNLISTED, unless the allocation has a mark. A holder calls this before it shuts its instance down.
+
+        Idempotent by name and token. Needs feature level 5.
+
+        Role: `scheduler`.
+      operationId: Allocator_Unlist
       parameters:
       - $ref: '#/components/parameters/Timeout'
       - $ref: '#/components/parameters/RequestId'
@@ -1965,7 +1992,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: The revision of the last change of the allocation. Allocator.Stop and Allocator.SetLoopbackPorts do not change it.
+          description: The revision of the last change of the allocation. Stop, Unlist and SetLoopbackPorts do not change it.
         phase:
           $ref: '#/components/schemas/Phase'
         lease:
@@ -4889,6 +4916,7 @@ components:
       - RELEASED
       - FORCED
       - PREEMPTED
+      - UNLISTED
       type: string
       description: |-
         Clients must treat unknown causes like REQUESTED.
@@ -4897,6 +4925,7 @@ components:
         - `RELEASED`: Allocator.Release with the token, while the instance may still run. The allocation is LINGERING.
         - `FORCED`: Allocator.Release with `force`. The allocation is LINGERING.
         - `PREEMPTED`: A waiting request needs the ports or GPUs of this preemptible allocation. The holder keeps it until it releases it.
+        - `UNLISTED`: Allocator.Unlist. Nobody has asked the instance to end, and a mark with any other cause replaces this one.
     StopRequest:
       type: object
       additionalProperties: false

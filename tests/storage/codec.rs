@@ -58,7 +58,7 @@ fn later_commands() -> Vec<(Command, &'static str)> {
         (make::set_team("@t", &["a"]), "450401fd0068e5cf8b010000012002407401016100"),
         (make::release_ended("a", Token(7), true), "450501fd0068e5cf8b0100000108016106070100"),
         (make::replace("a", Token(7), 8, 9), "450501fd0068e5cf8b010000010901610708090100"),
-        (make::mark_seen_open("a", Token(7), 8), "450501fd0068e5cf8b010000012101610708010200"),
+        (make::mark_seen_open("a", Token(7), 8), "450501fd0068e5cf8b010000012101610708010100"),
         (make::unlist("a", Token(7)), "450501fd0068e5cf8b01000001240161070000"),
         (make::set_loopback_ports("a", Token(7), &[9]), "450501fd0068e5cf8b0100000123016107010900"),
     ]

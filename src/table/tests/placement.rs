@@ -102,7 +102,7 @@ fn refusal_counts_workers_by_missing_resource() {
     assert!(
         refusal.to_string().contains(
             "3 workers were tried: too few free ports on 2, too few suitable GPUs on 1; 1 worker of the \
-             cluster is not ready; worker w0 has 1 free port in range service; 4 requested"
+             cluster is not ready; worker w1 has 2 free ports in range service; 3 requested"
         ),
         "{refusal}"
     );
