@@ -565,7 +565,8 @@ impl WorkerEvidence {
                 self.seen_open.insert(held.name().clone(), held.token);
             }
             let Some((proof, reason)) = end_evidence(held, context, was_open) else {
-                if !shows_life(held, sample) {
+                // A sample that is older than the allocation shows nothing about it.
+                if held.version <= sample.revision && !shows_life(held, sample) {
                     let known =
                         unprovable.get(held.name()).filter(|(token, _)| *token == held.token);
                     self.unprovable
