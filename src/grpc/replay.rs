@@ -60,6 +60,7 @@ calls! {
         Attach: AttachRequest => AttachResponse, allocator::Attach;
         Release: ReleaseRequest => ReleaseResponse, allocator::Release;
         Stop: StopRequest => StopResponse, allocator::Stop;
+        Unlist: StopRequest => StopResponse, allocator::Unlist;
         ReportConflict: ReportConflictRequest => ReportConflictResponse, allocator::ReportConflict;
         GrantLease: GrantRequest => GrantResponse, leases::Grant;
         RevokeLease: RevokeRequest => RevokeResponse, leases::Revoke;

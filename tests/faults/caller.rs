@@ -257,6 +257,7 @@ async fn send(
         Request::Attach(m) => over!(AllocatorClient, attach, m, Attach),
         Request::Release(m) => over!(AllocatorClient, release, m, Release),
         Request::Stop(m) => over!(AllocatorClient, stop, m, Stop),
+        Request::Unlist(m) => over!(AllocatorClient, unlist, m, Unlist),
         Request::ReportConflict(m) => over!(AllocatorClient, report_conflict, m, ReportConflict),
         Request::GrantLease(m) => over!(LeasesClient, grant, m, GrantLease),
         Request::RevokeLease(m) => over!(LeasesClient, revoke, m, RevokeLease),

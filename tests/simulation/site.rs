@@ -600,6 +600,11 @@ impl Supervisor {
         if !self.kernel.runs(pid) {
             return; // the machine has rebooted
         }
+        if self.rng.random_bool(0.2) {
+            let (name, token) = (held.name.clone(), held.token);
+            let unlist = v1::StopRequest { name, token, reason: "SIGTERM".into() };
+            self.call_until_answered(Request::Unlist(unlist), 3).await;
+        }
         match self.rng.random_range(0..10) {
             // The process dies, and nobody releases its ports.
             0 => self.kernel.end(pid),

@@ -281,7 +281,7 @@ pub fn subjects(request: &Request) -> Vec<String> {
         Request::Confirm(r) => instance(&r.name),
         Request::Attach(r) => instance(&r.name),
         Request::Release(r) => instance(&r.name),
-        Request::Stop(r) => instance(&r.name),
+        Request::Stop(r) | Request::Unlist(r) => instance(&r.name),
         Request::ReportConflict(r) => instance(&r.name),
         Request::Cancel(r) => r.claims.iter().flat_map(|claim| instance(&claim.name)).collect(),
         Request::SetQuota(_) => vec!["a quota".into()],

@@ -31,6 +31,8 @@ pub fn system_commands_for(state: &State, events: &[v1::WatchEvent]) -> Vec<Comm
         if let Some(worker) = event.worker.as_ref().filter(|_| event.r#type == "worker") {
             commands.extend(phases(&worker.name));
             commands.extend(quarantines(state, worker));
+            let marked = worker.gpus.iter().filter(|gpu| gpu.foreign_use);
+            commands.extend(foreign_use(&worker.name, marked.map(|gpu| gpu.index).collect()));
         }
     }
     commands
@@ -109,6 +111,12 @@ fn phases(worker: &str) -> Vec<Command> {
     let by = Actor::Leader(Leader::default());
     let to = |phase| Command::SetWorkerPhase { name: name.clone(), phase, by };
     vec![to(WorkerPhase::Lost), to(WorkerPhase::Ready)]
+}
+
+/// The command that marks exactly these GPUs as used by foreign processes.
+fn foreign_use(worker: &str, gpus: Vec<u32>) -> Option<Command> {
+    let worker = WorkerName::parse(worker).ok()?;
+    Some(Command::MarkForeignUse { worker, gpus, under: Leader::default() })
 }
 
 /// The quarantines that the leader may have added or lifted, so that the worker equals the one in the watch
