@@ -283,3 +283,28 @@ fn member_that_missed_a_move_accepts_the_moved_leader() {
     cluster.cli(&["member", "promote", &id, "--timeout", "30s"]).ok();
     allocate(&cluster, "a");
 }
+
+/// The log of the learner has no address at which a voter still runs, so only the leader can report its own move.
+#[test]
+#[ignore = "slow"]
+fn member_that_missed_the_moves_of_all_voters_catches_up() {
+    let mut cluster = Cluster::start(3);
+    cluster.worker("w", 40_063);
+    let absent = add_learner(&mut cluster);
+    let endpoint = cluster.nodes[absent].client();
+    let serves = |cluster: &Cluster| {
+        (cluster.cli_at(&endpoint, &["list", "--timeout", "2s"]).code() == 0).then_some(())
+    };
+    wait_for("the learner to serve", || serves(&cluster));
+    cluster.kill(absent);
+    for at in 0..3 {
+        cluster.kill(at);
+        spawn_elsewhere(&mut cluster, at);
+        wait_for("the move", || {
+            cluster.log(at).contains("the cluster has recorded the new address").then_some(())
+        });
+    }
+    cluster.spawn(absent);
+    wait_for("the learner to serve again", || serves(&cluster));
+    cluster.wait_until_healthy();
+}

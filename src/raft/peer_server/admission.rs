@@ -138,7 +138,8 @@ async fn check_process(
             false => Err(unverified("the last attempt has just failed".into())),
         };
     }
-    let address = match has_moved(network, header, &recorded).await {
+    let is_sender = certificate.is_none() || identities.is_bound(*from, name) == Ok(true);
+    let address = match has_moved(network, header, &recorded, is_sender).await {
         true => header.peer.clone(),
         false => recorded,
     };
@@ -168,9 +169,17 @@ async fn check_process(
 
 /// Whether the sender has moved to the address that it names, and the log of this node does not have the move yet.
 ///
-/// This is true if one other voter has applied a later membership with this address. A voter that has not applied the move
-/// yet would confirm the old address. If the sender is the only voter, it is enough that the old address does not respond.
-async fn has_moved(network: &PeerNetwork, header: &proto::Header, recorded: &str) -> bool {
+/// This is true if one voter has applied a later membership with this address. An applied membership is committed, so
+/// the report of the sender counts too, if the caller is certainly the sender (`is_sender`). A node that is far behind,
+/// or that replays the log after it has joined, may have the current address of no other voter.
+///
+/// If the sender is the only voter, it is enough that the old address does not respond.
+async fn has_moved(
+    network: &PeerNetwork,
+    header: &proto::Header,
+    recorded: &str,
+    is_sender: bool,
+) -> bool {
     let proto::Header { from, peer, .. } = header;
     if peer.is_empty() || peer == recorded {
         return false;
@@ -180,21 +189,25 @@ async fn has_moved(network: &PeerNetwork, header: &proto::Header, recorded: &str
         return asked.await.is_err();
     }
     let own = network.identities.last_membership_at();
-    does_voter_confirm(network, *from, |answer| {
+    does_voter_confirm(network, *from, is_sender.then_some(peer), |answer| {
         let is_later = read_log_id(answer.voter_peer_at).is_ok_and(|at| at > own);
         is_later && answer.voter_peer == *peer
     })
     .await
 }
 
-/// Asks the other voters about a node, until one of them confirms what `confirms` looks for.
+/// Asks the other voters about a node, until one of them confirms what `confirms` looks for. With `own_address`, this
+/// function also asks the node itself there.
 async fn does_voter_confirm(
     network: &PeerNetwork,
     about: NodeId,
+    own_address: Option<&String>,
     confirms: impl Fn(&proto::ProbeResponse) -> bool,
 ) -> bool {
-    let voters = network.identities.trusted_voters();
-    let asked = voters.iter().filter(|(id, _)| *id != about).map(|(id, address)| {
+    let mut voters = network.identities.trusted_voters();
+    voters.retain(|(id, _)| *id != about);
+    voters.extend(own_address.map(|address| (about, address.clone())));
+    let asked = voters.iter().map(|(id, address)| {
         let request = proto::ProbeRequest { voter: about, ..Default::default() };
         network.probe(*id, address, request, SESSION_PROBE_TIMEOUT)
     });
@@ -230,7 +243,7 @@ async fn confirm_voter(
         answer.voter_certificate == **name
             && (recorded.is_empty() || recorded[..] == fingerprint[..])
     };
-    if !turn.others_probed && does_voter_confirm(network, from, is_voter).await {
+    if !turn.others_probed && does_voter_confirm(network, from, None, is_voter).await {
         identities.set_confirmed_voter(from, certificate);
         return Ok(());
     }
