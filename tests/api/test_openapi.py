@@ -125,6 +125,7 @@ def test_responses_are_as_described(http: httpx.Client) -> None:
     assert call(http, "Allocator/Allocate", {"claims": [rival], "waitLease": lease})["waiting"]
     call(http, "Queue/Await", {"claims": [{"name": "b", "uid": "u"}]})
     call(http, "Allocator/Batch", {"commands": [{"get": {"name": "a"}}, {"get": {"name": "c"}}]})
+    call(http, "Allocator/Unlist", own)
     call(http, "Allocator/Stop", own)
     for path in UNARY:
         if "/List" in path:

@@ -76,7 +76,8 @@ def test_foreign_process_is_named(page: Page, link: str, cluster: Cluster, tmp_p
         holder = stack.enter_context(Popen(["sleep", "1000"]))
         stack.callback(holder.terminate)
         agent = cluster.start_agent(*flags, "--interval=1s", f"--nvidia-library={library}")
-        stack.callback(cluster.run, "worker", "remove", "shared", "--force", "--reason=done")
+        remove = ["worker", "remove", "shared", "--force", "--yes", "--reason=done"]
+        stack.callback(cluster.run, *remove)
         stack.callback(agent.terminate)
         visit(page, link, "worker?name=shared")
         expect(page.get_by_text("in foreign use: granted last")).to_have_count(2)
@@ -86,6 +87,16 @@ def test_foreign_process_is_named(page: Page, link: str, cluster: Cluster, tmp_p
         expect(page.get_by_text("foreign: ")).to_contain_text(f"(pid {os.getpid()})")
         visit(page, link, "cluster")
         expect(page.get_by_text("uses GPU 0 of worker shared")).to_be_visible()
+
+
+def test_unlisted_instance_can_be_stopped(page: Page, link: str, cluster: Cluster) -> None:
+    register(cluster, "unlisted")
+    allocate(cluster, "draining", "unlisted", "--ports=1")
+    cluster.unlist("draining")
+    visit(page, link, "allocation?name=draining")
+    expect(page.get_by_text("Left service discovery")).to_be_visible()
+    confirm(page, "Stop", "draining")
+    assert cluster.run("get", "draining")["stop"]["cause"] == "REQUESTED"
 
 
 def test_actions_need_a_confirmation(page: Page, link: str, cluster: Cluster) -> None:

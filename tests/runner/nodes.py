@@ -8,10 +8,12 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import ssl
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +82,20 @@ class Cluster:
         """Runs a subcommand, and returns its JSON output."""
         arguments = [BINARY, "--output=json", *self.client_flags, *command]
         return json.loads(subprocess.run(arguments, check=True, stdout=subprocess.PIPE).stdout)
+
+    def unlist(self, name: str) -> None:
+        """Takes an instance out of service discovery, as `run` does after SIGTERM."""
+        request = {"name": name, "token": str(self.run("get", name)["token"])}
+        headers = {"Content-Type": "application/json"}
+        node = HTTPConnection(self.endpoints[0])
+        if self.ca.exists():
+            context = ssl.create_default_context(cafile=self.ca)
+            node = HTTPSConnection(self.endpoints[0], context=context)
+            headers["Authorization"] = f"Bearer {self.token_file.read_text()}"
+        with closing(node):
+            node.request("POST", "/portwarden.v1.Allocator/Unlist", json.dumps(request), headers)
+            response = node.getresponse()
+            assert response.status == 200, response.read()
 
     def start_agent(self, *flags: str) -> subprocess.Popen[bytes]:
         """Starts an agent, which the caller must stop."""

@@ -47,14 +47,19 @@ def register_worker(cluster: Cluster) -> None:
     cluster.run("worker", "register", "gpu1", "--address=127.0.0.1", *resources)
 
 
+def wait_for_leader(cluster: Cluster, other_than: int | None = None) -> int:
+    deadline = time.monotonic() + READY_TIMEOUT
+    while (leader := cluster.run("status")["leader"]) in (None, other_than):
+        assert time.monotonic() < deadline, "the nodes elect no leader"
+        time.sleep(0.1)
+    return int(leader)
+
+
 def kill_leader(cluster: Cluster) -> None:
     """Kills the leader, and starts it again after the others have elected a new one."""
-    leader = cluster.run("status")["leader"]
+    leader = wait_for_leader(cluster)
     cluster.kill(leader)
-    deadline = time.monotonic() + READY_TIMEOUT
-    while cluster.run("status")["leader"] in (None, leader):
-        assert time.monotonic() < deadline, "the other nodes elect no leader"
-        time.sleep(0.1)
+    wait_for_leader(cluster, other_than=leader)
     cluster.start(leader)
     cluster.wait_until_healthy()
 
@@ -171,6 +176,14 @@ def test_holder_sees_a_stop(cluster: Cluster) -> None:
             await asyncio.wait_for(both, 60)
 
     asyncio.run(in_asyncio())
+
+
+def test_unlisted_instance_is_not_asked_to_end(cluster: Cluster) -> None:
+    with Client(cluster.endpoints) as pw, pw.hold(claim("unlisted")) as held:
+        cluster.unlist("unlisted")
+        assert not held.stopping.wait(1)
+        pw.stop(held.allocation)
+        assert held.stopping.wait(60)
 
 
 def job(name: str) -> Claim:

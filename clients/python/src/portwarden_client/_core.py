@@ -333,19 +333,22 @@ class Core(Generic[E]):
         await self._caller.call(calls.STOP, {"name": name, "token": str(token), "reason": reason})
 
     async def _wait_for_stop(self, held: Allocation) -> None:
-        """Returns once an allocation has a stop mark or has ended."""
+        """Returns once an allocation has ended, or somebody has asked its instance to end."""
 
         def is_own(found: Allocation) -> bool:
             return (found.name, found.uid) == (held.name, held.uid)
 
+        def must_end(found: Allocation) -> bool:
+            return found.stop is not None and found.stop.cause != "UNLISTED"
+
         listing = await self.allocations(worker=held.worker, name_prefix=held.name)
-        if not any(is_own(found) and not found.stop for found in listing):
+        if not any(is_own(found) and not must_end(found) for found in listing):
             return
         changes = self.watch(listing.revision + 1, worker=held.worker, name_prefix=held.name)
         async with changes:
             async for event in changes:
                 found, has_ended = event.allocation, event.type in ("released", "reclaimed")
-                if found and is_own(found) and (found.stop or has_ended):
+                if found and is_own(found) and (must_end(found) or has_ended):
                     return
 
     async def report_conflict(

@@ -203,11 +203,12 @@ def _gpu_ids(gpus: Sequence[Gpu]) -> list[str]:
 
 @dataclass(frozen=True)
 class Stop:
-    """The mark of an allocation whose instance was asked to end."""
+    """The mark of an allocation whose instance was asked to end, or has left discovery."""
 
     cause: str = ""
     """`REQUESTED` by `stop`, `RELEASED` while the instance may run, `FORCED` by an operator, or
-    `PREEMPTED` for a waiting request."""
+    `PREEMPTED` for a waiting request. With `UNLISTED`, the holder has left service discovery, and
+    nobody has asked the instance to end."""
     reason: str = ""
     by: str = ""
     at_ms: int = 0

@@ -83,7 +83,7 @@ function ask({ verb, object, effect, done, method, request, hasReason }) {
 export function stopButton({ name, token, owner, worker, stop }) {
   return (
     token &&
-    !stop &&
+    (!stop || stop.cause === "UNLISTED") &&
     button({
       verb: "Stop",
       object: name,
