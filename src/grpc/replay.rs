@@ -61,6 +61,7 @@ calls! {
         Release: ReleaseRequest => ReleaseResponse, allocator::Release;
         Stop: StopRequest => StopResponse, allocator::Stop;
         UpdateAllocation: UpdateAllocationRequest => UpdateAllocationResponse, allocator::Update;
+        Unlist: StopRequest => StopResponse, allocator::Unlist;
         ReportConflict: ReportConflictRequest => ReportConflictResponse, allocator::ReportConflict;
         GrantLease: GrantRequest => GrantResponse, leases::Grant;
         RevokeLease: RevokeRequest => RevokeResponse, leases::Revoke;

@@ -258,6 +258,7 @@ async fn send(
         Request::Release(m) => over!(AllocatorClient, release, m, Release),
         Request::Stop(m) => over!(AllocatorClient, stop, m, Stop),
         Request::UpdateAllocation(m) => over!(AllocatorClient, update, m, UpdateAllocation),
+        Request::Unlist(m) => over!(AllocatorClient, unlist, m, Unlist),
         Request::ReportConflict(m) => over!(AllocatorClient, report_conflict, m, ReportConflict),
         Request::GrantLease(m) => over!(LeasesClient, grant, m, GrantLease),
         Request::RevokeLease(m) => over!(LeasesClient, revoke, m, RevokeLease),

@@ -50,7 +50,7 @@ pub fn allocations(response: &Response) -> &[v1::Allocation] {
         Response::Allocate(r) => &r.allocations,
         Response::Confirm(r) => r.allocation.as_slice(),
         Response::Attach(r) => r.allocation.as_slice(),
-        Response::Stop(r) => r.allocation.as_slice(),
+        Response::Stop(r) | Response::Unlist(r) => r.allocation.as_slice(),
         Response::ReportConflict(r) if !r.reclaimed => r.allocation.as_slice(),
         Response::UpdateAllocation(r) => r.allocation.as_slice(),
         Response::Get(r) => r.allocation.as_slice(),
@@ -78,7 +78,7 @@ pub fn revision(response: &Response) -> Option<u64> {
         Response::Confirm(r) => r.revision,
         Response::Attach(r) => r.revision,
         Response::Release(r) => r.revision,
-        Response::Stop(r) => r.revision,
+        Response::Stop(r) | Response::Unlist(r) => r.revision,
         Response::ReportConflict(r) => r.revision,
         Response::UpdateAllocation(r) => r.revision,
         Response::GrantLease(r) => r.revision,
@@ -171,7 +171,7 @@ pub fn response_without_times(response: &Response) -> Response {
         Response::Confirm(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Attach(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Release(r) => r.allocation.iter_mut().for_each(clear_times),
-        Response::Stop(r) => r.allocation.iter_mut().for_each(clear_times),
+        Response::Stop(r) | Response::Unlist(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::ReportConflict(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::UpdateAllocation(r) => {
             r.allocation.iter_mut().for_each(clear_times);

@@ -360,20 +360,23 @@ class Core(Generic[E]):
         await self._caller.call(calls.UPDATE, request)
 
     async def _wait_for_stop(self, held: Allocation) -> Stop | None:
-        """Waits until an allocation has a stop mark or has ended, and returns its mark."""
+        """Waits until an allocation was asked to end or has ended, and returns its mark."""
 
         def is_own(found: Allocation) -> bool:
             return (found.name, found.uid) == (held.name, held.uid)
 
+        def must_end(found: Allocation) -> bool:
+            return found.stop is not None and found.stop.cause != "UNLISTED"
+
         listing = await self.allocations(worker=held.worker, name_prefix=held.name)
         found = next(filter(is_own, listing), None)
-        if found is None or found.stop:
+        if found is None or must_end(found):
             return found.stop if found else None
         changes = self.watch(listing.revision + 1, worker=held.worker, name_prefix=held.name)
         async with changes:
             async for event in changes:
                 found, has_ended = event.allocation, event.type in ("released", "reclaimed")
-                if found and is_own(found) and (found.stop or has_ended):
+                if found and is_own(found) and (must_end(found) or has_ended):
                     return found.stop
         return None
 
