@@ -8,12 +8,15 @@ use rustix::process::{Pid, getpid, test_kill_process};
 use super::{Client, ClientError};
 
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
+/// The initial pid namespace has this fixed inode number (`PROC_PID_INIT_INO` in Linux).
+const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
 
 impl Client {
     /// Releases an allocation, as its last confirmation returned it.
     ///
     /// Its GPUs are free at once if its handle is a process of this machine that no longer exists, or the calling
-    /// process. With any other handle, the allocation lingers until the worker's agent has seen the instance end.
+    /// process. With any other handle, or if the caller is in a container, the allocation lingers until the worker's agent
+    /// has seen the instance end.
     pub async fn release_allocation(
         &self,
         held: &v1::Allocation,
@@ -21,11 +24,16 @@ impl Client {
         self.release_with(v1::ReleaseRequest {
             name: held.name.clone(),
             authority: Some(v1::release_request::Authority::Token(held.token)),
-            now: held.liveness.as_ref().is_some_and(has_certainly_ended),
+            now: sees_all_processes() && held.liveness.as_ref().is_some_and(has_certainly_ended),
             ..Default::default()
         })
         .await
     }
+}
+
+/// In another pid namespace than that of the host, a live process can seem not to exist.
+fn sees_all_processes() -> bool {
+    std::fs::read_link("/proc/self/ns/pid").is_ok_and(|link| link.as_os_str() == HOST_PID_NAMESPACE)
 }
 
 /// A holder's own process counts as ended: it has finished its work, but it cannot exit before the release.
