@@ -182,8 +182,8 @@ impl TimerQueue {
         });
     }
 
-    /// Starts the timer of an allocation when it begins to linger or gets a stop mark. Further changes do not restart it,
-    /// except a stop with a grace.
+    /// Starts the timer of an allocation when it begins to linger or gets a stop mark. Only a stop with a grace
+    /// restarts it.
     fn track_end(&mut self, allocation: &Allocation) {
         let (name, token) = (allocation.name().clone(), allocation.token);
         let key = TimerKey::Overdue(name.clone());
