@@ -27,8 +27,8 @@ Each change is printed once and in order, even if nodes stop and start
 meanwhile.
 
 Types: allocated, confirmed, swapped, attached, seen_open, loopback, stopping,
-overdue, lingering, released, reclaimed, queued, queue_changed, dequeued,
-cancelled, quota, worker, worker_removed, lease_granted, lease_ended,
+overdue, updated, lingering, released, reclaimed, queued, queue_changed,
+dequeued, cancelled, quota, worker, worker_removed, lease_granted, lease_ended,
 feature_level, sizing, token_created, token_revoked, certificates_recorded,
 certificates_revoked. With a filter, only changes of allocations are printed.
 --worker also prints the changes of that worker.
@@ -89,6 +89,7 @@ impl<'a> From<&'a v1::WatchEvent> for Event<'a> {
             by,
             at_ms,
             waiting,
+            clock_ms: _,
         } = event;
         let name = match (allocation, worker, lease) {
             (Some(allocation), ..) => allocation.name.clone(),
@@ -157,6 +158,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         worker: args.worker.unwrap_or_default(),
         selector: args.selector.unwrap_or_default(),
         name_prefix: args.prefix.unwrap_or_default(),
+        ticks: false,
     });
     let stop = stop_signals(1)?;
     let mut stop = std::pin::pin!(stop);
