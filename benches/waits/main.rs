@@ -4,8 +4,8 @@
 //! - the wait of a job for a whole machine among an endless stream of small jobs, and
 //! - the shares of two users whose jobs differ in length.
 //!
-//! `cargo bench --bench waits [-- FILE.svg]` also draws the plot, and fails if portwarden misses a goal. `cargo test
-//! --bench waits` runs too few jobs to judge the mean waits, so it checks only the other goals.
+//! `cargo bench --bench waits [-- /PATH/FILE.svg]` also draws the plot, and fails if portwarden misses a goal.
+//! `cargo test --bench waits` runs too few jobs to judge the mean waits, so it checks only the other goals.
 
 #![allow(clippy::disallowed_types, reason = "floats are forbidden only in the table itself")]
 
@@ -27,6 +27,7 @@ const JOBS: usize = 8000;
 /// The mean wait may be this many times that without reservations.
 const WAIT_RATIO_MAX: f64 = 1.25;
 
+#[derive(Clone, Copy)]
 struct Fleet {
     name: &'static str,
     machines: u32,
