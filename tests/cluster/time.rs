@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::gpus::stand_in::StandIn;
 use crate::gpus::{wait_until, with_agent};
 use crate::run::{child_of, get, run_server, wait_until_bound};
-use crate::spawned::{Spawned, is_running, send};
+use crate::spawned::{Spawned, free_ports, is_running, send};
 use crate::support::{BINARY, CliOutput, Cluster, wait_for};
 use crate::tls::{self, Certificates};
 
@@ -16,10 +16,12 @@ const SURVIVES_SIGTERM: &str =
     "trap 'echo SIGTERM' TERM; echo started; while :; do sleep 0.1; done";
 const UNUSED_GPU: &str = "gpu GPU-a 24576 0\n";
 
-/// Starts a node with the worker `w`, which has one GPU and no agent.
+/// Starts a node with the worker `w`, which has one GPU, one port and no agent.
 fn one_gpu() -> Cluster {
     let cluster = Cluster::start(1);
-    cluster.worker("w", 40_000);
+    let port = free_ports(1);
+    let flags = format!("--address 127.0.0.1 --range service={port}-{port} --gpu memory=24GiB");
+    cli(&cluster, &format!("worker register w {flags}")).ok();
     cluster
 }
 

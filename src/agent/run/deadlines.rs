@@ -108,12 +108,10 @@ impl Deadlines {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::start_node;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn grace_counts_from_its_first_sight() {
-        let (_, client) = start_node().await;
-        tokio::time::pause();
+        let client = Client::connect(vec!["127.0.0.1:1".into()], Default::default()).unwrap();
         let stop = Some(v1::Stop { grace_ms: 300_000, ..Default::default() });
         let marked = v1::Allocation { stop, ..Default::default() };
         let (deadlines, began) = (Deadlines::default(), Instant::now());

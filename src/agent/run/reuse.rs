@@ -44,7 +44,7 @@ pub async fn find_hold(
     let gpus = claim.gpus.as_ref().map_or(0, |gpus| gpus.indexes.len().max(gpus.count as usize));
     let is_elsewhere =
         matches!(&claim.placement, Some(v1::claim::Placement::Worker(it)) if *it != held.worker);
-    if is_elsewhere || (ports.sum(), gpus) != (held.ports.len(), held.gpus.len()) {
+    if is_elsewhere || (ports.sum::<usize>(), gpus) != (held.ports.len(), held.gpus.len()) {
         let (worker, ports, gpus) = (&held.worker, held.ports.len(), held.gpus.len());
         return Err(RunError::Held(format!(
             "{name} is a hold with other resources (worker {worker}, ports: {ports}, GPUs: \
