@@ -164,7 +164,10 @@ fn describe_wait(held: &v1::Allocation) -> String {
     let v1::Allocation { name, worker, .. } = held;
     let instance = held.handle().map_or("the instance".into(), ToString::to_string);
     let what = match held.lease {
-        0 if held.is_hold() => "it is a hold, which ends when the agent sees it unused".into(),
+        0 if held.is_hold() => format!(
+            "it is a hold, which ends when the agent sees it unused; if the usage is unknown, end \
+             your programs and run `portwarden release {name} --force --now`"
+        ),
         0 => format!(
             "it has no lease, so its holder may be gone or suspended; end {instance} yourself, \
              and release it if the worker has no agent"

@@ -232,13 +232,13 @@ fn quota_is_the_default_and_the_maximum_of_the_time() {
     let call = |user: &str, line: &str| tls::call(&cluster, &certificates.flags(user), line);
     call("admin", "worker register w --address 127.0.0.1 --gpu memory=24GiB").ok();
     call("admin", "quota set --default --max-idle 2h --max-grace 1m").ok();
-    let shown = call("admin", "quota set alice --max-time 1h").stdout();
+    let shown = call("admin", "quota set token:alice --max-time 1h").stdout();
     assert!(shown.contains("max time 1h; max grace 1m"), "alice is no Unix user: {shown}");
 
     call("alice", "allocate a --gpus 1 --time 2h").refused(1, "--max-time");
     assert_eq!(call("alice", "allocate a --gpus 1 -o json").ok()["time_ms"], 3_600_000);
     call("alice", "update a --time 2h").refused(1, "--max-time");
     call("admin", "update a --time 2h").ok();
-    call("admin", "quota set alice --max-time none").ok();
+    call("admin", "quota set token:alice --max-time none").ok();
     call("alice", "update a --time 14d").ok();
 }

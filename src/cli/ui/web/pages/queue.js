@@ -47,9 +47,9 @@ function quotasTable(owners, defaults) {
       const [used, max] = [of[field], Number(limit)];
       return h("span.quota", `${format(used)} of ${format(max)}`, meter(used, max, used >= max && "warning"));
     };
-  const isUser = (name) => name.startsWith("unix:");
+  const hasUser = ({ owner, members = [] }) => [owner, ...members].some((name) => name.startsWith("unix:"));
   const time = (field) => (of) => {
-    const ms = Number([of.owner, ...(of.members ?? [])].some(isUser) ? limitOf(of, field) : of.quota?.[field]);
+    const ms = Number(hasUser(of) ? limitOf(of, field) : of.quota?.[field]);
     return ms > 0 ? duration(ms) : "–";
   };
   return table(owners, ({ owner }) => owner, {
@@ -58,7 +58,7 @@ function quotasTable(owners, defaults) {
     "GPU memory": use("gpuMemoryBytes", (bytes) => `${gib(bytes)} GiB`),
     Ports: use("ports", number),
     Waiting: use("waiting", number, "maxWaiting"),
-    "Highest priority": (of) => limitOf(of, "maxPriority") ?? (isUser(of.owner) ? "0, unless operator" : "any"),
+    "Highest priority": (of) => limitOf(of, "maxPriority") ?? (hasUser(of) ? "0 for ordinary users" : "any"),
     "Max time": time("maxTimeMs"),
     "Max idle": time("maxIdleMs"),
   });
