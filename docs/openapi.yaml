@@ -123,6 +123,11 @@ paths:
         name: namePrefix
         schema:
           type: string
+      - in: query
+        name: ticks
+        schema:
+          type: boolean
+        description: Also send the events of the type tick. There can be more than one a second. It needs a stream without `worker`.
       responses:
         '200':
           description: |-
@@ -147,7 +152,7 @@ paths:
 
         Role: `reader`.
 
-        Filters that are set must all match. Without filters, the stream has every event.
+        Filters that are set must all match. Without filters, the stream has every event except the ticks of the clock.
 
         With `selector` or `name_prefix`, it has only events of matching allocations. With `worker` alone, it also has the
         events of that worker. Events of leases, the queue and the cluster need a stream without filters.
@@ -189,7 +194,8 @@ paths:
         sees the ports and GPUs that the earlier ones took. Several claims form a gang and get the same token.
 
         Idempotent by name and uid: a retry returns the existing allocations, with `repeated_request` set. The same name
-        with another uid, or with any other difference, is refused with NAME_TAKEN.
+        with another uid, or with any other difference, is refused with NAME_TAKEN. From feature level 5, a retry ignores
+        `priority` and `time_ms`, because Update can have changed them.
 
         With `wait_lease`, a request that does not fit now joins the queue. The service Queue describes the next steps.
 
@@ -341,6 +347,39 @@ paths:
             application/json:
               schema:
                 $ref: '#/components/schemas/StopResponse'
+          description: The call has succeeded.
+        default:
+          $ref: '#/components/responses/Failure'
+      tags:
+      - Allocator
+  /portwarden.v1.Allocator/Update:
+    post:
+      description: |-
+        Changes the time limit or the priority of an allocation, or of a waiting request with its `ticket` as the token.
+        The owner's quota limits both values. An operator can exceed it, except with the time of a waiting request.
+
+        INVALID_ARGUMENT for a new time limit: the instance was already asked to end, or it would keep GPUs that are reserved
+        for a waiting request.
+
+        Idempotent by name and token. Needs feature level 5.
+
+        Role: `scheduler`.
+      operationId: Allocator_Update
+      parameters:
+      - $ref: '#/components/parameters/Timeout'
+      - $ref: '#/components/parameters/RequestId'
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/UpdateAllocationRequest'
+        required: true
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/UpdateAllocationResponse'
           description: The call has succeeded.
         default:
           $ref: '#/components/responses/Failure'
@@ -1907,6 +1946,14 @@ components:
           description: |-
             The allocations can use reserved capacity and exceed the owner's quota. They get a `stop` mark when another
             request needs their ports or GPUs. A claim with `adopt` can be preemptible too.
+        timeMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The allocations get a `stop` mark this long after their grant. It is 1 s to 3650 days, and needs feature level 5. A
+            request with a short time can use GPUs that are reserved for another one. 0: `max_time_ms` of the owner's quota if
+            the request has GPUs, or else no limit. A leader of version 0.2.0 ignores the field.
     AllocateResponse:
       type: object
       required:
@@ -1958,6 +2005,9 @@ components:
       - owner
       - preemptible
       - loopbackPorts
+      - timeMs
+      - priority
+      - notice
       properties:
         name:
           type: string
@@ -1992,7 +2042,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: The revision of the last change of the allocation. Stop, Unlist and SetLoopbackPorts do not change it.
+          description: The revision of the last change of the allocation. Stop, Update, Unlist and SetLoopbackPorts do not change it.
         phase:
           $ref: '#/components/schemas/Phase'
         lease:
@@ -2069,6 +2119,25 @@ components:
           description: |-
             The ports on which the instance listens only at a loopback address, although `address` is another one. Clients
             cannot connect to them there.
+        timeMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'The time limit, after which the allocation gets a `stop` mark. 0: none.'
+        remainingMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The part of `time_ms` that was left when the node sent the message, also in an event of an earlier revision. The
+            mark can come later, because the time without a leader does not count. Absent: there is no limit.
+        priority:
+          format: int32
+          type: integer
+          description: The priority of the request. It is 0 for grants below feature level 5.
+        notice:
+          type: string
+          description: 'A warning for the holder, as a sentence for people, for example that a request waits for its idle GPUs. Empty: none.'
     AttachRequest:
       type: object
       additionalProperties: false
@@ -3183,6 +3252,7 @@ components:
       - ports
       - requestedAtMs
       - grantedAtMs
+      - gpuCapacityBytes
       properties:
         name:
           type: string
@@ -3231,6 +3301,13 @@ components:
           allOf:
           - $ref: '#/components/schemas/Stop'
           description: Present if the instance was asked to end, or was released while it could still run.
+        gpuCapacityBytes:
+          additionalProperties:
+            format: uint64
+            pattern: ^[0-9]+$
+            type: string
+          type: object
+          description: The whole memory of each GPU of which the allocation held a share, by index. Records of version 0.2.0 lack it.
     HistorySum:
       type: object
       description: The use by one owner, worker or program.
@@ -3255,8 +3332,9 @@ components:
           pattern: ^[0-9]+$
           type: string
           description: |-
-            The time for which they held GPUs during the period, multiplied by the number of GPUs. A share of a GPU counts like
-            a whole one. With the filter `gpu`, only that GPU counts.
+            The time for which they held GPUs during the period, multiplied by the number of GPUs. A share counts as its
+            fraction of the GPU's memory, or as a whole GPU if the record lacks the capacity. With the filter `gpu`, only that GPU
+            counts.
         grants:
           format: uint64
           pattern: ^[0-9]+$
@@ -4209,7 +4287,7 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
-          description: A shared GPU counts as one.
+          description: A shared GPU counts as one, however many shares of it the owner has. Below feature level 5, each share counts.
         gpuMemoryBytes:
           format: uint64
           pattern: ^[0-9]+$
@@ -4221,12 +4299,33 @@ components:
         maxPriority:
           format: int32
           type: integer
-          description: The highest priority that the owner can request.
+          description: |-
+            The highest priority that the owner can request. From feature level 5, the default is 0 for Unix users who are not
+            operators.
         maxWaiting:
           format: uint64
           pattern: ^[0-9]+$
           type: string
           description: The number of waiting requests.
+        maxTimeMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The default and the maximum for the time limit of later grants with GPUs. 0: no limit. The value of the default quota
+            applies only to Unix users. This field and the next two need feature level 5.
+        maxIdleMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            An allocation whose GPUs were idle for this long is asked to end if a waiting request of another owner then fits. 0: no
+            limit. The value of the default quota applies only to Unix users.
+        maxGraceMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The `grace_ms` of a stop by the cluster. The default is 5 min.
     RangeUse:
       type: object
       description: 'How the ports of one range are used: free + held + quarantined_count + reserved + closing_count = managed.'
@@ -4895,6 +4994,7 @@ components:
       - reason
       - by
       - atMs
+      - graceMs
       properties:
         cause:
           $ref: '#/components/schemas/Stop.Cause'
@@ -4909,6 +5009,13 @@ components:
           pattern: ^[0-9]+$
           type: string
           description: Unix time in milliseconds, by the clock of the leader.
+        graceMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The holder must have ended the instance this long after it first sees the value, by force if necessary. It is set once
+            the cluster itself has asked for the end, whatever `cause` is. 0: there is no deadline.
     Stop.Cause:
       enum:
       - CAUSE_UNSPECIFIED
@@ -4917,6 +5024,8 @@ components:
       - FORCED
       - PREEMPTED
       - UNLISTED
+      - IDLE
+      - EXPIRED
       type: string
       description: |-
         Clients must treat unknown causes like REQUESTED.
@@ -4926,6 +5035,8 @@ components:
         - `FORCED`: Allocator.Release with `force`. The allocation is LINGERING.
         - `PREEMPTED`: A waiting request needs the ports or GPUs of this preemptible allocation. The holder keeps it until it releases it.
         - `UNLISTED`: Allocator.Unlist. Nobody has asked the instance to end, and a mark with any other cause replaces this one.
+        - `IDLE`: A waiting request needs the GPUs, which were idle for longer than `max_idle_ms` of the owner's quota.
+        - `EXPIRED`: The time limit is over.
     StopRequest:
       type: object
       additionalProperties: false
@@ -4996,6 +5107,45 @@ components:
           format: uint64
           pattern: ^[0-9]+$
           type: string
+    UpdateAllocationRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        name:
+          type: string
+        token:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: The token of the allocation, or the `ticket` of the waiting request.
+        timeMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            The new time limit, as in AllocateRequest. It still counts from the grant, or from this call if the allocation had no
+            limit. Absent: keep the limit.
+        priority:
+          format: int32
+          type: integer
+          description: 'Absent: keep the priority.'
+    UpdateAllocationResponse:
+      type: object
+      required:
+      - revision
+      properties:
+        allocation:
+          allOf:
+          - $ref: '#/components/schemas/Allocation'
+          description: The allocation after the change. Absent if the request waits.
+        waiting:
+          allOf:
+          - $ref: '#/components/schemas/WaitingRequest'
+          description: The request after the change, without `position` and `reason`. Absent if it was granted.
+        revision:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
     UpdateRequest:
       type: object
       additionalProperties: false
@@ -5035,6 +5185,7 @@ components:
       - reason
       - gpus
       - ports
+      - timeMs
       properties:
         names:
           items:
@@ -5086,6 +5237,18 @@ components:
           maximum: 4294967295
           minimum: 0
           type: integer
+        timeMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: 'The time limit that its allocations will have. 0: as in AllocateRequest.'
+        startsInMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            An estimate of the time until the grant, which is computed with `reason`. Absent: the ends of the allocations in its
+            way are unknown.
     WatchEvent:
       type: object
       required:
@@ -5094,6 +5257,7 @@ components:
       - reason
       - by
       - atMs
+      - clockMs
       properties:
         type:
           type: string
@@ -5102,14 +5266,16 @@ components:
 
             - Allocations: allocated, confirmed, swapped (a port was replaced), attached, seen_open (the agent has seen a
               port of an allocation without a handle in use), stopping (its instance was asked to end), overdue (it has not
-              ended in time), loopback (its `loopback_ports` have changed), lingering, released, reclaimed.
+              ended in time), loopback (its `loopback_ports` have changed), updated (its time limit, priority or `notice` has
+              changed), lingering, released, reclaimed.
             - The queue: queued, dequeued (`reason` is "granted" or the cause of its end), queue_changed (it has a reservation,
-              or exceeds a quota, or no longer does), cancelled (`reason` has a name that was not in the queue), quota (`reason`
-              has the owner). A grant from the queue is also `allocated`.
+              or exceeds a quota, or no longer does, or its rank or time limit has changed), cancelled (`reason` has a name that
+              was not in the queue), quota (`reason` has the owner). A grant from the queue is also `allocated`.
             - Workers: worker (added or changed), worker_removed.
             - Leases: lease_granted, lease_ended.
             - The cluster: feature_level (`reason` has the new level), sizing (`reason` has the new size), token_created and
-              token_revoked (`reason` has the name), certificates_recorded and certificates_revoked (`reason` begins with the name).
+              token_revoked (`reason` has the name), certificates_recorded and certificates_revoked (`reason` begins with the name),
+              tick (the cluster clock has advanced; only with WatchRequest.ticks).
         revision:
           format: uint64
           pattern: ^[0-9]+$
@@ -5139,6 +5305,13 @@ components:
           allOf:
           - $ref: '#/components/schemas/WaitingRequest'
           description: For queued, queue_changed and dequeued, without `position` and `reason`.
+        clockMs:
+          format: uint64
+          pattern: ^[0-9]+$
+          type: string
+          description: |-
+            For tick: the new value of the cluster clock, by which time limits count. It is the time that leaders have measured,
+            and is unrelated to the Unix time.
     Worker:
       type: object
       description: 'A worker: its configuration, and how much of it is in use.'
