@@ -324,7 +324,12 @@ pub fn caller() -> Arc<Principal> {
 
 /// The table after these commands, at the feature level of the fixtures.
 pub fn state_of(commands: &[Command]) -> State {
-    let mut state = State::at_level(4);
+    state_at(4, commands)
+}
+
+/// Like [`state_of`], at any feature level.
+pub fn state_at(level: u32, commands: &[Command]) -> State {
+    let mut state = State::at_level(level);
     for command in commands {
         apply(&mut state, &ORIGIN, command);
     }
