@@ -104,7 +104,7 @@ fn any_submit() -> impl Strategy<Value = Op> {
         .prop_flat_map(|count| proptest::collection::vec(any_claim(), count));
     let priority = select(vec![0, 0, 0, 0, 5, -5]);
     let wait = prop::option::weighted(0.85, (0..2_u64).prop_map(LeaseId));
-    let terms = (priority, prop::bool::weighted(0.2), wait, any_minutes(0.3));
+    let terms = (priority, prop::bool::weighted(0.2), wait, any_minutes());
     (select(OWNERS.to_vec()), claims, terms).prop_map(|(owner, claims, terms)| {
         let (priority, preemptible, wait, time) = terms;
         Op::Submit {
@@ -115,8 +115,8 @@ fn any_submit() -> impl Strategy<Value = Op> {
     })
 }
 
-fn any_minutes(probability: f64) -> impl Strategy<Value = Option<u64>> {
-    prop::option::weighted(probability, select(vec![5, 5, 15, 50, 600]))
+fn any_minutes() -> impl Strategy<Value = Option<u64>> {
+    prop_oneof![3 => Just(None), 2 => select(vec![5, 5, 15, 50, 600]).prop_map(Some)]
 }
 
 fn minutes(count: u64) -> Millis {
@@ -136,7 +136,7 @@ fn any_setting() -> impl Strategy<Value = Command> {
     let name = || select(vec!["w0", "w1"]);
     let limit = |most: u64| prop::option::weighted(0.5, 1..most);
     let quota =
-        (limit(6), limit(4), limit(5), any_minutes(0.3)).prop_map(|(gpus, cards, ports, time)| {
+        (limit(6), limit(4), limit(5), any_minutes()).prop_map(|(gpus, cards, ports, time)| {
             Quota {
                 max_time: time.map(minutes),
                 max_idle: Some(minutes(10)),
@@ -177,7 +177,7 @@ fn any_op() -> impl Strategy<Value = Op> {
         1 => of(Op::Stop),
         1 => Just(Op::EndLease),
         8 => select(vec![1, 10, 10, 45, 300]).prop_map(Op::Wait),
-        5 => (0..64_usize, any_minutes(0.6), prop::option::of(select(vec![-5, 0, 5])))
+        5 => (0..64_usize, any_minutes(), prop::option::of(select(vec![-5, 0, 5])))
             .prop_map(|(n, time, priority)| Op::Update(n, time, priority)),
         4 => of(Op::Idle),
         4 => Just(Op::Sample),
