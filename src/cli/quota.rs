@@ -118,13 +118,13 @@ struct Limits {
     /// Number of waiting requests
     #[arg(long, value_name = "N")]
     max_waiting: Option<u64>,
-    /// Default and maximum of --time for later grants of GPUs, or `none`
+    /// Default and maximum of --time; it applies to later grants of GPUs. `none`: no limit
     #[arg(long, value_name = "DURATION", value_parser = parse::time_or_none)]
     max_time: Option<Duration>,
-    /// Time after which idle GPUs go to a waiting request, or `none`
+    /// Time after which idle GPUs go to other users; only if one waits for them. `none`: no limit
     #[arg(long, value_name = "DURATION", value_parser = parse::time_or_none)]
     max_idle: Option<Duration>,
-    /// Time in which a program must end when the cluster stops it [default: 5m]
+    /// Time to end after a stop by the cluster [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = parse::time)]
     max_grace: Option<Duration>,
 }

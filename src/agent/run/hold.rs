@@ -28,7 +28,6 @@ use super::error::RunError;
 use super::job::OnLeaseLost;
 use super::monitor::{Monitor, stop_reason};
 use super::ports::{port_numbers, probe_ports};
-use super::reuse;
 use crate::loopback;
 use crate::warning::RepeatedWarning;
 
@@ -308,12 +307,16 @@ impl Hold {
         self.deadlines.clone().wait_for_grace(self.client.clone(), self.held.clone(), percent)
     }
 
-    /// Keeps an allocation of `portwarden hold` for the next program, and revokes the lease.
-    pub async fn leave(self) {
-        match reuse::leave(&self.client, &self.held, self.lease.id()).await {
-            Ok(()) => revoke(&self.client, self.lease.id()).await,
-            Err(error) => warn!("the hold is in use until the lease expires: {error}"),
+    /// Takes an allocation of `portwarden hold` off the lease, so that the next program can enter it. The caller ensures
+    /// that the program has ended.
+    pub async fn leave(self) -> Result<(), ClientError> {
+        let (client, lease) = (&self.client, self.lease.id());
+        // `held` is outdated if the end of the program has interrupted a confirmation.
+        if let Some(found) = find_again(client, &self.held).await?.filter(|it| it.lease == lease) {
+            client.attach(&found.name, found.token, found.version, 0).await?;
         }
+        revoke(client, lease).await;
+        Ok(())
     }
 
     /// Releases the allocation and its lease. The caller ensures that the program has ended. Returns the stop mark that

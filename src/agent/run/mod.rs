@@ -159,7 +159,9 @@ async fn run_job(
     let is_stopped = ended.as_ref().is_err_and(RunError::is_stop)
         || signals.last_termination().is_some_and(|received| received.signal == Signal::TERM);
     if hold.held.is_hold() && !is_stopped {
-        hold.leave().await;
+        if let Err(error) = hold.leave().await {
+            warn!("the hold counts as in use until the lease expires: {error}");
+        }
         return ended.map(Ended::Exited);
     }
     let last_reason = release(hold, exit_code, signals).await;

@@ -13,12 +13,11 @@
 
 use std::sync::Arc;
 
-use portwarden_client::{Client, ClientError};
+use portwarden_client::Client;
 use portwarden_proto::v1;
 use portwarden_proto::v1::port_request::Ports;
 use tonic::Code;
 
-use super::hold::find_again;
 use super::monitor::own_handle;
 use super::predecessor::{Predecessor, find_remains};
 use super::{RunError, check_host};
@@ -76,13 +75,4 @@ pub async fn enter(
         Err(error) if error.code() == Some(Code::FailedPrecondition) => Ok(None),
         confirmed => Ok(confirmed?.allocation),
     }
-}
-
-/// Takes a hold off the lease of `run`, after all processes of the program have ended.
-pub async fn leave(client: &Client, held: &v1::Allocation, lease: u64) -> Result<(), ClientError> {
-    // `held` is outdated if the end of the program has interrupted a confirmation.
-    if let Some(found) = find_again(client, held).await?.filter(|found| found.lease == lease) {
-        client.attach(&found.name, found.token, found.version, 0).await?;
-    }
-    Ok(())
 }
