@@ -30,7 +30,7 @@ impl Site {
         let admin = certificates.flags("admin");
         tls::call(&cluster, &admin, "worker register w --address 127.0.0.1").ok();
         let line = format!(
-            "agent --worker w --interval 600ms --nvidia-library {}",
+            "agent --worker w --interval 1s --nvidia-library {}",
             library.path().display()
         );
         let site = Site { _agent: spawn(&cluster, &admin, &line), cluster, certificates, library };
