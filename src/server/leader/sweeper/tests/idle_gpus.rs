@@ -29,10 +29,8 @@ impl IdleScene {
     fn submit(&mut self, caller: &str) -> LeaseId {
         self.call(caller, make::grant_lease(10_000));
         let lease = LeaseId(self.scene.state.revision.0);
-        self.call(
-            caller,
-            make::submit(&[make::claim("job", "w").gpus_alone(1)], make::waiting(lease)),
-        );
+        let job = make::claim("job", "w").uid(&format!("u{}", lease.0)).gpus_alone(1);
+        self.call(caller, make::submit(&[job], make::waiting(lease)));
         portwarden_table::settle(&mut self.scene.state, &make::ORIGIN);
         lease
     }
