@@ -107,12 +107,12 @@ async fn clock_runs_only_while_it_is_needed_and_does_not_drift() {
     let (node, _dir) = start_leader().await;
     sleep(Duration::from_secs(70)).await;
     assert_eq!(node.with_state(State::clock).now, Millis(0));
-    let time = Duration::from_secs(300);
+    let time = Duration::from_secs(150);
     let granted = grant_for(&node, time).await;
 
     sleep(Duration::from_secs(70)).await;
     let checked = node.inner.health.consistency.latest().unwrap().revision;
-    sleep(Duration::from_secs(140)).await;
+    sleep(Duration::from_secs(70)).await;
     let latest = node.inner.health.consistency.latest().unwrap();
     assert_eq!(latest.revision, checked, "ticks alone need no consistency check");
     assert_ends_at(&node, granted + time).await;

@@ -29,10 +29,8 @@ impl Site {
         let cluster = tls::cluster(&certificates);
         let admin = certificates.flags("admin");
         tls::call(&cluster, &admin, "worker register w --address 127.0.0.1").ok();
-        let line = format!(
-            "agent --worker w --interval 1s --nvidia-library {}",
-            library.path().display()
-        );
+        let line =
+            format!("agent --worker w --interval 1s --nvidia-library {}", library.path().display());
         let site = Site { _agent: spawn(&cluster, &admin, &line), cluster, certificates, library };
         site.wait_for_utilization(0);
         site
@@ -86,7 +84,7 @@ fn spawn(cluster: &Cluster, flags: &[String], line: &str) -> Spawned {
 #[ignore = "slow"]
 fn idle_notebook_is_reported_and_then_stopped_for_a_waiting_job() {
     let site = Site::new();
-    site.cli("admin", "quota set alice --max-idle 2s").ok();
+    site.cli("admin", "quota set token:alice --max-idle 2s").ok();
     let mut notebook = site.run("alice", "nb", "sleep 1000");
     wait_for("the grant", || (site.allocation()["phase"] == "BOUND").then_some(()));
 
@@ -116,7 +114,7 @@ fn idle_notebook_is_reported_and_then_stopped_for_a_waiting_job() {
 #[ignore = "slow"]
 fn hold_ends_across_a_change_of_the_leader_and_keeps_its_gpu_while_that_is_in_use() {
     let (mut site, began) = (Site::new(), Instant::now());
-    site.cli("alice", "hold ide --worker w --gpus 1 --time 4s").ok();
+    site.cli("alice", "hold --name ide --worker w --gpus 1 --time 4s").ok();
     site.library.shows(BUSY);
     site.wait_for_utilization(90);
     site.kill_leader();
