@@ -185,7 +185,7 @@ pub struct Stop {
     /// The leader's wall clock at that time, for display only.
     pub at: Millis,
     /// The time within which the holder must end the instance. It is set once the cluster itself has asked for the end,
-    /// whatever the cause of the mark is.
+    /// whatever the cause of the mark is. If a waiting request could stop the allocation, each request to end sets it.
     pub grace: Option<Millis>,
 }
 

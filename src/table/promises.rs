@@ -58,7 +58,10 @@ pub fn check_settled(state: &State) -> Checked {
         let name = head.name();
         if is_surely_within_quota(state, head) {
             ensure!(!fits(available_to(state, head), &head.claims), "{name} waits, but fits");
-            ensure!(!lacks_reservation(state, head), "{name} is first, but has no reservation");
+            ensure!(
+                !lacks_reservation(state, head) || defers(state, head),
+                "{name} is first, but has no reservation"
+            );
             let preemptible = |held: &Allocation| held.preemptible.is_some() && !held.overdue;
             // A head that lacks only closing ports waits for them, and does not preempt.
             let mut pools = state.workers_after(None).flat_map(|worker| &worker.pools);
@@ -120,9 +123,7 @@ fn check_times(state: &State) -> Checked {
         ensure!(hopeless.is_none(), "{name} keeps GPUs idle behind an old holder");
     }
     // No wake-up is missed: a scan of all heads grants nothing.
-    let mut copy = state.clone();
-    copy.schedule_all();
-    let events = settle(&mut copy, &ORIGIN).into_iter().flat_map(|(_, events)| events);
+    let events = rescanned(state).1.into_iter();
     match events.filter_map(|event| event.allocation().cloned()).find(|held| held.stop.is_none()) {
         Some(held) => Err(format!("{} waits, but a new scan grants it", held.name())),
         None => Ok(()),
@@ -494,6 +495,25 @@ fn is_rival_ahead(other: &Request, head: &Request) -> bool {
     other.reservation().is_some()
         && order(other) < order(head)
         && wanted.any(|gpus| head.claims.iter().filter_map(whole).any(|same| same == gpus))
+}
+
+/// Whether the head leaves the next reservation to another owner, or has done so until that one left. The next scan of
+/// all heads then gives it a reservation.
+fn defers(state: &State, head: &Request) -> bool {
+    let is_ahead = |other: &Arc<Request>| {
+        other.owner != head.owner && other.priority == head.priority && order(other) < order(head)
+    };
+    let has_reserved =
+        |later: State| later.request(head.name()).is_some_and(|head| head.reservation().is_some());
+    heads(state).any(is_ahead) || has_reserved(rescanned(state).0)
+}
+
+/// The table after a scan of all heads, and the events of that scan.
+fn rescanned(state: &State) -> (State, Vec<Event>) {
+    let mut copy = state.clone();
+    copy.schedule_all();
+    let events = settle(&mut copy, &ORIGIN).into_iter().flat_map(|(_, events)| events).collect();
+    (copy, events)
 }
 
 /// Whether nothing is reserved ahead of a single claim, and a worker that could serve it has an idle GPU for it.

@@ -32,6 +32,8 @@ use crate::state::State;
 const SHORT_TICK_MS: u64 = 1000;
 /// The interval of ticks while an end is pending. It leaves room for a delay, so that short ticks lose no time.
 const ENDS_TICK_INTERVAL: Millis = Millis(750);
+/// The interval of ticks while requests wait. The first grant with a limit can cost the clock one such interval.
+const QUEUE_TICK_INTERVAL: Millis = Millis(5000);
 /// The interval at which the queue examines all heads again.
 const REVIEW_INTERVAL: Millis = Millis(60_000);
 
@@ -78,11 +80,15 @@ impl State {
 
     /// The interval at which the leader must propose [`Command::Tick`](crate::Command). `None` if no rule needs the clock.
     pub fn tick_interval(&self) -> Option<Millis> {
-        if !self.indexes.ends.is_empty() {
-            return Some(ENDS_TICK_INTERVAL);
+        if self.feature_level < LEVEL_TIME {
+            None
+        } else if !self.indexes.ends.is_empty() || self.clock.now < self.clock.short_until {
+            Some(ENDS_TICK_INTERVAL)
+        } else if !self.queue.is_empty() {
+            Some(QUEUE_TICK_INTERVAL)
+        } else {
+            (self.indexes.gpu_holders > 0).then_some(REVIEW_INTERVAL)
         }
-        let counts_ages = self.indexes.gpu_holders > 0 || !self.queue.is_empty();
-        (counts_ages && self.feature_level >= LEVEL_TIME).then_some(REVIEW_INTERVAL)
     }
 
     /// The time until an allocation is asked to end. `None` without a limit.

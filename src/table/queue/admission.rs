@@ -190,8 +190,8 @@ impl Change<'_> {
         self.work += HEAD_WORK;
     }
 
-    /// Changes the terms of a waiting request, which moves it to another line. It keeps its arrival and the turn of its
-    /// line, but no reservation.
+    /// Changes the terms of a waiting request, which moves it to another line. It keeps its arrival, but no
+    /// reservation. It also keeps the turn of its line, unless its priority changes.
     pub(crate) fn update_request(
         &mut self,
         name: &InstanceName,
@@ -223,6 +223,10 @@ impl Change<'_> {
         let mut new = new;
         if joined.as_ref().is_none_or(|head| head.arrived > new.arrived) {
             new = left.iter().chain(&joined).fold(new, |new, head| new.not_before(head));
+            // Otherwise an owner could park requests at a low priority, until they count as passed over.
+            if priority != old.priority {
+                new = self.after_turn(new);
+            }
             new.standing = self.state.standing_of(&new);
             let demoted = joined.map(|head| self.state.queue.demote(head.arrived));
             self.events.extend(demoted.map(Event::RequestChanged));

@@ -11,7 +11,7 @@ use super::preemption::least_loss;
 use super::request::{Request, Status};
 use super::search::{Clearance, QueueSearch};
 use crate::allocation::{Allocation, StopCause};
-use crate::limits::LINES_MAX;
+use crate::limits::{LINES_MAX, PLACEMENT_CANDIDATES_MAX};
 use crate::name::{InstanceName, Token};
 use crate::outcome::Outcome;
 use crate::place::{Budget, Names, Order, Place, candidates_for};
@@ -64,14 +64,17 @@ impl State {
         if idle.is_empty() || head.has_victims() || matches!(head.status, Status::OverQuota(_)) {
             return None;
         }
-        let workers = idle.iter().map(|held| &held.worker).collect_vec();
+        let leaving = self.leaving().take(PLACEMENT_CANDIDATES_MAX);
+        let workers = leaving.chain(idle.iter().copied()).map(|held| &held.worker).collect_vec();
         let names = |claim, budget: &mut _| -> Names<'_> {
             Box::new(candidates_for(self, claim, Order::Policy, budget).chain(workers.clone()))
         };
         let is_idle = |held: &Allocation| idle.iter().any(|other| other.name() == held.name());
+        // A holder that is already leaving may be enough.
+        let may_end = |held: &Allocation| held.is_leaving() || is_idle(held);
         let Clearance { places, holders } =
-            least_loss(QueueSearch::of(self, head), names, is_idle, budget)?;
-        let holders = holders.into_iter().cloned().collect_vec();
+            least_loss(QueueSearch::of(self, head), names, may_end, budget)?;
+        let holders = holders.into_iter().filter(|held| is_idle(held)).cloned().collect_vec();
         (!holders.is_empty() && self.has_room_for(&places)).then_some((places, holders))
     }
 }

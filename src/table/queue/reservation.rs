@@ -16,13 +16,15 @@ use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 use smallvec::SmallVec;
 
-use super::lines::named_workers;
+use super::lines::{ResourceKind, named_workers};
 use super::quota::Usage;
 use super::request::{Rank, Request, Status};
 use super::search::{QueueSearch, could_serve};
 use crate::allocation::{Allocation, HeldGpu};
 use crate::claim::{Claim, Ports};
-use crate::limits::{PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR};
+use crate::limits::{
+    LINES_MAX, PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR,
+};
 use crate::name::{InstanceName, WorkerName};
 use crate::place::{Budget, LOOKUP_STEPS, Order, Place, candidates_for, usable_gpus};
 use crate::ports::PortUnavailable;
@@ -302,6 +304,9 @@ fn find(
             clear(Rank::default(), budget).filter(|places| search.has_part_of(places, budget))
         })?,
     };
+    if !is_moving && would_jump_ahead(state, head, &places, budget) {
+        return None;
+    }
     let workers: BTreeSet<_> = places.iter().map(|place| &place.worker).collect();
     let new = workers.iter().filter(|name| !state.queue.reserved_workers.contains_key(**name));
     let is_allowed =
@@ -309,6 +314,25 @@ fn find(
     let later = own.into_iter().filter(|other| other.rank() > rank);
     let rivals = later.filter(|other| state.can_use(other, &places, budget)).cloned().collect();
     is_allowed.then_some((places, rivals))
+}
+
+/// Whether a reservation would put the head before another owner's, which competes for the same GPUs and has had no
+/// reason to reserve yet. For example, a head that names a port can reserve on a full worker, and a plain one cannot.
+fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
+    let rank = head.rank();
+    let named = places.iter().map(|place| Some(place.worker.clone())).chain([None]);
+    let earlier = named.flat_map(|named| {
+        let firsts = state.queue.first_of_shape.values((ResourceKind::Gpus, named));
+        firsts.take_while(|other| *other < rank).take(LINES_MAX)
+    });
+    state.considers_ages(head)
+        && earlier.map(|other| state.queue.get(other.arrived)).any(|other| {
+            let search = QueueSearch::of(state, other);
+            (other.priority, &other.status) == (head.priority, &Status::Waiting)
+                && other.owner != head.owner
+                && state.can_use(other, places, budget)
+                && !other.claims.iter().any(|claim| could_lose(search, claim, budget))
+        })
 }
 
 /// Whether a later request could now take something that the claim competes for.

@@ -131,13 +131,19 @@ impl Change<'_> {
     /// Returns a copy of the allocation with a new stop mark; `None` if it keeps the one that it has.
     fn marked(&self, held: &Allocation, cause: StopCause, reason: &str) -> Option<Allocation> {
         let old = held.stop.as_deref();
-        let sets_grace =
-            matches!(cause, StopCause::Preempted | StopCause::Idle | StopCause::Expired)
-                && self.state.feature_level >= LEVEL_TIME;
-        let new_grace =
-            || self.state.quota_of(&held.owner).max_grace.unwrap_or(Millis(GRACE_DEFAULT_MS));
-        // The grace is independent of the cause, so that a holder cannot evade it with a mark of its own.
-        let grace = old.and_then(|old| old.grace).or_else(|| sets_grace.then(new_grace));
+        let quota = self.state.quota_for(&held.owner, held.granted_by.as_deref());
+        // A holder must not evade the grace with a mark of its own. So the grace is independent of the cause, and each
+        // request to end sets it if a waiting request could stop the allocation.
+        let sets_grace = match cause {
+            _ if self.state.feature_level < LEVEL_TIME => false,
+            StopCause::Unlisted => false,
+            StopCause::Preempted | StopCause::Idle | StopCause::Expired => true,
+            StopCause::Requested | StopCause::Released | StopCause::Forced => {
+                held.preemptible.is_some() || quota.max_idle.is_some() && !held.gpus.is_empty()
+            }
+        };
+        let new_grace = sets_grace.then_some(quota.max_grace.unwrap_or(Millis(GRACE_DEFAULT_MS)));
+        let grace = old.and_then(|old| old.grace).or(new_grace);
         let stop = match old.filter(|old| old.cause >= cause) {
             Some(old) if old.grace == grace => return None,
             Some(old) => Stop { grace, ..old.clone() },
