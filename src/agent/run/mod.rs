@@ -141,6 +141,10 @@ async fn run_job(
         ?on_lease_lost,
         "allocated ports and GPUs"
     );
+    // A hold has its own limit, and a leader of version 0.2.0 ignores the field.
+    if job.time.is_some() && (held.is_hold() || held.time_ms == 0) {
+        warn!("--time has no effect in an existing hold, or with a leader of version 0.2");
+    }
     let may_see_foreign_use = has_agent && !held.gpus.is_empty();
     let foreign_use = foreign::warn_of_processes(client.clone(), held.clone());
     let mut hold = Hold::new(client, keeper, lease, on_lease_lost, requested_at, held);

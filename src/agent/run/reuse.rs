@@ -24,7 +24,7 @@ use super::{RunError, check_host};
 use crate::host::Host;
 
 /// Returns the caller's hold with the name of a claim, unless it was asked to end. It is an error if the claim
-/// requests another worker, or other numbers of ports and GPUs.
+/// requests another worker, other numbers of ports and GPUs, or a larger share.
 pub async fn find_hold(
     client: &Client,
     claim: &v1::Claim,
@@ -43,7 +43,15 @@ pub async fn find_hold(
     let gpus = claim.gpus.as_ref().map_or(0, |gpus| gpus.indexes.len().max(gpus.count as usize));
     let is_elsewhere =
         matches!(&claim.placement, Some(v1::claim::Placement::Worker(it)) if *it != held.worker);
-    if is_elsewhere || (ports.sum::<usize>(), gpus) != (held.ports.len(), held.gpus.len()) {
+    let is_too_small = |gpu: &v1::Gpu| match claim.gpus.as_ref().and_then(|gpus| gpus.share) {
+        Some(v1::gpu_request::Share::MemoryBytes(bytes)) => gpu.memory_bytes < bytes,
+        Some(v1::gpu_request::Share::Exclusive(is_whole)) => is_whole && !gpu.exclusive,
+        None => false,
+    };
+    if is_elsewhere
+        || held.gpus.iter().any(is_too_small)
+        || (ports.sum::<usize>(), gpus) != (held.ports.len(), held.gpus.len())
+    {
         let (worker, ports, gpus) = (&held.worker, held.ports.len(), held.gpus.len());
         return Err(RunError::Held(format!(
             "{name} is a hold with other resources (worker {worker}, ports: {ports}, GPUs: \
