@@ -211,15 +211,15 @@ fn service_in_a_hold_keeps_its_gpu_through_a_crash() {
 #[test]
 fn second_program_waits_while_the_first_one_starts_in_a_hold() {
     let cluster = one_gpu();
-    cli(&cluster, "hold --name a --worker w --gpus 1 --ports 1").ok();
-    let mut first = run(&cluster, "a --ports 1", SLEEPS);
+    cli(&cluster, "hold --name shared --worker w --gpus 1 --ports 1").ok();
+    let mut first = run(&cluster, "shared --ports 1", SLEEPS);
     wait_for_stdout(&first, "started");
-    let mut second = run(&cluster, "a --ports 1", SLEEPS);
-    second.wait_for_stderr("another program may still run in a");
+    let mut second = run(&cluster, "shared --ports 1", SLEEPS);
+    second.wait_for_stderr("another program may still run in shared");
     first.signal("HUP");
     assert_eq!(first.ended(), 129);
     wait_for_stdout(&second, "started");
-    assert_eq!(wait_until_bound(&cluster, "a")["program"], "hold");
+    assert_eq!(wait_until_bound(&cluster, "shared")["program"], "hold");
     assert_eq!(second.terminate(), 143);
     assert!(cluster.list().is_empty(), "SIGTERM ends the hold");
 }

@@ -241,9 +241,6 @@ impl Running {
             {
                 signal_contained(container, signal);
                 self.was_terminated = true;
-                if signal == Signal::KILL {
-                    self.kill_through_engine();
-                }
             } else if let Err(error) = lives {
                 let kept = "the allocation is kept, because its container may be running";
                 self.check_failure.warn(&format!("{kept}: {error}"));
@@ -257,11 +254,10 @@ impl Running {
         self.container_outlives = false;
     }
 
-    /// Asks the engine once to kill the container, because its processes usually belong to another user.
+    /// Asks the engine to kill the container, because its processes usually belong to another user.
     fn kill_through_engine(&mut self) {
-        if let (Some(lookup), Some(Handle::Container(id))) = (&self.lookup, &self.found)
-            && !std::mem::replace(&mut self.has_asked_engine, true)
-        {
+        if let (Some(lookup), Some(Handle::Container(id))) = (&self.lookup, &self.found) {
+            (self.has_asked_engine, self.was_terminated) = (true, true);
             let mut kill = Command::new(&lookup.engine);
             kill.args(["kill", id]).stdout(Stdio::null()).stderr(Stdio::null());
             if let Err(error) = kill.spawn() {
@@ -294,9 +290,10 @@ impl Running {
     /// Sends SIGKILL to all processes of the program, and later to the container.
     pub fn kill(&mut self) {
         self.termination_signal = Some(Signal::KILL);
-        // Once the engine was asked, the only remaining child is its `kill` command.
+        // Once the engine was asked, another signal would end its `kill` command.
         if !self.has_asked_engine {
             self.child.signal_all(Signal::KILL);
+            self.kill_through_engine();
         }
     }
 
