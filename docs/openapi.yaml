@@ -5015,7 +5015,8 @@ components:
           type: string
           description: |-
             The holder must have ended the instance this long after it first sees the value, by force if necessary. It is set once
-            the cluster itself has asked for the end, whatever `cause` is. 0: there is no deadline.
+            the cluster itself has asked for the end, whatever `cause` is. Each request to end sets it if the allocation is preemptible, or has
+            GPUs under a quota with `max_idle_ms`. 0: there is no deadline.
     Stop.Cause:
       enum:
       - CAUSE_UNSPECIFIED
