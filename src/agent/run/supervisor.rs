@@ -391,11 +391,14 @@ impl<'a> Supervisor<'a> {
         }
         warn!("killing the remaining processes of the program");
         let deadline = Instant::now() + KILL_TIMEOUT;
+        let mut interval = KILL_INTERVAL;
         while Instant::now() < deadline {
             child.kill();
-            if timeout(KILL_INTERVAL, child.wait_until_all_ended()).await.is_ok() {
+            if timeout(interval, child.wait_until_all_ended()).await.is_ok() {
                 return;
             }
+            // On a busy host, one check of a container can take longer than the first interval.
+            interval *= 2;
         }
         self.processes_left = true;
     }
