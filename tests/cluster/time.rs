@@ -86,7 +86,7 @@ fn update_changes_requests_and_allocations() {
 
     cli(&cluster, "update first --time 1s").ok();
     assert_eq!(first.ended(), 124);
-    first.wait_for_stderr("first reaches its time limit of 1s");
+    first.wait_for_stderr("first was out of time: its limit is 1s");
     assert_eq!(wait_until_bound(&cluster, "second")["time_ms"], 28_800_000);
 }
 

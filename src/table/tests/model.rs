@@ -734,7 +734,10 @@ impl Model {
                 }
             }
         }
-        opened.place_all(claims)?;
+        // If the claims find no place this way either, the first refusal stands.
+        opened
+            .place_all(claims)
+            .map_err(|why| if why == "NoLease" { why } else { "NothingFits" })?;
         for (worker, number, slot) in kept {
             let (_, now) = opened.host(&worker)?.ports.get_mut(&number).unwrap();
             if *now != Slot::Held {
