@@ -119,6 +119,7 @@ pub(super) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 }
 
 /// Returns the position of an entry, read from its first chunk.
+#[cfg(any(test, feature = "testing"))]
 pub(super) fn position_of(index: u64, first_chunk: &[u8]) -> Option<Position> {
     PartialEntry::begin(Path::new(""), index, first_chunk).ok().map(|partial| partial.at)
 }
