@@ -92,7 +92,7 @@ pub const JOBS: [Job; 13] = [
     Job { user: "dave", app: "notebook", program: "jupyter", pool: "research", used_percent: 20, utilization_percent: 0, ..JOB },
     Job { user: "carol", app: "sweep", pool: "research", copies: 2, minutes: 150, preemptible: true, ..JOB },
     Job { user: "bob", app: "whisper", pool: "batch", gpus: 2, ..JOB },
-    Job { user: "dave", app: "diffusion", pool: "serve", share_gib: 12, copies: 2, used_percent: 113, ..JOB },
+    Job { user: "dave", app: "diffusion", pool: "serve", share_gib: 13, copies: 2, used_percent: 113, ..JOB },
     Job { user: "alice", app: "render", program: "blender", pool: "desk", used_percent: 50, ..JOB },
     Job { user: "alice", app: "tensorboard", program: "tensorboard", pool: "web", gpus: 0, ..JOB },
     Job { user: "bob", app: "tests", program: "pytest", pool: "web", gpus: 0, ports: 4, copies: 3, minutes: 1, ..JOB },
