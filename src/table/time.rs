@@ -28,7 +28,7 @@ use crate::rules::change::Change;
 use crate::rules::release::check_not_released;
 use crate::state::State;
 
-/// The most that a tick counts while it may contain time from before a grant.
+/// The longest step of the clock while a tick may include time from before a grant.
 const SHORT_TICK_MS: u64 = 1000;
 /// The interval of ticks while an end is pending. It leaves room for a delay, so that short ticks lose no time.
 const ENDS_TICK_INTERVAL: Millis = Millis(750);

@@ -1,4 +1,4 @@
-//! Idle GPUs go to those who wait (decision 31).
+//! Stops allocations with idle GPUs, so that a waiting request fits (decision 31).
 //!
 //! The table has no samples of usage. The leader names the idle allocations, and the table finds those without which a
 //! head would fit. They are stopped like the victims of a preemption.
@@ -87,7 +87,7 @@ impl Change<'_> {
         idle: &[(InstanceName, Token)],
     ) -> Result<Outcome, Refusal> {
         let refusal = || {
-            let what = "it is no head that may have these idle allocations, and fits without them";
+            let what = "stopping these idle allocations for it is not allowed, or would not help";
             Refusal::NotProven { name: name.clone(), what: what.into() }
         };
         let head = self.state.request(name).filter(|head| self.state.queue.is_head(head));

@@ -32,7 +32,7 @@ const WAIT_DIVISOR: u64 = 8;
 const UNKNOWN_REMAINING: Millis = Millis(900_000);
 
 impl State {
-    /// The part of the head's wait that it may spend on a reservation, without the minimum of an hour.
+    /// An eighth of the head's wait. Unlike the horizon, it has no minimum. It decides whether a reservation moves.
     pub(super) fn short_horizon(&self, head: &Request) -> Millis {
         Millis(self.clock.now.since(head.arrived_clock).0 / WAIT_DIVISOR)
     }

@@ -138,7 +138,7 @@ impl Request {
         self.claims.iter().any(|claim| claim.gpus.is_some())
     }
 
-    /// Returns the request as it is behind another one in its line.
+    /// Returns a copy without the fields that only a head has: its status, standing and turn.
     pub(super) fn behind_head(&self) -> Request {
         Request {
             status: Status::Waiting,
@@ -149,7 +149,7 @@ impl Request {
         }
     }
 
-    /// Moves the turn back to that of another request, if that one is later.
+    /// Returns the request with the later of the two turns, so that it gains no place in the order.
     pub(super) fn not_before(self, other: &Request) -> Request {
         let (turn, turn_clock) = (self.turn.max(other.turn), self.turn_clock.max(other.turn_clock));
         Request { turn, turn_clock, ..self }
