@@ -166,7 +166,7 @@ pub fn refusal(refusal: Refusal) -> Status {
         Refusal::OverQuota(excess) => {
             capacity(text, metadata([("quota", excess.owner.to_string())]))
         }
-        Refusal::QueueFull { owner, what, limit } => {
+        Refusal::OwnerAtLimit { owner, what, limit } => {
             let facts = [
                 ("quota", owner.to_string()),
                 ("what", what.to_string()),
@@ -371,6 +371,13 @@ pub fn call(error: CallError) -> Status {
     match error {
         CallError::NotReady(why) => not_ready(&why),
         CallError::Overloaded { retry_after } => overloaded(retry_after),
+        CallError::Throttled { why, remaining } => {
+            let seconds = remaining.as_secs() + 1;
+            retry_later(
+                format!("{why}; nothing was changed, try again in {seconds} s"),
+                RETRY_AFTER,
+            )
+        }
         CallError::LowSpace { why, retry_after } => low_space(&why, retry_after),
         CallError::Expired => {
             let text = "the deadline passed before the call was proposed; nothing was changed";
@@ -406,13 +413,17 @@ pub const OVERLOADED_TOTAL: &str = "portwarden_overloaded_total";
 
 /// `RESOURCE_EXHAUSTED` with reason `OVERLOADED`.
 pub fn overloaded(retry_after: Duration) -> Status {
+    let ms = retry_after.as_millis();
+    retry_later(
+        format!("too many calls at once; nothing was changed, try again in {ms} ms"),
+        retry_after,
+    )
+}
+
+fn retry_later(text: String, retry_after: Duration) -> Status {
     metrics::counter!(OVERLOADED_TOTAL).increment(1);
     let mut details = ErrorDetails::with_error_info(Reason::Overloaded, DOMAIN, HashMap::new());
     details.set_retry_info(Some(retry_after));
-    let text = format!(
-        "too many calls at once; nothing was changed, try again in {} ms",
-        retry_after.as_millis()
-    );
     Status::with_error_details(Code::ResourceExhausted, text, details)
 }
 

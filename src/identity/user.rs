@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::principal::{InvalidPrincipal, Principal, Role};
 
 /// The names of Unix users begin with this. No access token and no certificate can have such a name.
-const USERS: &str = "unix:";
+pub const USERS: &str = "unix:";
 
 /// Returns the name of the caller with this user id and account. Different accounts have different names.
 ///

@@ -1,10 +1,12 @@
-//! Helpers for all modules: blocking work on separate threads, mutexes that survive a panic, and files that are written as
-//! a whole.
+//! Helpers for all modules: blocking work on separate threads, mutexes that survive a panic, files that are written as
+//! a whole, and rate limits.
 
 mod background;
 mod file;
 mod lock;
+mod token_bucket;
 
 pub use background::*;
 pub use file::write_file;
 pub use lock::guard;
+pub use token_bucket::TokenBucket;

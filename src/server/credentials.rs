@@ -120,7 +120,8 @@ impl Credentials {
         Ok(ClientTls::load(ca, Some((cert, key)))?)
     }
 
-    pub(super) fn client_id(&self) -> Option<CertificateId> {
+    /// The name and the key of the certificate for the agent and the users of this machine.
+    pub fn client_id(&self) -> Option<CertificateId> {
         id_in_file(&self.of_client().cert)
     }
 

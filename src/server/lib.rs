@@ -48,6 +48,7 @@ mod status;
 pub mod telemetry;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod ticks;
 mod wall_clock;
 pub mod watch;

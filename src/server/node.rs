@@ -39,6 +39,7 @@ use crate::leader::timer_queue::Timers;
 use crate::outcome::{CallError, RETRY_AFTER};
 use crate::proposer::{self, Written};
 use crate::start_error::StartError;
+use crate::throttle::Throttle;
 use crate::wall_clock::wall_clock;
 use crate::{reads, watch};
 
@@ -94,6 +95,7 @@ pub(crate) struct Inner {
     pub departures: Departures,
     pub last_change: Arc<LastChange>,
     pub history: Arc<History>,
+    pub throttle: Arc<Throttle>,
     pub leader: LeaderState,
     pub health: Health,
     pub recovery: Recovery,
@@ -259,6 +261,8 @@ impl Node {
         let mut refused = Vec::with_capacity(commands.len());
         for (verdict, command) in self.admit(&commands).into_iter().zip(commands) {
             let command = self.lower_to_level(command);
+            let throttled = caller.and_then(|caller| self.inner.throttle.refusal(caller, &command));
+            let verdict = throttled.map_or(verdict, Err);
             let answer = verdict.map(|()| self.refuse_above_level(&command)).transpose();
             if answer.is_none() {
                 admitted.push(command);
@@ -309,6 +313,11 @@ impl Node {
     /// postpones deadlines, because the holder could not reach it.
     pub fn mark_urgent_refused(&self) {
         self.inner.proposer.mark_urgent_refused();
+    }
+
+    /// Makes the status show for a while that an account has reached a limit.
+    pub fn report_limit(&self, text: String) {
+        self.inner.throttle.notify(text);
     }
 
     /// How long an agent may send no report before its worker counts as lost.
@@ -555,6 +564,12 @@ impl Node {
             && self.runs()
             && self.membership_view().has_leader()
             && self.check_member().is_ok()
+    }
+
+    /// Returns whether this node is ready and a voter. A learner forwards only reads.
+    pub fn accepts_changes(&self) -> bool {
+        let membership = self.inner.metrics().membership_config;
+        self.is_ready() && membership.membership().voter_ids().any(|id| id == self.id())
     }
 
     /// Stops Raft and the peer listener. Every acknowledged write is already on disk.

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | this node is not ready, was removed, or knows no leader until the deadline | [`CallError::NotReady`] | no: it has waited already |
 //! | a queue is full | [`CallError::Overloaded`] | no: the client retries with backoff |
+//! | a Unix account floods the history | [`CallError::Throttled`] | no: the client retries with backoff |
 //! | too few members have disk space, and the command makes the table grow | [`CallError::LowSpace`] | no: an operator must free space |
 //! | the deadline passed before the command was proposed | [`CallError::Expired`] | no: the caller has stopped waiting |
 //! | openraft refused the command before it was appended (`ForwardToLeader`: another leader, a leadership transfer, or no Raft leader lease) | [`CallError::NotLeader`] | yes, within the deadline, at one other node |
@@ -13,7 +14,7 @@
 //! | the connection to the leader broke after the request was sent | [`CallError::Unknown`] for writes | never for writes |
 //! | the deadline passed after the command was proposed | [`CallError::Unknown`] | **never** |
 //!
-//! `tests/cluster/outcomes.rs` has a test for each row. It injects the failures at failpoints.
+//! `tests/cluster/outcomes.rs` injects these failures at failpoints.
 //!
 //! After [`CallError::Unknown`], the client may retry: the uid or token makes the request idempotent, and the second
 //! response shows the result.
@@ -33,6 +34,9 @@ pub enum CallError {
     /// A queue is full.
     #[error("overloaded: too many calls are waiting")]
     Overloaded { retry_after: Duration },
+    /// The caller has exceeded a rate limit, and must wait for the `remaining` time.
+    #[error("{why}")]
+    Throttled { why: String, remaining: Duration },
     /// The disks of too many members are nearly full.
     #[error("disk nearly full: {why}")]
     LowSpace { why: String, retry_after: Duration },

@@ -92,6 +92,7 @@ impl Node {
                 self.replication_problems(),
                 self.inner.leader.replacements.problems(),
                 self.inner.leader.sweeper.problems(),
+                self.inner.throttle.problems(),
             ]
             .concat(),
             replaced_in_ms: self.inner.leader.replacements.replaced_in_ms(),

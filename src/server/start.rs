@@ -40,6 +40,7 @@ use super::node::{
     Health, Inner, LeaderState, Node, PeerListener, ReaderLimits, Recovery, STALE_READERS_MAX,
 };
 use super::start_error::StartError;
+use super::throttle::Throttle;
 use super::{backups, bootstrap, compaction, moves, observers, proposer, reads, telemetry, watch};
 
 impl Node {
@@ -125,6 +126,7 @@ impl Node {
         if pristine {
             history.discard();
         }
+        let throttle = Arc::new(Throttle::new(config.upkeep.history.bytes));
         let mut observers = observers::Observers(vec![
             Arc::new(applied.clone()),
             Arc::new(consistency.clone()),
@@ -138,6 +140,7 @@ impl Node {
         ]);
         if history.is_enabled() {
             observers.0.push(history.clone());
+            observers.0.push(throttle.clone());
         }
         let (machine, view) = StateMachine::open(snapshots.clone(), Arc::new(observers))?;
         // Watchers cannot resume before the snapshot: its changes are not known one by one.
@@ -210,6 +213,7 @@ impl Node {
                 departures,
                 last_change,
                 history: history.clone(),
+                throttle,
                 leader: LeaderState {
                     timers,
                     sweeper,

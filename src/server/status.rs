@@ -22,6 +22,8 @@ const EXPIRY_NOTICE_DAYS: u64 = 30;
 const CLOCK_SKEW_NOTICE_MS: u64 = 60_000;
 /// A request that has waited for longer is a problem. The alert `PortwardenRequestWaits` has the same limit.
 const LONG_WAIT: Duration = Duration::from_secs(6 * 3600);
+/// Maximum number of accounts that the status names because they have filled their part of the table.
+const ACCOUNTS_NAMED_MAX: usize = 8;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 impl Node {
@@ -88,6 +90,7 @@ impl Node {
                 problems(leader, &members, membership.membership().get_joint_config()),
                 self.membership_problems(&members),
                 own,
+                self.inner.throttle.problems(),
                 of_table.clone(),
             ]
             .concat()
@@ -161,6 +164,7 @@ impl Node {
             });
         }
         problems.extend(queue_problems(&table.state));
+        problems.extend(table.state.full_accounts().take(ACCOUNTS_NAMED_MAX));
         problems
     }
 }

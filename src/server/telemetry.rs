@@ -277,7 +277,7 @@ impl Tally {
                 | Refusal::NeverFits { .. }
                 | Refusal::Reserved { .. }
                 | Refusal::OverQuota(_)
-                | Refusal::QueueFull { .. }
+                | Refusal::OwnerAtLimit { .. }
                 | Refusal::TableFull { .. },
             ) => "full",
             Err(Refusal::Overloaded) => "overloaded",

@@ -140,6 +140,12 @@ impl Allocation {
         self.stop.as_deref().filter(|stop| stop.cause != StopCause::Unlisted)
     }
 
+    /// The grace of a preemptible allocation that was asked to end. After it, the leader reclaims the allocation if the
+    /// agent sees it unused, whatever its holder does. Otherwise it would keep resources that no quota counts.
+    pub fn preemption_grace(&self) -> Option<Millis> {
+        self.preemptible.and(self.stop.as_ref()?.grace)
+    }
+
     /// Whether the allocation is expected to end soon. If that takes too long, the leader proposes `MarkOverdue`.
     pub fn is_leaving(&self) -> bool {
         (self.request_to_end().is_some() || self.phase == Phase::Lingering) && !self.overdue

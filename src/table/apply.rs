@@ -5,9 +5,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use portwarden_identity::Role;
 use portwarden_planted::{self as planted, Bug};
 
 use super::command::{Command, Growth, Properties};
+use super::levels::LEVEL_ACCOUNTS;
 use super::limits::{DISPATCH_WORK_PER_ENTRY_MAX, WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
 use super::name::Revision;
 use super::outcome::{Applied, Events};
@@ -32,7 +34,8 @@ pub fn settle(state: &mut State, origin: &Origin) -> Vec<(Applied, Events)> {
 /// A node serves no reads while it applies an entry, and the size of a command does not predict its cost: a short claim
 /// can examine a thousand workers. So the rules count their work, in units of roughly a microsecond. A caller that has
 /// caused [`WORK_PER_CALLER_MAX`] units gets [`Refusal::Overloaded`] for its further commands that grow the table.
-/// After [`WORK_PER_ENTRY_MAX`] units, every caller does. Commands that confirm or free resources are always applied.
+/// After [`WORK_PER_ENTRY_MAX`] units, every caller does, except for operators. Commands that confirm or free resources
+/// are always applied.
 ///
 /// The work of `Dispatch` is counted separately, so a busy queue does not use up the budget of the callers.
 #[derive(Debug, Default)]
@@ -62,7 +65,7 @@ impl EntryBudget {
         let revision = Revision(state.revision.0 + 1);
         let caller = origin.caller.as_deref();
         let Properties { under, target, growth, .. } = command.properties();
-        let is_over = growth == Growth::Grows && self.is_spent(origin);
+        let is_over = growth == Growth::Grows && self.is_spent(origin, state.feature_level);
         let events = Events::new();
         let mut change = Change { revision, at: origin.at, caller, state, events, work: 0 };
         let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
@@ -102,9 +105,12 @@ impl EntryBudget {
         self.total + self.of_queue
     }
 
-    fn is_spent(&self, origin: &Origin) -> bool {
+    fn is_spent(&self, origin: &Origin, feature_level: u32) -> bool {
+        let has_reserve = feature_level >= LEVEL_ACCOUNTS
+            && origin.caller.as_ref().is_some_and(|caller| caller.role.allows(Role::Operator));
         let of_caller = || self.by_caller.get(&account(origin)).copied().unwrap_or(0);
-        self.total >= WORK_PER_ENTRY_MAX || self.total > 0 && of_caller() >= WORK_PER_CALLER_MAX
+        self.total >= WORK_PER_ENTRY_MAX && !has_reserve
+            || self.total > 0 && of_caller() >= WORK_PER_CALLER_MAX
     }
 
     fn charge(&mut self, origin: &Origin, work: u64) {

@@ -121,6 +121,7 @@ impl StateBuilder {
         owner: Option<Arc<str>>,
     ) -> Result<(), String> {
         let lease = Lease { id, ttl, owner, allocations: OrdMap::new() };
+        self.state.indexes.count_lease(&lease, true);
         match self.state.leases.insert(id, Arc::new(lease)) {
             None => Ok(()),
             Some(_) => Err(format!("lease {id} is recorded twice")),

@@ -12,8 +12,8 @@ use super::allocation::Liveness;
 use super::gpu_filter::{GpuFilter, GpuKind};
 use super::limits::*;
 use super::name::{
-    InstanceName, Invalid, Labels, LeaseId, Millis, Port, PortName, RangeName, Uid, WorkerName,
-    check_count, check_text, label_bytes,
+    ITEM_BYTES, InstanceName, Invalid, Labels, LeaseId, Millis, Port, PortName, RangeName, Uid,
+    WorkerName, check_count, check_text, label_bytes,
 };
 use super::selector::Selector;
 use super::worker::{GpuShare, Worker};
@@ -190,8 +190,11 @@ impl Claim {
         };
         let names = self.name.as_str().len() + self.uid.as_str().len();
         let models = self.gpus.iter().flat_map(|gpus| &gpus.filter.models);
-        let models: usize = models.map(|model| size_of_val(model) + model.len()).sum();
-        names + terms + size_of_val(&*self.ports) + models + label_bytes(&self.labels)
+        let models: usize = models.map(|model| ITEM_BYTES + model.len()).sum();
+        let port_names =
+            self.ports.iter().map(|ask| ask.name.as_ref().map_or("", PortName::as_str));
+        let ports: usize = port_names.map(|name| ITEM_BYTES + name.len()).sum();
+        names + terms + ports + models + label_bytes(&self.labels)
     }
 
     pub(super) fn has_selector(&self) -> bool {

@@ -416,6 +416,7 @@ fn check_indexes(state: &State) -> Result<(), String> {
     }
     let mut of_allocations = Indexes::default();
     state.allocations.values().for_each(|held| of_allocations.replace_allocation(None, Some(held)));
+    state.leases.values().for_each(|lease| of_allocations.count_lease(lease, true));
     let rebuilt = Indexes {
         tombstones_by_age: state.tombstones.iter().map(|(n, d)| (d.revision, n.clone())).collect(),
         by_free: by_free.into_iter().map(|(k, set)| (k, OrdSet::from_iter(set))).collect(),

@@ -22,3 +22,6 @@ pub const LEVEL_FOREIGN_USE: u32 = 5;
 /// From this level on, the table has a clock. Grants can end, owners get equal shares of the GPUs, and reservations
 /// depend on the age of the holders (decision 31).
 pub const LEVEL_TIME: u32 = 5;
+/// From this level on, a Unix account can fill only a part of the table, and quotas also bind all reservations and
+/// adoptions (decision 32).
+pub const LEVEL_ACCOUNTS: u32 = 5;

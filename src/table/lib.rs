@@ -68,6 +68,7 @@ mod command;
 mod demand;
 mod digest;
 mod fence;
+mod footprint;
 mod free;
 mod gpu_filter;
 mod holding;

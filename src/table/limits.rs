@@ -72,6 +72,12 @@ pub const WORKERS_MAX: usize = 200_000;
 pub const ALLOCATIONS_MAX: usize = 4_000_000;
 /// Most leases in the cluster.
 pub const LEASES_MAX: usize = 1_000_000;
+/// Part of the limits on allocations, leases and waiting requests that only operators can use: one in this many.
+pub const OPERATOR_RESERVE_DIVISOR: usize = 16;
+/// Most leases of an ordinary Unix account, and most of its allocations and waiting claims together.
+pub const ACCOUNT_OBJECTS_MAX: usize = 20_000;
+/// Most bytes in all claims of an ordinary Unix account, as [`Claim::data_bytes`](super::Claim) counts them.
+pub const ACCOUNT_MAX_BYTES: usize = 32_000_000;
 /// Most allocations on one lease. When the lease ends, a single command handles all of them.
 pub const LEASE_ALLOCATIONS_MAX: usize = 4096;
 /// Shortest time to live of a lease and shortest time to confirm an allocation, in milliseconds.

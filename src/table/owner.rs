@@ -2,13 +2,12 @@
 
 use std::fmt;
 
-use portwarden_identity::{Principal, Role, Scope};
+use portwarden_identity::{Principal, Role, Scope, USERS};
 use smol_str::SmolStr;
 
 use crate::name::{InstanceName, Invalid};
 
 pub(crate) const TEAM: char = '@';
-pub(crate) const USER: &str = "unix:";
 
 /// The name of a caller, such as `unix:alice` or that of a token, or a team such as `@vision`. The name of a caller
 /// cannot contain `@`.
@@ -38,7 +37,7 @@ impl Owner {
 
     /// The name for messages, without the prefix `unix:`. A user and a token can therefore have the same one.
     pub fn short(&self) -> &str {
-        self.0.strip_prefix(USER).unwrap_or(&self.0)
+        self.0.strip_prefix(USERS).unwrap_or(&self.0)
     }
 
     /// `alice/train-7`, or only the name if there is no identity.

@@ -74,7 +74,12 @@ pub fn check_settled(state: &State) -> Checked {
         if head.reservation().is_none() {
             continue;
         }
-        let amounts = held_by(state, &head.owner).into_iter().zip(wanted(&head.claims, 0));
+        let counts = |other: &&Arc<Request>| match state.feature_level < LEVEL_ACCOUNTS {
+            true => other.arrived == head.arrived,
+            false => other.owner == head.owner && other.reservation().is_some(),
+        };
+        let reserved = sum(state.requests().filter(counts).map(|other| wanted(&other.claims, 0)));
+        let amounts = held_by(state, &head.owner).into_iter().zip(reserved);
         for ((held, wanted), limit) in amounts.zip(limits_of(state, &head.owner)) {
             ensure!(wanted == 0 || held + wanted <= limit, "{name} reserves above its quota");
         }

@@ -75,7 +75,7 @@ pub enum Refusal {
     #[error("{0}")]
     OverQuota(Excess),
     #[error("{} has reached its limit of {what}, which is {limit}", .owner.short())]
-    QueueFull { owner: Owner, what: &'static str, limit: u64 },
+    OwnerAtLimit { owner: Owner, what: &'static str, limit: u64 },
     #[error("the cluster has feature level {held}, which cannot be lowered to {asked}")]
     FeatureLevelPassed { asked: u32, held: u32 },
     #[error("there is no feature level {asked}: this version supports up to {known}")]

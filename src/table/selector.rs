@@ -23,7 +23,7 @@ use winnow::prelude::*;
 use winnow::token::take_while;
 
 use super::limits::*;
-use super::name::{Invalid, LabelKey, LabelValue, Labels};
+use super::name::{ITEM_BYTES, Invalid, LabelKey, LabelValue, Labels};
 
 /// A condition on one label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,11 +58,14 @@ pub struct Selector {
 impl Selector {
     /// An estimate of the memory for the terms, without their texts.
     pub(super) fn data_bytes(&self) -> usize {
-        let values = self.terms.iter().map(|term| match term {
-            Term::In(_, values) | Term::NotIn(_, values) => values.len(),
-            Term::Exists(_) | Term::Absent(_) => 0,
+        let terms = self.terms.iter().map(|term| match term {
+            Term::In(key, values) | Term::NotIn(key, values) => {
+                let values = values.iter().map(|value| ITEM_BYTES + value.as_str().len());
+                key.as_str().len() + values.sum::<usize>()
+            }
+            Term::Exists(key) | Term::Absent(key) => key.as_str().len() + ITEM_BYTES,
         });
-        size_of_val(&*self.terms) + values.sum::<usize>() * size_of::<LabelValue>()
+        terms.sum()
     }
 
     pub fn matches(&self, labels: &Labels) -> bool {

@@ -1,7 +1,7 @@
 //! The leader's check of an adoption, with evidence from the worker's agent (decision 22).
 //!
 //! An adoption is a claim for the ports and GPUs that a running process already uses. The table grants them even if
-//! they are quarantined or exceed a quota, but it cannot see processes. So unless the caller is an operator, the
+//! they are quarantined, but it cannot see processes. So unless the caller is an operator, the
 //! leader proposes an adoption only in these cases:
 //!
 //! - An ordinary claim for the same ports and GPUs would be granted. The adoption then gains nothing.
@@ -25,7 +25,7 @@ use portwarden_proto::v1;
 use portwarden_runtime::guard;
 use portwarden_table::{
     self as table, Actor, Claim, Command, GpuChoice, GpuShare, Millis, Origin, Outcome, Placement,
-    Port, PortRequest, Ports, State, WorkerName,
+    Port, PortRequest, Ports, Refusal, State, WorkerName,
 };
 use tokio::time::Instant;
 use tonic::Status;
@@ -128,14 +128,21 @@ impl Adoption {
         let Placement::Worker(worker) = &self.claim.placement else {
             unreachable!("the claim was validated");
         };
-        let is_retry = self.try_on(&view, Claim::clone(&self.claim))?;
+        let is_retry = match self.apply_to(&view, Claim::clone(&self.claim)) {
+            // The table checks the quota itself, because a preemptible request may exceed it.
+            Err(Refusal::OverQuota(_)) => false,
+            outcome => matches!(
+                outcome.map_err(errors::refusal)?,
+                Outcome::Allocated { repeated: true, .. }
+            ),
+        };
         if is_retry {
             return Ok(());
         }
         let ordinary = Claim { adopt: None, ..Claim::clone(&self.claim) };
-        let granted = self.try_on(&view, ordinary.clone());
+        let granted = self.apply_to(&view, ordinary.clone());
         if granted.is_ok() || !view.worker(worker).is_some_and(|worker| worker.has_agent()) {
-            return granted.map(drop);
+            return granted.map(drop).map_err(errors::refusal);
         }
         let Some(finding) = inquiries.ask(worker, &self.caller.name, inquiry(&self.claim)) else {
             let why = format!("the agent of worker {worker} has not reported on the instance yet");
@@ -154,15 +161,14 @@ impl Adoption {
         // verified.
         let verify = Command::VerifyWorker { name: worker.clone(), by: Actor::Operator };
         table::apply(&mut view, &Origin::default(), &verify);
-        self.try_on(&view, unused).map(drop)
+        self.apply_to(&view, unused).map(drop).map_err(errors::refusal)
     }
 
-    /// Applies a claim to a copy of the table. Returns whether it has been granted before.
-    fn try_on(&self, view: &State, claim: Claim) -> Result<bool, Status> {
+    /// Applies a claim to a copy of the table.
+    fn apply_to(&self, view: &State, claim: Claim) -> Result<Outcome, Refusal> {
         let command = Command::allocate([claim], self.confirm_within);
         let origin = Origin { caller: Some(self.caller.clone()), ..Origin::default() };
-        let outcome = table::apply(&mut view.clone(), &origin, &command).0.outcome;
-        Ok(matches!(outcome.map_err(errors::refusal)?, Outcome::Allocated { repeated: true, .. }))
+        table::apply(&mut view.clone(), &origin, &command).0.outcome
     }
 
     /// Returns why the finding forbids the adoption. A Unix user can adopt only its own processes. A caller with a

@@ -115,8 +115,8 @@ impl Node {
         let mut commands = Vec::new();
         // An agent without samples would miss foreign ports and failed GPUs, so its worker gets no new allocations.
         if !sample.has_failed() {
-            self.inner.leader.timers.agent_reported(worker);
-            if worker.phase == WorkerPhase::Lost {
+            let can_be_ready = self.inner.leader.timers.agent_reported(worker);
+            if worker.phase == WorkerPhase::Lost && can_be_ready {
                 let (name, phase) = (worker.name.clone(), WorkerPhase::Ready);
                 commands.push(Command::SetWorkerPhase { name, phase, by: Actor::Leader(under) });
             }

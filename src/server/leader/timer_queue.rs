@@ -24,6 +24,10 @@ const OVERDUE_TIMEOUT: Millis = Millis(60_000);
 /// How long a closed port stays kept for its last holder. A waiting client retries every second. With the 5 s between
 /// two reports of an agent, any other claim still gets the port within the default timeout of 10 s.
 const KEPT_PORT_TTL: Millis = Millis(3_000);
+/// How long an expired lease keeps its requests in the queue while their machine is away.
+const AWAY_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long its client has to renew such a lease once the machine is back.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of timers that are handled in one tick.
 const DUE_MAX: usize = 1024;
 
@@ -55,6 +59,8 @@ struct Deadline {
     ending: bool,
     /// A proposal of the command had an unknown outcome, so it may still be applied.
     may_be_in_log: bool,
+    /// The lease has expired, and was extended because the worker of its requests is away.
+    is_extended: bool,
 }
 
 /// The timers of this node. Clones share them. They run only while the node leads.
@@ -69,6 +75,8 @@ pub struct TimerQueue {
     deadlines: BTreeMap<TimerKey, Deadline>,
     /// The same timers, ordered by the time at which they expire.
     queue: BTreeSet<(Duration, TimerKey)>,
+    /// The timers that were extended for each worker. Some may have been restarted or removed since.
+    extended: BTreeMap<WorkerName, BTreeSet<TimerKey>>,
     /// Workers for which an event has arrived in this term. `None` once [`TimerQueue::catch_up`] has run.
     workers_seen: Option<BTreeSet<WorkerName>>,
 }
@@ -115,9 +123,12 @@ impl Timers {
         self.timers().renew(lease)
     }
 
-    /// Restarts the timer of a worker whose agent has just reported.
-    pub fn agent_reported(&self, worker: &Worker) {
-        self.timers().agent_reported(worker);
+    /// Restarts the timer of a worker whose agent has just reported. Returns whether the worker can become ready, which
+    /// it cannot while requests with expired leases wait for it.
+    pub fn agent_reported(&self, worker: &Worker) -> bool {
+        let mut timers = self.timers();
+        timers.agent_reported(worker);
+        timers.end_extensions(&worker.name)
     }
 
     /// The term in which this node leads, once its timers run.
@@ -151,7 +162,10 @@ impl TimerQueue {
         let command = command(leader_term.leader);
         self.stop(&key);
         self.queue.insert((at, key.clone()));
-        self.deadlines.insert(key, Deadline { at, command, ending: false, may_be_in_log: false });
+        self.deadlines.insert(
+            key,
+            Deadline { at, command, ending: false, may_be_in_log: false, is_extended: false },
+        );
     }
 
     /// Removes a timer.
@@ -287,6 +301,43 @@ impl TimerQueue {
         }
     }
 
+    /// Extends the timer of a lease that is due, if its requests wait for a worker whose agent has been silent for half of
+    /// `worker_lost_after`. Returns whether it did. A lease is extended once after its last renewal.
+    pub fn extend_if_away(&mut self, key: &TimerKey, state: &State) -> bool {
+        let (TimerKey::Lease(id), Some(term)) = (key, &self.leader_term) else { return false };
+        let Some(worker) = state.awaited_worker(*id) else { return false };
+        let soon = term.now() + self.lifecycle.worker_lost_after / 2;
+        let silence = self.deadlines.get(&TimerKey::Silent(worker.name.clone()));
+        let is_away = worker.phase == WorkerPhase::Lost || silence.is_some_and(|it| it.at <= soon);
+        let at = term.now() + AWAY_TIMEOUT;
+        let is_first = |it: &&mut Deadline| !it.is_extended && !it.may_be_in_log;
+        let Some(deadline) = self.deadlines.get_mut(key).filter(|it| is_away && is_first(it))
+        else {
+            return false;
+        };
+        (deadline.at, deadline.ending, deadline.is_extended) = (at, false, true);
+        self.queue.insert((at, key.clone()));
+        self.extended.entry(worker.name.clone()).or_default().insert(key.clone());
+        true
+    }
+
+    /// Shortens the extensions for a worker that is back to [`RETURN_TIMEOUT`]. Returns true once none is left.
+    fn end_extensions(&mut self, worker: &WorkerName) -> bool {
+        let (Some(keys), Some(term)) = (self.extended.get_mut(worker), &self.leader_term) else {
+            return true;
+        };
+        keys.retain(|key| {
+            let extended = self.deadlines.get_mut(key).filter(|it| it.is_extended);
+            let Some(deadline) = extended else { return false };
+            if self.queue.remove(&(deadline.at, key.clone())) {
+                deadline.at = deadline.at.min(term.now() + RETURN_TIMEOUT);
+                self.queue.insert((deadline.at, key.clone()));
+            }
+            true
+        });
+        keys.is_empty()
+    }
+
     fn mark_seen(&mut self, worker: &WorkerName) {
         if let Some(workers_seen) = &mut self.workers_seen {
             workers_seen.insert(worker.clone());
@@ -331,6 +382,7 @@ impl TimerQueue {
             }
             Event::WorkerRemoved(name) => {
                 self.mark_seen(name);
+                self.extended.remove(name);
                 self.stop(&TimerKey::Silent(name.clone()));
                 self.quarantines_on(name).iter().for_each(|key| self.stop(key));
             }
@@ -746,5 +798,50 @@ mod tests {
     #[test]
     fn follower_renews_no_lease() {
         assert_eq!(TimerQueue::default().renew(&lease(7, 1_000)), Renewal::Retry);
+    }
+
+    /// The timers and the table of a lost worker, for which a request waits on a lease that has just been extended.
+    async fn away() -> (Timers, State) {
+        let (mut timers, mut state) = (leading(), State::default());
+        let spec =
+            WorkerSpec { identity: Some(make::booted("b")), ..make::spec(&[("s", 1, 1)], &[]) };
+        let request = make::submit(&[make::claim("a", "w").count(1)], make::waiting(LeaseId(1)));
+        for command in
+            [make::grant_lease(30_000), make::register("w", spec), make::lose("w"), request]
+        {
+            apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
+        }
+        timers.catch_up(&state);
+        pass(30_000).await;
+        let (key, _) = timers.take_due(&mut Instant::now()).remove(0);
+        let mut present = state.clone();
+        apply(&mut present, &make::ORIGIN, &make::find("w"));
+        assert!(!timers.extend_if_away(&key, &present) && timers.extend_if_away(&key, &state));
+        (Timers(Arc::new(Mutex::new(timers))), state)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_of_a_request_is_extended_once_while_its_machine_is_away() {
+        let (timers, state) = away().await;
+        pass(millis(AWAY_TIMEOUT).0 - 1).await;
+        assert!(!timers.timers().is_due());
+        pass(1).await;
+        let (key, _) = timers.timers().take_due(&mut Instant::now()).remove(0);
+        assert!(!timers.timers().extend_if_away(&key, &state));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn worker_stays_lost_until_its_extended_leases_are_renewed_or_over() {
+        for is_renewed in [true, false] {
+            let (timers, state) = away().await;
+            let worker = state.worker(&make::worker("w")).unwrap();
+            assert!(!timers.agent_reported(worker));
+            if is_renewed {
+                assert_eq!(timers.renew(&lease(1, 30_000)), Renewal::Renewed);
+            }
+            pass(millis(RETURN_TIMEOUT).0).await;
+            assert_eq!(timers.agent_reported(worker), is_renewed);
+            assert_eq!(timers.timers().is_due(), !is_renewed);
+        }
     }
 }

@@ -16,6 +16,10 @@
 //! **A new leader** restarts every timer with its full duration. So a holder that renews in time never loses its
 //! lease, but the lease of a dead holder may last longer than its time to live.
 //!
+//! **A machine that is away** cannot renew the leases of its waiting requests. So a lease without allocations is extended
+//! by up to ten minutes while the agent of the worker that its requests name is silent. A lost worker grants nothing. It
+//! stays lost until each such lease was renewed or has ended, so the requests of dead clients get no GPUs.
+//!
 //! **Keepalives** are acknowledged only after a read round that began after they arrived. So the node was the
 //! leader at that time, and had applied everything before. A keepalive is refused once the expiry of its lease has
 //! been proposed.
@@ -160,14 +164,16 @@ async fn begin(node: &Node, timers: &Timers, leader: Leader) {
 /// Proposes the commands of all expired timers, after a quorum has confirmed that this node still leads. For `last` see
 /// [`TimerQueue::take_due`](super::timer_queue::TimerQueue::take_due).
 async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
-    if node.read(Instant::now() + PROPOSE_TIMEOUT).await.is_err() {
+    let Ok(state) = node.read(Instant::now() + PROPOSE_TIMEOUT).await else {
         // Without a quorum, no keepalive could be answered either. Clients retry with backoff, so they get more time.
         let since = std::mem::replace(last, Instant::now()).elapsed();
         timers.timers().pause_clock(since + TICK_TIMEOUT);
         return;
-    }
+    };
     // `take_due` also stops the clock if the read took long, or if this process was paused around it.
-    let due = timers.timers().take_due(last);
+    let mut due = timers.timers().take_due(last);
+    due.retain(|(key, _)| !timers.timers().extend_if_away(key, &state));
+    drop(state);
     join_all(due.into_iter().map(|(key, command)| async move {
         if planted::is(Bug::ExpiryOutsideLog) && matches!(key, TimerKey::Lease(_)) {
             return node.apply_outside_log(command).await;

@@ -17,7 +17,7 @@ use crate::outcome::{Event, Outcome};
 use crate::refusal::Refusal;
 use crate::rules::access::may_change;
 use crate::rules::allocate::Grantee;
-use crate::rules::change::{Change, check_room};
+use crate::rules::change::Change;
 use crate::rules::release::Authority;
 use crate::time::check_time;
 
@@ -137,11 +137,11 @@ impl Change<'_> {
 
     fn check_queue_room(&self, request: &Request, shape: Shape) -> Result<(), Refusal> {
         let owner = &request.owner;
-        check_room("waiting requests", self.state.queue_len(), 1, QUEUE_MAX)?;
+        self.check_shared_room("waiting requests", self.state.queue_len(), 1, QUEUE_MAX)?;
         let most = self.state.quota_of(owner).max_waiting.unwrap_or(WAITING_DEFAULT_MAX);
         if self.state.waiting_of(owner) >= most {
             let (owner, what) = (owner.clone(), "waiting requests");
-            return Err(Refusal::QueueFull { owner, what, limit: most });
+            return Err(Refusal::OwnerAtLimit { owner, what, limit: most });
         }
         self.check_line_room(request, shape)
     }
@@ -154,7 +154,7 @@ impl Change<'_> {
             && named_workers(&request.claims).into_iter().any(is_full)
         {
             let (owner, what) = (owner.clone(), "different waiting requests for these workers");
-            return Err(Refusal::QueueFull { owner, what, limit: LINES_MAX as u64 });
+            return Err(Refusal::OwnerAtLimit { owner, what, limit: LINES_MAX as u64 });
         }
         Ok(())
     }
@@ -320,7 +320,7 @@ mod tests {
         state.queue.count_by_owner.insert(Owner::ANONYMOUS, WAITING_DEFAULT_MAX - 1);
         submit(&mut state, "last").unwrap();
         let refusal = submit(&mut state, "more").unwrap_err();
-        assert!(matches!(refusal, Refusal::QueueFull { limit: WAITING_DEFAULT_MAX, .. }));
+        assert!(matches!(refusal, Refusal::OwnerAtLimit { limit: WAITING_DEFAULT_MAX, .. }));
     }
 
     #[test]

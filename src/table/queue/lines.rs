@@ -10,9 +10,11 @@ use super::quota::{Limit, single_share};
 use super::request::{Rank, Request, Shape, Standing, Status};
 use super::scans::{PendingScans, Scan};
 use crate::claim::Claim;
+use crate::footprint::{Footprint, Footprints};
 use crate::name::{InstanceName, LeaseId, Revision, WorkerName};
 use crate::owner::Owner;
 use crate::state::{State, count};
+use crate::worker::Worker;
 
 /// The worker that a claim names. `None` stands for all claims with selectors.
 pub(super) type NamedWorker = Option<WorkerName>;
@@ -43,6 +45,8 @@ pub(crate) struct Queue {
     by_lease: Index<LeaseId, Revision>,
     claims_by_lease: OrdMap<LeaseId, u64>,
     pub(super) count_by_owner: OrdMap<Owner, u64>,
+    /// The waiting claims of each Unix account.
+    pub footprints: Footprints,
 
     pub(super) heads: OrdSet<Rank>,
     pub(super) heads_by_owner: Index<(Owner, NamedWorker), Revision>,
@@ -145,6 +149,8 @@ impl Queue {
         }
         self.lines.set((shape, owner.clone()), *arrived, is_present);
         count(&mut self.count_by_owner, owner, is_present);
+        let footprint = Footprint::of(&request.claims);
+        self.footprints.count(request.requested_by.as_ref(), footprint, is_present);
     }
 
     fn index_head(&mut self, head: &Request, shape: Shape, is_present: bool) {
@@ -220,6 +226,12 @@ impl State {
     /// The waiting requests, oldest first.
     pub fn requests(&self) -> impl Iterator<Item = &Arc<Request>> {
         self.queue.requests.values().map(|(request, _)| request)
+    }
+
+    /// The worker that the first request on a lease names, if the lease has no allocations.
+    pub fn awaited_worker(&self, lease: LeaseId) -> Option<&Arc<Worker>> {
+        self.lease(lease).filter(|lease| lease.allocations.is_empty())?;
+        self.worker(self.queue.on_lease(lease).next()?.claims[0].placement.worker()?)
     }
 
     pub fn queue_len(&self) -> usize {

@@ -1,7 +1,7 @@
 //! Quotas, which limit what an owner holds and requests.
 //!
 //! An allocation counts until it has ended, unless it is preemptible. A request must also leave enough quota for
-//! earlier heads of its owner: the first one that is over each limit, and the first one with a reservation. For
+//! earlier heads of its owner: the first one that is over each limit, and all that have reservations. For
 //! example, with a quota of 4 GPUs, 1 held and a head that waits for 4, a later request for 1 GPU waits too. Otherwise
 //! small jobs could keep the quota in use and starve the large one.
 
@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use itertools::Itertools as _;
+use portwarden_identity::USERS;
 use portwarden_planted::{self as planted, Bug};
 use strum::IntoStaticStr;
 
@@ -19,11 +20,11 @@ use super::scans::Scan;
 use super::search::QueueSearch;
 use crate::allocation::Allocation;
 use crate::claim::{Claim, GpuChoice};
-use crate::levels::LEVEL_TIME;
+use crate::levels::{LEVEL_ACCOUNTS, LEVEL_TIME};
 use crate::limits::{GPU_KINDS_MAX, PLACEMENT_CANDIDATES_MAX, QUEUE_MAX, QUOTAS_MAX};
 use crate::name::{InstanceName, Invalid, Millis, WorkerName};
 use crate::outcome::{Event, Outcome};
-use crate::owner::{Owner, USER};
+use crate::owner::Owner;
 use crate::place::{Budget, COPY_STEPS, Place, place_among};
 use crate::refusal::Refusal;
 use crate::rules::change::{Change, check_room};
@@ -169,7 +170,7 @@ impl State {
     pub fn quota_for(&self, owner: &Owner, by: Option<&str>) -> Quota {
         let default = self.quotas.default;
         let own = self.quotas.by_owner.get(owner).copied().unwrap_or_default();
-        let is_user = by.is_some_and(|name| name.starts_with(USER));
+        let is_user = by.is_some_and(|name| name.starts_with(USERS));
         let for_users = |own: Option<Millis>, default: Option<Millis>| {
             own.or(default.filter(|_| is_user)).filter(|time| time.0 > 0)
         };
@@ -241,21 +242,47 @@ impl State {
     fn excesses(&self, owner: &Owner, claims: &[Arc<Claim>], rank: Rank) -> Vec<Excess> {
         let (quota, usage, queue) = (self.quota_of(owner), self.usage_of(owner), &self.queue);
         let over_quota = Limit::ALL.map(|limit| queue.over_quota.first(&(owner.clone(), limit)));
-        let ahead = over_quota.into_iter().chain([queue.reserved_by.first(owner)]).flatten();
-        let ahead = ahead.filter(|head| *head < rank).map(|head| queue.get(head.arrived));
+        let counted = if self.feature_level < LEVEL_ACCOUNTS { 1 } else { usize::MAX };
+        let reserved = queue.reserved_by.values(owner.clone()).take(counted);
+        let ahead = over_quota.into_iter().flatten().filter(|head| *head < rank);
+        let ahead = ahead.chain(reserved.take_while(|head| *head < rank));
+        let ahead = ahead.map(|head| queue.get(head.arrived)).collect_vec();
         let excesses = Limit::ALL.into_iter().filter_map(|limit| {
             let (allowed, held, wanted) =
                 (quota.of(limit)?, usage.of(limit), self.need(claims, limit));
             let held = if planted::is(Bug::QuotaForgetsHoldings) { 0 } else { held };
-            let kept: u64 = ahead.clone().map(|head| self.need(&head.claims, limit)).sum();
+            let kept: u64 = ahead.iter().map(|head| self.need(&head.claims, limit)).sum();
             let left = allowed.saturating_sub(held);
             (wanted > left.saturating_sub(kept)).then(|| {
-                let first = ahead.clone().find(|head| self.need(&head.claims, limit) > 0);
+                let first = ahead.iter().find(|head| self.need(&head.claims, limit) > 0);
                 let kept_for = first.filter(|_| wanted <= left).map(|head| head.name().clone());
                 Excess { owner: owner.clone(), limit, allowed, held, wanted, kept_for }
             })
         });
         excesses.collect()
+    }
+
+    /// The reason why the quota does not allow the owner to hold this place in addition. Waiting requests do not count.
+    pub(crate) fn excess_at(&self, owner: &Owner, place: &Place) -> Option<Excess> {
+        let (quota, usage) = (self.quota_of(owner), self.usage_of(owner));
+        let shares =
+            place.gpus.iter().map(|gpu| ((owner.clone(), false), place.worker.clone(), gpu.index));
+        let more = Usage {
+            gpus: shares.filter(|share| !self.indexes.shares.contains_key(share)).count() as u64,
+            gpu_memory_bytes: place.gpus.iter().map(|gpu| gpu.memory_bytes).sum(),
+            ports: place.ports.len() as u64,
+        };
+        Limit::ALL.into_iter().find_map(|limit| {
+            let (allowed, held, wanted) = (quota.of(limit)?, usage.of(limit), more.of(limit));
+            (wanted > allowed.saturating_sub(held)).then(|| Excess {
+                owner: owner.clone(),
+                limit,
+                allowed,
+                held,
+                wanted,
+                kept_for: None,
+            })
+        })
     }
 
     /// The amount of a resource that the claims count against a quota. Before the grant the GPU is unknown, so a whole

@@ -1,11 +1,11 @@
 //! Finds the owner of a caller, and keeps the teams that make one owner of several callers.
 
-use portwarden_identity::Principal;
+use portwarden_identity::{Principal, USERS};
 
 use crate::limits::TEAM_MEMBERS_MAX;
 use crate::name::{Invalid, check_count};
 use crate::outcome::{Event, Outcome};
-use crate::owner::{Owner, TEAM, USER};
+use crate::owner::{Owner, TEAM};
 use crate::refusal::Refusal;
 use crate::rules::change::{Change, check_room};
 use crate::state::State;
@@ -19,7 +19,7 @@ impl State {
         self.quotas.teams.get(&caller).cloned().unwrap_or(caller)
     }
 
-    /// Finds the owner that an operator means. `@TEAM`, `unix:USER` and `token:NAME` are unambiguous; the last is also for
+    /// Finds the owner that an operator means. `@TEAM`, `unix:USERS` and `token:NAME` are unambiguous; the last is also for
     /// certificates. Any other name means the token or certificate if the table has a record of it, and else a Unix user.
     pub fn resolve_owner(&self, text: &str) -> Result<Owner, Invalid> {
         if let Some(name) = text.strip_prefix(CREDENTIAL) {
@@ -33,9 +33,9 @@ impl State {
             || self.indexes.usage.contains_key(&literal)
             || self.indexes.preemptible_usage.contains_key(&literal)
             || self.waiting_of(&literal) > 0;
-        match is_recorded || literal.is_team() || text.starts_with(USER) {
+        match is_recorded || literal.is_team() || text.starts_with(USERS) {
             true => Ok(literal),
-            false => Owner::parse(&format!("{USER}{text}")),
+            false => Owner::parse(&format!("{USERS}{text}")),
         }
     }
 

@@ -6,7 +6,8 @@
 //!
 //! An adoption starts nothing, so it ignores the rules that keep new instances away:
 //!
-//! - The worker may be in any phase, and reservations and quotas do not apply.
+//! - The worker may be in any phase, and reservations do not apply.
+//! - The quota does not apply on a worker that is unverified after a restore, nor to an operator.
 //! - A port may be closing, or quarantined because it is in use. Only an operator's quarantine refuses it.
 //! - A GPU may be quarantined. The quarantine stays until the agent's samples show that its cause is gone, because
 //!   the cause may be a fault and not this instance.
@@ -22,6 +23,7 @@ use super::allocations::check_handle;
 use super::change::Change;
 use crate::allocation::Allocation;
 use crate::claim::{Claim, Placement, Ports};
+use crate::levels::LEVEL_ACCOUNTS;
 use crate::name::Invalid;
 use crate::place::{Budget, place};
 use crate::ports::Source;
@@ -38,7 +40,7 @@ impl Change<'_> {
         let (Placement::Worker(name), Some(handle)) = (&claim.placement, &claim.adopt) else {
             unreachable!("the claim was validated");
         };
-        self.check_allocation_room(1)?;
+        self.check_allocation_room(std::slice::from_ref(claim))?;
         self.check_lease(claim.lease, 0)?;
         let before = self.worker(name)?;
         check_handle(&before, handle)
@@ -50,6 +52,13 @@ impl Change<'_> {
         let fit = place(&draft, claim, &mut budget);
         self.work += budget.work();
         let grant = fit?.take(&mut draft, claim);
+        let is_exempt = self.is_by_operator()
+            || to.terms.preemptible
+            || before.phase == WorkerPhase::Unverified
+            || self.state.feature_level < LEVEL_ACCOUNTS;
+        if !is_exempt && let Some(excess) = self.state.excess_at(&to.owner, &grant) {
+            return Err(Refusal::OverQuota(excess));
+        }
         let taken = draft.worker(name).expect("the claim was placed on it");
         let worker = Worker {
             phase: before.phase,

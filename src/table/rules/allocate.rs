@@ -9,9 +9,10 @@ use std::sync::Arc;
 use portwarden_planted::{self as planted, Bug};
 
 use super::access::may_change;
-use super::change::{Change, PORTS_PER_UNIT, check_room};
+use super::change::{Change, PORTS_PER_UNIT};
 use crate::allocation::{Allocation, Phase};
 use crate::claim::Claim;
+use crate::footprint::Footprint;
 use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_TIME};
 use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
 use crate::name::{Invalid, Millis, Revision, Token, check_count};
@@ -82,7 +83,7 @@ impl Change<'_> {
             return Ok(Outcome::Allocated { allocations: vec![held], repeated: false });
         }
         self.check_uids(claims, known)?;
-        self.check_allocation_room(claims.len())?;
+        self.check_allocation_room(claims)?;
         self.check_max_priority(&to.owner, terms.priority)?;
         let gpu_time = terms.time.filter(|_| claims.iter().any(|claim| claim.gpus.is_some()));
         self.check_max_time(&to.owner, to.by.as_deref(), gpu_time)?;
@@ -109,10 +110,11 @@ impl Change<'_> {
         Ok(Outcome::Allocated { allocations, repeated: false })
     }
 
-    /// Checks the limit on allocations. Waiting claims count too, so that their later grant cannot exceed it.
-    pub(super) fn check_allocation_room(&self, more: usize) -> Result<(), Refusal> {
+    /// Checks the limits on allocations. Waiting claims count too, so that their later grant cannot exceed them.
+    pub(super) fn check_allocation_room(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
+        self.check_footprint(Footprint::of(claims))?;
         let have = self.state.allocation_count() + self.state.queue.claim_count();
-        check_room("allocations", have, more, ALLOCATIONS_MAX)
+        self.check_shared_room("allocations", have, claims.len(), ALLOCATIONS_MAX)
     }
 
     /// Decides whether and where all claims are granted now.

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::change::{Change, check_room};
+use super::change::Change;
 use crate::allocation::{Cause, Lease};
+use crate::footprint::Footprint;
 use crate::limits::{LEASE_ALLOCATIONS_MAX, LEASES_MAX};
 use crate::name::{LeaseId, Millis};
 use crate::outcome::{Event, Outcome};
@@ -14,10 +15,12 @@ use crate::refusal::Refusal;
 
 impl Change<'_> {
     pub(crate) fn grant_lease(&mut self, ttl: Millis) -> Result<Outcome, Refusal> {
-        check_room("leases", self.state.lease_count(), 1, LEASES_MAX)?;
+        self.check_footprint(Footprint::LEASE)?;
+        self.check_shared_room("leases", self.state.lease_count(), 1, LEASES_MAX)?;
         let id = LeaseId(self.revision.0);
         let lease = Arc::new(Lease { id, ttl, owner: self.by(), allocations: OrdMap::new() });
         self.state.leases.insert(id, lease.clone());
+        self.state.indexes.count_lease(&lease, true);
         self.events.push(Event::LeaseGranted(lease.clone()));
         Ok(Outcome::Lease(lease))
     }
@@ -37,6 +40,7 @@ impl Change<'_> {
         let waiting: Vec<_> = self.state.queue.on_lease(id).cloned().collect();
         waiting.iter().for_each(|request| self.dequeue(request, Departure::LeaseEnded));
         self.state.leases.remove(&id);
+        self.state.indexes.count_lease(&lease, false);
         self.events.push(Event::LeaseEnded { lease: lease.clone(), expired });
         Ok(Outcome::LeaseEnded(Some(lease)))
     }

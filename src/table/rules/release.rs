@@ -277,8 +277,8 @@ impl Change<'_> {
 
     /// Describes why the reason is not sufficient to reclaim the allocation; `None` if it is.
     ///
-    /// A `Reserved` allocation is never reclaimed as gone, not even after a reboot: its instance may not have
-    /// started yet. It ends when its time to confirm is over.
+    /// A `Reserved` allocation is not reclaimed as gone, not even after a reboot: its instance may not have
+    /// started yet. It ends when its time to confirm is over, or its [`Allocation::preemption_grace`].
     fn reclaim_objection(
         &self,
         held: &Allocation,
@@ -291,7 +291,9 @@ impl Change<'_> {
         };
         match ground {
             ReclaimReason::Unconfirmed => (!reserved).then_some("it is no longer RESERVED"),
-            ReclaimReason::Gone { .. } if reserved => Some("its holder may still be starting"),
+            ReclaimReason::Gone { .. } if reserved && held.preemption_grace().is_none() => {
+                Some("its holder may still be starting")
+            }
             ReclaimReason::Gone { identity, .. } if !is_of_worker(identity) => {
                 Some("the agent looked on another worker or during another boot")
             }

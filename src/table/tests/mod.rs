@@ -10,6 +10,7 @@
 use super::*;
 
 mod access;
+mod accounts;
 mod allocate;
 mod commands;
 mod explained;

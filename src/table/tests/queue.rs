@@ -105,7 +105,7 @@ fn shapes_of_an_owner_are_limited() {
     let mut ask = |owner, claims: [Claim; 1]| run(&mut state, owner, submit(&claims, terms));
     (0..LINES_MAX).for_each(|i| drop(ask("ann", distinct(&format!("j{i}"), i)).unwrap()));
     let refusal = ask("ann", distinct("more", LINES_MAX)).unwrap_err();
-    assert!(matches!(refusal, Refusal::QueueFull { limit, .. } if limit == LINES_MAX as u64));
+    assert!(matches!(refusal, Refusal::OwnerAtLimit { limit, .. } if limit == LINES_MAX as u64));
     ask("ann", distinct("equal", 0)).unwrap();
     ask("ann", [claim("named", "w0").gpus_alone(1)]).unwrap();
     ask("bob", distinct("more", LINES_MAX)).unwrap();

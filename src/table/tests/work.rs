@@ -7,8 +7,8 @@ use portwarden_identity::{Principal, Role, Scope};
 use super::*;
 use crate::limits::{WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
 
-fn from(name: &str) -> Origin {
-    let caller = Principal::new(name, Role::Operator, Scope::default()).unwrap();
+fn operator() -> Origin {
+    let caller = Principal::new("root", Role::Operator, Scope::default()).unwrap();
     Origin { caller: Some(Arc::new(caller)), ..ORIGIN }
 }
 
@@ -29,11 +29,12 @@ fn caller_uses_up_its_own_share_first() {
     let held = table.grant(claim("held", "w").count(1));
     let state = &mut table.state;
     let shares = WORK_PER_ENTRY_MAX / WORK_PER_CALLER_MAX;
-    for caller in (0..shares).map(|number| from(&format!("team-{number}"))) {
+    for caller in (0..shares).map(|number| origin_of(&format!("team-{number}"))) {
         assert_eq!(runs(&mut budget, state, &caller, &too_large()), WORK_PER_CALLER_MAX / 128);
     }
-    assert_eq!(runs(&mut budget, state, &from("late"), &too_large()), 0);
-    let (released, _) = budget.apply(state, &from("team-0"), &release("held", held.token));
+    assert_eq!(runs(&mut budget, state, &origin_of("late"), &too_large()), 0);
+    assert_eq!(runs(&mut budget, state, &operator(), &too_large()), WORK_PER_CALLER_MAX / 128);
+    let (released, _) = budget.apply(state, &origin_of("team-0"), &release("held", held.token));
     assert!(matches!(released.outcome, Ok(Outcome::Released(Some(_)))));
 }
 

@@ -29,6 +29,7 @@
 //! | the ports are closed, no process is on the GPUs, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a released allocation without a handle that the agent can see | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a hold with a stop mark; the rules below do not end a hold | reclaimed | [`GONE_SAMPLES`] |
+//! | the ports are closed, the GPUs are vacant, and no handle is alive | a preemptible allocation in any phase, after the grace of its stop | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an allocation that was not confirmed by its confirm deadline | reclaimed | [`GONE_SAMPLES`] |
 //! | its `run` has ended, the ports are closed, and no process is on its whole GPUs | an unconfirmed allocation that lingers | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed | an unconfirmed allocation whose lease expired before its confirm deadline | reclaimed | its whole `confirm_within` |
@@ -61,7 +62,7 @@
 //! - A process that is alive while its port is closed counts as drift. The allocation is never reclaimed for that.
 //! - An allocation without a lease is *unprovable* if it shows no sign of life for `zombie_after`, and no rule applies
 //!   to it. Only a release can end it, so `status` names it.
-//! - A sample leads to at most [`COMMANDS_MAX`] commands.
+//! - A sample leads to at most [`COMMANDS_MAX`] reclaims for each owner, and as many commands of each other kind.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -103,7 +104,8 @@ const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of earlier agent processes of a worker that are remembered. They show whether an old agent still runs
 /// beside its successor.
 const FORMER_RUNS: usize = 4;
-/// Maximum number of commands that follow from one sample. The next samples lead to the rest.
+/// Maximum number of commands of one kind that follow from one sample. The next samples lead to the rest. Reclaims count
+/// for each owner, so the allocations of one cannot delay those of the others.
 pub(super) const COMMANDS_MAX: usize = 64;
 
 /// A report of an agent about its worker.
@@ -227,6 +229,8 @@ pub(super) struct WorkerEvidence {
     seen_open: BTreeMap<InstanceName, Token>,
     /// Allocations that show no sign of life and to which no rule applies, with their tokens and since when.
     unprovable: BTreeMap<InstanceName, (Token, Instant)>,
+    /// The end of each [`Allocation::preemption_grace`], counted from the first sample after the stop.
+    grace_ends: BTreeMap<(InstanceName, Token), Instant>,
     /// For each quarantined port that is closed: when its quarantine began, and the number of consecutive samples.
     free: BTreeMap<u16, (Revision, u32)>,
     gpus: BTreeMap<u32, GpuStreak>,
@@ -333,10 +337,7 @@ fn end_evidence(
     let names_other_boot = held.liveness.is_some() && !names_this_boot;
     let of_earlier_boot = before_boot || names_other_boot;
     if is_hold(held) {
-        let is_unused = closed && vacant().all(|vacant| vacant == Some(true));
-        let reason = "it was asked to end, and its ports and GPUs are not in use";
-        let has_ended = is_unused && held.request_to_end().is_some();
-        return has_ended.then(|| (Proof::Samples(GONE_SAMPLES), reason.into()));
+        return held.request_to_end().and_then(|_| unused_evidence(held, sample));
     }
     if uses_own_gpu && !of_earlier_boot {
         return None;
@@ -371,6 +372,20 @@ fn end_evidence(
         }
         _ => None,
     }
+}
+
+/// Like [`end_evidence`], for an allocation that was asked to end, and ends as soon as it is certainly unused.
+fn unused_evidence(held: &Allocation, sample: &Sample) -> Option<(Proof, String)> {
+    let may_be_alive = match sample.handles.get(held.name()) {
+        Some(seen) => *seen != (held.token, false),
+        None => held.liveness.as_ref().is_some_and(|it| it.boot_id == sample.identity.boot_id),
+    };
+    let is_unused = !may_be_alive
+        && held.version <= sample.revision
+        && !held.ports.iter().any(|port| sample.in_use.contains_key(&port.number))
+        && held.gpus.iter().all(|gpu| is_vacant(held, gpu, sample) == Some(true));
+    let reason = "it was asked to end, and its ports and GPUs are not in use";
+    is_unused.then(|| (Proof::Samples(GONE_SAMPLES), reason.into()))
 }
 
 /// Whether the allocation is one of `portwarden hold`. It is meant to be unused at times, so it ends only after a stop
@@ -528,7 +543,7 @@ impl WorkerEvidence {
         let mut commands = self.count_gone(context);
         commands.extend(self.count_gpus(context));
         commands.extend(self.count_foreign_use(context));
-        commands.extend(self.count_foreign_ports(context));
+        commands.extend(self.count_foreign_ports(context).into_iter().take(COMMANDS_MAX));
         commands.extend(self.count_free(context));
         // A restored worker is verified only if the agent has received the restored table and all ports and GPUs in
         // use belong to allocations. Otherwise, resources that were granted after the backup could be granted
@@ -553,7 +568,6 @@ impl WorkerEvidence {
             commands.push(Command::VerifyWorker { name, by });
         }
         commands.extend(self.marks_of_open_ports(context).take(COMMANDS_MAX));
-        commands.truncate(COMMANDS_MAX);
         commands
     }
 
@@ -576,7 +590,8 @@ impl WorkerEvidence {
         let before = std::mem::take(&mut self.gone);
         let seen_open = std::mem::take(&mut self.seen_open);
         let unprovable = std::mem::take(&mut self.unprovable);
-        let mut commands = Vec::new();
+        let grace_ends = std::mem::take(&mut self.grace_ends);
+        let (mut commands, mut reclaims_of) = (Vec::new(), BTreeMap::<_, usize>::new());
         for held in state.allocations_on(worker, None) {
             let was_open = held.seen_open
                 || seen_open.get(held.name()) == Some(&held.token)
@@ -585,7 +600,15 @@ impl WorkerEvidence {
             if was_open {
                 self.seen_open.insert(held.name().clone(), held.token);
             }
-            let Some((proof, reason)) = end_evidence(held, context, was_open) else {
+            let is_past_grace = held.preemption_grace().is_some_and(|grace| {
+                let key = (held.name().clone(), held.token);
+                let end = *grace_ends.get(&key).unwrap_or(&(now + Duration::from_millis(grace.0)));
+                self.grace_ends.insert(key, end);
+                end <= now
+            });
+            let unused = is_past_grace.then(|| unused_evidence(held, sample)).flatten();
+            let Some((proof, reason)) = unused.or_else(|| end_evidence(held, context, was_open))
+            else {
                 // A sample that is older than the allocation shows nothing about it.
                 if held.version <= sample.revision && !shows_life(held, sample) {
                     let known =
@@ -606,7 +629,9 @@ impl WorkerEvidence {
                 Proof::Samples(samples) => streak.samples >= samples,
                 Proof::For(span) => now.duration_since(streak.since) >= span,
             };
-            if proven {
+            let reclaims = reclaims_of.entry(&held.granted_by).or_default();
+            if proven && *reclaims < COMMANDS_MAX {
+                *reclaims += 1;
                 let (identity, seen) = (sample.identity.clone(), sample.revision);
                 commands.push(Command::Reclaim {
                     name: held.name().clone(),

@@ -1,5 +1,6 @@
 //! Tests of the evidence rules. A simulated agent sends samples, and the resulting commands are applied to a table.
 
+mod accounts;
 mod idle_gpus;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,122 @@
+//! Slows a Unix account that floods the history, and records throttled accounts for the status (decision 32).
+//!
+//! The history deletes its oldest records when it is full, so one account could erase those of all others. Each account
+//! therefore has a token bucket for the bytes of its ended allocations. While it is empty, the leader refuses the account's
+//! new allocations with a transient error. Every node keeps the buckets, so an election does not refill them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use portwarden_identity::{Principal, USERS};
+use portwarden_raft::ApplyObserver;
+use portwarden_runtime::{TokenBucket, guard};
+use portwarden_table::{Applied, Command, Event, Origin};
+use tokio::time::Instant;
+
+use crate::outcome::CallError;
+
+/// An account can add this part of `--history-size` at once, and the same again in each [`REFILL_INTERVAL`].
+const HISTORY_SHARE_DIVISOR: u64 = 16;
+/// The smallest share, so that a small history does not slow an ordinary sweep.
+const HISTORY_SHARE_MIN_BYTES: u64 = 8 << 20;
+const REFILL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// An estimate of the parts of a record that have a fixed size.
+const RECORD_BYTES: usize = 400;
+/// How long the status names a limit after an account has reached it.
+const NOTICE_TTL: Duration = Duration::from_secs(30);
+
+pub struct Throttle {
+    share_bytes: u64,
+    buckets: Mutex<BTreeMap<Arc<str>, TokenBucket>>,
+    /// Each text, with the last time at which it was true.
+    notices: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Throttle {
+    pub(crate) fn new(history_bytes: u64) -> Throttle {
+        let share_bytes = (history_bytes / HISTORY_SHARE_DIVISOR).max(HISTORY_SHARE_MIN_BYTES);
+        Throttle { share_bytes, buckets: Mutex::default(), notices: Mutex::default() }
+    }
+
+    /// Returns the error for a request of an ordinary user who has used up its share of the history.
+    pub(crate) fn refusal(&self, caller: &Principal, command: &Command) -> Option<CallError> {
+        let allocates = matches!(command, Command::Allocate { .. } | Command::Submit { .. });
+        if !allocates || !caller.is_limited_to_own() {
+            return None;
+        }
+        let debt = guard(&self.buckets).get_mut(&caller.name)?.take(0);
+        (!debt.is_zero()).then(|| {
+            let (name, share_mib) = (&caller.name, self.share_bytes >> 20);
+            let why = format!("{name} has reached its limit of {share_mib} MiB of history a day");
+            self.notify(why.clone());
+            CallError::Throttled { why, remaining: debt }
+        })
+    }
+
+    /// Makes the status show for a while that an account has reached a limit.
+    pub fn notify(&self, text: String) {
+        guard(&self.notices).insert(text, Instant::now());
+    }
+
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let mut notices = guard(&self.notices);
+        notices.retain(|_, at| at.elapsed() < NOTICE_TTL);
+        notices.keys().cloned().collect()
+    }
+}
+
+impl ApplyObserver for Throttle {
+    fn applied(&self, _: &Origin, _: &Command, _: &Applied, events: &[Event]) {
+        for event in events {
+            if let Event::Released { allocation, .. } = event
+                && let Some(account) = &allocation.granted_by
+                && account.starts_with(USERS)
+            {
+                guard(&self.buckets)
+                    .entry(account.clone())
+                    .or_insert_with(|| TokenBucket::new(self.share_bytes, REFILL_INTERVAL))
+                    .take(RECORD_BYTES + allocation.data_bytes());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use portwarden_table::make::{self, Ask as _};
+    use portwarden_table::{State, Token, apply};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_account_that_floods_the_history_is_slowed() {
+        let (throttle, mut state) = (Throttle::new(1), State::default());
+        apply(&mut state, &make::ORIGIN, &make::register("w", make::spec(&[("s", 1, 9)], &[])));
+        let allocate = |name| make::allocate(&[make::claim(name, "w").count(1)]);
+        let refusal = |name, command| throttle.refusal(&*make::origin_of(name).caller?, &command);
+        for (name, caller) in [("a", "unix:ann"), ("b", "fleet")] {
+            let origin = make::origin_of(caller);
+            apply(&mut state, &origin, &allocate(name));
+            let release = make::release(name, Token(state.revision.0));
+            let (applied, events) = apply(&mut state, &origin, &release);
+            for count in [15_000, 5_000] {
+                assert_eq!(refusal(caller, allocate("c")), None);
+                (0..count).for_each(|_| throttle.applied(&origin, &release, &applied, &events));
+            }
+        }
+        assert_eq!(refusal("fleet", allocate("c")), None);
+        assert_eq!(refusal("unix:bob", allocate("c")), None);
+        assert_eq!(refusal("unix:ann", make::release("c", Token(1))), None);
+        let Some(CallError::Throttled { remaining, .. }) = refusal("unix:ann", allocate("c"))
+        else {
+            panic!("ann is not slowed");
+        };
+        assert_eq!(
+            throttle.problems(),
+            ["unix:ann has reached its limit of 8 MiB of history a day"]
+        );
+        tokio::time::advance(remaining).await;
+        assert_eq!((refusal("unix:ann", allocate("c")), throttle.problems()), (None, vec![]));
+    }
+}

@@ -1,0 +1,106 @@
+//! The part of the table that one Unix account fills, and its limits (decision 32).
+//!
+//! Quotas limit ports and GPUs. These limits protect the table itself, so they need no quota, and they include
+//! preemptible allocations. Callers with a token or a certificate may serve a whole fleet, and have no such limits.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use itertools::Itertools as _;
+use portwarden_identity::USERS;
+
+use crate::claim::Claim;
+use crate::levels::LEVEL_ACCOUNTS;
+use crate::limits::{ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, OPERATOR_RESERVE_DIVISOR};
+use crate::owner::Owner;
+use crate::refusal::Refusal;
+use crate::rules::change::{Change, check_room};
+use crate::state::State;
+
+/// The name and the limit of each amount in a [`Footprint`].
+const LIMITS: [(&str, usize); 3] = [
+    ("allocations and waiting claims", ACCOUNT_OBJECTS_MAX),
+    ("bytes in names, labels and selectors", ACCOUNT_MAX_BYTES),
+    ("leases", ACCOUNT_OBJECTS_MAX),
+];
+
+/// An amount for each of the [`LIMITS`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Footprint([usize; LIMITS.len()]);
+
+impl Footprint {
+    pub const LEASE: Footprint = Footprint([0, 0, 1]);
+
+    pub fn of(claims: &[Arc<Claim>]) -> Footprint {
+        Footprint([claims.len(), claims.iter().map(|claim| claim.data_bytes()).sum(), 0])
+    }
+}
+
+/// The footprint of each Unix account that has any.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Footprints(OrdMap<Arc<str>, Footprint>);
+
+impl Footprints {
+    /// Adds or subtracts an object of `creator`.
+    pub fn count(&mut self, creator: Option<&Arc<str>>, object: Footprint, is_added: bool) {
+        let Some(account) = creator.filter(|name| name.starts_with(USERS)) else { return };
+        let sums = self.0.entry(account.clone()).or_default();
+        for (sum, amount) in sums.0.iter_mut().zip(object.0) {
+            *sum = if is_added { *sum + amount } else { *sum - amount };
+        }
+        if *sums == Footprint::default() {
+            self.0.remove(account);
+        }
+    }
+}
+
+impl State {
+    /// The amounts that an account has, each with its name and its limit.
+    fn footprint_of(&self, account: &str) -> [(usize, (&'static str, usize)); LIMITS.len()] {
+        let parts = [&self.indexes.footprints, &self.queue.footprints].map(|of| of.0.get(account));
+        std::array::from_fn(|i| (parts.iter().flatten().map(|part| part.0[i]).sum(), LIMITS[i]))
+    }
+
+    /// Describes the accounts that have used 95 % of a limit. A gang can be refused before the limit is reached exactly.
+    pub fn full_accounts(&self) -> impl Iterator<Item = String> {
+        let accounts = self.indexes.footprints.0.keys().merge(self.queue.footprints.0.keys());
+        accounts.dedup().filter_map(|account| {
+            let mut amounts = self.footprint_of(account).into_iter();
+            let (have, (what, limit)) =
+                amounts.find(|(have, (_, most))| *have >= most / 20 * 19)?;
+            Some(format!(
+                "{account} has {have} {what}; the limit of an ordinary account is {limit}"
+            ))
+        })
+    }
+}
+
+impl Change<'_> {
+    /// Refuses new objects with which an ordinary Unix user would exceed a limit of its account.
+    pub(crate) fn check_footprint(&self, more: Footprint) -> Result<(), Refusal> {
+        let caller = self.caller.filter(|_| self.state.feature_level >= LEVEL_ACCOUNTS);
+        let Some(user) = caller.filter(|caller| caller.is_limited_to_own()) else { return Ok(()) };
+        for ((have, (what, limit)), more) in
+            self.state.footprint_of(&user.name).into_iter().zip(more.0)
+        {
+            if more > 0 && have + more > limit {
+                let owner = Owner::of(Some(&user.name));
+                return Err(Refusal::OwnerAtLimit { owner, what, limit: limit as u64 });
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`check_room`], for a limit of which only operators can use the last part.
+    pub(crate) fn check_shared_room(
+        &self,
+        what: &'static str,
+        have: usize,
+        more: usize,
+        limit: usize,
+    ) -> Result<(), Refusal> {
+        let may_use_all = self.is_by_operator() || self.state.feature_level < LEVEL_ACCOUNTS;
+        let reserve = if may_use_all { 0 } else { limit / OPERATOR_RESERVE_DIVISOR };
+        check_room(what, have, more, limit - reserve)
+    }
+}
