@@ -63,12 +63,10 @@ pub(super) fn token_of(headers: &HeaderMap) -> Option<TokenHash> {
 }
 
 impl Api {
-    /// Identifies the caller of a request. `shown` is the identity in the certificate of its connection, and `user`
-    /// the Unix user of a relayed one.
+    /// Identifies the caller of a request. `shown` is the identity of its connection.
     pub(super) async fn identify(
         &self,
         shown: &Caller,
-        user: Option<&Arc<Principal>>,
         certificate: Option<&CertificateId>,
         headers: &HeaderMap,
         deadline: Deadline,
@@ -89,9 +87,8 @@ impl Api {
                 "this cluster needs a client certificate or an access token: use --ca with --cert and --key, \
                  or with --token-file",
             )),
-            (Caller::Known(certified), None) => {
-                let caller = Caller::Known(user.unwrap_or(certified).clone());
-                let certificate = certificate.cloned();
+            (Caller::Known(_), None) => {
+                let (caller, certificate) = (shown.clone(), certificate.cloned());
                 let identity = Authenticated { caller, token: None, certificate };
                 if self.check_valid(&identity).is_err() {
                     self.confirm_tokens(Instant::now(), deadline).await?;

@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use http_body::{Frame, SizeHint};
-use portwarden_net::budget::{CallPermit, ConnectionBudget, RequestBytes, UNCOUNTED_MAX_BYTES};
+use portwarden_net::budget::{ConnectionBudget, RequestBytes, UNCOUNTED_MAX_BYTES};
 use portwarden_net::connections::ConnectInfo;
 use portwarden_server::{CallError, Deadline, RETRY_AFTER};
 use prost::bytes::Bytes;
@@ -41,14 +41,14 @@ impl CallBudget {
     }
 
     /// Counts a call until the permit is dropped. Urgent calls can use additional capacity.
-    pub fn start_call(&self, is_urgent: bool) -> Result<Option<CallPermit<'_>>, Status> {
+    pub fn start_call(&self, is_urgent: bool) -> Result<Option<impl Sized>, Status> {
         let Some(budget) = &self.0 else { return Ok(None) };
         budget.start_call(is_urgent).map(Some).ok_or_else(overloaded)
     }
 
     /// Counts a long poll until the permits are dropped. Returns `None` if the budget for long polls is used up, and
     /// the call must respond at once.
-    pub fn hold_call(&self) -> Option<Option<[CallPermit<'_>; 3]>> {
+    pub fn hold_call(&self) -> Option<Option<impl Sized>> {
         self.0.as_ref().map_or(Some(None), |budget| budget.hold_call().map(Some))
     }
 
@@ -95,6 +95,11 @@ impl CallBudget {
                 budget.close();
             }
         });
+    }
+
+    /// Whether a response of this size needs [`CallBudget::count_response`].
+    pub fn counts_unsent(&self, bytes: usize) -> bool {
+        self.0.as_ref().is_some_and(|budget| budget.counts_unsent(bytes))
     }
 
     /// Counts the bytes of a response until they have been sent, and then returns the permits.
@@ -208,7 +213,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ResponseBody<
         let ResponseBody { body, budget, permits } = self.get_mut();
         let frame = ready!(Pin::new(body).poll_frame(cx));
         let counted = |data: Bytes| match &*budget {
-            Some(budget) if data.len() > UNCOUNTED_MAX_BYTES => {
+            Some(budget) if budget.counts_unsent(data.len()) => {
                 budget.count_unsent(data, permits.clone())
             }
             _ => data,

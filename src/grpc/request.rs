@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::TryFutureExt as _;
 use http_body::Body as _;
-use portwarden_net::budget::UNCOUNTED_MAX_BYTES;
 use portwarden_net::connections::{Caller, ConnectInfo};
 use portwarden_proto::{BytesCodec, methods, v1};
 use prost::bytes::Bytes;
@@ -93,15 +92,13 @@ impl Router {
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
         let (shown, connection) = (&client.caller, client.connection.as_ref());
-        let user = connection.and_then(|connection| connection.user.as_ref());
         let address = connection.and_then(|connection| connection.tcp.remote_addr());
         let (path, headers) = (request.uri().path(), request.headers());
         let arrived = Instant::now();
         let deadline = arrived + timeout_of(headers);
 
         let certificate = connection.and_then(|connection| connection.certificate.as_ref());
-        let identity =
-            self.services.api.identify(shown, user, certificate, headers, deadline).await;
+        let identity = self.services.api.identify(shown, certificate, headers, deadline).await;
         let identity = match identity {
             Ok(identity) => identity,
             Err(status) => {
@@ -179,7 +176,7 @@ impl Router {
 
         // JSON is larger than the encoded message, and its body has a known size.
         let json_bytes = response.body().size_hint().exact().unwrap_or(0);
-        if json_bytes.max(response_bytes.into_inner() as u64) <= UNCOUNTED_MAX_BYTES as u64 {
+        if !budget.counts_unsent((json_bytes as usize).max(response_bytes.into_inner())) {
             return Ok(response);
         }
         let permits = call.large_response.map(|large| large.permits);

@@ -22,11 +22,13 @@ use axum::response::Response;
 use axum::routing::get;
 use axum::serve::ListenerExt as _;
 use futures::future::LocalBoxFuture;
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, stream};
 use metrics::gauge;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use portwarden_identity::{Principal, Role};
-use portwarden_net::connections::{self, Caller, Connection, Kind, tcp_incoming};
+use portwarden_net::connections::{
+    self, Caller, Connection, Entrance, Kind, local_incoming, tcp_incoming,
+};
 use portwarden_net::tls::{NodeTls, ServerTls};
 use portwarden_proto::{Precondition, methods, v1};
 use portwarden_server::{LocalCalls as _, Node, NodeConfig, StartError, formation, telemetry};
@@ -176,6 +178,8 @@ impl axum::serve::Listener for HttpListener {
 /// A running server. Call [`Server::stop`] to end it cleanly.
 pub struct Server {
     pub node: Node,
+    /// Takes the connections of local users. `None` for [`Server::of`].
+    pub local: Option<Entrance>,
     services: Services,
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
@@ -216,7 +220,9 @@ impl Server {
             let for_clients =
                 server_tls.clone().map(|tls| if is_local { tls.optional() } else { tls });
             let clients = tcp_incoming(clients, Kind::Client, for_clients);
-            let mut server = Server::of(node, web, clients).await;
+            let (local, users) = local_incoming();
+            let mut server = Server::of(node, web, stream::select(clients, users)).await;
+            server.local = Some(local);
             server.services.api.inner.is_local.store(is_local, Ordering::Relaxed);
             let (drained, stopping) = (metrics.clone(), stopped(server.stop.subscribe()));
             server.tasks.push(tokio::spawn(drain_histograms(drained, stopping)));
@@ -260,7 +266,13 @@ impl Server {
             tokio::spawn(publish_readiness(node.clone(), readiness, stopped(stopping)));
         let progress_task =
             tokio::spawn(services::watch::send_progress_until_stop(services.api.clone()));
-        Server { node, services, stop, tasks: vec![served, readiness_task, progress_task] }
+        Server {
+            node,
+            local: None,
+            services,
+            stop,
+            tasks: vec![served, readiness_task, progress_task],
+        }
     }
 
     /// The address for clients, as `host:port`.

@@ -12,6 +12,7 @@
 //! The data directory is locked while the process runs. So a second `up` finds the first one, and `down` finds the
 //! process to stop. A start after a crash continues with the same data.
 
+mod accounts;
 mod install;
 mod machine;
 mod options;
@@ -36,7 +37,7 @@ use tracing::{error, warn};
 
 use self::machine::{Machine, Started};
 pub use self::options::Options;
-use self::socket::LocalSocket;
+use self::socket::{LocalSocket, OwnNode};
 use crate::client_config::ClientConfig;
 use crate::error::{MachineError, conflict};
 use crate::node::{Running, until_stopped};
@@ -138,12 +139,12 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
             };
         }
     };
-    let client = machine.client()?;
+    let (client, own) = (machine.client()?, machine.own_node(&started));
     let agent = machine.agent(&client)?.run(stop_signals(1)?);
     tokio::select! {
         ended = run_until_stopped(started, &machine, &client) => ended,
         failed = agent_failure(agent) => Err(failed),
-        Err(failed) = serve_users(&machine, &client, &socket_path, &config_path, report) => Err(failed),
+        Err(failed) = serve_users(&machine, own, &client, &socket_path, &config_path, report) => Err(failed),
     }
 }
 
@@ -170,6 +171,7 @@ fn restore(backup: &Path, machine: &Machine) -> anyhow::Result<Created> {
 /// earlier rely on this (`wait_for_up` in `src/cli/globals.rs`).
 async fn serve_users(
     machine: &Machine,
+    own: Option<OwnNode>,
     client: &Client,
     socket: &Path,
     config_path: &Path,
@@ -192,8 +194,8 @@ async fn serve_users(
     if let Some(shared) = shared.filter(|_| socket == paths::socket(None)) {
         warn!(file = %shared.display(), "other users find this socket only after root has deleted this file");
     }
-    let socket =
-        LocalSocket::bind(socket, &machine.worker())?.serve(client.clone(), machine.client_tls()?);
+    let socket = LocalSocket::bind(socket, &machine.worker())?;
+    let mut tasks = socket.serve(own, client.clone(), machine.client_tls()?);
     // `systemctl start` must not wait for a quorum, because the other machines may be started after it.
     notify_ready();
     let announce = async {
@@ -214,7 +216,7 @@ async fn serve_users(
     };
     tokio::select! {
         failed = announce => failed,
-        never = socket => match never {},
+        Some(Err(panicked)) = tasks.join_next() => Err(panicked.into()),
     }
 }
 

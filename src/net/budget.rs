@@ -15,6 +15,10 @@
 //! All connections with the same name in their certificate or access token belong to one caller. Without TLS callers
 //! have no names, so each connection is a caller of its own.
 //!
+//! An ordinary Unix account has an eighth of the calls and large responses of a caller, and 32 MiB of responses. Root on a
+//! worker's machine can create any number of accounts, so those of one machine together also count as one caller. That leaves
+//! a reserve for operators. Each `run` has a stream or a held call, so an account has 1 024 of each, and a machine 4 096.
+//!
 //! - A request above a limit fails with `OVERLOADED`. A large response waits until the deadline of its call. A call
 //!   of `Await` is answered at once.
 //! - A finished response cannot be refused, because the change that it reports is made. If clients do not read their
@@ -22,6 +26,7 @@
 //! - Messages up to [`UNCOUNTED_MAX_BYTES`] do not count. The limits on calls are enough for them.
 
 use std::collections::BTreeMap;
+use std::iter::once;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
@@ -59,6 +64,14 @@ pub const HELD_PER_CALLER_MAX: usize = 4_096;
 pub const HELD_MAX: usize = 65_536;
 /// Maximum size of the responses on one node that are not sent yet.
 pub const UNSENT_MAX_BYTES: usize = 256 << 20;
+/// The same limit for an ordinary Unix account, whose small responses count too.
+pub const UNSENT_PER_ACCOUNT_MAX_BYTES: usize = 32 << 20;
+/// An estimate of the memory that the HTTP library needs for a stream with a small response.
+const STREAM_BYTES: usize = 2 << 10;
+/// An ordinary Unix account has this part of the limits of a caller.
+const ACCOUNT_DIVISOR: usize = 8;
+/// The accounts of one machine together have this many times the streams of one.
+const MACHINE_STREAMS_FACTOR: usize = 4;
 /// Messages up to this size do not count. All renewals of leases are smaller.
 pub const UNCOUNTED_MAX_BYTES: usize = 16 << 10;
 /// The number of names at which the map of callers is first cleaned.
@@ -82,7 +95,7 @@ struct Callers {
 }
 
 impl Callers {
-    fn find(&mut self, name: &Arc<str>) -> Arc<CallerBudget> {
+    fn find(&mut self, name: &str, create: impl FnOnce() -> CallerBudget) -> Arc<CallerBudget> {
         if let Some(budget) = self.by_name.get(name).and_then(Weak::upgrade) {
             budget.connections.fetch_add(1, Relaxed);
             return budget;
@@ -91,8 +104,8 @@ impl Callers {
             self.by_name.retain(|_, budget| budget.strong_count() > 0);
             self.clean_at = NAMES_MIN + 2 * self.by_name.len();
         }
-        let budget = Arc::<CallerBudget>::default();
-        self.by_name.insert(name.clone(), Arc::downgrade(&budget));
+        let budget = Arc::new(create());
+        self.by_name.insert(name.into(), Arc::downgrade(&budget));
         budget
     }
 }
@@ -129,6 +142,8 @@ pub struct ConnectionBudget {
     node: Arc<NodeBudget>,
     /// Set by the first request.
     caller: OnceLock<Arc<CallerBudget>>,
+    /// Set if the client is an ordinary Unix user. `caller` then stands for all such users of its machine.
+    account: OnceLock<Arc<CallerBudget>>,
     id: u64,
     closing: Arc<CloseSignal>,
     held_calls: AtomicUsize,
@@ -142,6 +157,7 @@ impl ConnectionBudget {
         Arc::new(ConnectionBudget {
             node,
             caller: OnceLock::new(),
+            account: OnceLock::new(),
             id: slot.id(),
             closing: slot.closing().clone(),
             held_calls: AtomicUsize::new(0),
@@ -152,10 +168,21 @@ impl ConnectionBudget {
     }
 
     /// Sets the caller that uses the connection. Only the first call has an effect: a connection with several access
-    /// tokens counts for the owner of the first one.
-    pub fn set_caller(&self, caller: &Caller) {
+    /// tokens counts for the owner of the first one. `machine` is the name in the certificate of the connection.
+    pub fn set_caller(&self, caller: &Caller, machine: &str) {
+        let permits = |count| Arc::new(Semaphore::new(count));
+        let mut callers = guard(&self.node.callers);
         self.caller.get_or_init(|| match caller.principal() {
-            Some(principal) => guard(&self.node.callers).find(&principal.name),
+            Some(user) if user.is_limited_to_own() => {
+                let large_responses = permits(LARGE_PER_CALLER_MAX / ACCOUNT_DIVISOR);
+                let account = || CallerBudget { large_responses, ..CallerBudget::default() };
+                let _ =
+                    self.account.set(callers.find(&format!("{} of {machine}", user.name), account));
+                let streams = permits(WATCHES_PER_CALLER_MAX * MACHINE_STREAMS_FACTOR);
+                let all = || CallerBudget { streams, ..CallerBudget::default() };
+                callers.find(&format!("the users of {machine}"), all)
+            }
+            Some(principal) => callers.find(&principal.name, CallerBudget::default),
             None => Arc::default(),
         });
     }
@@ -170,30 +197,50 @@ impl ConnectionBudget {
     }
 
     /// Starts a call, which lasts until the permit is dropped. Returns `None` if the caller has too many calls.
-    pub fn start_call(&self, is_urgent: bool) -> Option<CallPermit<'_>> {
+    pub fn start_call(&self, is_urgent: bool) -> Option<impl Sized> {
         let urgent = if is_urgent { URGENT_CALLS_PER_CALLER_MAX } else { 0 };
-        CallPermit::acquire(&self.caller().calls, CALLS_PER_CALLER_MAX + urgent)
+        let limit = CALLS_PER_CALLER_MAX + urgent;
+        self.acquire(|caller| &caller.calls, limit, limit / ACCOUNT_DIVISOR)
+    }
+
+    /// Counts a call against a limit of the caller, and against the `share` of it that an account has.
+    fn acquire(
+        &self,
+        count: fn(&CallerBudget) -> &AtomicUsize,
+        limit: usize,
+        share: usize,
+    ) -> Option<impl Sized> {
+        let of_account = match self.account.get() {
+            Some(account) => Some(CallPermit::acquire(count(account), share)?),
+            None => None,
+        };
+        Some((CallPermit::acquire(count(self.caller()), limit)?, of_account))
+    }
+
+    /// The budget of the account, if there is one, and that of the caller.
+    fn callers(&self) -> impl Iterator<Item = &CallerBudget> {
+        self.account.get().map(|account| &**account).into_iter().chain([self.caller()])
     }
 
     /// Starts a long poll, which counts against its own limits and not those of ordinary calls. Returns `None` if there
     /// are too many.
-    pub fn hold_call(&self) -> Option<[CallPermit<'_>; 3]> {
-        Some([
+    pub fn hold_call(&self) -> Option<impl Sized> {
+        Some((
             CallPermit::acquire(&self.held_calls, HELD_PER_CONNECTION_MAX)?,
-            CallPermit::acquire(&self.caller().held_calls, HELD_PER_CALLER_MAX)?,
+            self.acquire(|caller| &caller.held_calls, HELD_PER_CALLER_MAX, WATCHES_PER_CALLER_MAX)?,
             CallPermit::acquire(&self.node.held_calls, HELD_MAX)?,
-        ])
+        ))
     }
 
     /// The permits that a call needs before its large response is built.
-    pub fn large_responses(&self) -> [&Arc<Semaphore>; 2] {
-        [&self.large_responses, &self.caller().large_responses]
+    pub fn large_responses(&self) -> Vec<&Arc<Semaphore>> {
+        once(&self.large_responses).chain(self.callers().map(|it| &it.large_responses)).collect()
     }
 
     /// Starts a stream, which lasts until the permits are dropped. Returns `None` if there are too many streams.
     pub fn start_stream(&self) -> Option<Vec<OwnedSemaphorePermit>> {
-        let levels = [&self.streams, &self.caller().streams];
-        levels.into_iter().map(|level| level.clone().try_acquire_owned().ok()).collect()
+        let levels = once(&self.streams).chain(self.callers().map(|caller| &caller.streams));
+        levels.map(|level| level.clone().try_acquire_owned().ok()).collect()
     }
 
     /// Closes the connection.
@@ -210,9 +257,14 @@ impl ConnectionBudget {
         ]
     }
 
+    /// Whether a part of a response with this size must be counted.
+    pub fn counts_unsent(&self, bytes: usize) -> bool {
+        bytes > UNCOUNTED_MAX_BYTES || self.account.get().is_some()
+    }
+
     /// Counts a part of a response until it has been sent, and then drops `permits`.
     pub fn count_unsent(self: &Arc<Self>, data: Bytes, permits: impl Send + 'static) -> Bytes {
-        guard(&self.node.unsent).add(self, data.len());
+        guard(&self.node.unsent).add(self, data.len().max(STREAM_BYTES));
         Bytes::from_owner(Counted { data, budget: self.clone(), _permits: permits })
     }
 }
@@ -226,7 +278,7 @@ impl Drop for ConnectionBudget {
 }
 
 /// A call in progress.
-pub struct CallPermit<'a>(&'a AtomicUsize);
+struct CallPermit<'a>(&'a AtomicUsize);
 
 impl CallPermit<'_> {
     fn acquire(calls: &AtomicUsize, limit: usize) -> Option<CallPermit<'_>> {
@@ -292,7 +344,7 @@ impl<T> AsRef<[u8]> for Counted<T> {
 
 impl<T> Drop for Counted<T> {
     fn drop(&mut self) {
-        guard(&self.budget.node.unsent).remove(self.budget.id, self.data.len());
+        guard(&self.budget.node.unsent).remove(self.budget.id, self.data.len().max(STREAM_BYTES));
     }
 }
 
@@ -317,7 +369,7 @@ impl Unsent {
         let connection = self.connections.entry(budget.id).or_insert_with(|| UnsentOfConnection {
             bytes: 0,
             is_closing: false,
-            caller: budget.caller.get_or_init(Arc::default).clone(),
+            caller: budget.account.get().unwrap_or(budget.caller.get_or_init(Arc::default)).clone(),
             closing: budget.closing.clone(),
         });
         connection.bytes += bytes;
@@ -325,8 +377,13 @@ impl Unsent {
             connection.caller.unsent_bytes.fetch_add(bytes, Relaxed);
             self.bytes += bytes;
         }
+        if let Some(account) = budget.account.get()
+            && account.unsent_bytes.load(Relaxed) > UNSENT_PER_ACCOUNT_MAX_BYTES
+        {
+            self.close_largest(|caller| Arc::ptr_eq(caller, account));
+        }
         while self.bytes > UNSENT_MAX_BYTES {
-            self.close_largest();
+            self.close_largest(|_| true);
         }
     }
 
@@ -342,9 +399,9 @@ impl Unsent {
         }
     }
 
-    /// Closes the connection with the most unsent bytes, of the caller with the most.
-    fn close_largest(&mut self) {
-        let open = self.connections.values_mut().filter(|connection| !connection.is_closing);
+    /// Closes the connection with the most unsent bytes, of the caller with the most among the selected ones.
+    fn close_largest(&mut self, selects: impl Fn(&Arc<CallerBudget>) -> bool) {
+        let open = self.connections.values_mut().filter(|it| !it.is_closing && selects(&it.caller));
         let largest = open.max_by_key(|connection| {
             (connection.caller.unsent_bytes.load(Relaxed), connection.bytes)
         });
@@ -387,13 +444,16 @@ mod tests {
         fn open(&self, name: &str) -> (Slot, Arc<ConnectionBudget>) {
             let slot = self.pool.enter().expect("there are free slots");
             let budget = ConnectionBudget::new(self.node.clone(), &slot);
-            budget.set_caller(&match name {
-                "" => Caller::Unchecked,
-                _ => {
-                    let principal = Principal::new(name, Role::Reader, Scope::default());
-                    Caller::Known(Arc::new(principal.expect("a valid name")))
-                }
-            });
+            budget.set_caller(
+                &match name {
+                    "" => Caller::Unchecked,
+                    _ => {
+                        let principal = Principal::new(name, Role::Reader, Scope::default());
+                        Caller::Known(Arc::new(principal.expect("a valid name")))
+                    }
+                },
+                "machine",
+            );
             (slot, budget)
         }
     }
@@ -506,5 +566,33 @@ mod tests {
         drop(held);
         let unsent = guard(&connections.node.unsent);
         assert_eq!((unsent.bytes, unsent.connections.len()), (0, 0));
+    }
+
+    #[test]
+    fn accounts_have_a_part_of_the_calls_of_their_machine() {
+        let connections = Connections::new();
+        let open = |number: usize| connections.open(&format!("unix:{number}")).1;
+        let accounts: Vec<_> = (0..ACCOUNT_DIVISOR).map(open).collect();
+        let mut held = Vec::new();
+        for (number, account) in accounts.iter().enumerate() {
+            let share = 0..CALLS_PER_CALLER_MAX / ACCOUNT_DIVISOR;
+            held.extend(share.map(|_| account.start_call(false).unwrap()));
+            assert!(open(number).start_call(false).is_none());
+        }
+        assert!(open(ACCOUNT_DIVISOR).start_call(false).is_none());
+        assert!(connections.open("operator").1.start_call(false).is_some());
+    }
+
+    #[test]
+    fn small_unread_responses_close_only_a_connection_of_their_account() {
+        let connections = Connections::new();
+        let [ann, bob] = ["unix:ann", "unix:bob"].map(|name| connections.open(name));
+        let mut held = Vec::new();
+        for _ in 0..UNSENT_PER_ACCOUNT_MAX_BYTES / STREAM_BYTES {
+            held.extend([&ann.1, &bob.1].map(|budget| budget.count_unsent("x".into(), ())));
+        }
+        assert!(!is_closed(&ann.0));
+        held.push(ann.1.count_unsent("x".into(), ()));
+        assert!(is_closed(&ann.0) && !is_closed(&bob.0));
     }
 }

@@ -35,11 +35,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::stream::{self, Stream};
 use metrics::{counter, gauge};
 use portwarden_identity::{CertificateId, Principal, Role};
 use portwarden_runtime::guard;
 use portwarden_transport::coalesce::Coalesced;
+use portwarden_transport::tls::TUNNEL_PROTOCOL;
 use rustix::net::sockopt::set_tcp_user_timeout;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -51,6 +53,7 @@ use tracing::{debug, warn};
 use super::budget::{ConnectionBudget, NodeBudget};
 use super::handshakes::{Accepted, HANDSHAKES_MAX, Handshakes, source_of};
 use super::pool::{Slot, SlotPool};
+use super::relay::{ByteStream, serve_tunnels};
 use super::tls::{ServerTls, Socket, id_of};
 
 /// Maximum number of open client connections. If the process can open fewer than twice as many files, the limit is
@@ -141,11 +144,54 @@ fn limited_incoming(
 ) -> impl Stream<Item = io::Result<Connection>> {
     let handshakes = HANDSHAKES_MAX.min(raise_file_limit() / 32).max(1);
     let limits = Arc::new(Limits::new(max, handshakes, kind, tls));
-    accept(listener, kind)
-        .map(move |tcp| admit(limits.clone(), tcp))
+    let (queue, tunnels) = unbounded();
+    let listener = accept(listener, kind)
+        .map(move |tcp| admit(Entrance { limits: limits.clone(), queue: queue.clone() }, tcp))
         // The extra connection can wait for a slot, and so evict the oldest handshake.
         .buffer_unordered(handshakes + 1)
-        .filter_map(ready)
+        .filter_map(ready);
+    stream::select(listener, tunnels).map(Ok)
+}
+
+/// Creates a listener within this process, for the Unix users of its machine. It shares no limit with the TCP listeners.
+pub fn local_incoming() -> (Entrance, impl Stream<Item = io::Result<Connection>>) {
+    let limits = Arc::new(Limits::new(CONNECTIONS_MAX, 1, Kind::Client, None));
+    let (queue, connections) = unbounded();
+    (Entrance { limits, queue }, connections.map(Ok))
+}
+
+/// Adds the connections of Unix users to a listener. They are identified already, and so need no handshake.
+#[derive(Clone)]
+pub struct Entrance {
+    limits: Arc<Limits>,
+    /// Each connection in the queue has a slot, so the queue is bounded.
+    queue: UnboundedSender<Connection>,
+}
+
+impl Entrance {
+    /// Adds a connection of a user of the machine with this certificate. It is closed if the listener is full or has stopped.
+    /// `carrier` is the connection of the machine, if the stream is a tunnel in it.
+    pub fn admit(
+        &self,
+        stream: Box<dyn ByteStream>,
+        user: Principal,
+        machine: Option<CertificateId>,
+        carrier: Option<ConnectInfo>,
+    ) {
+        let caller = Caller::Known(Arc::new(user));
+        let Some(open) = self.limits.enter(&caller, None) else { return };
+        let in_process = TcpConnectInfo { local_addr: None, remote_addr: None };
+        let info = ConnectInfo {
+            tcp: carrier.as_ref().map_or(in_process, |carrier| carrier.tcp.clone()),
+            carrier: carrier.map(Arc::new),
+            caller,
+            certificate: machine,
+            has_tls: true,
+            has_agreed_on_http2: false,
+            open: Arc::new(open),
+        };
+        let _ = self.queue.unbounded_send(Connection::over(stream, info));
+    }
 }
 
 /// Accepts TCP connections, and continues after errors.
@@ -182,15 +228,25 @@ struct Limits {
     budget: Arc<NodeBudget>,
 }
 
-/// Identifies the client of a new connection, and gives the connection a slot. Returns `None` if it is refused.
-async fn admit(limits: Arc<Limits>, tcp: TcpStream) -> Option<io::Result<Connection>> {
-    let (kind, from) = (limits.kind, tcp.peer_addr().ok());
-    match limits.secure(tcp).await {
-        Ok((socket, caller, user)) => {
-            let open = limits.enter(&caller, from)?;
-            let mut connection = Connection::new(socket, caller, open);
-            connection.info.user = user.map(Arc::new);
-            Some(Ok(connection))
+/// Identifies the client of a new connection, and gives the connection a slot. Returns `None` if it is refused, or if
+/// it only carries tunnels.
+async fn admit(entrance: Entrance, tcp: TcpStream) -> Option<Connection> {
+    let (kind, from) = (entrance.limits.kind, tcp.peer_addr().ok());
+    match entrance.limits.secure(tcp).await {
+        Ok((socket, caller)) => {
+            let open = entrance.limits.enter(&caller, from)?;
+            let has_tunnels = matches!(&socket, Socket::Right(tls) if tls.get_ref().1.alpn_protocol() == Some(TUNNEL_PROTOCOL));
+            let connection = Connection::new(socket, caller, open);
+            if !has_tunnels {
+                return Some(connection);
+            }
+            let carrier = connection.info.clone();
+            let machine =
+                Principal::clone(carrier.caller.principal().filter(|_| kind == Kind::Client)?);
+            tokio::spawn(serve_tunnels(connection, machine, move |tunnel, user| {
+                entrance.admit(tunnel, user, carrier.certificate.clone(), Some(carrier));
+            }));
+            None
         }
         Err(refusal) => {
             counter!("portwarden_handshakes_failed_total", "kind" => kind.name()).increment(1);
@@ -213,15 +269,15 @@ impl Limits {
         }
     }
 
-    /// Performs the TLS handshake, if the listener uses TLS. Also returns the user of a relayed connection.
-    async fn secure(&self, tcp: TcpStream) -> io::Result<(Socket, Caller, Option<Principal>)> {
-        let Some(tls) = &self.tls else { return Ok((Socket::Left(tcp), Caller::Unchecked, None)) };
-        let Accepted { socket, principal, user } = self.handshakes.perform(tls, tcp).await?;
+    /// Performs the TLS handshake, if the listener uses TLS.
+    async fn secure(&self, tcp: TcpStream) -> io::Result<(Socket, Caller)> {
+        let Some(tls) = &self.tls else { return Ok((Socket::Left(tcp), Caller::Unchecked)) };
+        let Accepted { socket, principal } = self.handshakes.perform(tls, tcp).await?;
         if self.kind == Kind::Peer && !principal.as_ref().is_some_and(is_node) {
             return Err(io::Error::other("the caller has no certificate of a node"));
         }
         let caller = principal.map_or(Caller::Anonymous, |known| Caller::Known(Arc::new(known)));
-        Ok((socket, caller, user))
+        Ok((socket, caller))
     }
 
     /// Takes a slot for a connection. If none is free, this closes an older connection, or refuses the new one.
@@ -348,11 +404,11 @@ impl OpenConnection {
         }
     }
 
-    fn set_proven(&self, caller: &Caller) {
+    fn set_proven(&self, caller: &Caller, certificate: Option<&CertificateId>) {
         if self.is_proven.swap(true, Ordering::Relaxed) {
             return;
         }
-        self.budget.set_caller(caller);
+        self.budget.set_caller(caller, certificate.map_or("", |id| &id.name));
         let is_within_share = self.budget.connections_of_caller() <= self.slot.share();
         if self.kind != Kind::Http && is_within_share {
             self.slot.keep();
@@ -370,12 +426,13 @@ impl Drop for OpenConnection {
 #[derive(Clone)]
 pub struct ConnectInfo {
     pub tcp: TcpConnectInfo,
-    /// The identity in the certificate of the client.
+    /// The identity in the certificate of the client, or the Unix user for whom the client [relays](super::relay).
     pub caller: Caller,
     /// The certificate of the client. The cluster can revoke it while the connection is open.
     pub certificate: Option<CertificateId>,
-    /// The Unix user for whom the client [relays](super::relay) this connection. The requests have its identity.
-    pub user: Option<Arc<Principal>>,
+    /// The connection in which this one is a tunnel.
+    carrier: Option<Arc<ConnectInfo>>,
+    /// Also set for the connections of Unix users, which never cross a network without TLS.
     pub has_tls: bool,
     /// Whether both sides have agreed on HTTP/2 in the TLS handshake.
     pub has_agreed_on_http2: bool,
@@ -385,18 +442,9 @@ pub struct ConnectInfo {
 impl ConnectInfo {
     /// Records that a request of this connection was authenticated, or did not need to be. From then on, the connection
     /// cannot be evicted, unless its caller has more than half of the slots or it is on the HTTP listener.
-    ///
-    /// Root on a worker's machine can create any number of users, and would get a budget for each. So all users of a
-    /// machine count as one caller, unless the machine is an admin.
     pub fn set_proven(&self, caller: &Caller) {
-        match (&self.user, self.caller.principal()) {
-            (Some(user), Some(machine)) if machine.role != Role::Admin => {
-                let name = format!("the users of {}", machine.name).into();
-                self.open
-                    .set_proven(&Caller::Known(Arc::new(Principal { name, ..(**user).clone() })));
-            }
-            _ => self.open.set_proven(caller),
-        }
+        self.open.set_proven(caller, self.certificate.as_ref());
+        self.carrier.iter().for_each(|carrier| carrier.set_proven(&carrier.caller));
     }
 
     pub fn budget(&self) -> &Arc<ConnectionBudget> {
@@ -416,7 +464,7 @@ impl fmt::Debug for ConnectInfo {
 
 /// An accepted connection. It has its slot until it and all its requests are dropped.
 pub struct Connection {
-    socket: Coalesced<Socket>,
+    socket: Coalesced<Box<dyn ByteStream>>,
     info: ConnectInfo,
     /// The connection is closed if it sends nothing until then. `None`: no limit.
     idle_limit: Option<Pin<Box<Sleep>>>,
@@ -427,11 +475,6 @@ pub struct Connection {
 
 impl Connection {
     fn new(socket: Socket, caller: Caller, open: OpenConnection) -> Connection {
-        // The HTTP listener has no deadline for authentication: health checks need no credential, and their connections
-        // can always be evicted.
-        let is_anonymous = caller == Caller::Anonymous && open.kind != Kind::Http;
-        let limit = if is_anonymous { AUTHENTICATION_TIMEOUT } else { PREFACE_TIMEOUT };
-        let until = Instant::now() + limit;
         let (tcp, tls) = match &socket {
             Socket::Left(tcp) => (tcp, None),
             Socket::Right(tls) => (tls.get_ref().0, Some(tls.get_ref().1)),
@@ -440,11 +483,20 @@ impl Connection {
             tcp: tcp.connect_info(),
             caller,
             certificate: tls.and_then(|tls| tls.peer_certificates()?.first()).and_then(id_of),
-            user: None,
+            carrier: None,
             has_tls: tls.is_some(),
             has_agreed_on_http2: tls.is_some_and(|tls| tls.alpn_protocol() == Some(b"h2")),
             open: Arc::new(open),
         };
+        Connection::over(Box::new(socket), info)
+    }
+
+    fn over(socket: Box<dyn ByteStream>, info: ConnectInfo) -> Connection {
+        // The HTTP listener has no deadline for authentication: health checks need no credential, and their connections
+        // can always be evicted.
+        let is_anonymous = info.caller == Caller::Anonymous && info.open.kind != Kind::Http;
+        let limit = if is_anonymous { AUTHENTICATION_TIMEOUT } else { PREFACE_TIMEOUT };
+        let until = Instant::now() + limit;
         Connection {
             socket: Coalesced::new(socket),
             info,
@@ -669,7 +721,7 @@ mod tests {
         let open = |name| {
             let caller = caller(name, Role::Reader);
             let open = limits.enter(&caller, None)?;
-            open.set_proven(&caller);
+            open.set_proven(&caller, None);
             Some(open)
         };
         let mut held: Vec<_> = (0..4).map(|_| open("a")).collect();

@@ -42,10 +42,8 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// A connection after its handshake.
 pub struct Accepted {
     pub socket: Socket,
-    /// The identity in the certificate of the client, if it has one.
+    /// The identity in the certificate of the client, or the Unix user for whom the client relays the connection.
     pub principal: Option<Principal>,
-    /// The Unix user for whom the client relays the connection.
-    pub user: Option<Principal>,
 }
 
 /// The slots for handshakes on one listener.
@@ -167,11 +165,11 @@ impl Handshakes {
 
 async fn accept(tls: &ServerTls, tcp: TcpStream, first_byte: u8) -> io::Result<Accepted> {
     if tls.is_optional && first_byte != TLS_HANDSHAKE {
-        return Ok(Accepted { socket: Socket::Left(tcp), principal: None, user: None });
+        return Ok(Accepted { socket: Socket::Left(tcp), principal: None });
     }
     let (mut stream, principal) = tls.accept(tcp).await?;
     let user = read_user(&mut stream, principal.as_ref()).await?;
-    Ok(Accepted { socket: Socket::Right(Box::new(stream.into())), principal, user })
+    Ok(Accepted { socket: Socket::Right(Box::new(stream.into())), principal: user.or(principal) })
 }
 
 fn overtaken() -> io::Error {

@@ -4,7 +4,7 @@
 //!   close when there are too many.
 //! - [`budget`] limits how much of a node one caller can use.
 //! - [`tls`] accepts TLS connections, identifies callers by their certificates, and signs certificates.
-//! - [`relay`] identifies the Unix user for whom a machine relays a connection.
+//! - [`relay`] carries the connections of Unix users from their machine to a node.
 //! - [`request_id`] keeps the id of the current request, for the logs.
 
 pub mod budget;

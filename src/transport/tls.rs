@@ -16,7 +16,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
-    ConfigBuilder, ConfigSide, Error, NamedGroup, RootCertStore, WantsVerifier, WantsVersions,
+    ConfigBuilder, ConfigSide, Error, RootCertStore, WantsVerifier, WantsVersions,
 };
 use tokio_rustls::{TlsConnector, TlsStream, client};
 use tokio_util::either::Either;
@@ -24,8 +24,8 @@ use tracing::warn;
 
 use super::reloaded::Reloaded;
 
-/// The application protocol (ALPN) of a connection that a machine relays for one of its users.
-pub const RELAY_PROTOCOL: &[u8] = b"portwarden-user";
+/// The application protocol (ALPN) of the connection through which a machine relays those of its users.
+pub const TUNNEL_PROTOCOL: &[u8] = b"portwarden-tunnels";
 
 /// A PEM file that cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -57,16 +57,8 @@ pub fn invalid(file: &Path, problem: impl fmt::Display) -> TlsError {
 /// certificate if it has one.
 #[derive(Clone)]
 pub struct ClientTls {
-    connector: Arc<Reloaded<Connectors>>,
+    connector: Arc<Reloaded<TlsConnector>>,
     accepts: Option<Arc<ServerCheck>>,
-}
-
-#[derive(Clone)]
-struct Connectors {
-    network: TlsConnector,
-    /// Offers no P-384, which a node prefers although it takes most of the time of a handshake. Its larger security
-    /// margin protects recorded traffic, and a connection within one machine crosses no network.
-    same_host: TlsConnector,
 }
 
 /// Decides about the certificate of a server, after the usual checks.
@@ -79,7 +71,7 @@ impl fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    fn new(connector: Arc<Reloaded<Connectors>>) -> ClientTls {
+    fn new(connector: Arc<Reloaded<TlsConnector>>) -> ClientTls {
         ClientTls { connector, accepts: None }
     }
 
@@ -87,14 +79,14 @@ impl ClientTls {
     pub fn load(ca: PathBuf, own: Option<(PathBuf, PathBuf)>) -> Result<ClientTls, TlsError> {
         let mut files = vec![ca.clone()];
         files.extend(own.iter().flat_map(|(cert, key)| [cert.clone(), key.clone()]));
-        Reloaded::new(files, move || connectors(read_roots(&ca)?, own.as_ref())).map(ClientTls::new)
+        Reloaded::new(files, move || connector(read_roots(&ca)?, own.as_ref())).map(ClientTls::new)
     }
 
     /// Trusts only this CA, and shows no certificate.
     pub fn trusting(ca: CertificateDer<'static>) -> Result<ClientTls, TlsError> {
         let mut roots = RootCertStore::empty();
         roots.add(ca).map_err(|error| invalid(Path::new("the certificate of the CA"), error))?;
-        Reloaded::new(Vec::new(), move || connectors(roots.clone(), None)).map(ClientTls::new)
+        Reloaded::new(Vec::new(), move || connector(roots.clone(), None)).map(ClientTls::new)
     }
 
     /// Makes [`ClientTls::connect`] fail unless `accepts` returns true for the certificate of the server.
@@ -114,7 +106,19 @@ impl ClientTls {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = self.connector.current().network.connect(server_name(host)?, io).await?;
+        self.connect_for(b"h2", host, io).await
+    }
+
+    /// Like [`ClientTls::connect`], with another application protocol than HTTP/2.
+    pub async fn connect_for<IO: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        protocol: &[u8],
+        host: &str,
+        io: IO,
+    ) -> io::Result<client::TlsStream<IO>> {
+        let connector = self.connector.current();
+        let stream =
+            connector.with_alpn(vec![protocol.to_vec()]).connect(server_name(host)?, io).await?;
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         match self.accepts.as_ref().is_none_or(|accepts| shown.is_some_and(|shown| accepts(shown)))
         {
@@ -123,18 +127,6 @@ impl ClientTls {
                 Err(io::Error::other("the cluster has not recorded the certificate of this server"))
             }
         }
-    }
-
-    /// Like [`ClientTls::connect`], with [`RELAY_PROTOCOL`] instead of HTTP/2.
-    pub async fn connect_as_relay(
-        &self,
-        host: &str,
-        tcp: TcpStream,
-    ) -> io::Result<client::TlsStream<TcpStream>> {
-        let Connectors { network, same_host } = self.connector.current();
-        let is_same_host = tcp.peer_addr()?.ip() == tcp.local_addr()?.ip();
-        let connector = if is_same_host { same_host } else { network };
-        connector.with_alpn(vec![RELAY_PROTOCOL.to_vec()]).connect(server_name(host)?, tcp).await
     }
 }
 
@@ -147,25 +139,17 @@ fn server_name(host: &str) -> io::Result<ServerName<'static>> {
     })
 }
 
-fn connectors(
+fn connector(
     roots: RootCertStore,
     own: Option<&(PathBuf, PathBuf)>,
-) -> Result<Connectors, TlsError> {
-    let own = own.map(|(cert, key)| read_own(cert, key)).transpose()?;
-    let own = own.map(|own| Arc::new(SingleCertAndKey::from(own)));
-    let connector = |provider| {
-        let config = tls13(ClientConfig::builder_with_provider(provider));
-        let config = config.with_root_certificates(roots.clone());
-        let mut config = match own.clone() {
-            Some(own) => config.with_client_cert_resolver(own),
-            None => config.with_no_client_auth(),
-        };
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        TlsConnector::from(Arc::new(config))
+) -> Result<TlsConnector, TlsError> {
+    let config =
+        tls13(ClientConfig::builder_with_provider(provider())).with_root_certificates(roots);
+    let config = match own.map(|(cert, key)| read_own(cert, key)).transpose()? {
+        Some(own) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+        None => config.with_no_client_auth(),
     };
-    let mut fast = Arc::unwrap_or_clone(provider());
-    fast.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
-    Ok(Connectors { network: connector(provider()), same_host: connector(fast.into()) })
+    Ok(TlsConnector::from(Arc::new(config)))
 }
 
 /// The cryptography of all connections. rustls also has a default for the whole process, which another library could

@@ -2,6 +2,7 @@
 //!
 //! A test that is slow, or needs root or a tool, is `#[ignore]`d with that reason. CI runs it with `--include-ignored`.
 
+mod accounts;
 mod agent;
 mod agreement;
 mod attacks;

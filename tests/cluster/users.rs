@@ -31,14 +31,14 @@ echo ready
 exec sleep 3600
 "#;
 
-struct Machine {
-    host: Host,
+pub struct Machine {
+    pub host: Host,
     namespaces: Spawned,
 }
 
 impl Machine {
     /// Creates a machine with the users alice, bob and carol. `first_uid` is that of alice.
-    fn new(host: Host, first_uid: u32) -> Machine {
+    pub fn new(host: Host, first_uid: u32) -> Machine {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &host.namespace.0, "sh", "-c", MACHINE, BINARY]);
         command.arg(first_uid.to_string());
@@ -48,7 +48,7 @@ impl Machine {
     }
 
     /// A shell command of a user.
-    fn command(&self, user: &str, line: &str) -> Command {
+    pub fn command(&self, user: &str, line: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.env_clear().env("PATH", "/run/bin:/usr/sbin:/usr/bin:/sbin:/bin");
         command.env("HOME", format!("/home/{user}"));
@@ -58,21 +58,21 @@ impl Machine {
         command
     }
 
-    fn sh(&self, user: &str, line: &str) -> CliOutput {
+    pub fn sh(&self, user: &str, line: &str) -> CliOutput {
         CliOutput::of(&[user, line], &mut self.command(user, line))
     }
 
-    fn cli(&self, user: &str, line: &str) -> CliOutput {
+    pub fn cli(&self, user: &str, line: &str) -> CliOutput {
         self.sh(user, &format!("portwarden {line}"))
     }
 
-    fn spawn(&self, user: &str, line: &str) -> Spawned {
+    pub fn spawn(&self, user: &str, line: &str) -> Spawned {
         let command = self.command(user, &format!("exec portwarden {line}"));
         Spawned::start(&self.host.files, format!("{user}: {line}"), command)
     }
 
     /// Starts portwarden, and waits until it can be used.
-    fn up(&self, user: &str, flags: &str) -> Spawned {
+    pub fn up(&self, user: &str, flags: &str) -> Spawned {
         let up = self.spawn(user, &format!("up {flags}"));
         wait_for("the next steps", || up.stdout().contains("To add another").then_some(()));
         up
@@ -88,14 +88,14 @@ impl Machine {
     }
 
     /// Starts portwarden with a join token of the machine at 10.65.0.1. `role` is `node` or `worker`.
-    fn join(&self, first: &Machine, role: &str, flags: &str) -> Spawned {
+    pub fn join(&self, first: &Machine, role: &str, flags: &str) -> Spawned {
         let token = first.cli("root", &format!("join-token create --role {role}")).stdout();
         self.sh("root", &format!("echo {} >/tmp/join.token", token.trim())).ok();
         self.up("root", &format!("{flags} --join 10.65.0.1 --join-token-file /tmp/join.token"))
     }
 
     /// Starts a program, and waits until its allocation is confirmed.
-    fn run(&self, user: &str, name: &str) -> Spawned {
+    pub fn run(&self, user: &str, name: &str) -> Spawned {
         let run = self.spawn(
             user,
             &format!("run {name} --ports 1 --lease-ttl 6s --listens none -- sleep 300"),

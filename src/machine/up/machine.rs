@@ -24,6 +24,7 @@ use portwarden_storage::DataDir;
 use tracing::warn;
 
 use super::options::Options;
+use super::socket::OwnNode;
 use crate::client_config::ClientConfig;
 use crate::error::{conflict, usage};
 use crate::node::{self, Plan, resolve};
@@ -385,6 +386,13 @@ impl Machine {
         let known = first.chain(self.own_endpoint()).chain(joined).chain(self.stored.nodes.clone());
         let endpoints = known.unique().collect();
         Ok(Client::connect(endpoints, portwarden_client::Options { tls, ..Default::default() })?)
+    }
+
+    /// The node in this process, as the socket needs it.
+    pub fn own_node(&self, started: &Started) -> Option<OwnNode> {
+        let Started::Node(Server { node, local, .. }) = started else { return None };
+        let certificate = self.credentials.client_id();
+        Some(OwnNode { node: node.clone(), entrance: local.clone()?, certificate })
     }
 
     /// Loads the certificate with which the agent and the socket of this machine connect.

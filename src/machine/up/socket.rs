@@ -1,52 +1,66 @@
 //! The Unix socket at which the users of a machine reach the cluster (decision 23).
 //!
-//! The kernel reports the user id of each client (`SO_PEERCRED`). The socket then opens a connection to a node for this
-//! user ([`relay`]), and copies the bytes in both directions. It parses nothing, so it serves gRPC and JSON alike, and the
-//! node checks all rights. The machine needs no node of its own.
+//! The kernel reports the user id of each client (`SO_PEERCRED`). The socket copies the bytes of the client to a node and
+//! back, within the [share of its account](super::accounts). It parses nothing, so it serves gRPC and JSON alike, and the node
+//! checks all rights. No connection needs a handshake or passes a TCP listener, so a flood there cannot delay it:
 //!
-//! A connection goes to the node that has last served the agent of the machine. This node accepts changes, which a
-//! learner or a node without a leader does not. When the agent moves to another node, the socket closes its connections,
-//! and the clients connect again.
+//! - The node in this process serves it, if that node accepts changes or has last served the agent of the machine.
+//! - Otherwise it becomes a [tunnel](portwarden_net::relay) to the node that has last served the agent.
+//!
+//! When its node no longer qualifies, the socket closes the connection, and the client connects again.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs::{self, Permissions};
+use std::future::pending;
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use nix::unistd::{Uid, User, geteuid};
+use nix::unistd::Uid;
+use portwarden_agent::host::accounts::administers;
 use portwarden_client::{Client, ClientTls};
-use portwarden_identity::user_name;
-use portwarden_net::connections::raise_file_limit;
-use portwarden_net::relay;
-use portwarden_runtime::guard;
-use tokio::io::{AsyncBufReadExt as _, BufReader, copy_bidirectional};
-use tokio::net::{TcpStream, UnixListener, UnixStream};
-use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
+use portwarden_identity::{CertificateId, Principal, Role, Scope};
+use portwarden_net::connections::{Entrance, raise_file_limit};
+use portwarden_net::relay::{ByteStream, Tunnels};
+use portwarden_server::Node;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, duplex, split};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
-use tokio_rustls::client::TlsStream;
 use tracing::{debug, warn};
 
+use super::accounts::{Account, Accounts, SENT_PER_SECOND_MAX_BYTES};
 use crate::paths;
 
-/// Maximum number of open connections. Each needs two file descriptors, so the limit is at most a 16th of those. Each
-/// user can have a quarter of the connections, and administrators can always connect.
+/// Maximum number of open connections of ordinary accounts, and at most an eighth of the file descriptors.
 const LOCAL_CONNECTIONS_MAX: usize = 4096;
-/// Maximum number of concurrent handshakes with the nodes. A node evicts handshakes if it has too many.
-const RELAY_HANDSHAKES_MAX: usize = 8;
-/// How long a client can take to send its first byte.
-const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of refused connections that stay open until their clients have read the reason.
+const REFUSALS_MAX: usize = 64;
+/// The size of the buffer for each direction of a connection.
+const BUFFER_BYTES: usize = 4 << 10;
+/// A new connection counts as this many bytes towards the rate of its account, and each read as some more than it has.
+const CONNECTION_COST_BYTES: usize = 1 << 10;
+const READ_COST_BYTES: usize = 64;
+/// This many bytes of responses count as one byte of requests.
+const RESPONSE_DISCOUNT: usize = 32;
 /// How long a node can take to accept a connection, before the socket tries the next one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a connection checks whether the agent has moved to another node.
+/// How often the socket checks whether a node still qualifies.
 const NODE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after a failure to accept a connection. The usual reason is a lack of descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The node in this process.
+pub struct OwnNode {
+    pub node: Node,
+    pub entrance: Entrance,
+    /// The certificate for the users of this machine. They lose their access if the cluster revokes it.
+    pub certificate: Option<CertificateId>,
+}
 
 pub struct LocalSocket(UnixListener);
 
@@ -72,15 +86,50 @@ impl LocalSocket {
         })
     }
 
-    /// Relays all connections. `agent` is the client of the machine's agent, and `tls` has its certificate.
-    pub async fn serve(self, agent: Client, tls: ClientTls) -> Infallible {
-        let slots = Slots::new(LOCAL_CONNECTIONS_MAX.min(raise_file_limit() / 16));
-        let handshakes = Semaphore::new(RELAY_HANDSHAKES_MAX);
-        let relay = Arc::new(Relay { agent, tls, slots, handshakes, started: Instant::now() });
+    /// Serves all connections in tasks of its own, until the result is dropped. `agent` is the client of the machine's
+    /// agent, and `tls` has its certificate.
+    pub fn serve(self, own: Option<OwnNode>, agent: Client, tls: ClientTls) -> JoinSet<Infallible> {
+        let relay = Arc::new(Relay {
+            own,
+            agent,
+            tunnels: watch::Sender::new(None),
+            accounts: Accounts::new(LOCAL_CONNECTIONS_MAX.min(raise_file_limit() / 8)),
+            refusals: Semaphore::new(REFUSALS_MAX),
+            started: Instant::now(),
+        });
+        let mut tasks = JoinSet::new();
+        tasks.spawn(relay.clone().stay_connected(tls));
+        tasks.spawn(relay.accept(self.0));
+        tasks
+    }
+}
+
+/// Creates the directory of the socket, which all users can enter. Fails if it belongs to another user, who could replace
+/// the socket.
+fn create_dir(dir: &Path) -> anyhow::Result<()> {
+    paths::create_public_dir(dir)?;
+    let owner = Uid::from_raw(fs::symlink_metadata(dir)?.uid());
+    ensure!(administers(owner), "the directory belongs to the user with the id {owner}");
+    Ok(())
+}
+
+struct Relay {
+    own: Option<OwnNode>,
+    agent: Client,
+    /// The open connection to a node on another machine.
+    tunnels: watch::Sender<Option<Tunnels>>,
+    accounts: Accounts,
+    refusals: Semaphore,
+    /// All connections time their checks from here, so one wake-up of the process serves them all.
+    started: Instant,
+}
+
+impl Relay {
+    async fn accept(self: Arc<Self>, listener: UnixListener) -> Infallible {
         loop {
-            match self.0.accept().await {
+            match listener.accept().await {
                 Ok((client, _)) => {
-                    let relay = relay.clone();
+                    let relay = self.clone();
                     tokio::spawn(async move {
                         if let Err(error) = relay.serve(client).await {
                             debug!("closed the connection of a local user: {error:#}");
@@ -94,131 +143,133 @@ impl LocalSocket {
             }
         }
     }
-}
 
-/// Creates the directory of the socket, which all users can enter. Fails if it belongs to another user, who could replace
-/// the socket.
-fn create_dir(dir: &Path) -> anyhow::Result<()> {
-    paths::create_public_dir(dir)?;
-    let owner = Uid::from_raw(fs::symlink_metadata(dir)?.uid());
-    ensure!(administers(owner), "the directory belongs to the user with the id {owner}");
-    Ok(())
-}
-
-fn administers(user: Uid) -> bool {
-    user.is_root() || user == geteuid()
-}
-
-struct Relay {
-    agent: Client,
-    tls: ClientTls,
-    slots: Slots,
-    handshakes: Semaphore,
-    /// All connections time their checks from here, so one wake-up of the process serves them all.
-    started: Instant,
-}
-
-impl Relay {
-    /// Relays one connection until one side closes it, or the agent moves to another node.
-    async fn serve(&self, client: UnixStream) -> anyhow::Result<()> {
-        let uid = Uid::from_raw(client.peer_cred()?.uid());
-        let _slot = self.slots.take(uid).context("too many connections")?;
-        // Commands connect without a request, to find out whether portwarden runs.
-        let mut client = BufReader::new(client);
-        if timeout(FIRST_BYTE_TIMEOUT, client.fill_buf()).await??.is_empty() {
-            return Ok(());
-        }
-        // The lookup can wait for a directory service.
-        let account = spawn_blocking(move || User::from_uid(uid)).await??;
-        let user = user_name(uid.as_raw(), account.as_ref().map(|account| &*account.name));
-        let endpoints = self.agent.endpoints();
-        let mut node = self.connect(&endpoints, &user, administers(uid)).await?;
-        let agent_moved = async {
-            let mut checks = interval_at(self.started, NODE_CHECK_INTERVAL);
-            checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-            while endpoints.first() == Some(&self.agent.last_endpoint()) {
-                checks.tick().await;
+    /// Keeps a connection open while the agent uses a node on another machine: to that node, or else to the next one.
+    async fn stay_connected(self: Arc<Self>, tls: ClientTls) -> Infallible {
+        loop {
+            let endpoints = self.agent.endpoints();
+            for endpoint in endpoints.iter().filter(|_| !self.agent_uses_own_node()) {
+                let connected = timeout(CONNECT_TIMEOUT, Tunnels::connect(&tls, endpoint)).await;
+                match connected.map_err(io::Error::from).flatten() {
+                    Ok(tunnels) => {
+                        self.tunnels.send_replace(Some(tunnels.clone()));
+                        let agent_moved = || endpoints[0] != self.agent.last_endpoint();
+                        self.wait_until(|| tunnels.is_closed() || agent_moved()).await;
+                        self.tunnels.send_replace(None);
+                        break;
+                    }
+                    Err(error) => debug!(endpoint, %error, "cannot connect for the local users"),
+                }
             }
+            sleep(NODE_CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn wait_until(&self, condition: impl Fn() -> bool) {
+        let mut checks = interval_at(self.started, NODE_CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        while !condition() {
+            checks.tick().await;
+        }
+    }
+
+    fn agent_uses_own_node(&self) -> bool {
+        self.own.iter().any(|own| own.node.client_endpoint() == self.agent.last_endpoint())
+    }
+
+    /// The node in this process, if it should serve the users now.
+    fn own_node(&self) -> Option<&OwnNode> {
+        self.own.as_ref().filter(|own| self.agent_uses_own_node() || own.node.accepts_changes())
+    }
+
+    /// Relays one connection until one side closes it, or its node no longer qualifies.
+    async fn serve(&self, client: UnixStream) -> anyhow::Result<()> {
+        let uid = client.peer_cred()?.uid();
+        let (account, is_admin) = (self.accounts.find(uid).await?, administers(uid.into()));
+        let _permits = match self.accounts.enter(&account, uid) {
+            Ok(permits) => permits,
+            Err(why) => return self.refuse(client, why).await,
+        };
+        let limited = (!is_admin).then_some(&*account);
+        self.wait_for_turn(limited, CONNECTION_COST_BYTES).await;
+        if let Some(own) = self.own_node() {
+            let role = if is_admin { Role::Admin } else { Role::Scheduler };
+            let user = Principal::new(&account.name, role, Scope::default());
+            let (near, far) = duplex(BUFFER_BYTES);
+            let user = user.ok().context("the name of the account is too long")?;
+            own.entrance.admit(Box::new(far), user, own.certificate.clone(), None);
+            let disqualified = self.wait_until(|| self.own_node().is_none());
+            return self.relay(client, near, limited, disqualified).await;
+        }
+        let mut current = self.tunnels.subscribe();
+        let connected =
+            current.wait_for(|tunnels| tunnels.as_ref().is_some_and(|it| !it.is_closed()));
+        let tunnels = timeout(CONNECT_TIMEOUT, connected).await??.clone().context("no node")?;
+        let tunnel = tokio::select! {
+            tunnel = tunnels.open(&account.name, is_admin) => tunnel?,
+            _ = current.changed() => bail!("the agent has moved to another node"),
+        };
+        self.relay(client, tunnel, limited, current.changed()).await
+    }
+
+    /// Copies bytes in both directions until the node closes the connection, or until `end`.
+    async fn relay(
+        &self,
+        mut client: UnixStream,
+        node: impl ByteStream,
+        limited: Option<&Account>,
+        end: impl Future,
+    ) -> anyhow::Result<()> {
+        let ((from_client, to_client), (from_node, to_node)) = (client.split(), split(node));
+        // A node can close its side while the client still sends, and its last response must reach the client.
+        let requests = async {
+            let _ = self.copy(from_client, to_node, limited, 1).await;
+            pending().await
         };
         tokio::select! {
-            copied = copy_bidirectional(&mut client, &mut node) => Ok(copied.map(drop)?),
-            () = agent_moved => Ok(()),
+            never = requests => never,
+            copied = self.copy(from_node, to_client, limited, RESPONSE_DISCOUNT) => Ok(copied?),
+            _ = end => Ok(()),
         }
     }
 
-    /// Connects to the first of the nodes that accepts the connection.
-    async fn connect(
+    async fn copy(
         &self,
-        endpoints: &[String],
-        user: &str,
-        administers: bool,
-    ) -> anyhow::Result<TlsStream<TcpStream>> {
-        let _turn = self.handshakes.acquire().await?;
-        for endpoint in endpoints {
-            let connect = relay::connect(&self.tls, endpoint, user, administers);
-            match timeout(CONNECT_TIMEOUT, connect).await.map_err(io::Error::from).flatten() {
-                Ok(node) => return Ok(node),
-                Err(error) => debug!(endpoint, user, %error, "cannot connect for a local user"),
-            }
+        mut from: impl AsyncRead + Unpin,
+        mut to: impl AsyncWrite + Unpin,
+        limited: Option<&Account>,
+        discount: usize,
+    ) -> io::Result<()> {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        while let Ok(read @ 1..) = from.read(&mut buffer).await {
+            self.wait_for_turn(limited, READ_COST_BYTES + read / discount).await;
+            to.write_all(&buffer[..read]).await?;
         }
-        bail!("no node accepts a connection")
-    }
-}
-
-/// Counts the open connections of each user.
-struct Slots {
-    max: usize,
-    open: Mutex<BTreeMap<u32, usize>>,
-}
-
-/// An open connection. It counts until it is dropped.
-struct Slot<'a> {
-    slots: &'a Slots,
-    uid: u32,
-}
-
-impl Slots {
-    fn new(max: usize) -> Slots {
-        Slots { max, open: Mutex::default() }
+        to.shutdown().await
     }
 
-    /// Returns `None` if the user, or all users together, have too many connections.
-    fn take(&self, user: Uid) -> Option<Slot<'_>> {
-        let (mut open, uid) = (guard(&self.open), user.as_raw());
-        let is_full = open.values().sum::<usize>() >= self.max && !administers(user);
-        if is_full || open.get(&uid).is_some_and(|own| *own >= self.max / 4) {
-            return None;
-        }
-        *open.entry(uid).or_default() += 1;
-        Some(Slot { slots: self, uid })
-    }
-}
-
-impl Drop for Slot<'_> {
-    fn drop(&mut self) {
-        let mut open = guard(&self.slots.open);
-        if let Some(others @ 1..) = open.remove(&self.uid).map(|own| own - 1) {
-            open.insert(self.uid, others);
+    async fn wait_for_turn(&self, limited: Option<&Account>, bytes: usize) {
+        if let Some(account) = limited
+            && account.wait_for_turn(bytes).await
+            && let Some(own) = &self.own
+        {
+            let (name, kib) = (&account.name, SENT_PER_SECOND_MAX_BYTES >> 10);
+            own.node.report_limit(format!("{name} is slowed to {kib} KiB of requests a second"));
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn users_cannot_take_the_connections_of_each_other_or_of_root() {
-        let slots = Slots::new(8);
-        let take = |number: u32| slots.take(Uid::from_raw(3_000_000 + number));
-        let mut held = Vec::new();
-        for user in 0..4 {
-            held.extend([take(user).unwrap(), take(user).unwrap()]);
-            assert!(take(user).is_none(), "one user has a quarter");
-        }
-        assert!(take(4).is_none());
-        assert!(slots.take(Uid::from_raw(0)).is_some());
-        held.clear();
-        assert!(guard(&slots.open).is_empty());
+    /// Closes a connection with two frames of HTTP/2: empty `SETTINGS`, and a `GOAWAY` with `ENHANCE_YOUR_CALM` and the
+    /// reason, which gRPC clients show (RFC 9113, section 6.8).
+    async fn refuse(&self, mut client: UnixStream, why: String) -> anyhow::Result<()> {
+        self.own.iter().for_each(|own| own.node.report_limit(why.clone()));
+        let _refusal = self.refusals.try_acquire()?;
+        let settings = [0, 0, 0, 0x4, 0, 0, 0, 0, 0];
+        let [_, length @ ..] = (8 + why.len() as u32).to_be_bytes();
+        let goaway = [0x7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xb];
+        // The client reports the reason only if it has a request in flight.
+        sleep(ACCEPT_RETRY_DELAY).await;
+        client.write_all(&[&settings[..], &length, &goaway, why.as_bytes()].concat()).await?;
+        sleep(ACCEPT_RETRY_DELAY).await;
+        bail!(why)
     }
 }

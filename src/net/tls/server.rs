@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use portwarden_identity::{CertificateId, Principal, Role};
 use portwarden_transport::reloaded::Reloaded;
 use portwarden_transport::tls::{
-    ClientTls, RELAY_PROTOCOL, TlsError, invalid, provider, read_own, read_roots, tls13,
+    ClientTls, TUNNEL_PROTOCOL, TlsError, invalid, provider, read_own, read_roots, tls13,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -24,6 +24,7 @@ use x509_parser::parse_x509_certificate;
 
 use super::{id_of, principal_of};
 use crate::host_of;
+use crate::relay::LINE_PROTOCOL;
 
 /// The PEM files of a node.
 #[derive(Debug, Clone)]
@@ -140,7 +141,8 @@ fn acceptor(files: &TlsFiles) -> Result<Acceptor, TlsError> {
     let mut config = tls13(ServerConfig::builder_with_provider(provider()))
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), RELAY_PROTOCOL.to_vec()];
+    config.alpn_protocols =
+        [&b"h2"[..], b"http/1.1", TUNNEL_PROTOCOL, LINE_PROTOCOL].map(Vec::from).into();
     // A client could resume its session after its certificate has expired. So it gets no tickets for that.
     config.send_tls13_tickets = 0;
     Ok(Acceptor { tls: TlsAcceptor::from(Arc::new(config)), id, expires_at })

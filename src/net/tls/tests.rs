@@ -14,9 +14,8 @@ use rcgen::{
 };
 use tempfile::TempDir;
 use tokio::io::{DuplexStream, duplex};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::time::advance;
-use tokio_rustls::rustls::NamedGroup;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::{client, server};
@@ -129,24 +128,6 @@ async fn server_refuses_clients_without_a_valid_certificate() {
 
     let accepted = connect(&server, &files.client_without_certificate()).await.0.unwrap();
     assert_eq!(accepted.1, None);
-}
-
-#[tokio::test]
-async fn only_a_relay_on_the_host_of_its_node_uses_the_fast_key_exchange() {
-    let ca = ca();
-    let files = Files::new(&ca, &leaf(&ca));
-    let (server, client) = (files.server().unwrap(), files.client());
-    // Both connections come from 127.0.0.1.
-    for (node, expected) in
-        [("127.0.0.1:0", NamedGroup::X25519), ("127.0.0.2:0", NamedGroup::secp384r1)]
-    {
-        let listener = TcpListener::bind(node).await.unwrap();
-        let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let far = listener.accept().await.unwrap().0;
-        let (_, relay) = join(server.accept(far), client.connect_as_relay("localhost", near)).await;
-        let group = relay.unwrap().get_ref().1.negotiated_key_exchange_group();
-        assert_eq!(group.unwrap().name(), expected);
-    }
 }
 
 #[tokio::test]

@@ -1,0 +1,113 @@
+//! The share of the local socket that each Unix account has: its connections, and the rate of its bytes (decision 32).
+//!
+//! Every request, ping and response is bytes at the socket. So one limit on their rate covers all ways in which an account
+//! can keep a node busy. An account above its rate is only slowed, and its requests wait in its own socket buffers.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use portwarden_agent::host::accounts::{account_of, administers};
+use portwarden_runtime::{TokenBucket, guard};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+/// Maximum number of bytes that an ordinary account sends in a second.
+pub const SENT_PER_SECOND_MAX_BYTES: u64 = 512 << 10;
+/// An account that was idle can send the bytes of this time at once.
+const BURST_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the account of a user id is cached.
+const LOOKUP_TTL: Duration = Duration::from_secs(10);
+
+pub struct Accounts {
+    /// Maximum number of connections of one account: a quarter of all.
+    share: usize,
+    /// The connections of all ordinary accounts. Administrators can always connect.
+    connections: Arc<Semaphore>,
+    /// Bounds the connections that wait for a directory service.
+    lookups: Semaphore,
+    by_uid: Mutex<BTreeMap<u32, (Arc<Account>, Instant)>>,
+    by_name: Mutex<BTreeMap<String, Arc<Account>>>,
+}
+
+pub struct Account {
+    pub name: String,
+    connections: Arc<Semaphore>,
+    bytes: Mutex<TokenBucket>,
+}
+
+impl Accounts {
+    pub fn new(connections_max: usize) -> Accounts {
+        let (by_uid, by_name) = Default::default();
+        let connections = Arc::new(Semaphore::new(connections_max));
+        let lookups = Semaphore::new(connections_max);
+        Accounts { share: connections_max / 4, connections, lookups, by_uid, by_name }
+    }
+
+    /// Returns the account of a user id. Its subordinate ids have the same one.
+    pub async fn find(&self, uid: u32) -> io::Result<Arc<Account>> {
+        if let Some((account, at)) = guard(&self.by_uid).get(&uid)
+            && at.elapsed() < LOOKUP_TTL
+        {
+            return Ok(account.clone());
+        }
+        let _lookup = self.lookups.try_acquire().map_err(io::Error::other)?;
+        let name = spawn_blocking(move || account_of(uid)).await??;
+        let create = |name: &String| {
+            let burst = SENT_PER_SECOND_MAX_BYTES * BURST_INTERVAL.as_millis() as u64 / 1000;
+            let bytes = Mutex::new(TokenBucket::new(burst, BURST_INTERVAL));
+            let connections = Arc::new(Semaphore::new(self.share));
+            Arc::new(Account { name: name.clone(), connections, bytes })
+        };
+        let account = guard(&self.by_name).entry(name).or_insert_with_key(create).clone();
+        guard(&self.by_uid).insert(uid, (account.clone(), Instant::now()));
+        Ok(account)
+    }
+
+    /// Counts a connection until the permits are dropped. The error names the limit that is reached.
+    pub fn enter(&self, account: &Account, uid: u32) -> Result<Vec<OwnedSemaphorePermit>, String> {
+        let take = |of: &Arc<Semaphore>, whose: &str, limit: usize| {
+            let full = |_| format!("the limit of {limit} connections for {whose} is reached");
+            of.clone().try_acquire_owned().map_err(full)
+        };
+        let mut permits = vec![take(&account.connections, &account.name, self.share)?];
+        if !administers(uid.into()) {
+            permits.push(take(&self.connections, "all ordinary accounts", 4 * self.share)?);
+        }
+        Ok(permits)
+    }
+}
+
+impl Account {
+    /// Waits until the rate of the account allows this many bytes. Returns whether it had to wait.
+    pub async fn wait_for_turn(&self, bytes: usize) -> bool {
+        let delay = guard(&self.bytes).take(bytes);
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        !delay.is_zero()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn users_cannot_take_the_connections_of_each_other_or_of_root() {
+        let accounts = Accounts::new(8);
+        let enter = async |uid| accounts.enter(&accounts.find(uid).await.unwrap(), uid);
+        let first = 4_000_000_000;
+        let mut held = Vec::new();
+        for uid in first..first + 4 {
+            held.extend([enter(uid).await.unwrap(), enter(uid).await.unwrap()]);
+            assert!(enter(uid).await.unwrap_err().contains("2 connections for unix:uid/"));
+        }
+        assert!(enter(first + 4).await.unwrap_err().contains("8 connections for all"));
+        assert!(enter(0).await.is_ok());
+        held.clear();
+        assert!(enter(first).await.is_ok());
+    }
+}

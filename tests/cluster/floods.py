@@ -1,0 +1,103 @@
+"""Floods `portwarden up` as an ordinary user: floods.py NAME
+
+Prints one line once the flood has its full effect, and continues until it is ended, or for at most five minutes.
+"""
+
+import http.client
+import itertools
+import json
+import resource
+import signal
+import socket
+import sys
+import threading
+import time
+
+SOCKET = "/run/portwarden/portwarden.sock"
+NUMBERS = itertools.count()
+LABELS = {f"k{i:062}": "v" * 128 for i in range(32)}
+
+
+def connect():
+    stream = socket.socket(socket.AF_UNIX)
+    stream.connect(SOCKET)
+    return stream
+
+
+class Api(http.client.HTTPConnection):
+    def __init__(self):
+        super().__init__("localhost")
+
+    def connect(self):
+        self.sock = connect()
+
+    def call(self, method, **body):
+        headers = {"content-type": "application/json"}
+        self.request("POST", f"/portwarden.v1.{method}", json.dumps(body), headers)
+        return json.load(self.getresponse())
+
+    def allocate(self, count, **fields):
+        names = [f"flood-{next(NUMBERS)}" for _ in range(count)]
+        claims = [{"name": name, "uid": "u", "worker": "w1", **fields} for name in names]
+        return self.call("Allocator/Allocate", claims=claims, preemptible=True)
+
+
+def repeat(threads, step):
+    """Repeats a step in several threads, and prints the first refusal that names a limit."""
+    printed = threading.Lock()
+
+    def run():
+        api = Api()
+        while True:
+            message = step(api).get("message", "")
+            if "limit" in message and printed.acquire(blocking=False):
+                print(message)
+
+    for _ in range(threads):
+        threading.Thread(target=run).start()
+
+
+def leases():
+    repeat(32, lambda api: api.call("Leases/Grant", ttlMs=3_600_000))
+
+
+def shares(labels=None):
+    share = {"indexes": [0], "memoryBytes": 1}
+    repeat(2, lambda api: api.allocate(64, gpus=share, bound=True, labels=labels))
+
+
+def labels():
+    shares(LABELS)
+
+
+def history():
+    def step(api):
+        response = api.allocate(16, gpus={"count": 1, "memoryBytes": 1}, labels=LABELS)
+        for held in response.get("allocations", []):
+            api.call("Allocator/Release", name=held["name"], token=held["token"])
+        return response
+
+    repeat(8, step)
+
+
+def connections():
+    while True:
+        held = [connect() for _ in range(1100)]
+        print(len(held), "connections")
+        time.sleep(15)  # A node closes a silent connection after 20 s.
+        held.clear()
+
+
+def handshakes():
+    held = []
+    for number in NUMBERS:
+        held = [*held[-600:], socket.create_connection(("127.0.0.1", 7601))]
+        held[-1].send(b"\x16")
+        if number == 600:
+            print("600 handshakes")
+        time.sleep(0.002)
+
+
+signal.alarm(300)
+resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
+globals()[sys.argv[1]]()
