@@ -12,6 +12,7 @@
 #![cfg_attr(test, expect(clippy::disallowed_methods, reason = "a test polls the GPU driver"))]
 
 mod absence;
+pub mod accounts;
 mod amd;
 mod cgroups;
 pub(crate) mod child;
