@@ -15,12 +15,11 @@ use anyhow::Context as _;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::header::{self, HeaderName};
-use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderValue, Method};
+use axum::http::{HeaderValue, Method};
 use axum::response::{IntoResponse as _, Response};
 use axum::serve::ListenerExt as _;
 use portwarden_client::Client;
-use portwarden_grpc::error_response;
+use portwarden_grpc::{check_host, error_response};
 use portwarden_machine::service::stop_signals;
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -127,7 +126,7 @@ async fn listen(ports: RangeInclusive<u16>) -> anyhow::Result<TcpListener> {
 }
 
 async fn respond(gateway: Gateway, request: Request) -> Response {
-    let response = match check_site(request.headers()) {
+    let response = match check_site(&request) {
         Err(status) => Err(status),
         Ok(()) if request.method() == Method::POST => gateway.call(request).await,
         Ok(()) => files::get(request.uri().path()),
@@ -141,15 +140,11 @@ async fn respond(gateway: Gateway, request: Request) -> Response {
 /// Refuses requests of other web pages, even if they have the secret.
 ///
 /// A page that gives its own name a loopback address (DNS rebinding) has that name in `Host`. Any other page has its
-/// own origin in `Origin`. The port in `Host` is not checked, because `ssh -L` can change it.
-fn check_site(headers: &HeaderMap) -> Result<(), Status> {
-    let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+/// own origin in `Origin`.
+fn check_site(request: &Request) -> Result<(), Status> {
+    check_host(request, None, &[])?;
+    let text = |name| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
     let host = text(header::HOST).unwrap_or_default();
-    let is_loopback = |host: Authority| ["127.0.0.1", "[::1]", "localhost"].contains(&host.host());
-    if !host.parse().is_ok_and(is_loopback) {
-        let why = format!("the console has no host {host:?}; use 127.0.0.1 or localhost");
-        return Err(Status::permission_denied(why));
-    }
     match text(header::ORIGIN) {
         Some(origin) if origin.strip_prefix("http://") != Some(host) => {
             Err(Status::permission_denied(format!("pages of {origin:?} cannot use the console")))

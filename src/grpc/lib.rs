@@ -46,6 +46,8 @@ pub mod testing;
 mod tests;
 
 pub use address::check_host_port;
-pub use json::{Defaults, WebAccess, decode_response, encode_request, error_json, error_response};
+pub use json::{
+    Defaults, WebAccess, check_host, decode_response, encode_request, error_json, error_response,
+};
 pub use limits::REQUEST_MAX_BYTES;
 pub use services::convert::worker_spec;

@@ -15,10 +15,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request};
+use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::middleware::{Next, from_fn};
-use axum::response::Response;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::serve::ListenerExt as _;
 use futures::future::LocalBoxFuture;
@@ -48,7 +48,7 @@ use super::authentication::token_of;
 use super::bodies::{CallBudget, ResponsePermits};
 use super::deadline::DEFAULT_TIMEOUT;
 use super::handler::encode;
-use super::json::WebAccess;
+use super::json::{WebAccess, check_host};
 use super::server::{Readiness, serve};
 use super::services::{self, Services};
 use super::telemetry::describe_metrics;
@@ -138,13 +138,19 @@ struct HttpListener {
 fn serve_http(
     listener: TcpListener,
     tls: Option<ServerTls>,
+    names: Vec<String>,
     app: axum::Router,
     stop: watch::Receiver<bool>,
 ) -> JoinHandle<()> {
+    // Prometheus can reach a listener on the network under any DNS name, so only one on loopback has known names.
+    let is_loopback =
+        listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
+    let names = (is_loopback && tls.is_none()).then_some(names);
     let incoming = Box::pin(tcp_incoming(listener, Kind::Http, tls));
     // axum passes the `Addr` of a custom listener to the handlers only if the listener is a `TapIo`.
     let listener = HttpListener { incoming }.tap_io(|_| {});
-    let app = app.route("/healthz", get(|| async { "ok\n" })).layer(from_fn(count_http));
+    let app = app.route("/healthz", get(|| async { "ok\n" }));
+    let app = app.layer(from_fn_with_state(names, admit_http));
     let app = app.into_make_service_with_connect_info::<connections::ConnectInfo>();
     tokio::spawn(async move {
         if let Err(e) = axum::serve(listener, app).with_graceful_shutdown(stopped(stop)).await {
@@ -210,7 +216,7 @@ impl Server {
             let metrics = recorder();
             let Listeners { clients, peers, http: http_listener, tls, web, is_local } = listeners;
             let server_tls = tls.as_ref().map(|tls| tls.server.clone());
-            let data_dir = config.data_dir.clone();
+            let (data_dir, names) = (config.data_dir.clone(), web.hosts.clone());
             let node = Node::start(config, peers, tls).await?;
             let clients = listen_for_clients(clients).map_err(StartError::Listen)?;
             let for_clients =
@@ -228,7 +234,7 @@ impl Server {
             if let Some(listener) = http_listener {
                 let app = http(server.node.clone(), metrics, server_tls.clone());
                 let tls = server_tls.filter(|_| !is_local);
-                server.tasks.push(serve_http(listener, tls, app, server.stop.subscribe()));
+                server.tasks.push(serve_http(listener, tls, names, app, server.stop.subscribe()));
             }
             Ok(server)
         })
@@ -329,14 +335,14 @@ pub async fn find_cluster(
     seeds: &formation::Seeds,
     listeners: &Listeners,
 ) -> Result<NodeConfig, StartError> {
-    let Listeners { clients, peers, http, tls, .. } = listeners;
+    let Listeners { clients, peers, http, tls, web, .. } = listeners;
     let client_port = clients.local_addr().map_err(StartError::Listen)?.port();
     let peers = duplicate(peers).map_err(StartError::Listen)?;
     let (stop, stopping) = watch::channel(false);
     let http = http.as_ref().map(duplicate).transpose().map_err(StartError::Listen)?;
     let server_tls = tls.as_ref().map(|tls| tls.server.clone());
-    let health =
-        http.map(|listener| serve_http(listener, server_tls, http_without_cluster(), stopping));
+    let (names, app) = (web.hosts.clone(), http_without_cluster());
+    let health = http.map(|listener| serve_http(listener, server_tls, names, app, stopping));
     let found = formation::find_cluster(config, seeds, peers, client_port, tls.clone()).await;
     let _ = stop.send(true);
     if let Some(health) = health {
@@ -420,12 +426,16 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
     axum::Router::new().route("/readyz", get(ready)).route("/metrics", get(render))
 }
 
-/// Counts the responses of the HTTP listener.
-async fn count_http(
+/// Checks the host of a request if the HTTP listener has known `names`, and counts the response.
+async fn admit_http(
+    State(names): State<Option<Vec<String>>>,
     ConnectInfo(connection): ConnectInfo<connections::ConnectInfo>,
     request: Request,
     next: Next,
 ) -> Response {
+    if let Some(Err(status)) = names.map(|names| check_host(&request, Some(&connection), &names)) {
+        return (StatusCode::FORBIDDEN, format!("{}\n", status.message())).into_response();
+    }
     let budget = CallBudget::of(Some(&connection));
     let count = |body: Body| Body::new(budget.count_response(body, ResponsePermits::default()));
     next.run(request).await.map(count)
@@ -495,5 +505,28 @@ mod tests {
         assert!(
             taken.err().is_some_and(|e| e.to_string().starts_with("cannot listen for clients"))
         );
+    }
+
+    #[tokio::test]
+    async fn http_listener_on_loopback_refuses_unknown_hosts() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        for (address, header, status) in [
+            ("127.0.0.1", "Host: evil.example\r\n", "403"),
+            ("127.0.0.1", "Host: localhost:9\r\n", "200"),
+            ("127.0.0.1", "Host: node1\r\n", "200"),
+            ("127.0.0.1", "", "200"),
+            ("0.0.0.0", "Host: any.example\r\n", "200"),
+        ] {
+            let listener = TcpListener::bind((address, 0)).await.unwrap();
+            let port = listener.local_addr().unwrap().port();
+            let (_stop, stopping) = watch::channel(false);
+            serve_http(listener, None, vec!["node1".into()], http_without_cluster(), stopping);
+            let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+            let request = format!("GET /healthz HTTP/1.0\r\n{header}\r\n");
+            stream.write_all(request.as_bytes()).await.unwrap();
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert_eq!(response.split(' ').nth(1), Some(status), "{address} {header}");
+        }
     }
 }

@@ -62,7 +62,7 @@ impl Plan {
             machine: None,
         };
         let [clients, peers, _] = PORTS.map(|port| HostPort::new(LOOPBACK, port));
-        let hosts = listen.iter().map(HostPort::url_host).collect();
+        let hosts = listen.iter().chain(listen_http).map(HostPort::url_host).collect();
         Ok(Plan {
             config,
             clients: resolve("--listen", listen.as_ref().unwrap_or(&clients))?,

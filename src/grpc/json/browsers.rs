@@ -1,4 +1,4 @@
-//! Protects the JSON interface from web pages.
+//! Protects the HTTP interfaces from web pages.
 //!
 //! A browser on the machine of an operator can reach nodes that others cannot, and any page in it can send requests.
 //! Two checks stop unknown pages:
@@ -6,7 +6,7 @@
 //! - **Origin.** The browser adds this header to the requests of a page, and the node must know its value.
 //! - **Host.** A page can give its own host name the address of a node (DNS rebinding). The browser then sees no
 //!   foreign request, but the header still has the name of the page. Over TLS this is impossible, because the
-//!   certificate of the node does not have that name.
+//!   certificate of the node does not have that name. All plaintext listeners share [`check_host`].
 
 use std::net::IpAddr;
 
@@ -43,7 +43,7 @@ impl WebAccess {
     ) -> Result<Option<HeaderValue>, Status> {
         let has_tls = connection.is_some_and(|connection| connection.has_tls);
         if !has_tls {
-            self.check_host(request, connection)?;
+            check_host(request, connection, &self.hosts)?;
         }
         let Some(origin) = request.headers().get(ORIGIN) else { return Ok(None) };
         match self.origins.iter().any(|allowed| origin == allowed.as_str()) {
@@ -53,34 +53,38 @@ impl WebAccess {
             ))),
         }
     }
+}
 
-    /// Checks that the client has used a name or an address of this node.
-    fn check_host(
-        &self,
-        request: &Request<Body>,
-        connection: Option<&ConnectInfo>,
-    ) -> Result<(), Status> {
-        let named = match request.uri().authority() {
-            Some(authority) => Some(authority.clone()),
-            None => request.headers().get(HOST).and_then(|host| host.as_bytes().try_into().ok()),
-        };
-        let host = named.as_ref().map_or("", Authority::host);
-        let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-        // A node that listens on all addresses of its machine accepts each of them.
-        let own = connection.and_then(|connection| connection.tcp.local_addr());
-        let is_own = host.eq_ignore_ascii_case("localhost")
-            || address.is_some_and(|address| address.is_loopback())
-            || address.is_some_and(|address| {
-                own.is_some_and(|own| own.ip().to_canonical() == address.to_canonical())
-            })
-            || self.hosts.iter().any(|own| own.eq_ignore_ascii_case(host));
-        match is_own {
-            true => Ok(()),
-            false => Err(Status::permission_denied(format!(
-                "the host {host:?} is not a name of this node: use localhost, or the address of `serve --listen` \
-                 or --advertise. With TLS, every name in the certificate works"
-            ))),
+/// Checks that the client has used `localhost`, an address of this listener, or one of its `names`. The port is not
+/// checked, because `ssh -L` can change it.
+pub fn check_host<B>(
+    request: &Request<B>,
+    connection: Option<&ConnectInfo>,
+    names: &[String],
+) -> Result<(), Status> {
+    let named = match request.uri().authority() {
+        Some(authority) => Some(authority.clone()),
+        None if request.headers().contains_key(HOST) => {
+            request.headers()[HOST].as_bytes().try_into().ok()
         }
+        None => return Ok(()), // a browser always sends it, unlike a health check with HTTP/1.0
+    };
+    let host = named.as_ref().map_or("", Authority::host);
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    // A node that listens on all addresses of its machine accepts each of them.
+    let own = connection.and_then(|connection| connection.tcp.local_addr());
+    let is_own = host.eq_ignore_ascii_case("localhost")
+        || address.is_some_and(|address| address.is_loopback())
+        || address.is_some_and(|address| {
+            own.is_some_and(|own| own.ip().to_canonical() == address.to_canonical())
+        })
+        || names.iter().any(|own| own.eq_ignore_ascii_case(host));
+    match is_own {
+        true => Ok(()),
+        false => Err(Status::permission_denied(format!(
+            "the host {host:?} is not a name of this listener: use localhost or its address. A node also \
+             accepts the name in --advertise, and with TLS every name in its certificate"
+        ))),
     }
 }
 

@@ -37,7 +37,7 @@ use tonic::body::Body;
 use tonic::codegen::http::header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE};
 use tonic::codegen::http::{self, HeaderMap, HeaderValue, Method, StatusCode, Version};
 
-pub use self::browsers::WebAccess;
+pub use self::browsers::{WebAccess, check_host};
 pub use self::error_response::{error_json, of as error_response};
 pub(super) use self::events::watch;
 pub use self::messages::{Defaults, decode_response, encode_request};
