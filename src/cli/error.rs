@@ -23,6 +23,7 @@ use itertools::Itertools as _;
 use portwarden_client::{ClientError, Refused};
 use portwarden_grpc::error_json;
 use portwarden_machine::MachineError;
+use portwarden_machine::terminal::Escaping;
 use portwarden_proto::{DOMAIN, Precondition, Reason};
 use serde_json::Value;
 use tonic::{Code, Status};
@@ -130,7 +131,7 @@ pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode 
     let text =
         if format == Format::Json { to_json(error).to_string() } else { describe(error, verbose) };
     // If stderr is closed, the exit code still reports the failure.
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = writeln!(Escaping(std::io::stderr()), "{text}");
     ExitCode::from(exit_code(error))
 }
 

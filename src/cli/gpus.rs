@@ -13,6 +13,7 @@ use itertools::Itertools as _;
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_client::{Client, ClientError};
 use portwarden_machine::service::stop_signals;
+use portwarden_machine::terminal::printable;
 use portwarden_proto::v1;
 use portwarden_table::WorkerName;
 use serde::{Serialize, Serializer};
@@ -20,7 +21,7 @@ use tonic::Code;
 
 use super::error::CliError;
 use super::globals::Globals;
-use super::layout::{WIDTH, printable};
+use super::layout::WIDTH;
 use super::output::{self, Format};
 use super::run::own_worker;
 use super::{parse, queue};
@@ -151,6 +152,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             watched = watch(&client, worker.as_deref(), overview, globals.output) => watched?,
             () = stop_signals(1)? => {}
         }
+    } else if globals.output == Format::Table {
+        output::try_emit_styled(&(format(&overview, Format::Table) + "\n"))?;
     } else {
         output::print(globals.output, &overview, || format(&overview, globals.output))?;
     }
@@ -178,6 +181,7 @@ async fn watch(
     first: Overview,
     output: Format,
 ) -> anyhow::Result<()> {
+    let emit = if output == Format::Table { output::try_emit_styled } else { output::try_emit };
     let mut fetched = Ok(first);
     loop {
         let shown = match (&fetched, screen(output)) {
@@ -194,7 +198,7 @@ async fn watch(
                 })
             }
         };
-        if !output::try_emit(&shown)? {
+        if !emit(&shown)? {
             return Ok(());
         }
         tokio::time::sleep(WATCH_INTERVAL).await;

@@ -16,6 +16,7 @@
 use clap::ValueEnum;
 use console::{Alignment, measure_text_width, pad_str, truncate_str};
 use itertools::Itertools as _;
+use portwarden_machine::terminal::printable;
 
 /// The maximum width of a default table, in terminal columns.
 pub const WIDTH: usize = 100;
@@ -225,13 +226,6 @@ fn wrap_with(line: &str, width: usize, indent: &str) -> String {
     lines.iter().map(|line| line.trim_end()).join("\n")
 }
 
-/// Replaces control characters, and the characters that reorder the following text. So text from another user cannot
-/// change what else a terminal shows.
-pub fn printable(text: &str) -> String {
-    let reorders = |c| matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    text.replace(|c: char| c.is_control() || reorders(c), "\u{fffd}")
-}
-
 /// Quotes a cell as in RFC 4180. A spreadsheet runs a cell that begins with `=`, `+`, `@` or `-` as a formula. Such a
 /// cell gets an apostrophe, unless it is a plain name or number, such as `@vision` or `-9`.
 fn csv_cell(text: &str) -> String {
@@ -321,6 +315,15 @@ a-name-that-is-too-long  unix:bob         5s   9";
             ("@SUM(A1,A2)", "\"'@SUM(A1,A2)\""),
         ] {
             assert_eq!(csv_cell(text), cell);
+        }
+    }
+
+    #[test]
+    fn cell_has_no_control_characters_in_any_format() {
+        for format in [Format::Table, Format::Csv] {
+            let text =
+                Table::of(["\x1b\n=1"].iter()).column(Kind::Name, "A", |it| it).render(format);
+            assert_eq!(&text[1..], "\n\\u001b\\u000a=1");
         }
     }
 }

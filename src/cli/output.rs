@@ -4,7 +4,7 @@
 //! `proto/portwarden/v1` describe the fields. The tables may change at any time.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 use std::num::NonZero;
 use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
@@ -12,6 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytesize::ByteSize;
 use itertools::Itertools as _;
 use portwarden_agent::host::wall_clock_ms;
+use portwarden_machine::terminal::Escaping;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_table::{Millis, Sizing};
@@ -19,7 +20,7 @@ use serde::Serialize;
 
 pub use super::layout::Format;
 use super::layout::Kind::{Elastic, Endpoint, Fixed, Name, Optional, Remark, Wide};
-use super::layout::{Table, printable, wrap};
+use super::layout::{Table, wrap};
 
 /// Writes to stdout. It is not an error if the reader has closed the pipe, as in `portwarden list | head`.
 pub fn emit(text: &str) -> anyhow::Result<()> {
@@ -28,7 +29,15 @@ pub fn emit(text: &str) -> anyhow::Result<()> {
 
 /// Writes to stdout, for commands that print repeatedly. Returns false if the reader has closed the pipe.
 pub fn try_emit(text: &str) -> anyhow::Result<bool> {
-    let mut out = io::stdout().lock();
+    write_to(Escaping(io::stdout().lock()), text)
+}
+
+/// Like [`try_emit`], for a layout with colors or cursor movements. Its cells must be printable already.
+pub fn try_emit_styled(text: &str) -> anyhow::Result<bool> {
+    write_to(io::stdout().lock(), text)
+}
+
+fn write_to(mut out: impl Write, text: &str) -> anyhow::Result<bool> {
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
         written => Ok(written.map(|()| true)?),
@@ -38,7 +47,7 @@ pub fn try_emit(text: &str) -> anyhow::Result<bool> {
 /// Prints progress or a warning on stderr, so that stdout has only results.
 pub fn note(text: &str) {
     // A closed stderr must not end the command.
-    let _ = writeln!(io::stderr(), "note: {text}");
+    let _ = writeln!(Escaping(io::stderr()), "note: {text}");
 }
 
 /// Prints `value` as JSON, or the text that `table` returns.
@@ -67,8 +76,7 @@ pub fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> St
 
 /// Formats sentences from the cluster as a list with a title, after an empty line. An empty list has no text.
 pub fn section(title: &str, items: &[String], format: Format) -> String {
-    let mut items =
-        items.iter().map(|item| wrap(&format!("- {}", printable(item)), format.width()));
+    let mut items = items.iter().map(|item| wrap(&format!("- {item}"), format.width()));
     if items.len() == 0 { String::new() } else { format!("\n\n{title}:\n{}", items.join("\n")) }
 }
 
@@ -445,7 +453,7 @@ pub fn worker_text(worker: &v1::Worker, format: Format) -> String {
             lines.push(format!("GPU {}: {}", gpu.index, quarantine_text(*since, reason)));
         }
     }
-    let details = lines.iter().map(|line| wrap(&printable(line), format.width())).join("\n");
+    let details = lines.iter().map(|line| wrap(line, format.width())).join("\n");
     let mut text = format!("{}\n\n{details}", workers([worker]).render(format));
     if !spec(worker).gpu_links.is_empty() && worker.gpus.len() > 1 {
         text.push_str(&format!("\n\n{}", links_table(spec(worker), format)));

@@ -31,6 +31,7 @@ pub mod sample;
 pub mod serve;
 pub mod service;
 mod settings;
+pub mod terminal;
 pub mod up;
 mod up_toml;
 

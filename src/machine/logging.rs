@@ -9,6 +9,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 use crate::error::usage;
+use crate::terminal::Escaping;
 
 // The flags of the log.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -87,8 +88,8 @@ pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
         .with_env_filter(filter)
         // If stderr is closed, reporting the failed write would go to stderr too, and panic.
         .log_internal_errors(false)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()));
+        .with_writer(|| Escaping(std::io::stderr()))
+        .with_ansi(false);
     // This fails only if the process has a subscriber already, as in tests. It is kept then.
     let _ = match format {
         LogFormat::Text => log.try_init(),

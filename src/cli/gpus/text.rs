@@ -5,10 +5,11 @@
 use console::{Alignment, measure_text_width, pad_str, style, truncate_str};
 use itertools::Itertools as _;
 use portwarden_agent::host::wall_clock_ms;
+use portwarden_machine::terminal::printable;
 
 use super::{ForeignProcess, Gpu, Holder, Overview};
 use crate::layout::Kind::Fixed;
-use crate::layout::{Format, Table, printable};
+use crate::layout::{Format, Table};
 use crate::output::{self, duration};
 use crate::queue;
 
