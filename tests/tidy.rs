@@ -53,6 +53,9 @@ fn cli_depends_on_neither_raft_nor_storage() {
 const PROBES: &[&str] = &[
     "fs::",
     "Proc::",
+    "read_file(",
+    "read(pid)",
+    "mounts(",
     "processes(",
     "sockets(",
     "published(",
@@ -60,6 +63,7 @@ const PROBES: &[&str] = &[
     ".look(",
     ".spawn(",
     ".stat(",
+    "stat(pid)",
     "device.",
     "text(&",
     "number(&",
@@ -83,16 +87,12 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
         ],
     ),
     ("the port counts as in use", &["host/probe.rs is_closing"]),
+    ("the owner of a port is unknown", &["host/probe.rs describe_owner", "host/proxies.rs index"]),
     (
-        "the owner of a port is unknown",
-        &[
-            "host/probe.rs describe_owner",
-            "host/proxies.rs addresses",
-            "host/proxies.rs inode",
-            "host/proxies.rs served_by",
-        ],
+        "the probe is repeated",
+        &["host/cgroups.rs processes", "host/processes.rs environment_of", "lib.rs find_gpus"],
     ),
-    ("the probe is repeated", &["host/cgroups.rs processes", "lib.rs find_gpus"]),
+    ("each user id is read as an account of its own", &["host/bounded.rs by_account"]),
     ("only a warning depends on it", &["host/firewall.rs blind_spot"]),
     (
         "only job control and the order of signals depend on it",

@@ -64,11 +64,15 @@ fn find(
             continue;
         }
         own.extend(pids.iter().copied().filter(belongs));
+        let is_listener = socket.state == SocketState::Listening;
         // The port counts as the instance's if one of its processes has the socket, or if no process is visible: an
         // agent without privileges cannot see the owners of other users' sockets.
         match pids.first().filter(|_| !pids.iter().any(belongs)) {
+            None if pids.is_empty() && seen.may_miss_owners && is_listener && socket.inode != 0 => {
+                finding.conflict = format!("an unknown process listens on port {port}");
+            }
             None if !finding.ports.contains(&port) => finding.ports.push(port),
-            Some(pid) if socket.state == SocketState::Listening => {
+            Some(pid) if is_listener => {
                 finding.conflict = format!("process {pid} listens on port {port}");
             }
             _ => {}

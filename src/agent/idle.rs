@@ -53,7 +53,7 @@ mod tests {
         for (second, (utilization_percent, token, idle)) in (0..).zip(samples) {
             let held =
                 v1::Allocation { token, gpus: vec![Default::default()], ..Default::default() };
-            let allocations = [("a".to_string(), held)].into();
+            let allocations = [("a".to_string(), held.into())].into();
             let view = WorkerView { revision: second + 1, worker: None, allocations };
             let mut gpus = [v1::GpuInUse { utilization_percent, ..Default::default() }];
             periods.count(&mut gpus, &view, start + Duration::from_secs(second));

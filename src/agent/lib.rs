@@ -17,6 +17,7 @@
 //!   no more memory, and continues with a new sample.
 //! - The agent reports a process or cgroup as gone only if it would have seen it ([`Host::blind_spots`]).
 //! - If a probe fails, the report proves nothing that depends on it. If that lasts, `status` shows the reason.
+//! - A user cannot delay a report for long, or crowd other users out of it ([`host`], [`worker_view`]).
 //! - An agent on another boot or in another network namespace can take a worker over only after the previous agent
 //!   has been silent for `--worker-lost-after`. Until then the new agent waits.
 //! - If the worker is removed, or another agent takes it over, the agent exits with an error. It does not register
@@ -40,12 +41,13 @@ mod warning;
 mod worker_view;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::{Precondition, Reason, v1};
-use portwarden_runtime::spawn_blocking;
+use portwarden_runtime::{guard, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
@@ -92,7 +94,7 @@ pub struct Agent {
     /// Number of the last report. It starts again at 1 with each run.
     sample_number: u64,
     differences: Differences,
-    seen_open: SeenOpen,
+    seen_open: Arc<Mutex<SeenOpen>>,
     idle_periods: IdlePeriods,
     /// The inquiries in the last response, for the next report.
     inquiries: Vec<v1::Inquiry>,
@@ -133,7 +135,7 @@ impl Agent {
             identity,
             sample_number: 0,
             differences: Differences::default(),
-            seen_open: SeenOpen::default(),
+            seen_open: Arc::default(),
             idle_periods: IdlePeriods::default(),
             inquiries: Vec::new(),
             range_warning: None,
@@ -173,7 +175,7 @@ impl Agent {
         }
         self.find_gpus().await;
         self.register_until_done().await?;
-        let (shown, view) = watch::channel(None);
+        let (shown, view) = watch::channel(WorkerView::default());
         let follower = worker_view::follow(self.client.clone(), self.worker.clone(), shown);
         tokio::select! {
             never = follower => match never {},
@@ -188,7 +190,10 @@ impl Agent {
             return;
         }
         // Without an answer, the first reports add the GPUs.
-        let Ok((_, seen)) = self.look(&Plan::default()).await else { return };
+        let host = self.host.clone();
+        let Ok(Ok(seen)) = spawn_blocking(move || host.look(&Default::default())).await else {
+            return;
+        };
         let found =
             seen.gpus.and_then(|look| gpu_record::follow(&[], &BTreeSet::new(), &look, true));
         self.options.spec.gpus = found.unwrap_or_default();
@@ -203,15 +208,13 @@ impl Agent {
     /// Sends one report each interval. The first one follows as soon as the worker's state has been loaded.
     async fn report_periodically(
         &mut self,
-        mut view: watch::Receiver<Option<Arc<WorkerView>>>,
+        mut view: watch::Receiver<WorkerView>,
     ) -> Result<(), AgentError> {
-        let _ = view.wait_for(Option::is_some).await; // the follower never ends
+        let _ = view.changed().await; // the follower never ends
         loop {
             let started = Instant::now();
-            let known = view.borrow().clone();
-            if let Some(known) = known {
-                self.report_once(&known).await?;
-            }
+            let known = Arc::new(view.borrow().snapshot());
+            self.report_once(&known).await?;
             match self.inquiries.is_empty() {
                 true => sleep_until(started + self.interval).await,
                 // A caller's adoption waits for the findings, so the next report follows as soon as possible.
@@ -286,7 +289,7 @@ impl Agent {
 
     /// Takes one sample of the host and reports it. A transient error is logged, and the next interval
     /// retries.
-    async fn report_once(&mut self, view: &WorkerView) -> Result<(), AgentError> {
+    async fn report_once(&mut self, view: &Arc<WorkerView>) -> Result<(), AgentError> {
         if view.worker.is_none() {
             return Err(AgentError::Removed { worker: self.worker.clone() });
         }
@@ -318,7 +321,7 @@ impl Agent {
                 let Some(seen) = seen else { return Ok(()) };
                 let listeners = loopback::Listeners::of(&seen);
                 let record_all = async {
-                    for held in view.allocations.values() {
+                    for held in view.in_fair_order() {
                         loopback::record(&self.client, held, listeners.loopback_ports(held)).await;
                     }
                 };
@@ -335,14 +338,21 @@ impl Agent {
     }
 
     /// Samples the host. Returns the report without its header, and the sample unless it has failed.
-    async fn take_sample(&mut self, view: &WorkerView) -> (v1::ReportRequest, Option<Seen>) {
-        let plan = Plan::of(view, &self.identity.boot_id);
-        let (kernel, seen) = match self.look(&plan).await {
+    async fn take_sample(&mut self, view: &Arc<WorkerView>) -> (v1::ReportRequest, Option<Seen>) {
+        let (host, boot_id) = (self.host.clone(), self.identity.boot_id.clone());
+        let (known, seen_open) = (view.clone(), self.seen_open.clone());
+        // The cost of the report grows with the allocations, so it is built outside the async runtime, too.
+        let sampled = spawn_blocking(move || {
+            let plan = Plan::of(&known, &boot_id);
+            let (kernel, seen) = (host.local_ports()?, host.look(&plan.wanted)?);
+            let report = sample::report(&kernel, &known, &plan, &seen, &mut guard(&seen_open));
+            Ok((kernel, seen, report))
+        });
+        let (kernel, seen, mut report) = match sampled.await.map_err(io::Error::other).flatten() {
             Ok(sampled) => sampled,
             Err(error) => return (sample::failed(&error), None),
         };
         self.warn_of_exposed_ranges(view, &kernel);
-        let mut report = sample::report(&kernel, view, &plan, &seen, &mut self.seen_open);
         self.idle_periods.count(&mut report.gpus, view, Instant::now());
         (report, Some(seen))
     }
@@ -425,12 +435,6 @@ impl Agent {
                  hand, restart the agent with --gpu or --no-gpus"
             )),
         }
-    }
-
-    async fn look(&self, plan: &Plan) -> std::io::Result<(LocalPorts, Seen)> {
-        let (host, wanted) = (self.host.clone(), plan.wanted.clone());
-        let look = move || Ok((host.local_ports()?, host.look(&wanted)?));
-        spawn_blocking(look).await.unwrap_or_else(|error| Err(std::io::Error::other(error)))
     }
 
     /// Handles a report that the cluster refused. Returns an error if the worker no longer belongs to this agent.

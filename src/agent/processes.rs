@@ -6,18 +6,28 @@ use std::iter::successors;
 
 use portwarden_proto::v1;
 
+/// The start time of a process whose start was not read. Such a process matches every handle with its pid, and counts
+/// as younger than all others. Both keep an allocation from being reclaimed.
+pub const UNKNOWN_START: u64 = u64::MAX;
+/// Maximum number of ancestors that are searched for the process, group or session of a handle.
+const ANCESTORS_MAX: usize = 64;
+
 /// A process, as it is visible in the agent's PID namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Process {
     pub pid: u32,
+    /// The real user id.
+    pub uid: u32,
+    pub name: String,
     pub parent: u32,
     pub group: u32,
     pub session: u32,
     /// Start time in clock ticks since the boot. It distinguishes the process from a later one with the same pid.
+    /// It is read only where a rule needs it, and is `u64::MAX` otherwise.
     pub start_ticks: u64,
     /// All threads have ended, and the parent has not reaped the process yet.
     pub dead: bool,
-    /// The pids in the PID namespaces below the agent's. They are read only for processes that a handle may name.
+    /// The pids in the PID namespaces below the agent's.
     pub inner_pids: Vec<u32>,
     /// The paths in the cgroup hierarchies. They are read only for the owners of ports and GPUs.
     pub cgroups: Vec<String>,
@@ -28,8 +38,13 @@ pub struct Process {
 impl Process {
     /// Whether a handle names this process.
     pub(crate) fn is(&self, handle: &v1::Process) -> bool {
-        self.start_ticks == handle.start_ticks
-            && (self.pid == handle.pid || self.inner_pids.contains(&handle.pid))
+        [handle.start_ticks, UNKNOWN_START].contains(&self.start_ticks)
+            && self.pids().any(|pid| pid == handle.pid)
+    }
+
+    /// The pids by which a handle can name this process.
+    pub(crate) fn pids(&self) -> impl Iterator<Item = u32> {
+        self.inner_pids.iter().copied().chain([self.pid])
     }
 }
 
@@ -59,6 +74,14 @@ impl Processes {
         self.by_pid.values()
     }
 
+    /// The processes with these pids, as far as they exist.
+    pub fn select<'a>(
+        &self,
+        pids: impl IntoIterator<Item = &'a u32>,
+    ) -> impl Iterator<Item = &Process> {
+        pids.into_iter().filter_map(|pid| self.by_pid.get(pid))
+    }
+
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Process> {
         self.by_pid.values_mut()
     }
@@ -69,13 +92,22 @@ impl Processes {
     ///
     /// A handle from an inner PID namespace is found by its start time and its pid in that namespace.
     pub fn is_alive(&self, handle: &v1::Process) -> bool {
-        let pid = handle.pid;
-        let named = self.by_pid.get(&pid);
-        let is_it = |process: &Process| process.is(handle);
-        let of_its_group = |process: &Process| {
-            named.is_none_or(is_it) && (process.group == pid || process.session == pid)
-        };
-        self.iter().any(|process| !process.dead && (is_it(process) || of_its_group(process)))
+        self.liveness()(handle)
+    }
+
+    /// Returns [`Processes::is_alive`] for many handles: it indexes the processes once.
+    pub(crate) fn liveness(&self) -> impl Fn(&v1::Process) -> bool {
+        let (mut starts, mut groups) = (BTreeSet::new(), BTreeSet::new());
+        for process in self.iter().filter(|process| !process.dead) {
+            starts.extend(process.pids().map(|pid| (pid, process.start_ticks)));
+            groups.extend([process.group, process.session]);
+        }
+        move |handle| {
+            let is_reused = self.by_pid.get(&handle.pid).is_some_and(|process| !process.is(handle));
+            starts.contains(&(handle.pid, handle.start_ticks))
+                || starts.contains(&(handle.pid, UNKNOWN_START))
+                || (groups.contains(&handle.pid) && !is_reused)
+        }
     }
 
     /// Whether the process with this pid exists and has not ended.
@@ -90,7 +122,7 @@ impl Processes {
     /// - It is the port proxy of such a process.
     pub fn belongs(&self, pid: u32, handle: &v1::liveness::Handle) -> bool {
         let Some(process) = self.by_pid.get(&pid) else { return false };
-        let mut served = process.serves.iter().filter_map(|pid| self.by_pid.get(pid));
+        let mut served = self.select(&process.serves);
         self.is_part_of(process, handle) || served.any(|served| self.is_part_of(served, handle))
     }
 
@@ -105,7 +137,7 @@ impl Processes {
     }
 
     fn descends(&self, process: &Process, root: &v1::Process) -> bool {
-        self.ancestry(process).any(|process| {
+        self.ancestry(process).take(ANCESTORS_MAX).any(|process| {
             process.is(root) || process.group == root.pid || process.session == root.pid
         })
     }
@@ -114,6 +146,17 @@ impl Processes {
     pub fn is_below(&self, pid: u32, ancestor: u32) -> bool {
         let Some(process) = self.by_pid.get(&pid) else { return false };
         self.ancestry(process).skip(1).any(|process| process.pid == ancestor)
+    }
+
+    /// The pids of all processes that descend from `ancestor`. The depth of other process trees adds no cost.
+    pub(crate) fn descendants(&self, ancestor: u32) -> BTreeSet<u32> {
+        let edges: BTreeSet<_> = self.iter().map(|process| (process.parent, process.pid)).collect();
+        let (mut found, mut pending) = (BTreeSet::new(), vec![ancestor]);
+        while let Some(parent) = pending.pop() {
+            let children = edges.range((parent, 0)..=(parent, u32::MAX)).map(|(_, pid)| *pid);
+            pending.extend(children.filter(|pid| found.insert(*pid)));
+        }
+        found
     }
 
     /// The process itself, its parent, its grandparent, and so on.
@@ -204,6 +247,7 @@ mod tests {
             .filter(|pid| processes.is_below(*pid, 50))
             .collect();
         assert_eq!(below, [51, 52]);
+        assert_eq!(processes.descendants(50), [51, 52].into());
     }
 
     #[test]
@@ -244,5 +288,12 @@ mod tests {
         ] {
             assert!(names_container(cgroup, "0123456789ab"), "{cgroup}");
         }
+    }
+
+    #[test]
+    fn process_with_an_unknown_start_keeps_only_handles_with_its_pid_alive() {
+        let unread = Process { start_ticks: UNKNOWN_START, ..process(50, 1, 1) };
+        let processes = Processes::from_iter([unread]);
+        assert!(processes.is_alive(&handle(50)) && !processes.is_alive(&handle(51)));
     }
 }

@@ -44,7 +44,6 @@ const MPS_SERVER: &str = "nvidia-cuda-mps";
 const RESTART_ADVICE: &str = "check the limits and privileges of the agent, and restart it";
 
 /// The ports and handles to look at in one sample. `names` has the allocation of each handle, in the same order.
-#[derive(Default)]
 pub struct Plan {
     pub wanted: SampleRequest,
     names: Vec<String>,
@@ -60,8 +59,7 @@ impl Plan {
             let liveness = a.liveness.clone().or_else(of_run)?;
             Some((a.name.clone(), liveness.handle.filter(|_| liveness.boot_id == boot_id)?))
         };
-        let (names, handles) =
-            view.allocations.values().filter_map(handle).take(HANDLES_MAX).unzip();
+        let (names, handles) = view.in_fair_order().filter_map(handle).take(HANDLES_MAX).unzip();
         Plan { wanted: SampleRequest { ports: managed_ranges(view), handles }, names }
     }
 }
@@ -98,7 +96,7 @@ impl SeenOpen {
                 allocation.ports.iter().filter_map(|port| u16::try_from(port.number).ok());
             numbers.map(|number| (allocation.token, number)).collect()
         };
-        let held: BTreeSet<_> = view.allocations.values().flat_map(ports).collect();
+        let held: BTreeSet<_> = view.held().flat_map(ports).collect();
         self.0.retain(|port| held.contains(port));
         self.0.extend(held.into_iter().filter(|(_, number)| in_use.contains_key(number)));
         let is_closed = |allocation: &&v1::Allocation| {
@@ -106,7 +104,7 @@ impl SeenOpen {
             ports.iter().any(|port| self.0.contains(port))
                 && !ports.iter().any(|(_, number)| in_use.contains_key(number))
         };
-        let closed = view.allocations.values().filter(is_closed);
+        let closed = view.in_fair_order().filter(is_closed);
         closed.map(|allocation| allocation.name.clone()).take(HANDLES_MAX).collect()
     }
 }
@@ -178,6 +176,10 @@ fn unknown(plan: &Plan, seen: &Seen) -> Option<String> {
     if let Some(why) = &seen.processes.unread {
         return Some(format!("cannot read all processes: {why}; {RESTART_ADVICE}"));
     }
+    if let Some(user) = seen.unread_users.first() {
+        let user = user.as_deref().unwrap_or("root or an unknown user");
+        return Some(format!("cannot read a process of {user}; end it if `ps` shows the state D"));
+    }
     let (name, _) = plan.names.iter().zip(&seen.alive).find(|(_, alive)| alive.is_none())?;
     Some(format!(
         "cannot see whether {name} is running; start the agent in the PID and cgroup namespaces of \
@@ -191,10 +193,11 @@ fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<
     // allocation that the backup lacks. So it does not count as an orphan.
     let is_verified =
         view.worker.as_ref().is_some_and(|it| it.phase() != v1::WorkerPhase::Unverified);
-    let is_found = seen.instances.iter().any(|instance| is_instance(instance, held))
+    let mut named = seen.instances.range((held.name.clone(), 0)..=(held.name.clone(), u64::MAX));
+    let is_found = named.any(|instance| is_instance(instance, held))
         || (is_verified && seen.orphan_on_gpus(held).is_some());
-    let is_unknown = !is_found && is_verified && seen.may_miss_orphan(held);
-    (!is_unknown).then_some(is_found)
+    let may_miss = seen.may_miss_instance(held) || (is_verified && seen.may_miss_orphan(held));
+    (is_found || !may_miss).then_some(is_found)
 }
 
 /// Truncates a report that is too large. It first removes the details, which are for people, and then halves the lists
@@ -245,7 +248,9 @@ fn foreign_processes(
     let foreign = |(&pid, &used_bytes): (&u32, &u64)| {
         let GpuProgram { user, name, instance } =
             seen.gpu_programs.get(&pid).cloned().unwrap_or_default();
-        let is_visible = seen.processes.lives(pid) && seen.processes.unread.is_none();
+        let is_visible = seen.processes.lives(pid)
+            && seen.processes.unread.is_none()
+            && seen.gpu_programs.contains_key(&pid);
         // A daemon of the holder has left its process tree, but still has its environment.
         let is_foreign_to = |held: &&v1::Allocation| {
             held.handle().is_some_and(|handle| is_visible && !seen.processes.belongs(pid, handle))
@@ -276,7 +281,7 @@ fn drift(view: &WorkerView, ports: &BTreeMap<u16, PortUse>, seen: &Seen) -> Vec<
     let mut drift = Vec::new();
     let mut held = BTreeSet::new();
     let listeners = Listeners::of(seen);
-    for allocation in view.allocations.values() {
+    for allocation in view.in_fair_order() {
         for number in allocation.ports.iter().filter_map(|p| u16::try_from(p.number).ok()) {
             held.insert(number);
             let port = ports.get(&number);
@@ -356,6 +361,8 @@ fn describe_users(pids: &BTreeSet<u32>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use portwarden_proto::v1::liveness::Handle;
 
     use super::*;
@@ -387,7 +394,8 @@ mod tests {
     fn view(allocations: impl IntoIterator<Item = (String, v1::Allocation)>) -> WorkerView {
         let worker = v1::Worker { ranges: vec![range(20000, 20009)], ..Default::default() };
         let worker = Some(worker);
-        WorkerView { revision: 41, worker, allocations: allocations.into_iter().collect() }
+        let allocations = allocations.into_iter().map(|(name, held)| (name, held.into())).collect();
+        WorkerView { revision: 41, worker, allocations }
     }
 
     fn tcp(port: u16, state: SocketState, pids: &[u32]) -> (Socket, BTreeSet<u32>) {
@@ -470,7 +478,7 @@ mod tests {
         restored
             .allocations
             .values_mut()
-            .for_each(|held| held.token += portwarden_table::RESTORE_GAP);
+            .for_each(|held| Arc::make_mut(held).token += portwarden_table::RESTORE_GAP);
         assert!(report_of(&restored, &seen).handles[0].alive, "the process has the old token");
     }
 
@@ -646,7 +654,7 @@ mod tests {
         assert_eq!(seen_open.newly_closed(&view, &BTreeMap::new()), ["a"]);
         assert_eq!(seen_open.newly_closed(&view, &open(20001)), [""; 0]);
         // Another grant of the name has another token.
-        view.allocations.get_mut("a").unwrap().token += 1;
+        Arc::make_mut(view.allocations.get_mut("a").unwrap()).token += 1;
         assert_eq!(seen_open.newly_closed(&view, &BTreeMap::new()), [""; 0]);
     }
 
@@ -674,5 +682,31 @@ mod tests {
         let report = report_of(&view, &Seen { sockets: ports, alive, ..Seen::default() });
         assert!(report.encoded_len() <= REPORT_MAX_BYTES, "{}", report.encoded_len());
         assert_eq!(report.ports.len(), usize::from(u16::MAX), "a missing port counts as closed");
+    }
+
+    /// An allocation of this caller, with a process as its handle.
+    fn held_by(caller: &str, name: &str) -> (String, v1::Allocation) {
+        let (name, held) = held(name, v1::Phase::Bound, &[], 9);
+        (name, v1::Allocation { granted_by: caller.into(), ..held })
+    }
+
+    #[test]
+    fn one_caller_cannot_crowd_another_out_of_the_report() {
+        let flood = (0..20_000).map(|i| held_by("unix:eve", &format!("{i:0>253}")));
+        let view = view(flood.chain([held_by("unix:bob", "last")]));
+        let seen = Seen { alive: vec![Some(false); HANDLES_MAX], ..Seen::default() };
+        assert!(report_of(&view, &seen).handles.iter().any(|handle| handle.name == "last"));
+    }
+
+    #[test]
+    fn unknown_environment_keeps_only_the_allocations_that_it_may_name() {
+        let view = view(["ci", "unix:bob", "unix:eve", "unix:root"].map(|it| held_by(it, it)));
+        for (user, ended) in [(Some("unix:eve".into()), &["unix:bob"][..]), (None, &[])] {
+            let unread_users = [user].into();
+            let seen = Seen { alive: vec![Some(false); 4], unread_users, ..Seen::default() };
+            let report = report_of(&view, &seen);
+            assert_eq!(Vec::from_iter(report.handles.iter().map(|it| &it.name)), ended);
+            assert!(report.unknown.starts_with("cannot read a process of"));
+        }
     }
 }

@@ -4,14 +4,18 @@
 //! that are missing, for example after a long interruption, the copy starts again with a new listing. It may lag
 //! behind the cluster. [`WorkerView::revision`] is the last revision that it contains, and each report of the agent
 //! carries that revision.
+//!
+//! An event changes one entry in place. Each sample takes a [`WorkerView::snapshot`], which shares the allocations. The
+//! copy omits the labels that the agent does not use, because they are most of the size that a user can choose.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_client::{Client, ClientError, Filter, FollowUpdate};
-use portwarden_proto::v1;
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError, Listing};
+use portwarden_proto::{PRIVATE_LABEL, v1};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -28,24 +32,65 @@ pub struct WorkerView {
     /// `None` if the worker was removed.
     pub worker: Option<v1::Worker>,
     /// The allocations on the worker, by name.
-    pub allocations: BTreeMap<String, v1::Allocation>,
+    pub allocations: BTreeMap<String, Arc<v1::Allocation>>,
 }
 
 impl WorkerView {
     /// The allocations that hold a share of the GPU with this index.
     pub fn holders_of(&self, index: u32) -> impl Iterator<Item = &v1::Allocation> {
-        self.allocations.values().filter(move |held| held.gpus.iter().any(|gpu| gpu.index == index))
+        self.held().filter(move |held| held.gpus.iter().any(|gpu| gpu.index == index))
+    }
+
+    pub fn held(&self) -> impl Iterator<Item = &v1::Allocation> {
+        self.allocations.values().map(Arc::as_ref)
+    }
+
+    /// The allocations in round-robin order of their callers. So a list that is cut off loses only entries of the callers
+    /// that have the most.
+    pub fn in_fair_order(&self) -> impl Iterator<Item = &v1::Allocation> {
+        let mut counts = BTreeMap::<&str, u32>::new();
+        let ranked = self.held().map(|held| {
+            (*counts.entry(&held.granted_by).and_modify(|count| *count += 1).or_default(), held)
+        });
+        ranked.sorted_by_key(|(rank, _)| *rank).map(|(_, held)| held)
+    }
+
+    /// Copies the view for one sample.
+    pub fn snapshot(&self) -> WorkerView {
+        let mut view = self.clone();
+        // A new address of the worker is no event of its allocations.
+        if let Some(v1::Worker { spec: Some(spec), .. }) = &self.worker {
+            let is_advertised = !spec.advertise_address.is_empty();
+            let address = if is_advertised { &spec.advertise_address } else { &spec.address };
+            let outdated = view.allocations.values_mut().filter(|held| held.address != *address);
+            outdated.for_each(|held| Arc::make_mut(held).address.clone_from(address));
+        }
+        view
+    }
+
+    fn apply(&mut self, mut event: v1::WatchEvent) {
+        match (event.allocation.take(), event.r#type.as_str()) {
+            (Some(ended), "released" | "reclaimed") => drop(self.allocations.remove(&ended.name)),
+            (changed, _) => self.allocations.extend(changed.map(entry)),
+        }
+        apply_event(&mut self.worker, event);
     }
 }
 
-/// Follows a worker forever. `shown` has the latest view, or `None` until the first listing.
+/// Converts an allocation into an entry of the view.
+fn entry(mut held: v1::Allocation) -> (String, Arc<v1::Allocation>) {
+    held.labels = held.labels.remove_entry(PRIVATE_LABEL).into_iter().collect();
+    (held.name.clone(), Arc::new(held))
+}
+
+/// Follows a worker forever. The first change of `shown` is the first listing.
 pub async fn follow(
     client: Client,
     worker: String,
-    shown: watch::Sender<Option<Arc<WorkerView>>>,
+    shown: watch::Sender<WorkerView>,
 ) -> Infallible {
     loop {
-        let error = follow_from_listing(&client, &worker, &shown).await;
+        let Err(error) = follow_from_listing(&client, &worker, &shown).await;
         warn!(%error, "the watch of the worker has failed; listing it again");
         sleep(RELIST_PAUSE).await;
     }
@@ -55,47 +100,33 @@ pub async fn follow(
 async fn follow_from_listing(
     client: &Client,
     name: &str,
-    shown: &watch::Sender<Option<Arc<WorkerView>>>,
-) -> ClientError {
-    let mut copy = client.follow(Filter { worker: name.into(), ..Filter::default() });
-    let mut worker = None;
+    shown: &watch::Sender<WorkerView>,
+) -> Result<Infallible, ClientError> {
+    let request = v1::ListRequest { worker: name.into(), ..Default::default() };
+    let Listing { items, revision } = client.list_map(request, entry).await?;
+    // The record is fetched after the allocations have been listed, so it is at least as recent as the listing.
+    let worker = super::register::find(client, name).await?;
+    info!(revision, held = items.len(), "listed the worker's allocations");
+    shown.send_replace(WorkerView { revision, worker, allocations: items.into_iter().collect() });
+    let (from_revision, worker) = (revision + 1, name.into());
+    let mut watch = client.watch(v1::WatchRequest { from_revision, worker, ..Default::default() });
     let mut watch_failure = RepeatedWarning::default();
     loop {
-        let news = copy.next().await;
-        if news.is_ok() {
-            watch_failure.resolve("receiving changes of the worker again");
-        }
-        match news {
-            // The record is fetched after the allocations have been listed, so it is at least as recent as the
-            // listing.
-            Ok(FollowUpdate::Listed) => match super::register::find(client, name).await {
-                Ok(fetched) => {
-                    let held = copy.allocations().len();
-                    info!(revision = copy.revision(), held, "listed the worker's allocations");
-                    worker = fetched;
-                }
-                Err(error) => return error,
-            },
-            Ok(FollowUpdate::WatchUpdate(update)) => {
-                update.events.into_iter().for_each(|e| apply_event(&mut worker, e))
+        match watch.next().await {
+            Ok(update) => {
+                watch_failure.resolve("receiving changes of the worker again");
+                shown.send_modify(|view| {
+                    view.revision = update.revision;
+                    update.events.into_iter().for_each(|event| view.apply(event));
+                });
             }
             // The view keeps its revision during the interruption. So the leader does not apply the agent's reports
             // to newer changes.
             Err(error @ ClientError::Unavailable { .. }) => {
                 watch_failure.warn(&format!("cannot receive changes of the worker: {error}"));
-                continue;
             }
-            Err(error) => return error,
+            Err(error) => return Err(error),
         }
-        let (revision, mut allocations) = (copy.revision(), copy.allocations().clone());
-        // A new address of the worker is no event of its allocations.
-        if let Some(v1::Worker { spec: Some(spec), .. }) = &worker {
-            let is_advertised = !spec.advertise_address.is_empty();
-            let address = if is_advertised { &spec.advertise_address } else { &spec.address };
-            allocations.values_mut().for_each(|held| held.address.clone_from(address));
-        }
-        let view = WorkerView { revision, worker: worker.clone(), allocations };
-        shown.send_replace(Some(Arc::new(view)));
     }
 }
 
@@ -128,5 +159,24 @@ mod tests {
         assert_eq!(changed("worker", 7), Some(9));
         assert_eq!(changed("worker", 10), Some(10));
         assert_eq!(changed("worker_removed", 0), None);
+    }
+
+    #[test]
+    fn change_copies_no_other_allocation_and_stores_no_unused_label() {
+        let event = |kind: &str, name: &str| {
+            let labels = [PRIVATE_LABEL, "large"].map(|key| (key.into(), "true".into())).into();
+            let allocation =
+                Some(v1::Allocation { name: name.into(), labels, ..Default::default() });
+            v1::WatchEvent { r#type: kind.into(), allocation, ..Default::default() }
+        };
+        let mut view = WorkerView::default();
+        view.apply(event("allocated", "a"));
+        let before = view.snapshot();
+        view.apply(event("allocated", "b"));
+        view.apply(event("released", "b"));
+        assert_eq!(view, before);
+        let held = &view.allocations["a"];
+        assert!(Arc::ptr_eq(held, &before.allocations["a"]));
+        assert!(held.is_private() && held.labels.len() == 1);
     }
 }

@@ -617,10 +617,21 @@ impl Client {
         &self,
         request: v1::ListRequest,
     ) -> Result<Listing<v1::Allocation>, ClientError> {
+        self.list_map(request, |allocation| allocation).await
+    }
+
+    /// Like [`Client::list`], but converts each page as it arrives. A caller that keeps little of each allocation then
+    /// needs little memory.
+    pub async fn list_map<T>(
+        &self,
+        request: v1::ListRequest,
+        convert: fn(v1::Allocation) -> T,
+    ) -> Result<Listing<T>, ClientError> {
         self.all_pages(async |page_token| {
             let request = v1::ListRequest { page_token, ..request.clone() };
             let page = self.call(methods::LIST, request).await?;
-            Ok((page.allocations, page.next_page_token, page.revision))
+            let items = page.allocations.into_iter().map(convert).collect();
+            Ok((items, page.next_page_token, page.revision))
         })
         .await
     }

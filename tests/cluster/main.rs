@@ -23,6 +23,7 @@ mod grpc;
 mod history;
 mod hostile;
 mod hostile_clients;
+mod hostile_processes;
 mod identity;
 mod idle;
 mod json;

@@ -199,11 +199,7 @@ impl Cluster {
 
     /// The peak resident memory of a node, in MiB.
     pub fn peak_resident_mib(&self, at: usize) -> u64 {
-        let status = format!("/proc/{}/status", self.nodes[at].process().pid());
-        let status = std::fs::read_to_string(status).expect("the node is alive");
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("its peak");
-        let kib: u64 = line.trim().trim_end_matches("kB").trim().parse().expect("a number");
-        kib / 1024
+        peak_resident_mib(self.nodes[at].process().pid())
     }
 
     /// Reads a [`metric`] of a node. `None` if the node does not respond or does not export it.
@@ -412,4 +408,13 @@ pub fn assert_unique(allocations: &[Value]) {
     let mut unique = all.clone();
     unique.dedup();
     assert_eq!(all, unique, "a port is held twice");
+}
+
+/// The peak resident memory of a process, in MiB.
+pub fn peak_resident_mib(pid: u32) -> u64 {
+    let status = format!("/proc/{pid}/status");
+    let status = std::fs::read_to_string(status).expect("the process is alive");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("its peak");
+    let kib: u64 = line.trim().trim_end_matches("kB").trim().parse().expect("a number");
+    kib / 1024
 }

@@ -32,7 +32,7 @@ pub fn administers(user: Uid) -> bool {
 }
 
 /// Returns the owner and the first id of the range that contains `uid`. The lines are `OWNER:FIRST:COUNT`: see subuid(5).
-fn find_range(ranges: &str, uid: u32) -> Option<(&str, u32)> {
+pub(super) fn find_range(ranges: &str, uid: u32) -> Option<(&str, u32)> {
     ranges.lines().find_map(|line| {
         let (owner, range) = line.trim().split_once(':').filter(|_| !line.starts_with('#'))?;
         let (first, count) = range.split_once(':')?;

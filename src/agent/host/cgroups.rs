@@ -4,13 +4,16 @@
 //! cannot be read. An unknown answer must not count as "no processes": the agent would report a running container as
 //! gone.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeSet, VecDeque};
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use portwarden_proto::v1::liveness::Handle;
+use procfs::process::MountInfo;
 
 use super::absence::{GONE, absent_if};
 use crate::processes::names_container;
@@ -21,8 +24,20 @@ const INIT_CGROUP_NAMESPACE: u64 = 0xEFFF_FFFB;
 /// Maximum number of cgroups that one search for a container visits.
 const CGROUPS_MAX: usize = 20_000;
 
-/// The mount points of all cgroup hierarchies that are mounted completely. There is at least one.
-pub struct Hierarchies(Vec<PathBuf>);
+/// Lists the mounts of this process. A user's mount can have a path that is not UTF-8, which must not hide the others.
+pub fn mounts() -> io::Result<Vec<MountInfo>> {
+    let text = fs::read("/proc/self/mountinfo")?;
+    Ok(String::from_utf8_lossy(&text).lines().flat_map(MountInfo::from_line).collect())
+}
+
+/// The cgroup hierarchies that are mounted completely, for one sample.
+#[derive(Default)]
+pub struct Hierarchies {
+    /// The mount points. There is at least one.
+    roots: Vec<PathBuf>,
+    /// All cgroups, and whether the list is complete. The searches for containers share it.
+    listed: OnceCell<(Vec<PathBuf>, bool)>,
+}
 
 impl Hierarchies {
     /// Finds the hierarchies. Returns the reason if this process cannot see all cgroups of the host; then a missing
@@ -32,35 +47,35 @@ impl Hierarchies {
         if !matches!(namespace, Ok(INIT_CGROUP_NAMESPACE)) {
             return Err("not in the host's cgroup namespace, so the paths of cgroups differ".into());
         }
-        let mounts = procfs::process::Process::myself().and_then(|p| p.mountinfo());
-        let mounts = mounts.map_err(|error| format!("cannot read the mounts: {error}"))?;
-        let whole =
-            mounts.0.into_iter().filter(|m| m.fs_type.starts_with("cgroup") && m.root == "/");
+        let mounts = mounts().map_err(|error| format!("cannot read the mounts: {error}"))?;
+        let whole = mounts.into_iter().filter(|m| m.fs_type.starts_with("cgroup") && m.root == "/");
         let roots: Vec<_> = whole.map(|mount| mount.mount_point).collect();
         match roots.is_empty() {
             true => Err("no cgroup file system is mounted".into()),
-            false => Ok(Hierarchies(roots)),
+            false => Ok(Hierarchies { roots, listed: OnceCell::new() }),
         }
     }
 
     /// Whether the cgroup at `path`, or one below it, has a process. A cgroup that does not exist has none.
     pub fn is_populated(&self, path: &str) -> Option<bool> {
         let path = path.trim_start_matches('/');
-        any(self.0.iter().map(|root| is_populated(&root.join(path))))
+        any(self.roots.iter().map(|root| is_populated(&root.join(path))))
     }
 
     /// Whether a container has a process. The answer is also unknown if the host has more than `CGROUPS_MAX` cgroups.
     pub fn is_container_populated(&self, id: &str) -> Option<bool> {
-        let mut left = CGROUPS_MAX;
-        any(self.0.iter().map(|root| {
-            walk(root, &mut left, |dir| {
-                let named = dir.file_name().and_then(|name| name.to_str());
-                match named.is_some_and(|name| names_container(name, id)) {
-                    true => is_populated(dir),
-                    false => Some(false),
-                }
-            })
-        }))
+        let (all, is_complete) = self.listed.get_or_init(|| {
+            let (mut all, mut left) = (Vec::new(), CGROUPS_MAX);
+            let mut add = |dir: &Path| {
+                all.push(dir.to_path_buf());
+                Some(false)
+            };
+            let walked = any(self.roots.iter().map(|root| walk(root, &mut left, &mut add)));
+            (all, walked.is_some())
+        });
+        let is_named = |name: &OsStr| names_container(&name.to_string_lossy(), id);
+        let named = all.iter().filter(|dir| dir.file_name().is_some_and(is_named));
+        any(named.map(|dir| is_populated(dir)).chain([is_complete.then_some(false)]))
     }
 
     /// The pids of all processes in a container or cgroup, and below it, as far as they can be read.
@@ -72,7 +87,7 @@ impl Hierarchies {
         };
         let mut found = BTreeSet::new();
         let mut left = CGROUPS_MAX;
-        for root in &self.0 {
+        for root in &self.roots {
             walk(&root.join(path), &mut left, |dir| {
                 let shown = dir.strip_prefix(root).ok().and_then(Path::to_str).unwrap_or_default();
                 if id.is_none_or(|id| names_container(shown, id)) {
@@ -120,6 +135,7 @@ fn walk(
             None => all_seen = false,
         }
         match children(&dir) {
+            Ok(_) if queue.len() > *left => {} // the search ends before it reaches them
             Ok(children) => queue.extend(children),
             Err(_) => all_seen = false,
         }
@@ -147,11 +163,11 @@ fn text(path: &Path) -> io::Result<Option<String>> {
     absent_if(&[GONE], fs::read_to_string(path))
 }
 
-/// The directories in a directory. A directory that does not exist has none.
+/// The directories in a directory, but no more than exhaust a search. A directory that does not exist has none.
 fn children(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let Some(entries) = absent_if(&[GONE], fs::read_dir(dir))? else { return Ok(Vec::new()) };
     let dir = |entry: fs::DirEntry| Ok(entry.file_type()?.is_dir().then(|| entry.path()));
-    entries.filter_map(|entry| entry.and_then(dir).transpose()).collect()
+    entries.filter_map(|entry| entry.and_then(dir).transpose()).take(CGROUPS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -166,7 +182,7 @@ mod tests {
             fs::create_dir_all(&at).unwrap();
             fs::write(at.join(file), text).unwrap();
         }
-        let roots = Hierarchies(vec![dir.path().to_path_buf()]);
+        let roots = Hierarchies { roots: vec![dir.path().into()], ..Default::default() };
         (dir, roots)
     }
 
@@ -222,7 +238,7 @@ mod tests {
 
     #[test]
     fn without_mounted_hierarchies_the_state_is_unknown() {
-        let hierarchies = Hierarchies(vec![]);
+        let hierarchies = Hierarchies::default();
         assert_eq!(hierarchies.is_populated("a"), None);
         assert_eq!(hierarchies.is_container_populated("0123456789ab"), None);
     }

@@ -32,7 +32,7 @@ use tokio::time::{Instant, timeout};
 use super::freeze::{Frozen, freeze};
 use super::processes::{self, AllocationId};
 use super::signals::{self, Received, SUSPENDING, Sender, TERMINATING};
-use crate::processes::{Process, Processes};
+use crate::processes::{Process, Processes, UNKNOWN_START};
 
 /// Longest time between two checks whether the program has ended, because a scan of `/proc` can fail.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,10 +94,9 @@ pub fn start(program: Program) -> io::Result<Child> {
     // SAFETY: between fork and exec, the closure only makes two system calls.
     let mut process = unsafe { command.pre_exec(die_with_supervisor) }.spawn()?;
     // The entry in /proc exists until the process has been reaped.
-    let start_ticks = processes::start_ticks(process.id()).map_err(|error| {
+    let start_ticks = processes::start_ticks(process.id()).inspect_err(|_| {
         // The caller releases the allocation of a program that has not started.
         let _ = process.kill().and_then(|()| process.wait());
-        io::Error::other(error)
     })?;
     Ok(Child {
         pid: Pid::from_child(&process),
@@ -141,7 +140,8 @@ impl Child {
     /// The living process of the program that was started first.
     pub fn oldest_process(&self) -> Option<v1::Process> {
         let all = scan();
-        let oldest = self.members(&all).min_by_key(|process| process.start_ticks)?;
+        let known = self.members(&all).filter(|process| process.start_ticks != UNKNOWN_START);
+        let oldest = known.min_by_key(|process| process.start_ticks)?;
         Some(v1::Process { pid: oldest.pid, start_ticks: oldest.start_ticks })
     }
 
@@ -216,7 +216,7 @@ impl Child {
 
     /// Keeps all processes of the program stopped, also after `fg`.
     pub fn freeze(&self) -> io::Result<Frozen> {
-        let all = processes::processes(&[]).map_err(io::Error::other)?;
+        let all = processes::processes()?;
         freeze(self.members(&all).map(|process| process.pid))
     }
 
@@ -326,7 +326,10 @@ impl Child {
 
     /// The living processes of the program.
     fn members<'a>(&'a self, all: &'a Processes) -> impl Iterator<Item = &'a Process> {
-        all.iter().filter(|process| !process.dead && self.has_started(process.pid, all))
+        let below = all.descendants(std::process::id());
+        let living =
+            all.iter().filter(move |process| !process.dead && below.contains(&process.pid));
+        living.filter(|process| self.has_started(process.pid, all))
     }
 }
 
@@ -339,11 +342,18 @@ fn has_children() -> bool {
     !matches!(waitid(WaitId::All, options), Err(Errno::CHILD))
 }
 
+/// Lists all processes, with the start times of those below this one. These reads have no timeout, because a signal
+/// needs the start time, and only the program itself can delay them.
 fn scan() -> Processes {
-    processes::processes(&[]).unwrap_or_else(|error| {
+    let mut all = processes::processes().unwrap_or_else(|error| {
         tracing::warn!("cannot find the processes of the program: {error}");
         Processes::unknown(error.to_string())
-    })
+    });
+    let below = all.descendants(std::process::id());
+    for process in all.iter_mut().filter(|process| below.contains(&process.pid)) {
+        process.start_ticks = processes::start_ticks(process.pid).unwrap_or(process.start_ticks);
+    }
+    all
 }
 
 fn pid(number: u32) -> Option<Pid> {

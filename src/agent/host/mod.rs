@@ -3,7 +3,8 @@
 //! The agent and `run` read the host only through the trait [`Host`]. The rest of the agent consists of rules over a
 //! sample ([`Seen`]), so tests can run the rules over a fake host. [`Linux`] is the real implementation.
 //!
-//! An error of a probe means "unknown", and never "absent" ([`absence`]).
+//! An error of a probe means "unknown", and never "absent" ([`absence`]). Reads from the processes of users have limits
+//! of size and time ([`bounded`]).
 //!
 //! All functions here block, because they read `/proc` and wait for the kernel. Asynchronous callers use
 //! `portwarden_runtime::spawn_blocking`.
@@ -14,6 +15,7 @@
 mod absence;
 pub mod accounts;
 mod amd;
+mod bounded;
 mod cgroups;
 pub(crate) mod child;
 mod clock;
@@ -31,11 +33,13 @@ pub mod sockets;
 #[cfg(test)]
 mod stand_in;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
@@ -43,17 +47,19 @@ use portwarden_runtime::guard;
 use rustix::process::{Pid, Signal, kill_process};
 
 pub(crate) use self::absence::{GONE, absent_if};
+use self::bounded::{by_account, read_each};
 pub use self::clock::{boot_clock, wall_clock_ms};
 use self::firewall::Firewall;
 use self::gpus::Gpus;
 pub use self::identity::{boot_id, host_name};
 pub(crate) use self::processes::{
-    AllocationId, NAME_VARIABLE, TOKEN_VARIABLE, instance_of, is_instance, pid_namespace,
+    AllocationId, NAME_VARIABLE, TOKEN_VARIABLE, is_instance, pid_namespace, read_starts,
     sees_other_users,
 };
+use self::processes::{Owners, instance_of};
 pub use self::processes::{describe as describe_process, start_ticks};
-use self::proxies::Containers;
 pub(crate) use self::proxies::is_port_proxy;
+use self::proxies::{Containers, Target};
 use self::sockets::{Socket, SocketState};
 use super::gpu_record;
 use super::processes::Processes;
@@ -73,15 +79,19 @@ pub struct Seen {
     /// that a firewall rule publishes appears as a listening socket, with the processes of the container that the
     /// rule leads to.
     pub sockets: Vec<(Socket, BTreeSet<u32>)>,
+    /// Not all file descriptors were read, so a socket without processes may have some.
+    pub may_miss_owners: bool,
     /// For each requested handle, whether it is alive; `None` if that cannot be determined on this host.
     pub alive: Vec<Option<bool>>,
     pub processes: Processes,
     /// The allocations that the environments of living processes name. They are read only if the process of a handle
     /// has ended.
     pub instances: BTreeSet<AllocationId>,
+    /// The users with a process whose environment is needed, but unknown. `None` if that user is root or unknown.
+    pub unread_users: BTreeSet<Option<String>>,
     /// `None` if the host has no GPU driver, or if the GPUs cannot be read.
     pub gpus: Option<gpus::Look>,
-    /// The processes on GPUs, by their pids.
+    /// The processes on GPUs that could be read, by their pids.
     pub gpu_programs: BTreeMap<u32, GpuProgram>,
     /// The reason for which the GPUs cannot be read.
     pub gpu_error: Option<String>,
@@ -106,9 +116,31 @@ impl Seen {
         let look = self.gpus.as_ref()?;
         let whole = held.gpus.iter().filter(|gpu| gpu.exclusive);
         let gpus = whole.filter_map(|gpu| gpu_record::find(look, gpu.index, &gpu.uuid));
-        let pids: BTreeSet<_> = gpus.flat_map(|gpu| gpu.processes.keys()).collect();
-        let mut later = self.processes.iter().filter(|it| it.start_ticks >= root.start_ticks);
-        later.find(|process| pids.contains(&process.pid)).map(|process| process.pid)
+        let mut on_gpus = self.processes.select(gpus.flat_map(|gpu| gpu.processes.keys()));
+        on_gpus.find(|process| process.start_ticks >= root.start_ticks).map(|process| process.pid)
+    }
+
+    /// Reads the environments of the processes that have started at `start_ticks` or later. Returns the allocations that
+    /// they name, by pid.
+    pub(crate) fn read_instances(&mut self, start_ticks: u64) -> BTreeMap<u32, AllocationId> {
+        let read = move |pid| match absent_if(&[GONE], processes::start_ticks(pid))? {
+            Some(start) if start >= start_ticks => instance_of(pid),
+            _ => Ok(None),
+        };
+        let named = read_each(self.processes.iter(), read);
+        let unread = self.processes.iter().filter(|process| !named.contains_key(&process.pid));
+        let user = |uid| accounts::account_of(uid).ok().filter(|_| uid != 0);
+        self.unread_users = by_account(unread).into_keys().map(user).collect();
+        named.into_iter().filter_map(|(pid, instance)| Some((pid, instance?))).collect()
+    }
+
+    /// Whether an unknown environment may name this allocation. The programs of a Unix user run as that user, or as root
+    /// below `sudo`. Those of root and of a scheduler can run as any user.
+    pub(crate) fn may_miss_instance(&self, held: &v1::Allocation) -> bool {
+        let holder = &held.granted_by;
+        let is_ordinary = holder.strip_prefix("unix:").is_some_and(|account| account != "root");
+        let may_run_as = |user: &String| !is_ordinary || user == holder;
+        self.unread_users.iter().any(|user| user.as_ref().is_none_or(may_run_as))
     }
 
     /// Whether [`Seen::orphan_on_gpus`] may miss a process, because the driver or one of these GPUs has not responded.
@@ -140,6 +172,8 @@ pub trait Host: Send + Sync + 'static {
 /// processes, so it is avoided while every requested socket is known and has a living owner. But a socket can get
 /// additional owners.
 const OWNERS_RESCAN_SAMPLES: u32 = 12;
+/// How long a sample checks cgroups and containers.
+const CGROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This host.
 pub struct Linux {
@@ -151,24 +185,23 @@ pub struct Linux {
 /// The processes that have each socket open, as of the last scan.
 #[derive(Default)]
 struct SocketOwners {
-    of: BTreeMap<u64, BTreeSet<u32>>,
+    last: Owners,
     samples: u32,
 }
 
 impl SocketOwners {
-    fn of(&mut self, inodes: &BTreeSet<u64>) -> io::Result<&BTreeMap<u64, BTreeSet<u32>>> {
+    fn of(&mut self, sockets: &[Socket], all: &Processes) -> &Owners {
         self.samples += 1;
+        let inodes: BTreeSet<_> = sockets.iter().map(|it| it.inode).filter(|it| *it != 0).collect();
         // An owner may have passed its socket to a child and exited.
-        let lives = |pid: &u32| processes::lives(*pid);
-        let is_known = |pids: &BTreeSet<u32>| pids.is_empty() || pids.iter().any(lives);
-        let known = inodes.iter().all(|inode| self.of.get(inode).is_some_and(is_known));
-        if !known || self.samples >= OWNERS_RESCAN_SAMPLES {
-            let found = processes::owners(inodes).map_err(io::Error::other)?;
-            self.samples = 0;
-            self.of = inodes.iter().map(|inode| (*inode, BTreeSet::new())).collect();
-            self.of.extend(found);
+        let is_known = |pids: &BTreeSet<u32>| {
+            (pids.is_empty() && !self.last.is_partial) || pids.iter().any(|pid| all.lives(*pid))
+        };
+        let known = inodes.iter().all(|inode| self.last.of.get(inode).is_some_and(is_known));
+        if !known || (self.samples >= OWNERS_RESCAN_SAMPLES && !inodes.is_empty()) {
+            *self = SocketOwners { last: processes::owners(&inodes, all), samples: 0 };
         }
-        Ok(&self.of)
+        &self.last
     }
 }
 
@@ -177,16 +210,13 @@ impl Linux {
         Linux { gpus, owners: Mutex::default(), firewall: Mutex::default() }
     }
 
-    fn sockets(&self, ports: &[RangeInclusive<u16>]) -> io::Result<Vec<(Socket, BTreeSet<u32>)>> {
-        let mut found = sockets::sockets()?;
-        found.retain(|socket| {
-            socket.state != SocketState::Closing && ports.iter().any(|p| p.contains(&socket.port))
-        });
-        let inodes = found.iter().map(|socket| socket.inode).filter(|inode| *inode != 0).collect();
+    /// Adds the sockets to a sample, with their owners.
+    fn add_sockets(&self, sockets: Vec<Socket>, seen: &mut Seen) {
         let mut owners = guard(&self.owners);
-        let owners = owners.of(&inodes)?;
-        let owned = |s: Socket| (s, owners.get(&s.inode).cloned().unwrap_or_default());
-        Ok(found.into_iter().map(owned).collect())
+        let owners = owners.of(&sockets, &seen.processes);
+        let owned = |s: Socket| (s, owners.of.get(&s.inode).cloned().unwrap_or_default());
+        seen.sockets = sockets.into_iter().map(owned).collect();
+        seen.may_miss_owners = owners.is_partial;
     }
 
     /// The requested ports that a firewall rule publishes, each with the address that the rule sends connections to, if
@@ -228,71 +258,66 @@ impl Host for Linux {
     }
 
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen> {
-        let mut sockets = self.sockets(&wanted.ports)?;
-        let published = self.published(&wanted.ports)?;
-        let (gpus, gpu_error) = match self.gpus.look() {
-            Ok(gpus) => (gpus, None),
-            Err(why) => (None, Some(format!("cannot read the GPUs from the driver: {why}"))),
-        };
-        let named: Vec<&v1::Process> = wanted.handles.iter().filter_map(process_of).collect();
-        // The processes are needed only to check handles.
-        let mut processes = match wanted.handles.is_empty() {
-            true => Processes::default(),
-            false => processes::processes(&named).map_err(io::Error::other)?,
-        };
-        let containers = Containers::of(&processes);
-        for (port, to) in published {
-            let socket = Socket {
-                port,
-                state: SocketState::Listening,
-                udp: false,
-                loopback: false,
-                inode: 0,
-            };
-            let has_handles = !wanted.handles.is_empty();
-            let to = to.filter(|_| has_handles);
-            let pids = to.map(|to| containers.processes_with_address(to)).unwrap_or_default();
-            sockets.push((socket, pids));
+        let SampleRequest { ports, handles } = wanted;
+        let mut sockets = sockets::sockets()?;
+        sockets.retain(|socket| {
+            socket.state != SocketState::Closing && ports.iter().any(|p| p.contains(&socket.port))
+        });
+        let published = self.published(ports)?;
+        let mut seen = Seen::default();
+        match self.gpus.look() {
+            Ok(gpus) => seen.gpus = gpus,
+            Err(why) => {
+                seen.gpu_error = Some(format!("cannot read the GPUs from the driver: {why}"))
+            }
         }
-        let mut owners: BTreeSet<u32> =
-            sockets.iter().flat_map(|(_, pids)| pids.iter().copied()).collect();
-        let mut served: BTreeMap<u32, BTreeSet<u32>> =
-            owners.iter().map(|pid| (*pid, containers.served_by(*pid))).collect();
-        owners.extend(served.values().flatten());
-        for process in processes.iter_mut() {
-            process.serves = served.remove(&process.pid).unwrap_or_default();
+        let devices = seen.gpus.iter().flat_map(|look| &look.gpus);
+        let on_gpus = BTreeSet::from_iter(devices.flat_map(|gpu| gpu.processes.keys().copied()));
+        if !(handles.is_empty() && sockets.is_empty() && on_gpus.is_empty()) {
+            seen.processes = processes::processes()?;
         }
-        let devices = gpus.iter().flat_map(|look| &look.gpus);
-        let on_gpus: BTreeSet<u32> =
-            devices.flat_map(|gpu| gpu.processes.keys().copied()).collect();
-        let mut gpu_programs = BTreeMap::new();
-        for &pid in &on_gpus {
+        let named = handles.iter().filter_map(process_of).map(|process| process.pid);
+        let compared: BTreeSet<_> = named.chain(on_gpus.iter().copied()).collect();
+        read_starts(&mut seen.processes, |it| it.pids().any(|pid| compared.contains(&pid)));
+        self.add_sockets(sockets, &mut seen);
+        let owners = add_containers(published, &mut seen);
+        seen.gpu_programs = read_each(seen.processes.select(&on_gpus), |pid| {
             let (user, name) =
                 processes::user_of(pid).zip(processes::name(pid)).unwrap_or_default();
-            gpu_programs.insert(pid, GpuProgram { user, name, instance: instance_of(pid)? });
+            Ok(GpuProgram { user, name, instance: instance_of(pid)? })
+        });
+        if handles.iter().any(|handle| process_of(handle).is_none()) {
+            let users = seen.processes.select(owners.union(&on_gpus));
+            let mut cgroups = read_each(users, processes::cgroups_of);
+            seen.gpu_programs.retain(|pid, _| cgroups.contains_key(pid));
+            for process in seen.processes.iter_mut() {
+                process.cgroups = cgroups.remove(&process.pid).unwrap_or_default();
+            }
         }
-        if named.len() < wanted.handles.len() {
-            owners.extend(on_gpus);
-            processes::read_cgroups(&mut processes, &owners)?;
+        seen.alive = check_liveness(handles, &seen.processes);
+        let ended = handles.iter().zip(&seen.alive).filter(|(_, alive)| **alive == Some(false));
+        if let Some(first) = ended.filter_map(|(it, _)| Some(process_of(it)?.start_ticks)).min() {
+            seen.instances = seen.read_instances(first).into_values().collect();
         }
-        let liveness = LivenessCheck::new(&processes, &wanted.handles);
-        let alive: Vec<_> = wanted.handles.iter().map(|handle| liveness.alive(handle)).collect();
-        let ended = wanted.handles.iter().zip(&alive).filter(|(_, alive)| **alive == Some(false));
-        let instances = instances_after(ended.filter_map(|(h, _)| process_of(h)), &processes)?;
-        Ok(Seen { sockets, alive, processes, instances, gpus, gpu_programs, gpu_error })
+        Ok(seen)
     }
 }
 
-/// The allocations in the environments of all processes that may descend from one of `ended`.
-fn instances_after<'a>(
-    ended: impl Iterator<Item = &'a v1::Process>,
-    all: &Processes,
-) -> io::Result<BTreeSet<AllocationId>> {
-    let Some(first) = ended.map(|process| process.start_ticks).min() else {
-        return Ok(BTreeSet::new());
-    };
-    let later = all.iter().filter(|process| process.start_ticks >= first);
-    later.filter_map(|process| instance_of(process.pid).transpose()).collect()
+/// Adds the ports that firewall rules publish to a sample, and links the port proxies to their containers. Returns all
+/// processes behind the ports of the sample.
+fn add_containers(published: Vec<(u16, Option<IpAddr>)>, seen: &mut Seen) -> BTreeSet<u32> {
+    let (containers, state) = (Containers::of(&seen.processes), SocketState::Listening);
+    for (port, to) in published {
+        let socket = Socket { port, state, udp: false, loopback: false, inode: 0 };
+        seen.sockets.push((socket, containers.behind(to.map(Target::Address))));
+    }
+    let mut owners = seen.sockets.iter().flat_map(|(_, pids)| pids).copied().collect();
+    let mut served = containers.served_by(&owners);
+    owners.extend(served.values().flatten());
+    for process in seen.processes.iter_mut() {
+        process.serves = served.remove(&process.pid).unwrap_or_default();
+    }
+    owners
 }
 
 fn process_of(handle: &Handle) -> Option<&v1::Process> {
@@ -304,36 +329,20 @@ fn process_of(handle: &Handle) -> Option<&v1::Process> {
 
 /// Checks whether handles are alive. A process that was found is alive. A process that was not found has ended only
 /// if all processes of the host are visible; else its state is unknown.
-struct LivenessCheck<'a> {
-    processes: &'a Processes,
-    sees_all_processes: bool,
-    cgroups: Option<cgroups::Hierarchies>,
-}
-
-impl<'a> LivenessCheck<'a> {
-    fn new(processes: &'a Processes, handles: &[Handle]) -> Self {
-        let of_processes = handles.iter().any(|handle| process_of(handle).is_some());
-        let of_cgroups = handles.iter().any(|handle| process_of(handle).is_none());
-        LivenessCheck {
-            processes,
-            sees_all_processes: of_processes && processes::blind_spot().is_none(),
-            cgroups: of_cgroups.then(cgroups::Hierarchies::mounted).and_then(Result::ok),
-        }
-    }
-
-    fn alive(&self, handle: &Handle) -> Option<bool> {
-        match handle {
-            Handle::Process(process) => match self.processes.is_alive(process) {
-                true => Some(true),
-                false => {
-                    let all_seen = self.sees_all_processes && self.processes.unread.is_none();
-                    all_seen.then_some(false)
-                }
-            },
-            Handle::Cgroup(path) => self.cgroups.as_ref()?.is_populated(path),
-            Handle::Container(id) => self.cgroups.as_ref()?.is_container_populated(id),
-        }
-    }
+///
+/// Each cgroup and container needs reads of its own. Those that are left after [`CGROUPS_TIMEOUT`] are unknown.
+fn check_liveness(handles: &[Handle], all: &Processes) -> Vec<Option<bool>> {
+    let (is_alive, began) = (all.liveness(), Instant::now());
+    let sees_all = LazyCell::new(|| all.unread.is_none() && processes::blind_spot().is_none());
+    let cgroups = LazyCell::new(|| cgroups::Hierarchies::mounted().ok());
+    let check = |handle: &Handle| match handle {
+        Handle::Process(process) if is_alive(process) => Some(true),
+        Handle::Process(_) => sees_all.then_some(false),
+        _ if began.elapsed() > CGROUPS_TIMEOUT => None,
+        Handle::Cgroup(path) => cgroups.as_ref()?.is_populated(path),
+        Handle::Container(id) => cgroups.as_ref()?.is_container_populated(id),
+    };
+    handles.iter().map(check).collect()
 }
 
 /// Sends a signal to all processes of a container or cgroup for which this process has the permission.
@@ -368,7 +377,7 @@ mod tests {
         let mut child = std::process::Command::new("true").spawn().unwrap();
         let ended = child.id();
         child.wait().unwrap();
-        for pids in guard(&host.owners).of.values_mut() {
+        for pids in guard(&host.owners).last.of.values_mut() {
             *pids = [ended].into();
         }
         let seen = host.look(&wanted).unwrap();

@@ -105,7 +105,8 @@ pub fn describe_owner(port: u16) -> String {
     let sockets = sockets().unwrap_or_default();
     let inodes: BTreeSet<u64> =
         sockets.iter().filter(|s| s.port == port && s.inode != 0).map(|s| s.inode).collect();
-    let owner = processes::owners(&inodes).unwrap_or_default().into_values().flatten().next();
+    let all = processes::processes().unwrap_or_default();
+    let owner = processes::owners(&inodes, &all).of.into_values().flatten().next();
     owner.map_or_else(String::new, |pid| format!(" by {}", processes::describe(pid)))
 }
 

@@ -1,4 +1,6 @@
 //! Reads processes and the sockets that they have open from `/proc`.
+//!
+//! A function that reads more than `status` can hang. For the processes of others, call it through [`read_each`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -6,21 +8,24 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
-use itertools::Itertools as _;
-use nix::unistd::User;
-use portwarden_identity::user_name;
 use portwarden_proto::v1;
 use portwarden_table::Revision;
-use procfs::process::{FDTarget, Process as Proc, all_processes};
-use procfs::{ProcError, ProcResult};
+use portwarden_table::limits::NAME_MAX_BYTES;
+use procfs::FromRead as _;
+use procfs::process::{Process as Proc, Stat};
 use rustix::io::Errno;
 use rustix::process::Signal;
 
 use super::absence::{FORBIDDEN, GONE, absent_if};
-use crate::processes::{Process, Processes};
+use super::accounts::account_of;
+use super::bounded::{read_each, read_file};
+use crate::processes::{Process, Processes, UNKNOWN_START};
 
 /// `PROC_PID_INIT_INO` of the kernel's `proc_ns.h`: the inode number of the initial PID namespace.
 const INIT_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
+
+/// Maximum number of file descriptors of a process that are searched for sockets. Listeners have low numbers.
+const DESCRIPTORS_MAX: usize = 16_384;
 
 /// Longest wait for a process that is inside `exec`.
 const EXEC_TIMEOUT: Duration = Duration::from_millis(200);
@@ -32,109 +37,66 @@ pub const TOKEN_VARIABLE: &str = "PORTWARDEN_TOKEN";
 /// The name and the token of an allocation.
 pub type AllocationId = (String, u64);
 
-/// Reads all processes. For a process that one of the `handles` may name from an inner PID namespace, its pids there
-/// are read as well.
-pub fn processes(handles: &[&v1::Process]) -> ProcResult<Processes> {
-    let mut unread = None;
-    let all =
-        all_processes()?.map(|process| read(&process?, handles)).filter_map(|read| match read {
-            Ok(process) => Some(process),
-            Err(error) => {
-                // Processes that `hidepid` protects are a blind spot, and no error.
-                let is_hidden =
-                    matches!(error, ProcError::PermissionDenied(_)) && !sees_other_users();
-                if !has_ended(&error) && !is_hidden {
-                    unread = Some(error.to_string());
-                }
-                None
-            }
-        });
-    let mut all: Processes = all.collect();
+/// Lists all processes, without their start times.
+pub fn processes() -> io::Result<Processes> {
+    let (mut found, mut unread) = (Vec::new(), None);
+    // Processes that `hidepid` protects are a blind spot, and no error.
+    let hidden = if sees_other_users() { &[] } else { FORBIDDEN };
+    let entries = fs::read_dir("/proc")?;
+    for entry in entries {
+        let Ok(pid) = entry?.file_name().to_string_lossy().parse() else { continue };
+        match absent_if(&[GONE, hidden], read(pid)) {
+            Ok(process) => found.extend(process),
+            Err(error) => unread = Some(format!("process {pid}: {error}")),
+        }
+    }
+    let mut all = Processes::from_iter(found);
     all.unread = unread;
     Ok(all)
 }
 
-/// Whether the error means that the process ended while it was read.
-fn has_ended(error: &ProcError) -> bool {
-    match error {
-        ProcError::NotFound(_) => true,
-        ProcError::Io(error, _) => {
-            error.kind() == io::ErrorKind::NotFound
-                || error.raw_os_error() == Some(Errno::SRCH.raw_os_error())
-        }
-        _ => false,
-    }
+fn read(pid: u32) -> io::Result<Process> {
+    parse_status(pid, &read_file(pid, "status")?).ok_or(io::ErrorKind::InvalidData.into())
 }
 
-/// Maps the errors to `None` that mean that the process has ended, or that it belongs to another user.
-fn if_visible<T>(read: ProcResult<T>) -> ProcResult<Option<T>> {
-    match read {
-        Err(error) if has_ended(&error) || matches!(error, ProcError::PermissionDenied(_)) => {
-            Ok(None)
-        }
-        read => read.map(Some),
-    }
-}
-
-fn read(process: &Proc, handles: &[&v1::Process]) -> ProcResult<Process> {
-    let stat = process.stat()?;
-    let number = |n: i32| u32::try_from(n).unwrap_or(0);
-    let may_be_named =
-        handles.iter().any(|h| h.start_ticks == stat.starttime && h.pid != number(stat.pid));
-    let inner_pids = if may_be_named { inner_pids(process.pid())? } else { Vec::new() };
-    Ok(Process {
-        pid: number(stat.pid),
-        parent: number(stat.ppid),
-        group: number(stat.pgrp),
-        session: number(stat.session),
-        start_ticks: stat.starttime,
-        dead: has_ended_completely(process, stat.state)?,
-        inner_pids,
-        cgroups: Vec::new(),
-        serves: BTreeSet::new(),
+/// Parses `/proc/PID/status`. The kernel escapes line breaks in the name, and may cut it in the middle of a character.
+fn parse_status(pid: u32, status: &[u8]) -> Option<Process> {
+    let status = String::from_utf8_lossy(status);
+    let lines: Vec<_> = status.lines().collect();
+    let field = |key: &str| lines.iter().find_map(|line| line.strip_prefix(key));
+    let numbers = |key| Some(field(key)?.split_whitespace().flat_map(str::parse::<u32>));
+    let first = |key| numbers(key)?.next();
+    Some(Process {
+        pid,
+        uid: first("Uid:")?,
+        name: field("Name:\t")?.into(),
+        parent: first("PPid:")?,
+        group: first("NSpgid:")?,
+        session: first("NSsid:")?,
+        start_ticks: UNKNOWN_START,
+        // The state is that of the first thread, and others can outlive it.
+        dead: field("State:\t")?.starts_with(['Z', 'X']) && first("Threads:")? <= 1,
+        inner_pids: numbers("NSpid:")?.skip(1).collect(),
+        ..Process::default()
     })
 }
 
-/// Whether all threads of the process have ended.
-fn has_ended_completely(process: &Proc, state: char) -> ProcResult<bool> {
-    Ok(is_dead(state) && !has_live_thread(process)?)
-}
-
-fn is_dead(state: char) -> bool {
-    matches!(state, 'Z' | 'X' | 'x')
-}
-
-/// Whether another thread is still running although the first one has ended.
-fn has_live_thread(process: &Proc) -> ProcResult<bool> {
-    let stats = process.tasks()?.map(|task| if_visible(task.and_then(|task| task.stat())));
-    stats.flatten_ok().process_results(|mut stats| stats.any(|stat| !is_dead(stat.state)))
-}
-
-/// The pids of a process in the PID namespaces below this one.
-fn inner_pids(pid: i32) -> ProcResult<Vec<u32>> {
-    let status = fs::read(format!("/proc/{pid}/status"));
-    Ok(inner_pids_of(&status.map_err(|error| ProcError::Io(error, None))?))
-}
-
-fn inner_pids_of(status: &[u8]) -> Vec<u32> {
-    numbers_in(status, b"NSpid:").into_iter().skip(1).collect()
-}
-
-/// Parses `/proc/<pid>/status` as bytes, because the kernel may truncate a program's name in the middle of a character.
-fn numbers_in(status: &[u8], key: &[u8]) -> Vec<u32> {
-    let line = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(key));
-    let text = line.and_then(|line| std::str::from_utf8(line).ok()).unwrap_or_default();
-    text.split_whitespace().filter_map(|number| number.parse().ok()).collect()
-}
-
-/// Reads the cgroups of the processes in `of`, one path for each hierarchy.
-pub fn read_cgroups(processes: &mut Processes, of: &BTreeSet<u32>) -> io::Result<()> {
-    for process in processes.iter_mut().filter(|process| of.contains(&process.pid)) {
-        let text = absent_if(&[GONE], fs::read(format!("/proc/{}/cgroup", process.pid)))?;
-        let text = String::from_utf8_lossy(text.as_deref().unwrap_or_default());
-        process.cgroups = text.lines().filter_map(cgroup_of_line).map(String::from).collect();
+/// Reads the start times of the processes that are wanted.
+pub fn read_starts(all: &mut Processes, is_wanted: impl Fn(&&Process) -> bool) {
+    let starts = read_each(all.iter().filter(is_wanted), start_ticks);
+    for process in all.iter_mut() {
+        process.start_ticks = *starts.get(&process.pid).unwrap_or(&process.start_ticks);
     }
-    Ok(())
+}
+
+/// The cgroups of a process, one path for each hierarchy.
+pub fn cgroups_of(pid: u32) -> io::Result<Vec<String>> {
+    let text = read_file(pid, "cgroup")?;
+    Ok(String::from_utf8_lossy(&text)
+        .lines()
+        .filter_map(cgroup_of_line)
+        .map(String::from)
+        .collect())
 }
 
 /// Returns the path of a line `hierarchy:controllers:path`.
@@ -142,31 +104,42 @@ fn cgroup_of_line(line: &str) -> Option<&str> {
     line.splitn(3, ':').nth(2)
 }
 
-/// Finds the processes that have these sockets open. This scans the file descriptors of all processes.
-pub fn owners(inodes: &BTreeSet<u64>) -> ProcResult<BTreeMap<u64, BTreeSet<u32>>> {
-    let mut owners: BTreeMap<u64, BTreeSet<u32>> = BTreeMap::new();
-    if inodes.is_empty() {
-        return Ok(owners);
-    }
-    for process in all_processes()? {
-        let opened = process.and_then(|process| Ok((process.pid().unsigned_abs(), process.fd()?)));
-        let Some((pid, fds)) = if_visible(opened)? else { continue };
-        // A descriptor can be closed while it is read.
-        for fd in fds.flatten() {
-            if let FDTarget::Socket(inode) = fd.target
-                && inodes.contains(&inode)
-            {
-                owners.entry(inode).or_default().insert(pid);
-            }
-        }
-    }
-    Ok(owners)
+/// The processes that have some sockets open.
+#[derive(Default)]
+pub struct Owners {
+    /// The pids, by the inode number of the socket.
+    pub of: BTreeMap<u64, BTreeSet<u32>>,
+    /// Not all descriptors were read, so owners may be missing.
+    pub is_partial: bool,
 }
 
-/// Whether the process certainly exists and has not ended.
-pub fn lives(pid: u32) -> bool {
-    let process = Proc::new(pid.cast_signed());
-    matches!(process.and_then(|process| read(&process, &[])), Ok(Process { dead: false, .. }))
+/// Finds the processes that have these sockets open. This scans the file descriptors of all processes.
+pub fn owners(inodes: &BTreeSet<u64>, all: &Processes) -> Owners {
+    let open = read_each(all.iter(), |pid| absent_if(&[GONE, FORBIDDEN], descriptors_of(pid)));
+    let mut is_partial = open.len() < all.iter().count();
+    let mut of: BTreeMap<_, _> = inodes.iter().map(|inode| (*inode, BTreeSet::new())).collect();
+    for (pid, descriptors) in open.into_iter().filter_map(|(pid, open)| Some((pid, open?))) {
+        is_partial |= descriptors.len() == DESCRIPTORS_MAX;
+        for inode in descriptors.into_iter().flatten() {
+            of.entry(inode).and_modify(|pids| pids.extend([pid]));
+        }
+    }
+    Owners { of, is_partial }
+}
+
+/// Returns an entry for each file descriptor of a process: the inode number if it is a socket. No link is followed.
+fn descriptors_of(pid: u32) -> io::Result<Vec<Option<u64>>> {
+    let inode = |entry: io::Result<fs::DirEntry>| {
+        // A descriptor can be closed while it is read, and only a file has a long path.
+        let target = absent_if(&[GONE, &[Errno::NAMETOOLONG]], fs::read_link(entry?.path()))?;
+        Ok(target.and_then(|target| inode_in(target.to_str()?, "socket:")))
+    };
+    fs::read_dir(format!("/proc/{pid}/fd"))?.take(DESCRIPTORS_MAX).map(inode).collect()
+}
+
+/// Parses the name of a kernel object, such as `socket:[4711]`.
+pub fn inode_in(name: &str, kind: &str) -> Option<u64> {
+    name.strip_prefix(kind)?.trim_matches(['[', ']']).parse().ok()
 }
 
 /// The allocation that the environment of a process names. All processes that a program of `run` starts inherit it.
@@ -179,21 +152,21 @@ fn instance_in(environment: &[u8]) -> Option<AllocationId> {
     let value = |name: &str| {
         let mut variables = environment.split(|byte| *byte == 0);
         let value = variables.find_map(|v| v.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
-        std::str::from_utf8(value).ok()
+        std::str::from_utf8(value).ok().filter(|value| value.len() <= NAME_MAX_BYTES)
     };
     Some((value(NAME_VARIABLE)?.into(), value(TOKEN_VARIABLE)?.parse().ok()?))
 }
 
 /// Reads the environment of a process. It seems empty during `exec`, so this function waits for the end of that call.
 fn environment_of(pid: u32) -> io::Result<Vec<u8>> {
-    let read = || fs::read(format!("/proc/{pid}/environ"));
+    let read = || read_file(pid, "environ");
     let environment = read()?;
     if !environment.is_empty() {
         return Ok(environment);
     }
-    let (stat, began) = (|| Proc::new(pid.cast_signed())?.stat(), Instant::now());
+    let began = Instant::now();
     // Kernel threads and zombies have no environment either, but also no memory.
-    let is_in_exec = || stat().is_ok_and(|stat| stat.vsize > 0 && stat.env_end == Some(0));
+    let is_in_exec = || stat(pid).is_ok_and(|stat| stat.vsize > 0 && stat.env_end == Some(0));
     while is_in_exec() && began.elapsed() < EXEC_TIMEOUT {
         std::thread::yield_now();
     }
@@ -208,16 +181,12 @@ pub fn is_instance((name, token): &AllocationId, held: &v1::Allocation) -> bool 
 
 /// The name that the real user of a process has as a caller. The lookup can wait for a directory service.
 pub fn user_of(pid: u32) -> Option<String> {
-    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
-    let uid = *numbers_in(&status, b"Uid:").first()?;
-    let account = User::from_uid(uid.into()).ok()?;
-    Some(user_name(uid, account.as_ref().map(|account| &*account.name)))
+    account_of(read(pid).ok()?.uid).ok()
 }
 
 /// Whether a process ignores one of the signals 1 to 31.
 pub fn ignores(pid: u32, signal: Signal) -> bool {
-    let stat = i32::try_from(pid).ok().and_then(|pid| Proc::new(pid).ok()?.stat().ok());
-    stat.is_some_and(|stat| stat.sigignore & (1 << (signal.as_raw() - 1)) != 0)
+    stat(pid).is_ok_and(|stat| stat.sigignore & (1 << (signal.as_raw() - 1)) != 0)
 }
 
 /// Whether this user may not see which sockets a process has open.
@@ -243,15 +212,17 @@ pub fn pid_namespace() -> io::Result<u64> {
 }
 
 /// The start time of a process, in clock ticks since the boot.
-pub fn start_ticks(pid: u32) -> ProcResult<u64> {
-    let pid = i32::try_from(pid).unwrap_or(i32::MAX);
-    Ok(Proc::new(pid)?.stat()?.starttime)
+pub fn start_ticks(pid: u32) -> io::Result<u64> {
+    Ok(stat(pid)?.starttime)
+}
+
+fn stat(pid: u32) -> io::Result<Stat> {
+    Stat::from_read(&*read_file(pid, "stat")?).map_err(io::Error::other)
 }
 
 /// The name of a process, for messages.
 pub fn name(pid: u32) -> Option<String> {
-    let pid = i32::try_from(pid).ok()?;
-    Some(Proc::new(pid).ok()?.stat().ok()?.comm)
+    Some(read(pid).ok()?.name)
 }
 
 /// A process with its name, for messages.
@@ -299,16 +270,18 @@ mod tests {
 
     #[test]
     fn pids_are_read_if_the_program_name_is_not_utf8() {
-        let status = b"Name:\ta\xe6\xa8\nUmask:\t0022\nNSpid:\t22693\t5\nNSpgid:\t22693\t5\n";
-        assert_eq!(inner_pids_of(status), [5]);
-        assert_eq!(inner_pids_of(b"Name:\tsh\nNSpid:\t22693\n"), [0u32; 0]);
+        let status = b"Name:\ta\xe6\xa8\nState:\tS\nPPid:\t1\nUid:\t7\t0\nNSpid:\t9\t5\nNSpgid:\t9\t5\nNSsid:\t8\t0\n";
+        let process = parse_status(9, status).unwrap();
+        assert_eq!((process.uid, process.session, process.inner_pids), (7, 8, vec![5]));
+        assert_eq!(read(std::process::id()).unwrap().inner_pids, [0u32; 0]);
     }
 
     #[test]
     fn own_process_and_its_sockets_are_found() {
         let pid = std::process::id();
         let start_ticks = start_ticks(pid).unwrap();
-        let seen = processes(&[]).unwrap();
+        let mut seen = processes().unwrap();
+        read_starts(&mut seen, |process| process.pid == pid);
         assert!(seen.is_alive(&v1::Process { pid, start_ticks }));
         assert!(!seen.is_alive(&v1::Process { pid, start_ticks: start_ticks - 1 }));
 
@@ -316,7 +289,7 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let sockets = super::super::sockets::sockets().unwrap();
         let inode = sockets.iter().find(|s| s.port == port && !s.udp).unwrap().inode;
-        assert!(owners(&[inode].into()).unwrap()[&inode].contains(&pid));
+        assert!(owners(&[inode].into(), &seen).of[&inode].contains(&pid));
     }
 
     #[test]
@@ -324,10 +297,11 @@ mod tests {
         let mut child = Command::new("true").stdin(Stdio::null()).spawn().unwrap();
         let handle = v1::Process { pid: child.id(), start_ticks: start_ticks(child.id()).unwrap() };
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-        while processes(&[&handle]).unwrap().is_alive(&handle) {
+        while processes().unwrap().is_alive(&handle) {
             assert!(std::time::Instant::now() < deadline, "it ends");
             std::thread::park_timeout(std::time::Duration::from_millis(5));
         }
+        let lives = |pid| processes().unwrap().lives(pid);
         assert!(!lives(handle.pid));
         child.wait().unwrap();
         assert!(!lives(handle.pid) && lives(std::process::id()));

@@ -1,6 +1,8 @@
 //! Lists all sockets with a local port in the network namespace of this process.
 //!
-//! - `/proc/net` has the TCP sockets that listen or are connected, and the UDP sockets with a port.
+//! - `/proc/net` has the TCP sockets that listen or are connected.
+//! - The socket diagnostics have the UDP sockets. `/proc/net/udp` is only the fallback, because the time to read it
+//!   grows with the square of their number.
 //! - The kernel's socket diagnostics (netlink) have the TCP sockets that are bound, but neither listen nor are
 //!   connected. They require Linux 6.8. On older kernels, only an attempt to bind the port finds these sockets, which
 //!   is why `run` probes a port before it starts a program ([`super::probe`]).
@@ -15,7 +17,7 @@ use std::net::IpAddr;
 use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_packet_core::{NetlinkHeader, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
-use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP};
+use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
 use netlink_sys::{Socket as Netlink, SocketAddr, protocols::NETLINK_SOCK_DIAG};
 use procfs::net::{TcpNetEntry, TcpState, UdpNetEntry};
@@ -58,12 +60,18 @@ pub fn sockets() -> io::Result<Vec<Socket>> {
     for entries in [procfs::net::tcp(), of_ipv6(procfs::net::tcp6())] {
         found.extend(entries.map_err(io::Error::other)?.iter().map(tcp));
     }
-    for entries in [procfs::net::udp(), of_ipv6(procfs::net::udp6())] {
-        found.extend(entries.map_err(io::Error::other)?.iter().map(udp));
-    }
     for family in [AF_INET, AF_INET6] {
+        let list =
+            |protocol, states| absent_if(&[UNSUPPORTED, FORBIDDEN], dump(family, protocol, states));
+        if let Some(listed) = list(IPPROTO_UDP, u32::MAX)? {
+            found.extend(listed);
+        } else {
+            let entries =
+                if family == AF_INET { procfs::net::udp() } else { of_ipv6(procfs::net::udp6()) };
+            found.extend(entries.map_err(io::Error::other)?.iter().map(udp));
+        }
         // Without socket diagnostics, sockets that are only bound are missing.
-        let bound = absent_if(&[UNSUPPORTED, FORBIDDEN], bound_inactive(family))?;
+        let bound = list(IPPROTO_TCP, BOUND_INACTIVE)?;
         found.extend(bound.into_iter().flatten());
     }
     found.sort_unstable();
@@ -102,32 +110,32 @@ pub fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }
 
-/// TCP sockets that are bound, but neither listen nor are connected.
-fn bound_inactive(family: u8) -> io::Result<Vec<Socket>> {
+/// Requests sockets from the socket diagnostics. `states` has a bit for each state that is wanted.
+fn dump(family: u8, protocol: u8, states: u32) -> io::Result<Vec<Socket>> {
     let mut netlink = Netlink::new(NETLINK_SOCK_DIAG)?;
     netlink.bind_auto()?;
     netlink.connect(&SocketAddr::new(0, 0))?;
-    netlink.send(&request(family), 0)?;
+    netlink.send(&request(family, protocol, states), 0)?;
     let mut found = Vec::new();
     for _ in 0..DATAGRAMS_MAX {
         let mut datagram = Vec::with_capacity(DATAGRAM_MAX_BYTES);
         netlink.recv(&mut datagram, 0)?;
-        if !read(&datagram, &mut found)? {
+        if !read(&datagram, protocol == IPPROTO_UDP, &mut found)? {
             return Ok(found);
         }
     }
     Err(io::Error::other("the kernel's response about sockets is too long"))
 }
 
-fn request(family: u8) -> Vec<u8> {
+fn request(family: u8, protocol: u8, states: u32) -> Vec<u8> {
     let mut header = NetlinkHeader::default();
     header.flags = NLM_F_REQUEST | NLM_F_DUMP;
     let socket_id = if family == AF_INET { SocketId::new_v4() } else { SocketId::new_v6() };
     let request = InetRequest {
         family,
-        protocol: IPPROTO_TCP,
+        protocol,
         extensions: ExtensionFlags::empty(),
-        states: StateFlags::from_bits_retain(BOUND_INACTIVE),
+        states: StateFlags::from_bits_retain(states),
         socket_id,
     };
     let mut message = NetlinkMessage::new(header, SockDiagMessage::InetRequest(request).into());
@@ -138,7 +146,7 @@ fn request(family: u8) -> Vec<u8> {
 }
 
 /// Adds the sockets of one datagram to `found`. Returns false if it was the last datagram of the response.
-fn read(mut datagram: &[u8], found: &mut Vec<Socket>) -> io::Result<bool> {
+fn read(mut datagram: &[u8], udp: bool, found: &mut Vec<Socket>) -> io::Result<bool> {
     while !datagram.is_empty() {
         let message = NetlinkMessage::<SockDiagMessage>::deserialize(datagram);
         let message = message.map_err(io::Error::other)?;
@@ -147,9 +155,12 @@ fn read(mut datagram: &[u8], found: &mut Vec<Socket>) -> io::Result<bool> {
                 let port = response.header.socket_id.source_port;
                 let inode = u64::from(response.header.inode);
                 let loopback = is_loopback(response.header.socket_id.source_address);
-                found.push(Socket { port, state: SocketState::Other, udp: false, loopback, inode });
+                let listens = udp && response.header.socket_id.destination_port == 0;
+                let state = if listens { SocketState::Listening } else { SocketState::Other };
+                found.push(Socket { port, state, udp, loopback, inode });
             }
-            NetlinkPayload::Done(_) => return Ok(false),
+            NetlinkPayload::Done(done) if done.code >= 0 => return Ok(false),
+            NetlinkPayload::Done(done) => return Err(io::Error::from_raw_os_error(-done.code)),
             NetlinkPayload::Error(error) => return Err(error.to_io()),
             _ => {}
         }

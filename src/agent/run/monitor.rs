@@ -249,7 +249,7 @@ pub(super) fn own_handle() -> std::io::Result<v1::Liveness> {
 
 pub(super) fn own_process() -> std::io::Result<v1::Process> {
     let pid = std::process::id();
-    Ok(v1::Process { pid, start_ticks: start_ticks(pid).map_err(std::io::Error::other)? })
+    Ok(v1::Process { pid, start_ticks: start_ticks(pid)? })
 }
 
 /// The claim for exactly the ports and GPUs of an allocation.

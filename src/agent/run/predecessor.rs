@@ -20,7 +20,7 @@ use tracing::debug;
 use super::ports::port_numbers;
 use crate::host::gpus::{Driver, Gpus as _};
 use crate::host::{
-    Host, SampleRequest, boot_id, describe_process, instance_of, is_instance, pid_namespace,
+    Host, SampleRequest, boot_id, describe_process, is_instance, pid_namespace, read_starts,
     sees_other_users, start_ticks,
 };
 
@@ -40,7 +40,7 @@ struct Supervisor {
 impl Supervisor {
     fn this_process() -> io::Result<Supervisor> {
         let pid = std::process::id();
-        let start_ticks = start_ticks(pid).map_err(io::Error::other)?;
+        let start_ticks = start_ticks(pid)?;
         Ok(Supervisor {
             process: v1::Process { pid, start_ticks },
             pid_namespace: pid_namespace()?,
@@ -125,34 +125,30 @@ fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor>
     let ports: Vec<RangeInclusive<u16>> =
         port_numbers(held).into_iter().map(|port| port..=port).collect();
     let mut seen = host.look(&SampleRequest { ports, handles: handles.clone() })?;
-    if let Some(v1::Process { pid, start_ticks }) = supervisor
-        && seen
-            .processes
-            .iter()
-            .any(|p| (p.pid, p.start_ticks, p.dead) == (pid, start_ticks, false))
+    if let Some(named) = supervisor
+        && seen.processes.select([&named.pid]).any(|process| process.is(&named) && !process.dead)
     {
-        return Ok(Predecessor::Supervisor(pid));
+        return Ok(Predecessor::Supervisor(named.pid));
     }
     if seen.processes.unread.is_some() || !sees_other_users() {
         return Ok(Predecessor::Unknown);
     }
     // All descendants of the program inherit its environment, including those that left its process group.
-    for pid in seen.processes.iter().map(|process| process.pid) {
-        if instance_of(pid)?.is_some_and(|named| is_instance(&named, held)) {
-            return Ok(Predecessor::Remains(describe_process(pid)));
-        }
+    if let Some((pid, _)) = seen.read_instances(0).iter().find(|(_, it)| is_instance(it, held)) {
+        return Ok(Predecessor::Remains(describe_process(*pid)));
     }
     if !held.gpus.is_empty() {
         // The driver is slow to load, so `host` does not read it.
         seen.gpus = Driver::of_all_gpus().look().map_err(io::Error::other)?;
         // A single failed query does not show that a GPU is lost, and its processes with it.
         seen.gpus.iter_mut().for_each(|look| look.pending.extend(look.failed.keys()));
+        read_starts(&mut seen.processes, |_| true);
     }
     if let Some(pid) = seen.orphan_on_gpus(held) {
         return Ok(Predecessor::Remains(describe_process(pid)));
     }
-    if seen.may_miss_orphan(held) {
-        return Err(io::Error::other("a GPU of the allocation has not responded"));
+    if seen.may_miss_orphan(held) || seen.may_miss_instance(held) {
+        return Err(io::Error::other("a GPU or a process of the allocation has not responded"));
     }
     for (handle, alive) in handles.iter().zip(&seen.alive).skip(supervisor.iter().len()) {
         match (alive, handle) {
