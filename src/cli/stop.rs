@@ -9,10 +9,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_client::{Client, ClientError, Filter};
+use portwarden_client::{Client, ClientError};
 use portwarden_proto::{Precondition, v1};
 use serde::Serialize;
 use tokio::time::{Instant, timeout};
+use tonic::Code;
 
 use super::error::CliError;
 use super::globals::Globals;
@@ -21,6 +22,9 @@ use super::{output, parse, queue};
 
 /// The command reports what it waits for after this time. Most programs have ended by then.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(1);
+/// Shortest and longest pause between two lookups of an allocation that is ending.
+const LOOKUP_PAUSE_MIN: Duration = Duration::from_millis(10);
+const LOOKUP_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The default of `--wait`. The time starts once no remaining allocation has a lease. A lease is only renewed by a live
 /// holder, which will end its instance, so the command waits for that without a limit.
 const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -121,12 +125,14 @@ async fn mark(
 
 /// Waits while `is_awaited` holds for an allocation in `left`, and removes each allocation from `left` when it ends.
 /// Reports the remaining allocations on stderr.
+///
+/// The allocations are looked up by name. A listing would also return those of other users, who choose their number.
 async fn wait_while(
     client: &Client,
     left: &mut Marked,
     is_awaited: fn(&v1::Allocation) -> bool,
 ) -> Result<(), ClientError> {
-    let mut follow = client.follow(filter_for(left));
+    let mut pause = LOOKUP_PAUSE_MIN;
     let quiet_until = Instant::now() + QUIET_TIMEOUT;
     let mut reported = BTreeMap::new();
     while left.values().any(is_awaited) {
@@ -136,27 +142,18 @@ async fn wait_while(
                 output::note(&format!("waiting for {}", describe_wait(held)));
             }
         }
-        tokio::select! {
-            updated = follow.next() => updated?,
-            () = tokio::time::sleep_until(quiet_until), if is_quiet => continue,
-        };
-        left.retain(|name, held| {
-            let found = follow.allocations().get(name).filter(|found| found.uid == held.uid);
-            found.inspect(|found| held.clone_from(found)).is_some()
-        });
+        tokio::time::sleep(pause).await;
+        pause = (pause * 5 / 4).min(LOOKUP_PAUSE_MAX);
+        for (name, held) in left.clone() {
+            let found = match client.get(&name, None).await {
+                Err(error) if error.code() == Some(Code::NotFound) => None,
+                answer => answer?.allocation.filter(|found| found.uid == held.uid),
+            };
+            left.remove(&name);
+            left.extend(found.map(|found| (name, found)));
+        }
     }
     Ok(())
-}
-
-/// Returns a filter for the watch. It has the worker if these allocations share one, and the name of a single one.
-fn filter_for(marked: &Marked) -> Filter {
-    let worker = marked.values().map(|held| &held.worker).all_equal_value();
-    let name = marked.keys().exactly_one();
-    Filter {
-        worker: worker.cloned().unwrap_or_default(),
-        name_prefix: name.cloned().unwrap_or_default(),
-        ..Filter::default()
-    }
 }
 
 /// Describes what has to happen before an allocation ends.
