@@ -20,7 +20,7 @@ use tonic::Status;
 use super::convert::Lookup;
 use super::filter::Filter;
 use super::freshness::Freshness;
-use super::method::{Encoded, Listing, Method, Read, Reply, Write, propose};
+use super::method::{Encoded, Listing, Method, PageRequest, Read, Reply, Write, propose};
 use super::pagination::Paged;
 use super::state::Services;
 use super::{adoptions, convert, queue};
@@ -582,12 +582,8 @@ impl Listing for List {
         Ok((Freshness::parse(request.read.as_ref())?, query))
     }
 
-    fn answer(
-        services: &Services,
-        view: &State,
-        query: &Paged<Self::Filter>,
-        context: &Context,
-    ) -> Result<v1::ListResponse, Status> {
+    fn answer(page: PageRequest<Self::Filter>) -> Result<v1::ListResponse, Status> {
+        let PageRequest { view, query, context, .. } = page;
         let (filter, after) = (&query.filter, query.after(InstanceName::parse)?);
         let caller = context.caller.principal().map(|caller| &caller.name);
         let shown = |allocation: &table::Allocation| {
@@ -599,11 +595,11 @@ impl Listing for List {
             Some(name) => {
                 let worker = view.worker(name);
                 let on = worker.into_iter().flat_map(|w| view.allocations_on(w, after.as_ref()));
-                query.page(&services.views, view, context, on.map(|a| (a.name(), shown(a))))
+                page.fill(on.map(|a| (a.name(), shown(a))))
             }
             None => {
                 let named = view.allocations_named(&filter.claims.prefix, after.as_ref());
-                query.page(&services.views, view, context, named.map(|a| (a.name(), shown(a))))
+                page.fill(named.map(|a| (a.name(), shown(a))))
             }
         };
         Ok(v1::ListResponse { allocations, next_page_token, revision: view.revision.0 })

@@ -7,7 +7,7 @@ use tonic::Status;
 use super::convert;
 use super::convert::Lookup;
 use super::freshness::Freshness;
-use super::method::{Encoded, Listing, Method, Read, Reply, Write};
+use super::method::{Encoded, Listing, Method, PageRequest, Read, Reply, Write};
 use super::pagination::Paged;
 use super::state::Services;
 use crate::api::Context;
@@ -114,15 +114,11 @@ impl Listing for List {
         Ok((Freshness::parse(request.read.as_ref())?, query))
     }
 
-    fn answer(
-        services: &Services,
-        view: &State,
-        query: &Paged<Self::Filter>,
-        context: &Context,
-    ) -> Result<v1::ListLeasesResponse, Status> {
+    fn answer(page: PageRequest<Self::Filter>) -> Result<v1::ListLeasesResponse, Status> {
+        let PageRequest { view, query, .. } = page;
         let leases = view.leases_after(query.after(|id| id.parse().map(LeaseId))?);
         let shown = leases.map(|lease| (lease.id, Some(convert::lease_message(lease))));
-        let (leases, next_page_token) = query.page(&services.views, view, context, shown);
+        let (leases, next_page_token) = page.fill(shown);
         Ok(v1::ListLeasesResponse { leases, next_page_token, revision: view.revision.0 })
     }
 }

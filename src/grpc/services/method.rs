@@ -23,7 +23,7 @@ use tonic::Status;
 
 use super::convert::{Lookup, NodeLookup};
 use super::freshness::Freshness;
-use super::pagination::Paged;
+use super::pagination::{Page, Paged, fill};
 use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
@@ -242,12 +242,27 @@ pub(crate) trait Listing: Send + Sync + 'static {
     fn query(request: &Self::Request) -> Result<(Freshness, Paged<Self::Filter>), Status>;
 
     /// Builds one page, on a blocking thread.
-    fn answer(
-        services: &Services,
-        view: &State,
-        query: &Paged<Self::Filter>,
-        context: &Context,
-    ) -> Result<Self::Response, Status>;
+    fn answer(page: PageRequest<Self::Filter>) -> Result<Self::Response, Status>;
+}
+
+/// The request for one page of a [`Listing`], with the view from which it is answered.
+pub(crate) struct PageRequest<'a, F> {
+    pub services: &'a Services,
+    pub view: &'a State,
+    pub query: &'a Paged<F>,
+    pub context: &'a Context,
+}
+
+impl<F> PageRequest<'_, F> {
+    /// Fills the page from `source`, as [`fill`] does. Returns its items and the token of the next page.
+    pub fn fill<T: Message>(
+        &self,
+        source: impl Iterator<Item = (impl ToString, Option<T>)>,
+    ) -> (Vec<T>, String) {
+        let PageRequest { services, view, query, context } = self;
+        let Page { items, after } = fill(source, query.size);
+        (items, services.views.next_page_token(view, query.token.as_ref(), after, context))
+    }
 }
 
 pub(super) const fn listing<L: Listing>() -> Handler<Services> {
@@ -255,7 +270,7 @@ pub(super) const fn listing<L: Listing>() -> Handler<Services> {
         let (freshness, query) = L::query(&decode(L::METHOD.info, request)?)?;
         let resumed = query.token.as_ref().map(|token| token.revision);
         let build_page: Arc<BuildPage> = Arc::new(move |services, view, context| {
-            Ok(encode(&L::answer(services, view, &query, context)?))
+            Ok(encode(&L::answer(PageRequest { services, view, query: &query, context })?))
         });
         Ok(Box::new(ListingCall { freshness, resumed, build_page }))
     };

@@ -57,7 +57,7 @@ impl Views {
     ///
     /// `after` is the last name on this page, or `None` on the last page. The token is then empty, and the cached view
     /// expires soon.
-    fn next_page_token(
+    pub fn next_page_token(
         &self,
         view: &State,
         from: Option<&PageToken>,
@@ -166,7 +166,7 @@ impl Cache {
 /// The query of a listing: its filter, and the page that it requests.
 pub(crate) struct Paged<F> {
     pub filter: F,
-    size: usize,
+    pub size: usize,
     /// `None` for the first page.
     pub token: Option<PageToken>,
 }
@@ -184,18 +184,6 @@ impl<F> Paged<F> {
         let Some(PageToken { after, .. }) = &self.token else { return Ok(None) };
         let malformed = Invalid::new("page_token", after, "a token from the same kind of listing");
         parse(after).map(Some).map_err(|_| errors::invalid(malformed))
-    }
-
-    /// Fills the page from `source`, as [`fill`] does. Returns its items and the token of the next page.
-    pub fn page<T: Message>(
-        &self,
-        views: &Views,
-        view: &State,
-        context: &Context,
-        source: impl Iterator<Item = (impl ToString, Option<T>)>,
-    ) -> (Vec<T>, String) {
-        let Page { items, after } = fill(source, self.size);
-        (items, views.next_page_token(view, self.token.as_ref(), after, context))
     }
 }
 

@@ -26,7 +26,7 @@ use tonic::Status;
 use super::convert::{self, Lookup};
 use super::filter::Filter;
 use super::freshness::Freshness;
-use super::method::{Encoded, Listing, Method, Reply, Write};
+use super::method::{Encoded, Listing, Method, PageRequest, Reply, Write};
 use super::pagination::Paged;
 use super::queue_order::Order;
 use super::state::Services;
@@ -243,12 +243,8 @@ impl Listing for List {
         Ok((Freshness::parse(request.read.as_ref())?, query))
     }
 
-    fn answer(
-        services: &Services,
-        view: &State,
-        query: &Paged<Self::Filter>,
-        context: &Context,
-    ) -> Result<v1::ListQueueResponse, Status> {
+    fn answer(page: PageRequest<Self::Filter>) -> Result<v1::ListQueueResponse, Status> {
+        let PageRequest { services, view, query, context } = page;
         let order = services.queue_order.get(view, Duration::ZERO);
         let position_of = |name: &str| {
             let request = InstanceName::parse(name).ok().and_then(|name| view.request(&name));
@@ -269,7 +265,7 @@ impl Listing for List {
         let requests = order.requests.iter().skip(skipped).map(|request| {
             (request.name().as_str(), matches(&query.filter, request).then(|| shown(request)))
         });
-        let (requests, next_page_token) = query.page(&services.views, view, context, requests);
+        let (requests, next_page_token) = page.fill(requests);
         Ok(v1::ListQueueResponse { requests, next_page_token, revision: view.revision.0 })
     }
 }

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::convert::Lookup;
 use super::freshness::Freshness;
-use super::method::{Encoded, Listing, Method, Reply, propose, validated};
+use super::method::{Encoded, Listing, Method, PageRequest, Reply, propose, validated};
 use super::pagination::Paged;
 use super::state::Services;
 use crate::api::Context;
@@ -117,12 +117,8 @@ impl Listing for List {
         Ok((Freshness::parse(request.read.as_ref())?, query))
     }
 
-    fn answer(
-        services: &Services,
-        view: &State,
-        query: &Paged<Self::Filter>,
-        context: &Context,
-    ) -> Result<v1::ListQuotasResponse, Status> {
+    fn answer(page: PageRequest<Self::Filter>) -> Result<v1::ListQuotasResponse, Status> {
+        let PageRequest { view, query, .. } = page;
         let only = owner_or_default(view, &query.filter).map_err(errors::invalid)?;
         let mut owners = BTreeMap::<&Owner, v1::OwnerQuota>::new();
         for owner in view.active_owners().chain(&only) {
@@ -152,7 +148,7 @@ impl Listing for List {
             };
             (owner.as_str(), Some(row))
         });
-        let (owners, next_page_token) = query.page(&services.views, view, context, shown);
+        let (owners, next_page_token) = page.fill(shown);
         Ok(v1::ListQuotasResponse {
             owners,
             default_quota: Some(message(&view.default_quota())),

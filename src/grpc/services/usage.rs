@@ -3,15 +3,13 @@
 use std::sync::Arc;
 
 use portwarden_proto::{methods, v1};
-use portwarden_table::{Selector, State, Worker, WorkerName};
+use portwarden_table::{Selector, Worker, WorkerName};
 use tonic::Status;
 
 use super::convert;
 use super::freshness::Freshness;
-use super::method::Listing;
+use super::method::{Listing, PageRequest};
 use super::pagination::Paged;
-use super::state::Services;
-use crate::api::Context;
 
 pub(crate) struct List;
 
@@ -35,12 +33,8 @@ impl Listing for List {
         Ok((Freshness::Linearizable, Paged::parse(filter, request.page_size, &request.page_token)?))
     }
 
-    fn answer(
-        services: &Services,
-        view: &State,
-        query: &Paged<Self::Filter>,
-        context: &Context,
-    ) -> Result<v1::ListUsageResponse, Status> {
+    fn answer(page: PageRequest<Self::Filter>) -> Result<v1::ListUsageResponse, Status> {
+        let PageRequest { services, view, query, .. } = page;
         let (filter, after) = (&query.filter, query.after(WorkerName::parse)?);
         let usage = |worker: &Worker| {
             let is_shown = !worker.gpus.is_empty() && filter.selector.matches(&worker.spec.labels);
@@ -48,15 +42,8 @@ impl Listing for List {
         };
         let shown = |worker: &Arc<Worker>| (worker.name.clone(), usage(worker));
         let (workers, next_page_token) = match &filter.worker {
-            Some(name) => {
-                query.page(&services.views, view, context, view.worker(name).into_iter().map(shown))
-            }
-            None => query.page(
-                &services.views,
-                view,
-                context,
-                view.workers_after(after.as_ref()).map(shown),
-            ),
+            Some(name) => page.fill(view.worker(name).into_iter().map(shown)),
+            None => page.fill(view.workers_after(after.as_ref()).map(shown)),
         };
         Ok(v1::ListUsageResponse { workers, next_page_token, revision: view.revision.0 })
     }

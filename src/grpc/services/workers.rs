@@ -11,7 +11,7 @@ use tonic::Status;
 use super::convert;
 use super::convert::Lookup;
 use super::freshness::Freshness;
-use super::method::{Encoded, Listing, Method, Read, Reply, Write};
+use super::method::{Encoded, Listing, Method, PageRequest, Read, Reply, Write};
 use super::pagination::Paged;
 use super::state::Services;
 use crate::api::Context;
@@ -203,18 +203,14 @@ impl Listing for List {
         Ok((Freshness::parse(request.read.as_ref())?, query))
     }
 
-    fn answer(
-        services: &Services,
-        view: &State,
-        query: &Paged<Self::Filter>,
-        context: &Context,
-    ) -> Result<v1::ListWorkersResponse, Status> {
+    fn answer(page: PageRequest<Self::Filter>) -> Result<v1::ListWorkersResponse, Status> {
+        let PageRequest { view, query, .. } = page;
         let after = query.after(WorkerName::parse)?;
         let workers = view.workers_after(after.as_ref()).map(|worker| {
             let shown = query.filter.matches(&worker.spec.labels);
             (worker.name.as_str(), shown.then(|| convert::worker(worker)))
         });
-        let (workers, next_page_token) = query.page(&services.views, view, context, workers);
+        let (workers, next_page_token) = page.fill(workers);
         Ok(v1::ListWorkersResponse { workers, next_page_token, revision: view.revision.0 })
     }
 }
