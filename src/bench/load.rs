@@ -4,7 +4,6 @@
 //! gets fewer requests, and the number of calls in flight never exceeds the number of callers.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -78,15 +77,11 @@ struct Measured {
 }
 
 impl Measured {
-    fn record(&mut self, done: Done, took: Duration) -> anyhow::Result<()> {
+    fn record(&mut self, done: Done, took: Duration) {
         self.operations += done.operations;
         self.ports += done.ports;
-        let histogram = match self.by_kind.entry(done.kind) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => entry.insert(histogram()?),
-        };
+        let histogram = self.by_kind.entry(done.kind).or_insert_with(histogram);
         histogram.saturating_record(took.as_micros() as u64);
-        Ok(())
     }
 
     /// Deletes the results of the warm-up. The histograms keep their memory, so that it is not allocated again.
@@ -98,8 +93,8 @@ impl Measured {
 }
 
 /// Creates a histogram in microseconds, with three significant digits.
-fn histogram() -> anyhow::Result<Histogram<u64>> {
-    Ok(Histogram::new_with_bounds(1, LONGEST.as_micros() as u64, 3)?)
+fn histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(1, LONGEST.as_micros() as u64, 3).expect("the bounds are valid")
 }
 
 /// Runs the callers for `warm_up`, and then measures until `over` resolves.
@@ -126,12 +121,12 @@ pub async fn drive(
     let seconds = began.elapsed().as_secs_f64();
     let all = guard(&measured).take();
     while let Some(ended) = running.join_next().await {
-        ended??;
+        ended?;
     }
     let Measured { by_kind, operations, ports, errors, example_error } = all.unwrap_or_default();
     let mut latency: BTreeMap<String, Latency> =
         by_kind.iter().map(|(kind, histogram)| (kind.to_string(), latency_of(histogram))).collect();
-    let mut sum = histogram()?;
+    let mut sum = histogram();
     for histogram in by_kind.values() {
         sum.add(histogram)?;
     }
@@ -150,16 +145,13 @@ pub async fn drive(
 }
 
 /// Makes calls until `measured` is taken away, which ends the measurement.
-async fn call_repeatedly(
-    mut caller: Box<dyn Caller>,
-    measured: Arc<Mutex<Option<Measured>>>,
-) -> anyhow::Result<()> {
+async fn call_repeatedly(mut caller: Box<dyn Caller>, measured: Arc<Mutex<Option<Measured>>>) {
     loop {
         let began = Instant::now();
         let result = caller.call().await;
         match (&mut *guard(&measured), result) {
-            (None, _) => return Ok(()),
-            (Some(measured), Ok(done)) => measured.record(done, began.elapsed())?,
+            (None, _) => return,
+            (Some(measured), Ok(done)) => measured.record(done, began.elapsed()),
             (Some(measured), Err(error)) => {
                 measured.errors += 1;
                 measured.example_error.get_or_insert(error);

@@ -121,15 +121,9 @@ pub async fn leader_first(
     let leader = status.members.into_iter().find(|member| member.id == status.leader);
     let uses_socket = client.last_endpoint().starts_with(portwarden_client::UNIX_SCHEME);
     let leader = leader.filter(|member| !member.endpoint.is_empty() && !uses_socket);
-    let mut all: Vec<String> = leader.map(|member| member.endpoint).into_iter().collect();
-    all.extend(
-        endpoints
-            .iter()
-            .filter(|endpoint| all.first() != Some(endpoint))
-            .cloned()
-            .collect::<Vec<_>>(),
-    );
-    Ok(all)
+    let first = leader.map(|member| member.endpoint);
+    let others = endpoints.iter().filter(|endpoint| first.as_ref() != Some(endpoint));
+    Ok(first.iter().chain(others).cloned().collect())
 }
 
 /// A run of the benchmark. The names of all its workers and allocations begin with `prefix`, so that it can remove
@@ -250,10 +244,7 @@ impl Bench {
         for released in client.batcher().run(left.iter().map(release).collect()).await {
             released?;
         }
-        let remove = |name: String| {
-            let client = client.clone();
-            async move { client.worker_remove(&name).await.map(drop) }
-        };
+        let remove = async |name: String| client.worker_remove(&name).await.map(drop);
         let all = stream::iter(self.workers(args)).map(remove);
         Ok(all.buffer_unordered(AT_ONCE).try_collect().await?)
     }
