@@ -24,6 +24,7 @@ use portwarden_client::{ClientError, Refused};
 use portwarden_grpc::error_json;
 use portwarden_machine::MachineError;
 use portwarden_machine::terminal::Escaping;
+pub use portwarden_machine::usage;
 use portwarden_proto::{DOMAIN, Precondition, Reason};
 use serde_json::Value;
 use tonic::{Code, Status};
@@ -88,11 +89,6 @@ impl CliError {
     pub fn repeat_with(flags: String) -> impl FnOnce(ClientError) -> CliError {
         move |error| CliError::Call { error, repeat: Some(flags) }
     }
-}
-
-/// An error for invalid input that clap cannot detect. The exit code is 2.
-pub fn usage(text: impl Into<String>) -> anyhow::Error {
-    CliError::Usage(text.into()).into()
 }
 
 /// The next step if no access token with the role admin is left.

@@ -15,6 +15,7 @@ pub enum MachineError {
     TimedOut(String),
 }
 
+/// An error for invalid input that clap cannot detect. The exit code is 2.
 pub fn usage(text: impl Into<String>) -> anyhow::Error {
     MachineError::Usage(text.into()).into()
 }
