@@ -88,14 +88,9 @@ pub enum Workload {
 }
 
 impl Workload {
-    pub fn name(self) -> &'static str {
-        match self {
-            Workload::Allocate => "allocate",
-            Workload::Batch => "batch",
-            Workload::Get => "get",
-            Workload::GetBatch => "get-batch",
-            Workload::GetStale => "get-stale",
-        }
+    /// The value of `--workload`.
+    pub fn name(self) -> String {
+        self.to_possible_value().expect("no value is skipped").get_name().into()
     }
 }
 

@@ -13,7 +13,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use indicatif::{ProgressBar, ProgressStyle};
 use portwarden_bench::load::{self, Report};
 pub use portwarden_bench::workload::Args;
 use portwarden_bench::workload::{Bench, leader_first};
@@ -63,10 +62,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
 /// Waits until the time is over, or until `stopped` resolves. Shows a progress bar if stderr is a terminal.
 async fn wait(seconds: u64, stopped: impl Future<Output = ()>) {
     let mut stopped = std::pin::pin!(stopped);
-    let bar = ProgressBar::new(seconds);
-    if let Ok(style) = ProgressStyle::with_template("measuring {bar:40} {pos}/{len} s") {
-        bar.set_style(style);
-    }
+    let bar = output::progress_bar("measuring {bar:40} {pos}/{len} s", seconds);
     for _ in 0..seconds {
         tokio::select! {
             () = sleep(Duration::from_secs(1)) => bar.inc(1),

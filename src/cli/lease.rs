@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use futures::stream::{FuturesUnordered, StreamExt as _};
+use futures::stream::{FuturesUnordered, TryStreamExt as _};
 use itertools::Itertools as _;
 use portwarden_agent::host::boot_clock;
 use portwarden_client::{Client, Holding, Keeper, LeaseStatus};
@@ -160,24 +160,18 @@ async fn keep_alive(
     }
     let keeper = Keeper::start_with(client, boot_clock());
     let kept = leases.iter().map(|lease| keep_one(keeper.keep(lease), args.once, format));
-    let mut kept: FuturesUnordered<_> = kept.collect();
+    let kept: FuturesUnordered<_> = kept.collect();
     let stop = stop_signals(1)?;
-    let mut stop = std::pin::pin!(stop);
     let within = if args.once { timeout } else { Duration::MAX };
-    let mut overdue = std::pin::pin!(sleep(within));
-    loop {
-        tokio::select! {
-            ended = kept.next() => match ended {
-                Some(ended) => ended?,
-                None => return Ok(ExitCode::SUCCESS),
-            },
-            () = &mut overdue => {
-                let text = format!("not renewed within {}", humantime::format_duration(timeout));
-                return Err(CliError::TimedOut(text).into());
-            }
-            () = &mut stop => return Ok(ExitCode::SUCCESS),
+    tokio::select! {
+        ended = kept.try_collect::<()>() => ended?,
+        () = sleep(within) => {
+            let text = format!("not renewed within {}", humantime::format_duration(timeout));
+            return Err(CliError::TimedOut(text).into());
         }
+        () = stop => {}
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Prints a line for each renewal of a lease. Returns after the first one with `once`, or if the reader has closed

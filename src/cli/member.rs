@@ -9,7 +9,6 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::{Precondition, v1};
 use portwarden_table::WorkerName;
@@ -48,7 +47,17 @@ enum Command {
     /// Add a node as a learner; it is pending until it joins
     #[command(after_long_help = "Examples:
   portwarden member add 4 --peer 10.0.0.4:7701 --client 10.0.0.4:7601")]
-    Add(Add),
+    Add {
+        /// Id of the node; no node of this cluster may have had it before
+        #[arg(value_parser = parse::id())]
+        id: u64,
+        /// Address at which the other nodes reach it
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse::host_port)]
+        peer: String,
+        /// Address at which clients reach it
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse::host_port)]
+        client: String,
+    },
     /// Make a learner a voter, once it has caught up
     #[command(after_long_help = "Examples:
   portwarden member promote 4
@@ -75,7 +84,14 @@ With an id, it removes the node, and revokes the certificates that `portwarden
 up` has issued to it. The worker and its allocations stay. This also succeeds if
 the node was removed before. After --force, the cluster may accept no changes
 until a majority of the remaining voters is back. No data is lost.")]
-    Remove(Remove),
+    Remove {
+        /// Name of the machine, or id of the node
+        #[arg(value_parser = target)]
+        member: Target,
+        /// End the allocations of the machine; with an id, remove the node even if the remaining voters have no live quorum
+        #[arg(long)]
+        force: bool,
+    },
     /// Transfer the leadership to another node
     #[command(after_long_help = "Examples:
   portwarden member transfer-leader 2")]
@@ -86,7 +102,11 @@ until a majority of the remaining voters is back. No data is lost.")]
 
 `portwarden status -o wide` shows the current level. A level cannot be lowered
 again: nodes with an older version can then no longer start or join.")]
-    SetFeatureLevel(Level),
+    SetFeatureLevel {
+        /// The new feature level
+        #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+        level: u32,
+    },
     /// Show or set the number of voters to maintain
     #[command(after_long_help = "Examples:
   # Show the size
@@ -97,18 +117,15 @@ The cluster then promotes learners automatically: they are its spares. A spare
 that has caught up replaces a voter that is unreachable for --replace-after. A
 node that returns with an empty disk replaces its old member. Healthy voters are
 never removed.")]
-    Size(Size),
-}
-
-#[derive(Debug, clap::Args)]
-struct Size {
-    /// Number of voters: 1, 3, 5 or 7 [default: as before]
-    #[arg(long, value_name = "N", value_parser = parse::voters)]
-    voters: Option<u32>,
-    /// Replace a voter with a spare after it has been unreachable for this long; 0: never
-    /// [default: as before, at first 10m]
-    #[arg(long, value_name = "DURATION", value_parser = parse::replace_after)]
-    replace_after: Option<Duration>,
+    Size {
+        /// Number of voters: 1, 3, 5 or 7 [default: as before]
+        #[arg(long, value_name = "N", value_parser = parse::voters)]
+        voters: Option<u32>,
+        /// Replace a voter with a spare after it has been unreachable for this long; 0: never
+        /// [default: as before, at first 10m]
+        #[arg(long, value_name = "DURATION", value_parser = parse::replace_after)]
+        replace_after: Option<Duration>,
+    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -148,36 +165,6 @@ impl Target {
     }
 }
 
-#[derive(Debug, clap::Args)]
-struct Level {
-    /// The new feature level
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    level: u32,
-}
-
-#[derive(Debug, clap::Args)]
-struct Add {
-    /// Id of the node; no node of this cluster may have had it before
-    #[arg(value_parser = parse::id())]
-    id: u64,
-    /// Address at which the other nodes reach it
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse::host_port)]
-    peer: String,
-    /// Address at which clients reach it
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse::host_port)]
-    client: String,
-}
-
-#[derive(Debug, clap::Args)]
-struct Remove {
-    /// Name of the machine, or id of the node
-    #[arg(value_parser = target)]
-    member: Target,
-    /// End the allocations of the machine; with an id, remove the node even if the remaining voters have no live quorum
-    #[arg(long)]
-    force: bool,
-}
-
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let client = globals.client()?;
     let members = match args.command {
@@ -191,7 +178,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             })?;
             return Ok(ExitCode::SUCCESS);
         }
-        Command::Size(Size { voters, replace_after }) => {
+        Command::Size { voters, replace_after } => {
             let sizing = match (voters, replace_after) {
                 (None, None) => client.members_and_sizing().await?.sizing,
                 _ => Some(
@@ -201,19 +188,19 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             output::print(globals.output, &sizing, || output::sizing_text(sizing.as_ref()))?;
             return Ok(ExitCode::SUCCESS);
         }
-        Command::Add(Add { id, peer, client: endpoint }) => {
+        Command::Add { id, peer, client: endpoint } => {
             client.member_add(id, &peer, &endpoint).await.map_err(CliError::repeatable)?
         }
         Command::Promote(Id { member }) => {
             promote(&client, member.id(&client).await?).await.map_err(CliError::repeatable)?
         }
-        Command::Remove(Remove { member: Target::Id(id), force }) => {
+        Command::Remove { member: Target::Id(id), force } => {
             client.member_remove(id, force).await.map_err(CliError::repeatable)?
         }
-        Command::Remove(Remove { member: Target::Name(name), force }) => {
+        Command::Remove { member: Target::Name(name), force } => {
             remove_machine(&client, name, force, Instant::now() + globals.timeout()).await?
         }
-        Command::SetFeatureLevel(Level { level }) => {
+        Command::SetFeatureLevel { level } => {
             let level = client.set_feature_level(level).await.map_err(CliError::repeatable)?;
             let json = serde_json::json!({ "feature_level": level });
             output::print(globals.output, &json, || format!("feature level {level}"))?;
@@ -251,10 +238,7 @@ async fn remove_machine(
 
 /// Promotes a learner. While the leader waits for it to catch up, a progress bar shows its position in the log.
 async fn promote(client: &Client, id: u64) -> Result<Vec<v1::Member>, ClientError> {
-    let bar = ProgressBar::new(0);
-    if let Ok(style) = ProgressStyle::with_template("catching up {bar:40} {pos}/{len} entries") {
-        bar.set_style(style);
-    }
+    let bar = output::progress_bar("catching up {bar:40} {pos}/{len} entries", 0);
     let progress = async {
         loop {
             sleep(Duration::from_millis(300)).await;

@@ -10,6 +10,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytesize::ByteSize;
+use indicatif::{ProgressBar, ProgressStyle};
 use itertools::Itertools as _;
 use portwarden_agent::host::wall_clock_ms;
 use portwarden_machine::terminal::Escaping;
@@ -72,6 +73,12 @@ pub fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> St
         table = table.column(Fixed, title, |row| &row[at]);
     }
     table.render(Format::Wide)
+}
+
+/// Creates a progress bar, which is visible if stderr is a terminal.
+pub fn progress_bar(template: &'static str, length: u64) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).expect("the template is valid");
+    ProgressBar::new(length).with_style(style)
 }
 
 /// Formats sentences from the cluster as a list with a title, after an empty line. An empty list has no text.

@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use indicatif::{ProgressBar, ProgressStyle};
 use itertools::Itertools as _;
 use portwarden_client::{BackupError, BackupSummary};
 use portwarden_machine::paths;
@@ -120,10 +119,7 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<Ex
     }
     // A rename needs the same file system. Check that the directory is writable before the download starts.
     NamedTempFile::new_in(dir).map_err(cannot)?;
-    let bar = ProgressBar::no_length();
-    if let Ok(style) = ProgressStyle::with_template("saving {bytes} ({bytes_per_sec})") {
-        bar.set_style(style);
-    }
+    let bar = output::progress_bar("saving {bytes} ({bytes_per_sec})", 0);
     let fresh = || NamedTempFile::new_in(dir).map(BufWriter::new);
     let progress = |copied: BackupSummary| bar.set_position(copied.bytes);
     let saved = globals.client()?.backup(v1::SnapshotRequest { history }, fresh, progress).await;

@@ -67,7 +67,10 @@ enum Command {
 
 The command also succeeds if there is no such token. Streams that were opened
 with the token end, too.")]
-    Revoke(Named),
+    Revoke {
+        /// Name of the token
+        name: String,
+    },
     /// Create the first token of a cluster, on the machine of a node
     Bootstrap(Bootstrap),
 }
@@ -102,12 +105,6 @@ struct Create {
 }
 
 #[derive(Debug, clap::Args)]
-struct Named {
-    /// Name of the token
-    name: String,
-}
-
-#[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   # On the machine of a node that listens on 10.0.0.1
   portwarden token bootstrap --data-dir /var/lib/portwarden --ca ca.crt \\
@@ -134,9 +131,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             let tokens = globals.client()?.tokens().await?;
             output::print(globals.output, &tokens, || table(&tokens, globals.output))?;
         }
-        Command::Revoke(Named { name }) => {
-            revoke(&globals.client()?, &name, globals.output).await?
-        }
+        Command::Revoke { name } => revoke(&globals.client()?, &name, globals.output).await?,
         Command::Bootstrap(args) => bootstrap(args, globals).await?,
     }
     Ok(ExitCode::SUCCESS)
