@@ -17,7 +17,8 @@
 //!   no more memory, and continues with a new sample.
 //! - The agent reports a process or cgroup as gone only if it would have seen it ([`Host::blind_spots`]).
 //! - If a probe fails, the report proves nothing that depends on it. If that lasts, `status` shows the reason.
-//! - A user cannot delay a report for long, or crowd other users out of it ([`host`], [`worker_view`]).
+//! - A user's slow processes cannot hold a report back, and its allocations cannot crowd others out of it
+//!   ([`host`], [`worker_view`]).
 //! - An agent on another boot or in another network namespace can take a worker over only after the previous agent
 //!   has been silent for `--worker-lost-after`. Until then the new agent waits.
 //! - If the worker is removed, or another agent takes it over, the agent exits with an error. It does not register

@@ -3,12 +3,12 @@
 //! A user decides how large most files in `/proc/PID` are, and how long a read of them takes:
 //!
 //! - `environ` and `cmdline` wait for the lock of the address space, which a page fault in a FUSE mount can hold.
-//! - `stat` waits for the end of `exec`, which can hang while it closes a file in such a mount.
+//! - `stat` waits for the end of `exec`, which on some kernels can hang at a file in such a mount.
 //! - `fd` can have a million entries, and `net/fib_trie` as many routes.
 //!
 //! Only `status` waits for no such lock, so the list of processes comes from it. [`read_each`] reads everything else,
 //! with a thread for each account and one deadline for all. A read cannot be canceled, so its thread stays behind. Later
-//! calls skip that process until the read returns. For example, process 12 of alice hangs:
+//! calls of the same kind skip that process until the read returns. For example, process 12 of alice hangs:
 //!
 //! ```text
 //!              alice: 13  12       11       bob: 20  duration
@@ -16,6 +16,7 @@
 //! later calls  read       unknown  read     read     as usual
 //! ```
 
+use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -32,13 +33,16 @@ use crate::processes::Process;
 
 /// How long a sample waits for one kind of data, such as the environments of all processes.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// While an account has this many overdue reads, all its processes are unknown.
+/// While an account has this many overdue reads of one kind, all its processes are unknown.
 const OVERDUE_READS_MAX: usize = 4;
 /// Maximum size of a file. `exec` accepts 6 MiB of arguments and variables, but `prctl` can declare any size.
 const FILE_MAX_BYTES: usize = 8 << 20;
 
-/// The threads that have missed their deadline, each with its account and the pid that it reads.
-static OVERDUE: Mutex<Vec<(u32, Weak<AtomicU32>)>> = Mutex::new(Vec::new());
+/// An account, and a kind of read: the type of the function that reads.
+type Key = (u32, TypeId);
+
+/// The threads that have missed their deadline, each with the pid that it reads.
+static OVERDUE: Mutex<Vec<(Key, Weak<AtomicU32>)>> = Mutex::new(Vec::new());
 
 /// Calls `read` with the pid of each process, and returns the results by pid. A process without a result is unknown:
 /// its read has failed, or has not ended within [`READ_TIMEOUT`].
@@ -49,12 +53,13 @@ pub fn read_each<'a, T: Send + 'static>(
     let (read, mut readers) = (Arc::new(read), Vec::new());
     let (sender, receiver) = mpsc::channel();
     for (account, pids) in by_account(processes) {
-        let overdue = overdue_pids(account);
+        let key = (account, Any::type_id(&read));
+        let overdue = overdue_pids(key);
         if overdue.len() >= OVERDUE_READS_MAX {
             continue;
         }
         let (read, sender, current) = (read.clone(), sender.clone(), Arc::new(AtomicU32::new(0)));
-        readers.push((account, Arc::downgrade(&current)));
+        readers.push((key, Arc::downgrade(&current)));
         // If the thread cannot start, its processes are unknown.
         let _ = thread::Builder::new().spawn(move || {
             // High pids come first, because `run` waits for a program that it has just started.
@@ -77,10 +82,10 @@ pub fn read_each<'a, T: Send + 'static>(
     results.into_iter().collect()
 }
 
-fn overdue_pids(account: u32) -> Vec<u32> {
+fn overdue_pids(key: Key) -> Vec<u32> {
     let mut readers = guard(&OVERDUE);
     readers.retain(|(_, pid)| pid.strong_count() > 0);
-    let own = readers.iter().filter(|(of, _)| *of == account);
+    let own = readers.iter().filter(|(of, _)| *of == key);
     own.filter_map(|(_, pid)| Some(pid.upgrade()?.load(Relaxed))).collect()
 }
 
@@ -137,7 +142,8 @@ mod tests {
         static GATE: Mutex<()> = Mutex::new(());
         let _closed = guard(&GATE);
         wait_for_results(62_000, &Vec::from_iter(1..=8), &GATE, &[10]);
-        assert!(overdue_pids(62_000).len() <= OVERDUE_READS_MAX);
+        let threads = guard(&OVERDUE).iter().filter(|((uid, _), _)| *uid == 62_000).count();
+        assert!(threads <= OVERDUE_READS_MAX);
     }
 
     #[test]
