@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
+use itertools::Itertools as _;
 use portwarden_proto::v1;
 use portwarden_proto::v1::batch_command::Command::Allocate;
 
@@ -72,20 +73,22 @@ fn many_allocations_and_changes_leave_the_agent_small_and_reporting() {
         vec![v1::Claim {
             ports: Vec::new(),
             gpus: Some(v1::GpuRequest { count: 1, share, ..Default::default() }),
-            labels: (0..12).map(|key| (format!("k{key}"), "v".repeat(128))).collect(),
+            labels: (0..28).map(|key| (format!("k{key}"), "v".repeat(128))).collect(),
             bound: true,
             ..claim(&format!("flood-{number}"), "w", 0)
         }]
     };
     let before = peak_resident_mib(agent.pid());
     runtime.block_on(async {
-        let flood = (0..19_000).map(|number| {
+        let flood = (0..8_000).map(|number| {
             Allocate(v1::AllocateRequest { claims: share(number), ..Default::default() })
         });
-        for result in client.batcher().run(flood.collect()).await {
-            result.expect("a share");
+        for chunk in &flood.chunks(200) {
+            for result in client.batcher().run(chunk.collect()).await {
+                result.expect("a share");
+            }
         }
-        for number in 19_000..19_500 {
+        for number in 8_000..8_200 {
             let held = client.allocate(share(number)).await.expect("a share").allocations.remove(0);
             client.release(&held.name, held.token).await.expect("a release");
         }
@@ -93,7 +96,7 @@ fn many_allocations_and_changes_leave_the_agent_small_and_reporting() {
     // The reclaim shows that the agent has applied all these changes.
     assert_others_are_served(&cluster);
     let added = peak_resident_mib(agent.pid()) - before;
-    assert!(added < 60, "the agent has grown by {added} MiB");
+    assert!(added < 35, "the agent has grown by {added} MiB");
 }
 
 #[test]
