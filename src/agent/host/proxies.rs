@@ -35,18 +35,13 @@ const TARGET_MAX_BYTES: usize = 256;
 
 /// The program names of port proxies. Docker's proxy has the container's address in its arguments. The others have a
 /// child in the container's network namespace, or the path of the namespace in their arguments.
-const DOCKER_PROXY: &str = "docker-proxy";
-const OTHER_PROXIES: [&str; 4] = ["rootlessport", "slirp4netns", "pasta", "pasta.avx2"];
+const PROXIES: [&str; 5] = ["docker-proxy", "rootlessport", "slirp4netns", "pasta", "pasta.avx2"];
 
 pub fn is_port_proxy(pid: u32) -> bool {
-    processes::name(pid).is_some_and(|name| is_proxy_name(&name))
+    processes::name(pid).is_some_and(|name| PROXIES.contains(&&*name))
 }
 
-fn is_proxy_name(name: &str) -> bool {
-    name == DOCKER_PROXY || OTHER_PROXIES.contains(&name)
-}
-
-/// Something by which a proxy or a firewall rule selects a network namespace.
+/// The destination of a proxy or a firewall rule. It selects a network namespace.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     Address(IpAddr),
@@ -78,7 +73,7 @@ impl<'a> Containers<'a> {
 
     /// Returns the processes of the container for each port proxy among `pids`.
     pub fn served_by(&self, pids: &BTreeSet<u32>) -> BTreeMap<u32, BTreeSet<u32>> {
-        let proxies = self.processes.select(pids).filter(|process| is_proxy_name(&process.name));
+        let proxies = self.processes.select(pids).filter(|it| PROXIES.contains(&&*it.name));
         let targets = read_each(proxies, |pid| Ok(targets_in(pid, &read_file(pid, "cmdline")?)));
         targets.into_iter().map(|(pid, targets)| (pid, self.behind(targets))).collect()
     }
