@@ -145,7 +145,7 @@ pub fn is_running(pid: u32) -> bool {
 pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 20_000 + (std::process::id() % 80) as u16 * 100;
-    let used = sockets().expect("the kernel lists the sockets");
+    let used = sockets(&[0..=u16::MAX]).expect("the kernel lists the sockets");
     loop {
         let first = start + NEXT.fetch_add(count, Ordering::Relaxed);
         if !used.iter().any(|socket| (first..first + count).contains(&socket.port)) {

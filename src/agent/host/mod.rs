@@ -259,10 +259,8 @@ impl Host for Linux {
 
     fn look(&self, wanted: &SampleRequest) -> io::Result<Seen> {
         let SampleRequest { ports, handles } = wanted;
-        let mut sockets = sockets::sockets()?;
-        sockets.retain(|socket| {
-            socket.state != SocketState::Closing && ports.iter().any(|p| p.contains(&socket.port))
-        });
+        let mut sockets = sockets::sockets(ports)?;
+        sockets.retain(|socket| socket.state != SocketState::Closing);
         let published = self.published(ports)?;
         let mut seen = Seen::default();
         match self.gpus.look() {

@@ -11,7 +11,6 @@
 //! A port that a firewall rule redirects can be bound, but its connections never reach the socket. It counts as in
 //! use.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -95,16 +94,14 @@ fn try_bind(kind: SocketType, family: AddressFamily, port: u16, reuse: bool) -> 
 
 /// Whether the port certainly has sockets, and all of them are closed connections.
 fn is_closing(port: u16) -> bool {
-    let sockets = sockets().unwrap_or_default();
-    let mut on_it = sockets.iter().filter(|socket| socket.port == port).peekable();
-    on_it.peek().is_some() && on_it.all(|socket| socket.state == SocketState::Closing)
+    let sockets = sockets(&[port..=port]).unwrap_or_default();
+    !sockets.is_empty() && sockets.iter().all(|socket| socket.state == SocketState::Closing)
 }
 
 /// The owner of the port as text, such as " by process 42 (python3)"; empty if it is unknown.
 pub fn describe_owner(port: u16) -> String {
-    let sockets = sockets().unwrap_or_default();
-    let inodes: BTreeSet<u64> =
-        sockets.iter().filter(|s| s.port == port && s.inode != 0).map(|s| s.inode).collect();
+    let sockets = sockets(&[port..=port]).unwrap_or_default();
+    let inodes = sockets.iter().filter(|s| s.inode != 0).map(|s| s.inode).collect();
     let all = processes::processes().unwrap_or_default();
     let owner = processes::owners(&inodes, &all).of.into_values().flatten().next();
     owner.map_or_else(String::new, |pid| format!(" by {}", processes::describe(pid)))
@@ -207,7 +204,7 @@ mod tests {
         // The server closes first, so its side of the connection stays in TIME_WAIT.
         drop((server, listener));
         close_after_server(client);
-        let left = sockets().unwrap();
+        let left = sockets(&[port..=port]).unwrap();
         assert!(left.iter().any(|s| s.port == port && s.state == SocketState::Closing), "{left:?}");
         until(port, Probe::Closing { reusable: true });
         listen("127.0.0.1", port); // std sets SO_REUSEADDR

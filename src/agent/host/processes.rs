@@ -287,7 +287,7 @@ mod tests {
 
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let sockets = super::super::sockets::sockets().unwrap();
+        let sockets = super::super::sockets::sockets(&[port..=port]).unwrap();
         let inode = sockets.iter().find(|s| s.port == port && !s.udp).unwrap().inode;
         assert!(owners(&[inode].into(), &seen).of[&inode].contains(&pid));
     }

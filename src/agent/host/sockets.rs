@@ -1,11 +1,11 @@
-//! Lists all sockets with a local port in the network namespace of this process.
+//! Lists the sockets on some local ports, in the network namespace of this process.
 //!
-//! - `/proc/net` has the TCP sockets that listen or are connected.
-//! - The socket diagnostics have the UDP sockets. `/proc/net/udp` is only the fallback, because the time to read it
-//!   grows with the square of their number.
-//! - The kernel's socket diagnostics (netlink) have the TCP sockets that are bound, but neither listen nor are
-//!   connected. They require Linux 6.8. On older kernels, only an attempt to bind the port finds these sockets, which
-//!   is why `run` probes a port before it starts a program ([`super::probe`]).
+//! The kernel's socket diagnostics (netlink) filter by port, so the sockets that users have on other ports cost little.
+//! `/proc/net` has all sockets, and is the fallback for a kernel without these diagnostics.
+//!
+//! TCP sockets that are bound, but neither listen nor are connected, require the diagnostics of Linux 6.8. On older
+//! kernels, only an attempt to bind the port finds these sockets, which is why `run` probes a port before it starts a
+//! program ([`super::probe`]).
 //!
 //! A closed connection remains in the kernel for a while without an owner, for example in the state TIME_WAIT. A port
 //! with only such sockets is not in use. A server that binds such a port at once needs SO_REUSEADDR, which servers
@@ -13,11 +13,15 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
+use itertools::iproduct;
 use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_packet_core::{NetlinkHeader, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
-use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP};
+use netlink_packet_sock_diag::constants::{
+    AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, TCP_CLOSE, TCP_LISTEN,
+};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
 use netlink_sys::{Socket as Netlink, SocketAddr, protocols::NETLINK_SOCK_DIAG};
 use procfs::net::{TcpNetEntry, TcpState, UdpNetEntry};
@@ -25,8 +29,6 @@ use procfs::{ProcError, ProcResult};
 
 use super::absence::{FORBIDDEN, UNSUPPORTED, absent_if};
 
-/// `TCP_BOUND_INACTIVE` of the kernel's `tcp_states.h`. Older kernels return no sockets for this state.
-const BOUND_INACTIVE: u32 = 1 << 13;
 /// Size of the buffer for one datagram. The kernel sends no larger ones.
 pub(super) const DATAGRAM_MAX_BYTES: usize = 32 << 10;
 /// Maximum number of datagrams in one response of the kernel; no host has sockets or firewall rules for so many.
@@ -54,37 +56,31 @@ pub enum SocketState {
     Closing,
 }
 
-/// Lists all sockets, including those of the kernel itself.
-pub fn sockets() -> io::Result<Vec<Socket>> {
+/// Lists the sockets on these ports, including those of the kernel itself.
+pub fn sockets(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
     let mut found = Vec::new();
-    for entries in [procfs::net::tcp(), of_ipv6(procfs::net::tcp6())] {
-        found.extend(entries.map_err(io::Error::other)?.iter().map(tcp));
+    for (family, protocol) in iproduct!([AF_INET, AF_INET6], [IPPROTO_TCP, IPPROTO_UDP]) {
+        found.extend(match absent_if(&[UNSUPPORTED, FORBIDDEN], dump(family, protocol, ports))? {
+            Some(dumped) => dumped,
+            None => match from_proc(family, protocol) {
+                Err(ProcError::NotFound(_)) if family == AF_INET6 => continue, // the kernel lacks IPv6
+                listed => listed.map_err(io::Error::other)?,
+            },
+        });
     }
-    for family in [AF_INET, AF_INET6] {
-        let list =
-            |protocol, states| absent_if(&[UNSUPPORTED, FORBIDDEN], dump(family, protocol, states));
-        if let Some(listed) = list(IPPROTO_UDP, u32::MAX)? {
-            found.extend(listed);
-        } else {
-            let entries =
-                if family == AF_INET { procfs::net::udp() } else { of_ipv6(procfs::net::udp6()) };
-            found.extend(entries.map_err(io::Error::other)?.iter().map(udp));
-        }
-        // Without socket diagnostics, sockets that are only bound are missing.
-        let bound = list(IPPROTO_TCP, BOUND_INACTIVE)?;
-        found.extend(bound.into_iter().flatten());
-    }
+    found.retain(|socket| ports.iter().any(|range| range.contains(&socket.port)));
     found.sort_unstable();
     found.dedup();
     Ok(found)
 }
 
-/// Returns no entries if the file does not exist, as on a kernel without IPv6.
-fn of_ipv6<T>(entries: ProcResult<Vec<T>>) -> ProcResult<Vec<T>> {
-    match entries {
-        Err(ProcError::NotFound(_)) => Ok(Vec::new()),
-        entries => entries,
-    }
+fn from_proc(family: u8, protocol: u8) -> ProcResult<Vec<Socket>> {
+    Ok(match (family, protocol) {
+        (AF_INET, IPPROTO_TCP) => procfs::net::tcp()?.iter().map(tcp).collect(),
+        (AF_INET, _) => procfs::net::udp()?.iter().map(udp).collect(),
+        (_, IPPROTO_TCP) => procfs::net::tcp6()?.iter().map(tcp).collect(),
+        _ => procfs::net::udp6()?.iter().map(udp).collect(),
+    })
 }
 
 fn tcp(entry: &TcpNetEntry) -> Socket {
@@ -110,12 +106,12 @@ pub fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }
 
-/// Requests sockets from the socket diagnostics. `states` has a bit for each state that is wanted.
-fn dump(family: u8, protocol: u8, states: u32) -> io::Result<Vec<Socket>> {
+/// Requests sockets from the socket diagnostics.
+fn dump(family: u8, protocol: u8, ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
     let mut netlink = Netlink::new(NETLINK_SOCK_DIAG)?;
     netlink.bind_auto()?;
     netlink.connect(&SocketAddr::new(0, 0))?;
-    netlink.send(&request(family, protocol, states), 0)?;
+    netlink.send(&request(family, protocol, &port_filter(ports)), 0)?;
     let mut found = Vec::new();
     for _ in 0..DATAGRAMS_MAX {
         let mut datagram = Vec::with_capacity(DATAGRAM_MAX_BYTES);
@@ -127,7 +123,7 @@ fn dump(family: u8, protocol: u8, states: u32) -> io::Result<Vec<Socket>> {
     Err(io::Error::other("the kernel's response about sockets is too long"))
 }
 
-fn request(family: u8, protocol: u8, states: u32) -> Vec<u8> {
+fn request(family: u8, protocol: u8, filter: &[u8]) -> Vec<u8> {
     let mut header = NetlinkHeader::default();
     header.flags = NLM_F_REQUEST | NLM_F_DUMP;
     let socket_id = if family == AF_INET { SocketId::new_v4() } else { SocketId::new_v6() };
@@ -135,14 +131,28 @@ fn request(family: u8, protocol: u8, states: u32) -> Vec<u8> {
         family,
         protocol,
         extensions: ExtensionFlags::empty(),
-        states: StateFlags::from_bits_retain(states),
+        states: StateFlags::from_bits_retain(u32::MAX),
         socket_id,
     };
     let mut message = NetlinkMessage::new(header, SockDiagMessage::InetRequest(request).into());
     message.finalize();
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
-    bytes
+    // The library cannot add attributes. A message begins with its length.
+    let length = (bytes.len() + filter.len()) as u32;
+    [&length.to_ne_bytes(), &bytes[4..], filter].concat()
+}
+
+/// Encodes `INET_DIAG_REQ_BYTECODE` of the kernel's `inet_diag.h`, for the local ports from the lowest to the highest of
+/// `ports`. A comparison has its code, the bytes to skip if it holds, those if it fails, and its operand. A jump beyond the
+/// end excludes the socket.
+fn port_filter(ports: &[RangeInclusive<u16>]) -> Vec<u8> {
+    let first = ports.iter().map(|range| *range.start()).min().unwrap_or(0);
+    let last = ports.iter().map(|range| *range.end()).max().unwrap_or(0);
+    let length_and_type = [20, 1].map(u16::to_ne_bytes);
+    let at_least = [[2, 8], 20u16.to_ne_bytes(), [0, 0], first.to_ne_bytes()];
+    let at_most = [[3, 8], 12u16.to_ne_bytes(), [0, 0], last.to_ne_bytes()];
+    [&length_and_type[..], &at_least, &at_most].concat().concat()
 }
 
 /// Adds the sockets of one datagram to `found`. Returns false if it was the last datagram of the response.
@@ -155,8 +165,15 @@ fn read(mut datagram: &[u8], udp: bool, found: &mut Vec<Socket>) -> io::Result<b
                 let port = response.header.socket_id.source_port;
                 let inode = u64::from(response.header.inode);
                 let loopback = is_loopback(response.header.socket_id.source_address);
-                let listens = udp && response.header.socket_id.destination_port == 0;
-                let state = if listens { SocketState::Listening } else { SocketState::Other };
+                let state = match response.header.state {
+                    _ if udp && response.header.socket_id.destination_port == 0 => {
+                        SocketState::Listening
+                    }
+                    TCP_LISTEN => SocketState::Listening,
+                    // A socket that is only bound has the state `TCP_CLOSE`.
+                    state if udp || inode != 0 || state == TCP_CLOSE => SocketState::Other,
+                    _ => SocketState::Closing,
+                };
                 found.push(Socket { port, state, udp, loopback, inode });
             }
             NetlinkPayload::Done(done) if done.code >= 0 => return Ok(false),
@@ -182,7 +199,7 @@ mod tests {
     /// The states of this socket only. Other sockets may use its port for other remote addresses.
     fn states(of: impl AsFd, port: u16, udp: bool) -> Vec<SocketState> {
         let inode = rustix::fs::fstat(of).unwrap().st_ino;
-        let all = sockets().unwrap().into_iter();
+        let all = sockets(&[port..=port]).unwrap().into_iter();
         all.filter(|s| (s.inode, s.port, s.udp) == (inode, port, udp)).map(|s| s.state).collect()
     }
 
@@ -227,8 +244,27 @@ mod tests {
         drop((server, listener)); // the server closes first, so its side remains
         drop(client);
         crate::testing::eventually(|| {
-            let mut left = sockets().unwrap().into_iter().filter(|s| !s.udp && s.port == at.port());
+            let mut left = sockets(&[0..=u16::MAX])
+                .unwrap()
+                .into_iter()
+                .filter(|s| !s.udp && s.port == at.port());
             left.find(|socket| socket.state != SocketState::Closing).map_or(Ok(()), Err)
         });
+    }
+
+    #[test]
+    fn kernel_sends_only_the_requested_ports_and_agrees_with_proc() {
+        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        for port in listeners.iter().map(|listener| listener.local_addr().unwrap().port()) {
+            let dumped = dump(AF_INET, IPPROTO_TCP, &[port..=port]).unwrap();
+            assert!(dumped.iter().all(|socket| socket.port == port), "{dumped:?}");
+            crate::testing::eventually(|| {
+                from_proc(AF_INET, IPPROTO_TCP)
+                    .unwrap()
+                    .contains(&dumped[0])
+                    .then_some(())
+                    .ok_or(port)
+            });
+        }
     }
 }
