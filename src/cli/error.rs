@@ -23,6 +23,8 @@ use itertools::Itertools as _;
 use portwarden_client::{ClientError, Refused};
 use portwarden_grpc::error_json;
 use portwarden_machine::MachineError;
+use portwarden_machine::terminal::Escaping;
+pub use portwarden_machine::usage;
 use portwarden_proto::{DOMAIN, Precondition, Reason};
 use serde_json::Value;
 use tonic::{Code, Status};
@@ -89,11 +91,6 @@ impl CliError {
     }
 }
 
-/// An error for invalid input that clap cannot detect. The exit code is 2.
-pub fn usage(text: impl Into<String>) -> anyhow::Error {
-    CliError::Usage(text.into()).into()
-}
-
 /// The next step if no access token with the role admin is left.
 pub const CREATE_ADMIN: &str =
     "`portwarden certs client NAME --role admin` creates an admin; this needs the key of the CA";
@@ -130,7 +127,7 @@ pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode 
     let text =
         if format == Format::Json { to_json(error).to_string() } else { describe(error, verbose) };
     // If stderr is closed, the exit code still reports the failure.
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = writeln!(Escaping(std::io::stderr()), "{text}");
     ExitCode::from(exit_code(error))
 }
 

@@ -31,8 +31,9 @@ pub mod sample;
 pub mod serve;
 pub mod service;
 mod settings;
+pub mod terminal;
 pub mod up;
 mod up_toml;
 
-pub use self::error::MachineError;
+pub use self::error::{MachineError, usage};
 pub use self::settings::{LOOPBACK, Settings};
