@@ -1,6 +1,6 @@
 """Floods `portwarden up` as an ordinary user: floods.py NAME
 
-Prints one line once the flood has its full effect, and continues until it is ended, or for at most five minutes.
+Prints a line once the flood has its full effect, and ends after five minutes.
 """
 
 import http.client
