@@ -163,7 +163,7 @@ fn text(path: &Path) -> io::Result<Option<String>> {
     absent_if(&[GONE], fs::read_to_string(path))
 }
 
-/// The directories in a directory, but no more than exhaust a search. A directory that does not exist has none.
+/// The subdirectories of a directory, up to the limit of a search. A directory that does not exist has none.
 fn children(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let Some(entries) = absent_if(&[GONE], fs::read_dir(dir))? else { return Ok(Vec::new()) };
     let dir = |entry: fs::DirEntry| Ok(entry.file_type()?.is_dir().then(|| entry.path()));
