@@ -4672,6 +4672,20 @@ components:
           description: |-
             What the agent has been unable to determine in several consecutive samples, and the way out, for `status`. The node
             keeps 512 characters. An agent that cannot sample its host at all reports only this, with `revision` 0.
+        emptied:
+          items:
+            format: uint64
+            pattern: ^[0-9]+$
+            type: string
+          type: array
+          description: |-
+            The tokens of the allocations whose cgroups an enforcing agent had found empty before it took the sample. Their
+            containers have ended, too. At most 16 384.
+        enforcementProblems:
+          items:
+            type: string
+          type: array
+          description: The gaps in the enforcement of grants, for `status`. The node keeps 8, with 512 characters each.
     ReportResponse:
       type: object
       required:

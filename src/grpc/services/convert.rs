@@ -44,6 +44,8 @@ pub(crate) const REPORTED_FOREIGN_MAX: usize = 8;
 const FOREIGN_NAME_MAX_BYTES: usize = 64;
 /// The length to which the text about the unknown of an agent is cut.
 const UNKNOWN_MAX_BYTES: usize = 512;
+/// Maximum number of problems of the enforcement that a node keeps from a report.
+const REPORTED_PROBLEMS_MAX: usize = 8;
 
 // Requests.
 
@@ -245,6 +247,7 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
     check_count("ports", request.ports.len(), REPORTED_PORTS_MAX)?;
     check_count("handles", request.handles.len(), REPORTED_HANDLES_MAX)?;
     check_count("closed", request.closed.len(), REPORTED_HANDLES_MAX)?;
+    check_count("emptied", request.emptied.len(), REPORTED_HANDLES_MAX)?;
     check_count("gpus", request.gpus.len(), limits::GPUS_PER_WORKER_MAX)?;
     check_count("gpu_faults", request.gpu_faults.len(), limits::GPUS_PER_WORKER_MAX)?;
     check_count("findings", request.findings.len(), FINDINGS_MAX)?;
@@ -269,6 +272,7 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         Ok((gpu.index, gpu_in_use(gpu)?))
     })?;
     let closed = parse_each("closed", &request.closed, |name| InstanceName::parse(name))?;
+    let problems = request.enforcement_problems.iter().take(REPORTED_PROBLEMS_MAX);
     Ok(Sample {
         worker: WorkerName::parse(&request.worker)?,
         identity: request.identity.as_ref().ok_or_else(missing)?.into(),
@@ -282,6 +286,8 @@ pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
         gpu_faults: gpu_faults.into_iter().collect(),
         gpus_pending: request.gpus_pending,
         unknown: printable(&request.unknown, UNKNOWN_MAX_BYTES),
+        emptied: request.emptied.iter().copied().map(Token).collect(),
+        enforcement_problems: problems.map(|text| printable(text, UNKNOWN_MAX_BYTES)).collect(),
         drift: drift(&request.drift)?,
         not_listening: (request.drift.iter())
             .filter(|drift| drift.kind() == v1::DriftKind::BoundButClosed)

@@ -25,6 +25,7 @@
 //! |---|---|---|---|
 //! | the worker has booted since | an allocation that was confirmed with a handle of an earlier boot | reclaimed | one sample |
 //! | the worker has booted since, the ports are closed, and no process is on the GPUs | an allocation that was confirmed without a handle, or that was already lingering | reclaimed | [`GONE_SAMPLES`] |
+//! | its cgroup is empty, and the GPUs are vacant | an allocation of `run` on an enforced worker | reclaimed | one sample |
 //! | the process or container has ended | an allocation with a liveness handle | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, no process is on the GPUs, and the agent cannot see the handle | an allocation from an earlier network namespace of the worker | reclaimed | [`GONE_SAMPLES`] |
 //! | the ports are closed, and the GPUs are vacant | a released allocation without a handle that the agent can see | reclaimed | [`GONE_SAMPLES`] |
@@ -134,6 +135,9 @@ pub struct Sample {
     pub gpus_pending: bool,
     /// What the agent has been unable to determine for a while, and the way out. Empty if there is nothing.
     pub unknown: String,
+    /// The allocations whose cgroups an enforcing agent had found empty before it looked.
+    pub emptied: BTreeSet<Token>,
+    pub enforcement_problems: Vec<String>,
     pub drift: Drift,
     /// The allocations with a port that counts in [`Drift::bound_but_closed`].
     pub not_listening: BTreeSet<InstanceName>,
@@ -275,6 +279,11 @@ fn end_evidence(
     if held.phase == Phase::Reserved || held.version > sample.revision {
         return None;
     }
+    // An empty cgroup overrides the handle, which the holder has chosen.
+    let is_unused = |gpu| is_vacant(held, gpu, sample).unwrap_or(!sample.gpus_pending);
+    if sample.emptied.contains(&held.token) && !is_hold(held) && held.gpus.iter().all(is_unused) {
+        return Some((Proof::Samples(1), "its cgroup is empty".into()));
+    }
     let of_this_boot = |liveness: &&Liveness| liveness.boot_id == sample.identity.boot_id;
     let cause = held.last_change.as_ref().map(|last| &last.kind);
     let namespace_ended = cause == Some(&ChangeKind::Lingered { cause: Cause::NamespaceEnded });
@@ -407,7 +416,8 @@ fn shows_life(held: &Allocation, sample: &Sample) -> bool {
 /// Whether the instance does not use one of its GPUs. `None` if the sample has no data for the GPU.
 fn is_vacant(held: &Allocation, gpu: &HeldGpu, sample: &Sample) -> Option<bool> {
     let seen = sample.gpus.get(&gpu.index)?;
-    let has_ended = sample.handles.get(held.name()) == Some(&(held.token, false));
+    let has_ended = sample.handles.get(held.name()) == Some(&(held.token, false))
+        || sample.emptied.contains(&held.token);
     Some(match gpu.exclusive {
         // An agent in a container may see the memory of a process, but not the process.
         true => seen.processes == 0 && seen.used_bytes <= GPU_OVERHEAD_BYTES,

@@ -172,7 +172,8 @@ fn listed<'a>(mut names: impl Iterator<Item = &'a InstanceName>, max: usize) -> 
     (!first.is_empty()).then(|| format!(": {first}{more}"))
 }
 
-/// Describes the problems of a worker that its sample shows: a lasting unknown, and foreign processes on granted GPUs.
+/// Describes the problems of a worker that its sample shows: a lasting unknown, foreign processes on granted GPUs, and
+/// gaps in the enforcement.
 fn reported_problems(context: SampleContext<'_>) -> Vec<String> {
     let SampleContext { worker, sample, .. } = context;
     let unknown = Some(&sample.unknown).filter(|unknown| !unknown.is_empty());
@@ -185,7 +186,9 @@ fn reported_problems(context: SampleContext<'_>) -> Vec<String> {
             gpu.index, worker.name
         ))
     });
-    unknown.into_iter().chain(foreign).collect()
+    let gaps = sample.enforcement_problems.iter();
+    let gaps = gaps.map(|what| format!("enforcement on worker {}: {what}", worker.name));
+    unknown.into_iter().chain(foreign).chain(gaps).collect()
 }
 
 impl ApplyObserver for Sweeper {

@@ -57,6 +57,8 @@ fn sample() -> Sample {
         gpus: BTreeMap::new(),
         gpu_faults: BTreeMap::new(),
         gpus_pending: false,
+        emptied: Default::default(),
+        enforcement_problems: Vec::new(),
         unknown: String::new(),
         drift: Drift::default(),
         not_listening: BTreeSet::new(),
@@ -443,6 +445,24 @@ async fn released_gpu_is_free_once_the_process_of_its_holder_is_gone() {
     assert!(s.is_held("a"), "its process may use the GPU again");
     s.sample.handles.insert(held.name().clone(), (held.token, false));
     s.report(3).await;
+    assert!(!s.is_held("a"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_cgroup_frees_a_gpu_with_the_first_sample_that_shows_it_vacant() {
+    let mut s = Scene::new();
+    s.ok(make::allocate(&[make::claim("a", "w").gpus_alone(1)]));
+    let held = s.held("a").clone();
+    s.confirm(&held, process("b"));
+    s.sample.handles.insert(held.name().clone(), (held.token, true));
+    s.sample.emptied.insert(held.token);
+    s.sample.gpus_pending = true;
+    s.report(5).await;
+    s.sample.gpus.insert(0, gpu_use(1));
+    s.report(5).await;
+    assert!(s.is_held("a"), "a process may have left the cgroup with the GPU open");
+    s.sample.gpus.insert(0, gpu_use(0));
+    s.report(1).await;
     assert!(!s.is_held("a"));
 }
 
