@@ -14,8 +14,8 @@
 use std::sync::Arc;
 
 use portwarden_client::Client;
-use portwarden_proto::v1;
 use portwarden_proto::v1::port_request::Ports;
+use portwarden_proto::{PRIVATE_LABEL, v1};
 use tonic::Code;
 
 use super::monitor::own_handle;
@@ -24,7 +24,7 @@ use super::{RunError, check_host};
 use crate::host::Host;
 
 /// Returns the caller's hold with the name of a claim, unless it was asked to end. It is an error if the claim
-/// requests another worker, other numbers of ports and GPUs, or a larger share.
+/// requests another worker, other numbers of ports and GPUs, a larger share, or privacy that the hold lacks.
 pub async fn find_hold(
     client: &Client,
     claim: &v1::Claim,
@@ -56,6 +56,11 @@ pub async fn find_hold(
         return Err(RunError::Held(format!(
             "{name} is a hold with other resources (worker {worker}, ports: {ports}, GPUs: \
              {gpus}); request the same, or end it with `portwarden stop {name}`"
+        )));
+    }
+    if claim.labels.get(PRIVATE_LABEL).is_some_and(|it| it == "true") && !held.is_private() {
+        return Err(RunError::Held(format!(
+            "{name} is a hold that is not private; create it with --label {PRIVATE_LABEL}=true"
         )));
     }
     Ok(Some(held))
