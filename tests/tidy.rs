@@ -76,9 +76,13 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
     (
         "the result says that it is unknown",
         &[
+            "enforcement.rs user_of_process",
             "host/amd.rs seen",
             "host/cgroups.rs is_populated",
             "host/child.rs scan",
+            "host/devices.rs of_amd",
+            "host/devices.rs of_nvidia",
+            "host/devices.rs of_slice",
             "host/gpus.rs seen_one",
             "host/identity.rs host_name",
             "host/processes.rs name",

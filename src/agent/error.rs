@@ -9,6 +9,8 @@ pub enum AgentError {
     Call(#[from] ClientError),
     #[error("cannot determine the identity of this host: {0}")]
     NoIdentity(std::io::Error),
+    #[error("--enforce: {0}")]
+    Enforcement(std::io::Error),
     #[error("worker {worker} does not exist; pass --address to register it")]
     NoSuchWorker { worker: String },
     #[error("worker {worker} was removed; restart this agent to register it again")]

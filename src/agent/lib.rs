@@ -8,6 +8,8 @@
 //!    the holders of allocations are alive, and the state and usage of the GPUs. It also answers the leader's inquiries
 //!    ([`findings`]), and records the ports that listen only on loopback ([`loopback`]).
 //!
+//! With `--enforce`, it also lets the kernel enforce the grants ([`enforcement`]).
+//!
 //! The agent makes no decisions. The leader collects the reports and decides which ports to free or to quarantine.
 //! The agent keeps these rules, so that the leader can rely on a report:
 //!
@@ -25,6 +27,7 @@
 //!   the worker again.
 
 mod drift;
+mod enforcement;
 mod error;
 mod findings;
 mod gpu_record;
@@ -43,10 +46,13 @@ mod worker_view;
 
 use std::collections::BTreeSet;
 use std::io;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::{OptionFuture, join};
 use portwarden_client::{Client, ClientError};
+use portwarden_enforce::{Enforcer, Scope};
 use portwarden_proto::{Precondition, Reason, v1};
 use portwarden_runtime::{guard, spawn_blocking};
 use tokio::sync::watch;
@@ -75,6 +81,8 @@ const REPORT_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 const REPORTS_BEFORE_LOST: u32 = 3;
 /// The leader does not count reports that arrive faster than this.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// The pause before an early report is this many times as long as the last report, because users can end jobs at will.
+const EARLY_REPORT_FACTOR: u32 = 10;
 /// Number of consecutive samples with an unknown after which the agent reports and logs it. A single one is normal: a
 /// process that is just exiting can be unreadable for a moment.
 const UNKNOWN_SAMPLES_MAX: u32 = 3;
@@ -109,6 +117,7 @@ pub struct Agent {
     unknown: RepeatedWarning,
     /// Number of consecutive samples with an unknown.
     unknown_samples: u32,
+    enforcer: Option<Arc<Enforcer>>,
 }
 
 /// Whether a retry of the same request may succeed.
@@ -147,7 +156,18 @@ impl Agent {
             recorded_links: Vec::new(),
             unknown: RepeatedWarning::default(),
             unknown_samples: 0,
+            enforcer: None,
         })
+    }
+
+    /// Applies the flag `--enforce`, or its absence. `data_dir` is that of `up`.
+    pub fn enforcing(
+        self,
+        scope: Option<Scope>,
+        data_dir: Option<PathBuf>,
+    ) -> Result<Self, AgentError> {
+        let opened = enforcement::open(scope, self.worker.clone(), data_dir, &self.identity);
+        Ok(Agent { enforcer: opened.map_err(AgentError::Enforcement)?.map(Arc::new), ..self })
     }
 
     /// Registers the worker in one attempt, without reporting. Fails if another agent reports for it.
@@ -159,8 +179,11 @@ impl Agent {
 
     /// Runs until `stop` resolves, or until the worker is removed or taken over by another agent.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), AgentError> {
+        let enforcer = self.enforcer.clone().map(|enforcer| enforcer.run(self.client.clone()));
+        let enforcer = OptionFuture::from(enforcer);
         tokio::select! {
             ended = self.serve() => ended,
+            Some(never) = enforcer => match never {},
             () = stop => {
                 info!(worker = self.worker, "agent is stopping");
                 Ok(())
@@ -216,8 +239,16 @@ impl Agent {
             let started = Instant::now();
             let known = Arc::new(view.borrow().snapshot());
             self.report_once(&known).await?;
+            // The next holder of an ended job's GPUs waits for a report.
+            let pause = REPORT_INTERVAL_MIN.max(started.elapsed() * EARLY_REPORT_FACTOR);
+            let job_ended =
+                self.enforcer.as_ref().map(|it| join(it.job_ended.notified(), sleep(pause)));
             match self.inquiries.is_empty() {
-                true => sleep_until(started + self.interval).await,
+                true => tokio::select! {
+                    biased;
+                    () = sleep_until(started + self.interval) => {}
+                    Some(_) = OptionFuture::from(job_ended) => {}
+                },
                 // A caller's adoption waits for the findings, so the next report follows as soon as possible.
                 false => sleep(REPORT_INTERVAL_MIN).await,
             }
@@ -295,7 +326,7 @@ impl Agent {
             return Err(AgentError::Removed { worker: self.worker.clone() });
         }
         let findings = self.answer_inquiries(view).await;
-        let (report, seen) = self.take_sample(view).await;
+        let (report, seen) = self.take_sample(view).await?;
         self.sample_number += 1;
         let report = sample::trimmed(v1::ReportRequest {
             worker: self.worker.clone(),
@@ -339,7 +370,12 @@ impl Agent {
     }
 
     /// Samples the host. Returns the report without its header, and the sample unless it has failed.
-    async fn take_sample(&mut self, view: &Arc<WorkerView>) -> (v1::ReportRequest, Option<Seen>) {
+    async fn take_sample(
+        &mut self,
+        view: &Arc<WorkerView>,
+    ) -> Result<(v1::ReportRequest, Option<Seen>), AgentError> {
+        // The sample must show the GPUs after the end of these jobs.
+        let ended_jobs = self.enforcer.as_deref().map(Enforcer::ended_jobs).unwrap_or_default();
         let (host, boot_id) = (self.host.clone(), self.identity.boot_id.clone());
         let (known, seen_open) = (view.clone(), self.seen_open.clone());
         // The cost of the report grows with the allocations, so it is built outside the async runtime, too.
@@ -351,11 +387,17 @@ impl Agent {
         });
         let (kernel, seen, mut report) = match sampled.await.map_err(io::Error::other).flatten() {
             Ok(sampled) => sampled,
-            Err(error) => return (sample::failed(&error), None),
+            Err(error) => return Ok((sample::failed(&error), None)),
         };
         self.warn_of_exposed_ranges(view, &kernel);
         self.idle_periods.count(&mut report.gpus, view, Instant::now());
-        (report, Some(seen))
+        let spec = view.worker.as_ref().and_then(|worker| worker.spec.as_ref());
+        if let Some((enforcer, spec)) = self.enforcer.as_ref().zip(spec) {
+            let problems = enforcer.observe(enforcement::observation(spec, &kernel, &seen)).await;
+            report.enforcement_problems = problems.map_err(AgentError::Enforcement)?;
+            report.emptied = sample::emptied(ended_jobs, &report.handles);
+        }
+        Ok((report, Some(seen)))
     }
 
     /// Returns and logs the unknown of a sample if the previous samples had one, too. Else the text is empty.

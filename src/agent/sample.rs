@@ -200,6 +200,15 @@ fn has_orphans(held: &v1::Allocation, view: &WorkerView, seen: &Seen) -> Option<
     (is_found || !may_miss).then_some(is_found)
 }
 
+/// The tokens of the ended jobs of an enforcer, except for those whose containers may still run.
+pub fn emptied(ended_jobs: Vec<(u64, bool)>, handles: &[v1::HandleState]) -> Vec<u64> {
+    let gone: BTreeSet<_> = handles.iter().filter(|it| !it.alive).map(|it| it.token).collect();
+    let if_empty = |(token, has_container): (u64, bool)| {
+        (!has_container || gone.contains(&token)).then_some(token)
+    };
+    ended_jobs.into_iter().filter_map(if_empty).take(HANDLES_MAX).collect()
+}
+
 /// Truncates a report that is too large. It first removes the details, which are for people, and then halves the lists
 /// of handles and closed ports until the report fits. The leader frees nothing because of a missing entry.
 pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use portwarden_agent::host::Linux;
 use portwarden_agent::host::gpus::Driver;
 use portwarden_agent::{Agent, WorkerOptions};
-use portwarden_machine::agent::{INTERVAL, classify};
+use portwarden_machine::agent::{Enforcement, INTERVAL, classify};
 use portwarden_machine::logging::Logging;
 use portwarden_machine::service::{notify_ready, stop_signals};
 use portwarden_table::WorkerName;
@@ -80,6 +80,8 @@ pub struct Args {
     #[arg(long, help_heading = "Advanced")]
     take_over: bool,
     #[command(flatten)]
+    enforcement: Enforcement,
+    #[command(flatten)]
     logging: Logging,
     /// TOML file with settings; its keys are the names of these flags, which override it
     #[arg(long, value_name = "FILE")]
@@ -103,6 +105,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let interval = args.interval.unwrap_or(INTERVAL);
     let client = globals.agent_client()?;
     let agent = Agent::new(client, host, worker, interval, options).map_err(classify)?;
+    let agent = agent.enforcing(args.enforcement.enforce, None).map_err(classify)?;
     let stop = stop_signals(1)?;
     notify_ready();
     agent.run(stop).await.map_err(classify)?;

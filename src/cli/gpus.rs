@@ -168,10 +168,11 @@ fn screen(format: Format) -> Option<(usize, usize)> {
 
 fn format(overview: &Overview, format: Format) -> String {
     let columns = screen(format).map_or(WIDTH, |(_, columns)| columns.min(WIDTH));
-    match format {
+    let gpus = match format {
         Format::Wide => text::wide(overview, wall_clock_ms()),
         _ => text::compact(overview, wall_clock_ms(), columns),
-    }
+    };
+    gpus + &output::section("notes", &portwarden_enforce::notices(), format)
 }
 
 /// Prints updates until the reader closes the pipe. On a terminal, an error replaces the outdated overview.

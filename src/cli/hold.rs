@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_agent::run;
+use portwarden_enforce::{USER_LABEL, is_enforced};
 use portwarden_proto::{HOLD_PROGRAM, v1};
 use portwarden_table::InstanceName;
 
@@ -57,7 +58,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let random = uuid::Uuid::new_v4().as_fields().0;
     let name = args.name.unwrap_or_else(|| generated_name(HOLD_PROGRAM.as_ref(), random));
     let claim = args.claim.or_worker(|| own_worker(&globals))?.claim(name.clone())?;
-    let claim = v1::Claim { program: HOLD_PROGRAM.into(), ..claim };
+    let mut claim = v1::Claim { program: HOLD_PROGRAM.into(), ..claim };
+    // The caller may have a token in place of a Unix account, and a hold has no process that shows its user.
+    if matches!(&claim.placement, Some(v1::claim::Placement::Worker(it)) if is_enforced(it)?) {
+        claim.labels.entry(USER_LABEL.into()).or_insert(nix::unistd::getuid().to_string());
+    }
     let mut held = match run::find_hold(&client, &claim).await {
         Ok(Some(held)) => held,
         Ok(None) => {

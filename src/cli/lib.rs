@@ -75,6 +75,7 @@ mod stop;
 mod tests;
 mod token;
 mod ui;
+mod unenforce;
 mod up;
 mod update;
 mod watch;
@@ -191,6 +192,8 @@ pub enum Everyday {
     Quota(quota::Args),
     /// Allocate the ports and GPUs that a running process uses
     Adopt(adopt::Args),
+    /// Remove the rules of --enforce from this machine
+    Unenforce(unenforce::Args),
     /// Print the completion script of a shell
     Completion(completion::Args),
     /// Write the man pages to a directory
@@ -341,6 +344,7 @@ async fn run(cli: Cli) -> ExitCode {
             Everyday::Get(args) => get::run(args, globals).await,
             Everyday::Status(args) => status::run(args, globals).await,
             Everyday::Ui(args) => ui::run(args, globals).await,
+            Everyday::Unenforce(_) => unenforce::run(&globals),
             Everyday::Down(args) => down::run(args, globals).await,
             Everyday::Completion(args) => completion::run(args, Cli::command()),
             Everyday::Man(args) => man::run(args, Cli::command(), &groups()),

@@ -131,7 +131,7 @@ pub struct Args {
     #[command(flatten)]
     claim: ClaimFlags,
     /// The program serves only this machine, as a notebook on 127.0.0.1 does: keep it out of service discovery. This
-    /// sets the label portwarden/private=true, and blocks no connection
+    /// sets the label portwarden/private=true, and keeps other users out only under `up --enforce`
     #[arg(long, help_heading = "Startup")]
     private: bool,
     /// Number of other ports to try if a port is in use

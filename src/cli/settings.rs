@@ -5,6 +5,7 @@ use std::path::{self, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
+use portwarden_machine::agent::Enforcement;
 use portwarden_machine::{Settings, serve};
 
 use super::error::usage;
@@ -54,10 +55,10 @@ pub fn check_refused(given: &ArgMatches) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the [`Settings`] that the user has chosen, from any source, as `--flag=value`. Paths become absolute.
+/// Returns the settings of `up` that the user has chosen, from any source, as `--flag=value`. Paths become absolute.
 pub fn chosen_flags(given: &ArgMatches) -> Vec<String> {
     let mut chosen = Vec::new();
-    for flag in flags_of::<Settings>() {
+    for flag in flags_of::<Settings>().into_iter().chain(flags_of::<Enforcement>()) {
         let (id, long) = (flag.get_id().as_str(), flag.get_long().unwrap_or_default());
         if let Ok(Some(path)) = given.try_get_one::<PathBuf>(id) {
             chosen.push(format!(

@@ -32,7 +32,8 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
-    let status = globals.client()?.status().await?;
+    let mut status = globals.client()?.status().await?;
+    status.notes.extend(portwarden_enforce::notices());
     output::print(globals.output, &output::Status(&status), || text(&status, globals.output))?;
     let counts = |problem: &String| !args.members || !status.table_problems.contains(problem);
     let failed = args.check && status.problems.iter().any(counts);

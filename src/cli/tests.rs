@@ -169,6 +169,9 @@ fn documented_command_lines_parse() {
         "up --install --restore f --backup-dir b --backup-every 10m",
         "up --address 10.0.0.2 --worker gpu2 --join 10.0.0.1 --join-token-file f",
         "join-token create --ttl 10m --file f",
+        "up --enforce --install",
+        "agent --worker w --enforce=gpus",
+        "unenforce",
         "down --data-dir d",
         "run -v --gpus 1 -- python train.py",
         "run a --gpus 1 --ports 1 -- vllm serve m --port {port}",
@@ -551,6 +554,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ("up --join a:1,b:1", "one HOST or HOST:PORT"),
         ("demo --replicas 25", "1..=24"),
         ("join-token create --ttl 0s", "1s to 36500d"),
+        ("up --enforce=memory", "--enforce"),
         ("down a", "a"),
         ("frobnicate", "frobnicate"),
     ] {

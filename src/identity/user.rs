@@ -24,6 +24,18 @@ pub fn user_name(uid: u32, account: Option<&str>) -> String {
     name
 }
 
+/// Reverses [`user_name`]: returns the account, or `uid/1001` for a user without one. `None` for other callers.
+pub fn unix_account(caller: &str) -> Option<String> {
+    let mut parts = caller.strip_prefix(USERS)?.split(':');
+    let mut account = Vec::from(parts.next()?);
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2)?;
+        account.push(u8::from_str_radix(digits, 16).ok()?);
+        account.extend(rest.bytes());
+    }
+    String::from_utf8(account).ok()
+}
+
 impl Principal {
     /// Returns true if the caller is a Unix user, and not the holder of a token or a certificate.
     pub fn is_user(&self) -> bool {
@@ -63,6 +75,14 @@ impl Principal {
 mod tests {
     use super::*;
     use crate::Scope;
+
+    #[test]
+    fn account_can_be_read_from_the_name() {
+        for account in ["alice", "alice@corp", "CORP\\jürgen", "a:40"] {
+            assert_eq!(unix_account(&user_name(1, Some(account))).as_deref(), Some(account));
+        }
+        assert_eq!(unix_account("scheduler"), None);
+    }
 
     #[test]
     fn different_accounts_have_different_valid_names() {

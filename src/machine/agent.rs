@@ -4,11 +4,20 @@ use std::time::Duration;
 
 use portwarden_agent::AgentError;
 use portwarden_agent::host::host_name;
+use portwarden_enforce::Scope;
 
 use crate::error::{MachineError, conflict};
 
 /// The default time between two reports.
 pub const INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct Enforcement {
+    /// Let the kernel deny GPUs and ports to users without a grant; needs root, and lasts until `portwarden unenforce`
+    #[arg(long, value_name = "WHAT", num_args = 0..=1, default_missing_value = "all")]
+    #[arg(require_equals = true, help_heading = "Enforcement")]
+    pub enforce: Option<Scope>,
+}
 
 /// The name of this host, as the name of its worker.
 pub fn worker_of_host() -> String {
@@ -36,7 +45,7 @@ pub fn classify(error: AgentError) -> anyhow::Error {
             "{text}; if that machine is gone, run `portwarden worker remove {worker} --force --reason …`, or start \
              this agent with --take-over if the worker has no allocations"
         )),
-        AgentError::Taken { .. } => conflict(text),
+        AgentError::Taken { .. } | AgentError::Enforcement(_) => conflict(text),
     }
 }
 

@@ -140,7 +140,9 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
         }
     };
     let (client, own) = (machine.client()?, machine.own_node(&started));
-    let agent = machine.agent(&client)?.run(stop_signals(1)?);
+    let (scope, dir) = (options.enforcement.enforce, Some(machine.data_dir.clone()));
+    let agent = machine.agent(&client)?.enforcing(scope, dir).map_err(machine::agent_error)?;
+    let agent = agent.run(stop_signals(1)?);
     tokio::select! {
         ended = run_until_stopped(started, &machine, &client) => ended,
         failed = agent_failure(agent) => Err(failed),
@@ -201,6 +203,9 @@ async fn serve_users(
     let announce = async {
         use v1::WorkerPhase::{Lost, Unverified};
         let worker = wait_for_worker(client, machine, &[Lost, Unverified]).await?;
+        while portwarden_enforce::is_pending(&worker.name)? {
+            sleep(CHECK_PAUSE).await;
+        }
         let config = machine.client_config(local, &client.members().await.unwrap_or_default());
         store(&config, config_path);
         let (host, has_node, data_dir) = (machine.host(), !machine.is_worker(), &*machine.data_dir);

@@ -17,6 +17,7 @@ mod damage;
 mod discovery;
 mod durability;
 mod ending;
+mod enforcement;
 mod exhaustion;
 mod field_failures;
 mod gpus;

@@ -126,6 +126,7 @@ fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
         used_bytes,
         utilization_percent: busy_percent.and_then(|percent| percent.try_into().ok()),
         processes: processes(sys, node.gpu_id)?,
+        devices: super::devices::of_amd(&device),
         ..GpuSeen::default()
     })
 }
@@ -253,6 +254,21 @@ mod tests {
         let second =
             GpuSeen { processes: [(77, 4096)].into(), utilization_percent: Some(85), ..second };
         assert_eq!(look.gpus, [gpu(0, "GPU-00000000000000ab", "AMD GPU 0x744c"), second]);
+    }
+
+    #[test]
+    fn gpu_has_all_its_nodes_and_drives_a_display_through_any_connector() {
+        let sysfs = Sysfs::new();
+        sysfs.add_gpu(1, 0xab);
+        sysfs.write(&device(1, "drm/renderD128/dev"), "226:128\n");
+        sysfs.write(&device(1, "drm/card1/dev"), "226:1\n");
+        for (state, drives_display) in [("disabled\n", false), ("enabled\n", true)] {
+            sysfs.write(&device(1, "drm/card1/card1-DP-1/enabled"), state);
+            let found = sysfs.look().unwrap().gpus.remove(0).devices.unwrap();
+            let nodes = [1, 128].map(|minor| portwarden_enforce::Resource::device(226, minor));
+            assert_eq!(BTreeSet::from_iter(found.nodes), nodes.into());
+            assert_eq!(found.drives_display, drives_display);
+        }
     }
 
     #[test]

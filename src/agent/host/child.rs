@@ -16,8 +16,10 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitStatus};
+use std::sync::Arc;
 use std::time::Duration;
 
+use portwarden_enforce::client::Call;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use rustix::io::Errno;
@@ -46,6 +48,8 @@ pub struct Program {
     pub env: Vec<(String, String)>,
     /// The allocation that `env` names.
     pub instance: AllocationId,
+    /// On an enforced machine, the request with which the new process enters its job.
+    pub entry: Option<Arc<Call>>,
 }
 
 /// A change of the program to which the supervisor reacts.
@@ -84,6 +88,10 @@ pub fn start(program: Program) -> io::Result<Child> {
     command.args(&program.args).envs(program.env);
     if !has_terminal {
         command.process_group(0);
+    }
+    if let Some(entry) = program.entry {
+        // SAFETY: between fork and exec, the closure only makes system calls.
+        unsafe { command.pre_exec(move || entry.send()) };
     }
     let supervisor = getpid();
     let die_with_supervisor = move || {

@@ -28,11 +28,13 @@ use std::time::{Duration, Instant};
 use nvml_wrapper::enums::device::UsedGpuMemory;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};
+use portwarden_enforce::GpuDevices;
 use portwarden_runtime::guard;
 use tracing::warn;
 
 use super::absence::if_supported;
 use super::amd::Amd;
+use super::devices;
 use super::links::{self, Links};
 
 /// How long one sample waits for the driver.
@@ -104,6 +106,8 @@ pub struct GpuSeen {
     pub graphics_only: BTreeSet<u32>,
     /// The GPU that a slice is a part of.
     pub slice_of: Option<String>,
+    /// `None` if its device nodes are unknown.
+    pub devices: Option<GpuDevices>,
 }
 
 /// A source without GPUs, for callers that do not need them.
@@ -365,14 +369,15 @@ pub(crate) fn gpu_of_slice(index: u32) -> Option<u32> {
 fn seen(nvml: &Nvml, index: u32) -> Result<Vec<GpuSeen>, NvmlError> {
     let device = nvml.device_by_index(index)?;
     if if_supported(device.mig_mode())?.is_none_or(|mode| mode.current != MIG_ENABLED) {
-        return Ok(vec![seen_one(&device, index)?]);
+        return Ok(vec![seen_one(&device, index, devices::of_nvidia(&device))?]);
     }
     let parent = device.uuid()?;
     let mut slices = Vec::new();
     for slice in 0..device.mig_device_count()? {
         match device.mig_device_by_index(slice) {
-            Ok(device) => {
-                let seen = seen_one(&device, slice_index(index, slice))?;
+            Ok(part) => {
+                let devices = devices::of_slice(&device, &part);
+                let seen = seen_one(&part, slice_index(index, slice), devices)?;
                 slices.push(GpuSeen { slice_of: Some(parent.clone()), ..seen });
             }
             // `mig_device_count` is the maximum number of slices, and this one does not exist.
@@ -385,7 +390,11 @@ fn seen(nvml: &Nvml, index: u32) -> Result<Vec<GpuSeen>, NvmlError> {
 
 const MIG_ENABLED: u32 = 1;
 
-fn seen_one(device: &Device<'_>, index: u32) -> Result<GpuSeen, NvmlError> {
+fn seen_one(
+    device: &Device<'_>,
+    index: u32,
+    devices: Option<GpuDevices>,
+) -> Result<GpuSeen, NvmlError> {
     let mut processes = BTreeMap::new();
     let (compute, graphics) =
         (device.running_compute_processes()?, device.running_graphics_processes()?);
@@ -419,6 +428,7 @@ fn seen_one(device: &Device<'_>, index: u32) -> Result<GpuSeen, NvmlError> {
         processes,
         graphics_only,
         slice_of: None,
+        devices,
     })
 }
 

@@ -19,6 +19,7 @@ mod bounded;
 mod cgroups;
 pub(crate) mod child;
 mod clock;
+mod devices;
 mod firewall;
 mod freeze;
 pub mod gpus;

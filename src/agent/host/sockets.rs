@@ -15,7 +15,7 @@ use std::io;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use itertools::iproduct;
+use itertools::{Itertools as _, iproduct};
 use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_packet_core::{NetlinkHeader, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
@@ -72,6 +72,24 @@ pub fn sockets(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
     found.sort_unstable();
     found.dedup();
     Ok(found)
+}
+
+/// Lists the loopback ports to which a socket is connecting (TCP) or connected (UDP), each with the socket's user.
+pub fn loopback_clients() -> io::Result<Vec<(u16, u32)>> {
+    let mut clients = Vec::new();
+    let tcp = both_families([procfs::net::tcp(), procfs::net::tcp6()])?;
+    let connecting = tcp.iter().filter(|it| it.state == TcpState::SynSent);
+    clients.extend(connecting.map(|it| (it.remote_address, it.uid)));
+    let udp = both_families([procfs::net::udp(), procfs::net::udp6()])?;
+    clients.extend(udp.iter().map(|it| (it.remote_address, it.uid)));
+    clients.retain(|(to, _)| is_loopback(to.ip()));
+    Ok(clients.into_iter().map(|(to, uid)| (to.port(), uid)).collect())
+}
+
+/// A kernel without IPv6 lacks the second list.
+fn both_families<T>(lists: [ProcResult<Vec<T>>; 2]) -> io::Result<Vec<T>> {
+    let lists = lists.into_iter().filter(|list| !matches!(list, Err(ProcError::NotFound(_))));
+    lists.flatten_ok().try_collect().map_err(io::Error::other)
 }
 
 fn from_proc(family: u8, protocol: u8) -> ProcResult<Vec<Socket>> {

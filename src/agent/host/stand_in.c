@@ -124,6 +124,26 @@ int nvmlDeviceGetUUID(void *device, char *uuid, unsigned size) { return text(dev
 
 int nvmlDeviceGetName(void *device, char *name, unsigned size) { return text(device, "Stand-in", name, size); }
 
+/* The minor number and the GPU instance are the handle, so that they differ from the index. */
+int nvmlDeviceGetMinorNumber(void *device, unsigned *minor) {
+    *minor = (intptr_t)device;
+    return OK;
+}
+
+int nvmlDeviceGetGpuInstanceId(void *device, unsigned *id) { return nvmlDeviceGetMinorNumber(device, id); }
+
+int nvmlDeviceGetComputeInstanceId(void *device, unsigned *id) {
+    *id = 0;
+    return OK;
+}
+
+int nvmlDeviceGetDisplayActive(void *device, unsigned *is_active) {
+    struct line line = {0};
+    int result = find(device, &line);
+    *is_active = is(&line, "desktop");
+    return result;
+}
+
 int nvmlDeviceGetMemoryInfo_v2(void *device, struct memory_v2 *memory) {
     struct line line = {0};
     int result = find(device, &line);

@@ -6,13 +6,15 @@
 //! ```text
 //! gpu UUID MEMORY USED [PID USED [PERCENT]]
 //! sizeless UUID 0 0 [PID USED]     reports no memory size
-//! desktop UUID MEMORY USED PID USED   has a process that only renders
+//! desktop UUID MEMORY USED PID USED   drives a display, and has a process that only renders
 //! mig UUID                         is divided into the slices that follow
 //! migerror UUID MEMORY USED        fails only the query for MIG
 //! slice UUID MEMORY USED [PID USED]
 //! lost                             has fallen off the bus
 //! hang                             does not respond while the line is there
 //! ```
+//!
+//! The minor number of a GPU, and the GPU instance of a slice, is the number of its line from 1.
 //!
 //! Links follow after the GPUs. `A` and `B` are line numbers from 0, the lower one first:
 //!

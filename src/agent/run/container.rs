@@ -18,24 +18,29 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
+use portwarden_enforce::{CONTAINER_CGROUPS_MAX, client, find_cgroups};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_runtime::spawn_blocking;
 use portwarden_table::limits::{CONTAINER_ID_MAX_BYTES, CONTAINER_ID_MIN_BYTES};
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
-use tokio::time::sleep;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::host::child::{Child, ChildEvent, Program, start};
 use crate::host::signals::{Received, TERMINATING};
 use crate::host::{GONE, Host, SampleRequest, absent_if, liveness_of, signal_contained};
-use crate::processes::Processes;
+use crate::processes::{Processes, is_below, names_container};
 use crate::warning::RepeatedWarning;
 
 /// Shortest and longest pause between two checks of a container whose client has ended.
 const CHECK_PAUSE_MIN: Duration = Duration::from_millis(5);
 const CHECK_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The first pause between two searches for the cgroups of a container. It then grows by 1 % each time.
+const SHARE_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Longest wait for the output of `inspect`, which hangs together with the daemon of its engine.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Container engines that support `inspect --format {{.Id}}`.
@@ -66,6 +71,34 @@ struct ContainerLookup {
 }
 
 impl ContainerLookup {
+    /// Gives the cgroups of the container the rights of its job, as soon as they appear. A runtime creates them before
+    /// it starts the container's program, but may add one below the first, or restart the container.
+    async fn share(self, held: v1::Allocation) -> io::Result<()> {
+        let container = loop {
+            let (lookup, started) = (self.clone(), Instant::now());
+            match spawn_blocking(move || lookup.find()).await? {
+                Ok(Some(container)) => break container,
+                // An `inspect` costs much more than the read of a file.
+                _ => sleep(SHARE_PAUSE_MIN.max(started.elapsed())).await,
+            }
+        };
+        let (mut shared, mut pause) = (Vec::new(), SHARE_PAUSE_MIN);
+        loop {
+            let mut found = find_cgroups(|cgroup| match &container {
+                Handle::Container(id) => names_container(cgroup, id),
+                Handle::Cgroup(path) => is_below(cgroup, path),
+                Handle::Process(_) => false,
+            })?;
+            found.truncate(CONTAINER_CGROUPS_MAX);
+            if found != shared {
+                client::share(&held, &found).await?;
+                (shared, pause) = (found, SHARE_PAUSE_MIN);
+            }
+            sleep(pause).await;
+            pause = pause.mul_f32(1.01).min(CHECK_PAUSE_MAX);
+        }
+    }
+
     /// Returns `None` while the container does not exist.
     fn find(&self) -> io::Result<Option<Handle>> {
         match &self.how {
@@ -139,6 +172,8 @@ pub struct Running {
     /// The engine was asked to kill the container.
     has_asked_engine: bool,
     check_failure: RepeatedWarning,
+    /// The task of [`Running::sharing`], which ends when this is dropped.
+    sharing: JoinSet<io::Result<()>>,
 }
 
 impl Running {
@@ -169,7 +204,16 @@ impl Running {
             was_terminated: false,
             has_asked_engine: false,
             check_failure: RepeatedWarning::default(),
+            sharing: JoinSet::new(),
         })
+    }
+
+    /// Lets the container use the grant on an enforced machine, whichever user it runs as.
+    pub fn sharing(mut self, held: &v1::Allocation) -> Running {
+        if let Some(lookup) = self.lookup.clone() {
+            self.sharing.spawn(lookup.share(held.clone()).inspect_err(|error| warn!("{error}")));
+        }
+        self
     }
 
     /// Whether the job names a container.
@@ -228,6 +272,8 @@ impl Running {
 
     /// Waits until no process of the program or of its container can be running. Cancel-safe.
     pub async fn wait_until_all_ended(&mut self) {
+        // The `inspect` commands of this task would count as processes of the program.
+        self.sharing.abort_all();
         self.child.wait_until_all_ended().await;
         self.wait_for_container(|lives| !matches!(lives, Ok(Some(false)))).await;
     }

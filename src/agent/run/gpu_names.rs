@@ -13,6 +13,7 @@
 
 use itertools::Itertools as _;
 use portwarden_client::Client;
+use portwarden_enforce::VisibleGpus;
 use portwarden_proto::v1;
 use portwarden_runtime::spawn_blocking;
 use tracing::{info, warn};
@@ -27,10 +28,24 @@ pub enum Indexes {
     InPlaceholder,
     /// Also in `CUDA_VISIBLE_DEVICES`.
     Everywhere,
+    /// The program can open only its own GPUs, so `CUDA_VISIBLE_DEVICES` counts them from 0. `{gpus}` has UUIDs, because it
+    /// may be meant for a daemon that sees all GPUs.
+    FromZero,
 }
 
-/// Compares the driver with the record of the allocation's worker.
-pub async fn choose(client: &Client, held: &v1::Allocation, is_contained: bool) -> Indexes {
+/// Compares the driver with the record of the allocation's worker, unless its GPUs are enforced.
+pub async fn choose(
+    client: &Client,
+    held: &v1::Allocation,
+    is_contained: bool,
+    enforced: Option<VisibleGpus>,
+) -> Indexes {
+    let has_slice = held.gpus.iter().any(|gpu| gpu.uuid.starts_with("MIG-"));
+    match enforced {
+        Some(VisibleGpus::Own) if !is_contained && !has_slice => return Indexes::FromZero,
+        Some(VisibleGpus::Own | VisibleGpus::OwnAndOpen) => return Indexes::Nowhere,
+        Some(VisibleGpus::All) | None => {}
+    }
     if held.gpus.iter().all(|gpu| gpu.uuid.is_empty()) {
         return Indexes::Everywhere; // there are no UUIDs to use
     }

@@ -23,7 +23,7 @@
 //! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
 //! - The lease is lost: see [`hold`].
 //! - `run` itself is killed: the kernel kills the program. Processes that the program has started may survive. The
-//!   agent finds them by their environment, and the allocation stays.
+//!   agent finds them by their environment, and the allocation stays. An agent with `--enforce` kills them.
 //!
 //! Invariant: `run` releases an allocation only after every process that the program has started has ended, including
 //! daemons that have left its process group. A release tells the cluster that the ports are free.
@@ -51,6 +51,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_client::{Client, Keeper};
+use portwarden_enforce::client::wait_for_rules;
 use portwarden_proto::v1;
 use rustix::process::Signal;
 use tokio::time::timeout;
@@ -60,7 +61,7 @@ pub use self::container::ContainerSource;
 pub use self::error::RunError;
 use self::hold::{Hold, StopReason};
 pub use self::job::{Job, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
-pub(crate) use self::predecessor::supervisor_handle;
+pub(crate) use self::predecessor::{requester_handle, supervisor_handle};
 pub use self::program::{check as check_command, check_executable, names_cidfile, summary};
 use self::reserve::{Reserved, reserve};
 pub use self::reuse::find_hold;
@@ -70,6 +71,8 @@ pub use self::waiting::PlaceReport;
 use super::host::signals::{Received, Sender, Signals, raise_with_default_action};
 use super::host::{Host, TOKEN_VARIABLE, boot_clock};
 
+/// Longest wait of `hold` for an enforcing agent.
+const HOLD_RULES_TIMEOUT: Duration = Duration::from_secs(10);
 /// The release is tried for at least this long, even if signals arrive that ask `run` to stop.
 const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
@@ -100,7 +103,13 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
 /// The environment variables for the programs that a user starts in a hold. They lack the token, by which `run` and the
 /// agent recognise the processes of a supervised program.
 pub async fn variables_of_hold(client: &Client, held: &v1::Allocation) -> Vec<(String, String)> {
-    let mut env = program::environment(held, false, gpu_names::choose(client, held, false).await);
+    // The hold exists even if the agent is down, and then gets its rules later.
+    let indexes = match timeout(HOLD_RULES_TIMEOUT, wait_for_rules(held)).await {
+        Ok(Ok(None)) => gpu_names::choose(client, held, false, None).await,
+        // On an enforced machine, an index would change with each further hold of the account.
+        _ => gpu_names::Indexes::Nowhere,
+    };
+    let mut env = program::environment(held, false, indexes);
     env.retain(|(key, _)| key != TOKEN_VARIABLE);
     env
 }

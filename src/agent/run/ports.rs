@@ -18,6 +18,7 @@ use tracing::warn;
 
 use super::{Job, RunError};
 use crate::host::probe::{Probe, probe_each};
+use crate::host::sockets::loopback_clients;
 use crate::warning::RepeatedWarning;
 
 /// Pause between two probes of a port with closing connections. The kernel has no notification for their end.
@@ -69,6 +70,17 @@ pub fn probe_ports(ports: &[u16]) -> Probed {
         }
     }
     probed
+}
+
+/// Finds a port to which another user has begun to connect. An enforced machine checks only the call of `connect`, so a
+/// socket from before the grant would reach a private server.
+pub fn find_early_client(held: &v1::Allocation) -> std::io::Result<Option<Conflict>> {
+    let (ports, allowed) = (port_numbers(held), [0, rustix::process::geteuid().as_raw()]);
+    let is_foreign = |(port, uid): &(u16, u32)| ports.contains(port) && !allowed.contains(uid);
+    Ok(loopback_clients()?.into_iter().find(is_foreign).map(|(port, uid)| {
+        let why = format!("user {uid} has connected to it before it became private");
+        Conflict { port, why, is_tolerable: false }
+    }))
 }
 
 /// Waits until the program can start on its ports, or until one of them must be replaced ([`Probed::in_use`]).

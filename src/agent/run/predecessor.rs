@@ -75,7 +75,12 @@ pub fn uid(fresh: String, is_contained: bool) -> String {
 
 /// The `run` from which all processes of an unconfirmed instance descend, according to its uid.
 pub fn supervisor_handle(uid: &str) -> Option<v1::Liveness> {
-    let Supervisor { process, boot_id, .. } = Supervisor::of(uid.strip_suffix(DESCENDS)?)?;
+    requester_handle(uid.strip_suffix(DESCENDS)?)
+}
+
+/// The `run` that has requested an allocation, according to its uid.
+pub fn requester_handle(uid: &str) -> Option<v1::Liveness> {
+    let Supervisor { process, boot_id, .. } = Supervisor::of(uid)?;
     Some(v1::Liveness { boot_id, handle: Some(Handle::Process(process)) })
 }
 

@@ -149,7 +149,8 @@ pub fn program(
                 cidfile.map_or(Vec::new(), |file| file.as_os_str().as_bytes().to_vec())
             }
             Placeholder::Gpus => {
-                gpu_ids(&Vec::from_iter(&held.gpus), indexes != Indexes::Nowhere).join(",").into()
+                let by_index = matches!(indexes, Indexes::InPlaceholder | Indexes::Everywhere);
+                gpu_ids(&Vec::from_iter(&held.gpus), by_index).join(",").into()
             }
             placeholder => text(placeholder, held).into_bytes(),
         }))
@@ -159,6 +160,7 @@ pub fn program(
         args: words.collect(),
         env: environment(held, all_gpus_visible, indexes),
         instance: (held.name.clone(), held.token),
+        entry: None,
     }
 }
 
@@ -229,7 +231,11 @@ pub fn environment(
     }
     let (amd, nvidia): (Vec<_>, Vec<_>) = held.gpus.iter().partition(|gpu| gpu.vendor == AMD);
     if !nvidia.is_empty() {
-        set("CUDA_VISIBLE_DEVICES", gpu_ids(&nvidia, indexes == Indexes::Everywhere).join(","));
+        let visible = match indexes {
+            Indexes::FromZero => (0..nvidia.len()).join(","),
+            _ => gpu_ids(&nvidia, indexes == Indexes::Everywhere).join(","),
+        };
+        set("CUDA_VISIBLE_DEVICES", visible);
         set("NVIDIA_VISIBLE_DEVICES", gpu_ids(&nvidia, false).join(","));
         // Without this, CUDA numbers the fastest GPU first.
         set("CUDA_DEVICE_ORDER", "PCI_BUS_ID".into());

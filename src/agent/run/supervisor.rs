@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_client::{StartAttempt, StartError};
+use portwarden_enforce::JobSettings;
+use portwarden_enforce::client::{Call, wait_for_rules};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use rustix::process::Signal;
@@ -21,12 +23,12 @@ use super::deadlines::{KILL_PERCENT, TERM_PERCENT};
 use super::drain::Drain;
 use super::gpu_names::{self, Indexes};
 use super::health::wait_until_healthy;
-use super::hold::{Hold, StopReason};
+use super::hold::{Hold, StopReason, find_again};
 use super::monitor::{own_process, stop_reason};
 use super::ports::{self, Conflict, port_numbers, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
 use super::{Job, RunError, SUMMARY_TARGET, program};
-use crate::host::child::ChildEvent;
+use crate::host::child::{ChildEvent, Program};
 use crate::host::signals::{Received, Signals};
 use crate::host::{Host, liveness_of};
 use crate::warning::RepeatedWarning;
@@ -110,15 +112,22 @@ impl<'a> Supervisor<'a> {
     async fn attempt(&mut self, hold: &mut Hold) -> Result<Result<u8, Conflict>, RunError> {
         let (client, held) = (hold.client(), hold.held.clone());
         let lost = hold.wait_until_lost();
+        let has_container = self.job.contained.is_some();
         let prepare = async {
-            let indexes = gpu_names::choose(&client, &held, self.job.contained.is_some()).await;
-            (ports::prepare(&client, self.job, &held, &self.replaced).await, indexes)
+            // The probe of the ports needs the right to bind them.
+            let enforced = wait_for_rules(&held).await?;
+            let indexes = gpu_names::choose(&client, &held, has_container, enforced).await;
+            let mut probed = ports::prepare(&client, self.job, &held, &self.replaced).await?;
+            if enforced.is_some() && held.is_private() && probed.in_use.is_none() {
+                probed.in_use = ports::find_early_client(&held)?;
+            }
+            Ok::<_, RunError>((probed, indexes, enforced.is_some()))
         };
-        let (probed, indexes) = tokio::select! {
+        let (probed, indexes, is_enforced) = tokio::select! {
             // The probe is polled first. If the ports are free, it is ready at once, and the watch in `lost` is never
             // started.
             biased;
-            (probed, indexes) = prepare => (probed?, indexes),
+            prepared = prepare => prepared?,
             signal = self.signals.next_termination() => return Err(RunError::Stopped(signal)),
             () = hold.wait_until_ending() => return Err(RunError::LeaseEnds),
             lost = lost => return Err(lost.into()),
@@ -126,7 +135,10 @@ impl<'a> Supervisor<'a> {
         if let Some(conflict) = probed.in_use {
             return Ok(Err(conflict));
         }
-        let mut child = self.start(hold, indexes)?;
+        let mut child = match is_enforced {
+            true => self.start_as_job(hold, indexes).await?,
+            false => self.start(hold, indexes, None)?,
+        };
         let mut readiness = ReadinessCheck::new(self.host.clone(), self.job.ready, &held);
         let started = self.wait_until_ready(&mut child, &mut readiness, hold).await;
         let was_ready = matches!(started, Ok(None));
@@ -174,7 +186,28 @@ impl<'a> Supervisor<'a> {
         Ok(Err(conflict))
     }
 
-    fn start(&mut self, hold: &Hold, indexes: Indexes) -> Result<Running, RunError> {
+    /// Starts the program in a cgroup that the enforcing agent creates for it.
+    async fn start_as_job(&mut self, hold: &Hold, indexes: Indexes) -> Result<Running, RunError> {
+        let stop_within = self.job.stop_delay + self.job.stop_grace;
+        let settings = JobSettings { stop_within, has_container: self.job.contained.is_some() };
+        let entry = Arc::new(Call::enter(&hold.held, settings)?);
+        match (self.start(hold, indexes, Some(entry.clone())), entry.response()) {
+            // The agent may have received a stop mark before this process has.
+            (Err(RunError::NotStarted { .. }), Err(refusal)) => {
+                let found = find_again(&hold.client(), &hold.held).await.ok().flatten();
+                let stopped = found.and_then(|found| stop_reason(&hold.held, &found));
+                Err(stopped.map_or(RunError::Host(refusal), RunError::from))
+            }
+            (started, _) => started.map(|child| child.sharing(&hold.held)),
+        }
+    }
+
+    fn start(
+        &mut self,
+        hold: &Hold,
+        indexes: Indexes,
+        entry: Option<Arc<Call>>,
+    ) -> Result<Running, RunError> {
         if let Some(received) = self.signals.last_termination() {
             return Err(RunError::Stopped(received.signal));
         }
@@ -197,8 +230,9 @@ impl<'a> Supervisor<'a> {
         let Job { command, contained, all_gpus_visible, .. } = self.job;
         info!(target: SUMMARY_TARGET, "{}", program::summary(&hold.held));
         info!(program = program::display(command), "starting the program");
-        let make = |cidfile: Option<&Path>| {
-            program::program(command, &hold.held, cidfile, *all_gpus_visible, indexes)
+        let make = |cidfile: Option<&Path>| Program {
+            entry,
+            ..program::program(command, &hold.held, cidfile, *all_gpus_visible, indexes)
         };
         Running::start(self.host.clone(), contained.clone(), make).map_err(|error| {
             let code = program::exit_code_of(&error);

@@ -79,6 +79,11 @@ pub async fn run(machine: &Machine, options: &Options) -> anyhow::Result<()> {
         write_file(&local, &UNIT.replace(PACKAGED_COMMAND, &command), 0o644, true)
             .with_context(|| format!("cannot write {}", local.display()))?;
     }
+    if options.enforcement.enforce.is_some() {
+        let drop_ins = local.with_extension("service.d");
+        fs::create_dir_all(&drop_ins)?;
+        write_file(&drop_ins.join("enforce.conf"), include_str!("enforce.conf"), 0o644, true)?;
+    }
     systemctl(&["daemon-reload"]).await?;
     systemctl(&["enable", "--now", NAME]).await
 }

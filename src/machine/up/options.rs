@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use portwarden_table::WorkerName;
 
+use crate::agent::Enforcement;
 use crate::parse;
 use crate::up_toml::UpToml;
 
@@ -28,6 +29,8 @@ pub struct Options {
     /// Bootstrap a new cluster, with a new CA, from this backup; the data directory must be empty
     #[arg(long, value_name = "FILE", conflicts_with = "join", help_heading = "Backups")]
     pub restore: Option<PathBuf>,
+    #[command(flatten)]
+    pub enforcement: Enforcement,
     /// The global flag `--client-config`.
     #[arg(skip)]
     pub client_config: Option<PathBuf>,

@@ -1,0 +1,59 @@
+//! Connects the agent to its [`Enforcer`], which needs the samples of the host, and adds to the reports.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use portwarden_enforce::{Enforcer, Observation, Owner, Scope};
+use portwarden_proto::v1;
+use portwarden_proto::v1::liveness::Handle;
+
+use crate::gpu_record;
+use crate::host::{Seen, pid_namespace, start_ticks};
+use crate::ranges::LocalPorts;
+use crate::run::requester_handle;
+
+/// Without a scope, this only checks that the agent has left no rules, which would no longer follow the grants.
+pub fn open(
+    scope: Option<Scope>,
+    worker: String,
+    data_dir: Option<PathBuf>,
+    identity: &v1::Identity,
+) -> io::Result<Option<Enforcer>> {
+    let v1::Identity { cookie: network_namespace, boot_id, .. } = identity.clone();
+    let pid_namespace = pid_namespace()?;
+    let owner = Owner { worker, data_dir, network_namespace, pid_namespace, boot_id };
+    match scope {
+        Some(scope) => Enforcer::open(scope, owner, user_of_process).map(Some),
+        None if Owner::current()? == Some(owner) => Err(io::Error::other(
+            "the rules of the last start are in force; pass this flag again, or run `portwarden unenforce`",
+        )),
+        None => Ok(None),
+    }
+}
+
+/// The user of the allocation's `run`, or else of the process in its handle.
+fn user_of_process(held: &v1::Allocation) -> Option<u32> {
+    let liveness = requester_handle(&held.uid).or_else(|| held.liveness.clone())?;
+    let Handle::Process(process) = liveness.handle? else { return None };
+    let uid = std::fs::metadata(format!("/proc/{}", process.pid)).ok()?.uid();
+    (start_ticks(process.pid).ok()? == process.start_ticks).then_some(uid)
+}
+
+pub fn observation(spec: &v1::WorkerSpec, kernel: &LocalPorts, seen: &Seen) -> Observation {
+    let look = seen.gpus.clone().unwrap_or_default();
+    let with_uuid = |v1::GpuSpec { index, uuid, .. }: &v1::GpuSpec| {
+        (*index, gpu_record::find(&look, *index, uuid).map_or(uuid, |gpu| &gpu.uuid).clone())
+    };
+    let devices = look.gpus.iter().filter_map(|gpu| Some((gpu.uuid.clone(), gpu.devices.clone()?)));
+    let has_responded = seen.gpus.is_some() && look.failed.is_empty() && look.pending.is_empty();
+    let ports = spec.ranges.iter().flat_map(|range| range.first..=range.last);
+    Observation {
+        gpus: spec.gpus.iter().map(with_uuid).collect(),
+        devices: devices.collect(),
+        has_all_devices: has_responded && look.gpus.iter().all(|gpu| gpu.devices.is_some()),
+        ports: ports.filter(|port| !spec.reserved.contains(port)).collect(),
+        ports_in_use: seen.sockets.iter().map(|(socket, _)| socket.port.into()).collect(),
+        ephemeral_overlap: kernel.warning(&spec.ranges),
+    }
+}

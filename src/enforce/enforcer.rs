@@ -1,0 +1,271 @@
+//! Starts the enforcement, and runs the tasks that keep its [`State`] up to date.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::fs::File;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use portwarden_client::{Client, Filter, FollowUpdate};
+use portwarden_proto::{PRIVATE_LABEL, v1};
+use portwarden_runtime::{guard, spawn_blocking};
+use rustix::process::{self, Resource::Nofile, Rlimit};
+use tokio::net::UnixListener;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::accounts::{Accounts, USER_LABEL, UserOfProcess, exempt_users};
+use crate::bpf::Program;
+use crate::callers::Callers;
+use crate::cgroup::{self, Cgroup};
+use crate::descriptors::{self, OpenGpus};
+use crate::error::cannot;
+use crate::filters::Filters;
+use crate::job::Job;
+use crate::policy::{Machine, Observation, Scope};
+use crate::socket;
+use crate::state::{Grant, State};
+use crate::store::{self, Owner};
+
+/// The interval at which the agent checks the deadline and the `run` of each job.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
+/// The shortest interval of the lookups of accounts, and of the scans for descriptors.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a scan is this many times as long as the scan. Users choose how many descriptors they have, but
+/// cannot raise the agent's load with them.
+const SCAN_PAUSE_FACTOR: u32 = 50;
+const WATCH_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of processes that a report names for their descriptors.
+const NAMED_PROCESSES_MAX: usize = 4;
+
+pub struct Enforcer {
+    /// Whether the machine had no rules when this process started.
+    is_first_start: bool,
+    /// Notified when a job has ended before its allocation, so that the agent can report that at once.
+    pub job_ended: Notify,
+    worker: String,
+    state: Arc<Mutex<State>>,
+    accounts: Mutex<Accounts>,
+    callers: Callers,
+    listener: UnixListener,
+    _lock: File,
+}
+
+impl Enforcer {
+    /// Checks everything that the enforcement needs, and claims the machine. It changes no rule yet.
+    pub fn open(scope: Scope, owner: Owner, user_of_process: UserOfProcess) -> io::Result<Self> {
+        if !process::geteuid().is_root() {
+            return Err(io::Error::other("it needs root: use sudo"));
+        }
+        let root = File::open(cgroup::root()?)?.into();
+        let lock = store::lock()?;
+        let earlier = Program::attached_to(&root)
+            .map_err(cannot("use BPF (a service needs the drop-in enforce.conf)"))?;
+        if earlier.is_empty() {
+            store::remove()?;
+        } else if Owner::current()?.as_ref() != Some(&owner) {
+            return Err(io::Error::other(
+                "this machine has the rules of another agent; `portwarden unenforce` removes them",
+            ));
+        }
+        check_cgroups()?;
+        let filters = Filters::load(root, scope, owner.network_namespace)?;
+        // Each job needs a descriptor.
+        let files = process::getrlimit(Nofile);
+        process::setrlimit(Nofile, Rlimit { current: files.maximum, ..files })?;
+        let mut machine: Machine = store::load(store::MACHINE)?.unwrap_or_default();
+        (machine.scope, machine.exempt) = (scope, exempt_users().unwrap_or(machine.exempt));
+        let state = State::new(filters, machine, Job::load_all()?);
+        let listener = socket::bind()?;
+        store::save(store::OWNER, &owner)?;
+        Ok(Enforcer {
+            is_first_start: earlier.is_empty(),
+            job_ended: Notify::new(),
+            worker: owner.worker,
+            state: Arc::new(Mutex::new(state)),
+            accounts: Mutex::new(Accounts { user_of_process, cache: Default::default() }),
+            callers: Callers::default(),
+            listener,
+            _lock: lock,
+        })
+    }
+
+    /// Runs until it is dropped. The rules stay in the kernel afterwards.
+    pub async fn run(self: Arc<Self>, client: Client) -> Infallible {
+        let mut tasks = JoinSet::new();
+        let follower = self.clone().follow(client);
+        tasks.spawn(self.clone().repeat(REVIEW_INTERVAL, 1, Enforcer::review_jobs));
+        tasks.spawn(self.clone().repeat(REFRESH_INTERVAL, 1, Enforcer::refresh_accounts));
+        tasks.spawn(self.clone().repeat(REFRESH_INTERVAL, SCAN_PAUSE_FACTOR, Enforcer::scan));
+        tasks.spawn(async move { socket::serve(&self.listener, &self.callers, &self.state).await });
+        tokio::select! {
+            never = follower => never,
+            ended = tasks.join_next() => panic!("a task of the enforcement has ended: {ended:?}"),
+        }
+    }
+
+    /// Applies a sample of the host, and returns the problems for `status`. Fails if the enforcement must not begin.
+    pub async fn observe(self: &Arc<Self>, mut seen: Observation) -> io::Result<Vec<String>> {
+        let observe = |this: &Self| {
+            let mut state = guard(&this.state);
+            let overlap = seen.ephemeral_overlap.take().filter(|_| state.machine.scope.has_ports());
+            if let Some(why) = overlap.clone().filter(|_| this.is_first_start && !state.is_observed)
+            {
+                return Err(io::Error::other(why));
+            }
+            state.attempt(|state| {
+                state.machine.observe(seen);
+                (state.machine.addresses, state.is_observed) = (local_addresses()?, true);
+                state.apply()
+            });
+            let overlap = overlap.map(|why| why.replace('\n', " "));
+            Ok(overlap.into_iter().chain(state.take_problems()).collect())
+        };
+        self.blocking(observe).await
+    }
+
+    /// The tokens of the allocations whose jobs have ended, each with whether the job has a container.
+    pub fn ended_jobs(&self) -> Vec<(u64, bool)> {
+        let state = guard(&self.state);
+        let describe = |job: &Job| {
+            Some((state.grants.get(&job.key)?.held.token, job.cgroups.container.is_some()))
+        };
+        state.jobs.values().filter(|job| job.has_ended).filter_map(describe).collect()
+    }
+
+    /// Applies each change of the worker's allocations. The rules stay as they are while the cluster is unreachable.
+    async fn follow(self: Arc<Self>, client: Client) -> Infallible {
+        let mut copy = client.follow(Filter { worker: self.worker.clone(), ..Filter::default() });
+        loop {
+            match copy.next().await {
+                Ok(FollowUpdate::Listed) => {
+                    let listed = copy.allocations().values().cloned().collect();
+                    self.blocking(|this| this.apply_listing(listed)).await;
+                }
+                Ok(FollowUpdate::WatchUpdate(update)) => {
+                    self.blocking(|this| this.apply_events(update.events)).await;
+                }
+                // The agent's own watch logs the failure.
+                Err(_) => sleep(WATCH_RETRY_DELAY).await,
+            }
+        }
+    }
+
+    fn apply_listing(&self, listed: Vec<v1::Allocation>) {
+        let grants = listed.into_iter().map(|held| self.grant(held)).collect();
+        guard(&self.state).attempt(|state| state.relist(grants));
+    }
+
+    fn apply_events(&self, events: Vec<v1::WatchEvent>) {
+        for event in events {
+            let Some(held) = event.allocation else { continue };
+            if matches!(event.r#type.as_str(), "released" | "reclaimed") {
+                guard(&self.state).attempt(|state| state.end(&held));
+            } else {
+                let grant = self.grant(held);
+                guard(&self.state).attempt(|state| state.put(grant));
+            }
+        }
+    }
+
+    fn grant(&self, mut held: v1::Allocation) -> Grant {
+        // Labels can be the largest part of an allocation.
+        held.labels.retain(|key, _| [USER_LABEL, PRIVATE_LABEL].contains(&key.as_str()));
+        let uid = guard(&self.accounts).uid_of(&held);
+        Grant { held, account: uid.map(|uid| self.callers.admit(uid)) }
+    }
+
+    fn review_jobs(&self) {
+        guard(&self.state).attempt(|state| state.review_jobs(|| self.job_ended.notify_one()));
+    }
+
+    /// Reads the exempt users, and repeats the lookups of accounts that have failed.
+    fn refresh_accounts(&self) {
+        guard(&self.accounts).cache.clear();
+        let if_unknown = |grant: &Grant| grant.account.is_none().then(|| grant.held.clone());
+        let unknown: Vec<_> = guard(&self.state).grants.values().filter_map(if_unknown).collect();
+        for found in unknown.into_iter().map(|held| self.grant(held)) {
+            let mut state = guard(&self.state);
+            let current = state.grants.get(&(&found.held).into());
+            if found.account.is_some() && current.is_some_and(|it| it.held == found.held) {
+                state.attempt(|state| state.put(found));
+            }
+        }
+        let exempt = exempt_users().map_err(cannot("read the exempt users"));
+        guard(&self.state).attempt(|state| exempt.map(|users| state.machine.exempt = users));
+    }
+
+    fn scan(&self) {
+        let managed = guard(&self.state).machine.managed_nodes();
+        let found = descriptors::scan(&managed);
+        let state = &mut *guard(&self.state);
+        let describe = |OpenGpus { pid, uid, cgroup, nodes }| {
+            let is_kept = |(node, _): &_| !state.filters.has_right(*node, cgroup, uid);
+            let (_, index) = nodes.into_iter().find(is_kept)?;
+            state.filters.is_attached.then_some(format!(
+                "process {pid} of user {uid} keeps GPU {index} open without a grant; only its end \
+                 takes the GPU back"
+            ))
+        };
+        state.kept_descriptors =
+            found.into_iter().filter_map(describe).take(NAMED_PROCESSES_MAX).collect();
+    }
+
+    /// Repeats blocking work. The pause is `interval`, or `factor` times the duration of the work if that is longer.
+    async fn repeat(
+        self: Arc<Self>,
+        interval: Duration,
+        factor: u32,
+        work: fn(&Self),
+    ) -> Infallible {
+        loop {
+            let started = Instant::now();
+            self.blocking(work).await;
+            sleep(interval.max(started.elapsed() * factor)).await;
+        }
+    }
+
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let this = self.clone();
+        match spawn_blocking(move || work(&this)).await {
+            Ok(result) => result,
+            // The runtime is shutting down.
+            Err(error) if error.is_cancelled() => std::future::pending().await,
+            Err(error) => std::panic::resume_unwind(error.into_panic()),
+        }
+    }
+}
+
+impl Drop for Enforcer {
+    /// A first start that has failed leaves the machine as it was.
+    fn drop(&mut self) {
+        if self.is_first_start && !guard(&self.state).filters.is_attached {
+            let _ = store::remove();
+        }
+    }
+}
+
+/// Checks with an empty cgroup that this process can create and kill jobs.
+fn check_cgroups() -> io::Result<()> {
+    let dir = cgroup::dir_of(process::getpid().as_raw_pid())?.join("portwarden-check");
+    cgroup::remove(&dir);
+    let killed = Cgroup::create(&dir)?.kill();
+    cgroup::remove(&dir);
+    killed.map_err(cannot("use cgroup.kill, which needs Linux 5.14"))
+}
+
+/// The destinations that lead to this machine. A connection to the unspecified address goes to loopback.
+fn local_addresses() -> io::Result<BTreeSet<Ipv6Addr>> {
+    let mut local = BTreeSet::from([Ipv6Addr::UNSPECIFIED, Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()]);
+    for address in nix::ifaddrs::getifaddrs()?.filter_map(|interface| interface.address) {
+        local.extend(address.as_sockaddr_in().map(|it| it.ip().to_ipv6_mapped()));
+        local.extend(address.as_sockaddr_in6().map(|it| it.ip()));
+    }
+    Ok(local)
+}

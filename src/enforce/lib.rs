@@ -1,0 +1,38 @@
+//! Lets the kernel enforce the grants of one worker (decision 33).
+//!
+//! The agent runs an [`Enforcer`], which follows the worker's allocations. [`policy`] derives rules from them, and
+//! [`filters`] writes these to a BPF map. [`programs`] on the root cgroup check each access against the map. `run` uses
+//! the [`client`] to start its program as a [`job`].
+//!
+//! Invariants:
+//!
+//! - The agent kills only a cgroup that it has created, into which a process has moved at its own request.
+//! - A failure of the agent, the driver or the cluster leaves the rules as they are.
+//! - Only the [`Owner`] of the rules changes them, and only [`remove`] removes them.
+//! - `status` names everything that should be enforced and is not.
+
+mod accounts;
+mod bpf;
+mod callers;
+mod cgroup;
+pub mod client;
+mod descriptors;
+mod enforcer;
+mod error;
+mod filters;
+mod job;
+mod policy;
+mod programs;
+mod protocol;
+mod rule;
+mod socket;
+mod state;
+mod store;
+
+pub use self::accounts::USER_LABEL;
+pub use self::cgroup::find as find_cgroups;
+pub use self::enforcer::Enforcer;
+pub use self::policy::{GpuDevices, Observation, Scope};
+pub use self::protocol::{CONTAINER_CGROUPS_MAX, JobSettings, VisibleGpus};
+pub use self::rule::Resource;
+pub use self::store::{Owner, is_enforced, is_pending, notices, remove};

@@ -1,0 +1,247 @@
+//! Derives the rules from the machine and its allocations, without any I/O.
+//!
+//! For example, alice (user 1001) is granted GPU 0 and port 20000, and `run` then starts her program in cgroup 77:
+//!
+//! ```text
+//! the machine      Managed(GPU 0)  Managed(20000)
+//! after the grant  User(GPU 0, 1001)  User(20000, 1001)
+//! after the start  Cgroup(GPU 0, 77)  User(20000, 1001)  Cgroup(20000, 77)  Job(77)
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv6Addr;
+
+use portwarden_identity::unix_account;
+use portwarden_proto::v1;
+use serde::{Deserialize, Serialize};
+
+use crate::rule::{Resource, Rule};
+
+/// The value of `--enforce`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+pub enum Scope {
+    #[default]
+    All,
+    Gpus,
+    Ports,
+}
+
+impl Scope {
+    pub fn has_gpus(self) -> bool {
+        self != Scope::Ports
+    }
+
+    pub fn has_ports(self) -> bool {
+        self != Scope::Gpus
+    }
+}
+
+/// Identifies an allocation also across a restore, which changes its token and the names of certificates. The Unix user
+/// is a part of the key, because anybody can claim the name and the uid after a restore.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AllocationKey {
+    pub name: String,
+    uid: String,
+    user: Option<String>,
+}
+
+impl From<&v1::Allocation> for AllocationKey {
+    fn from(held: &v1::Allocation) -> Self {
+        let (name, uid) = (held.name.clone(), held.uid.clone());
+        AllocationKey { name, uid, user: unix_account(&held.granted_by) }
+    }
+}
+
+/// The device nodes that a process must open to use a GPU or a MIG slice.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuDevices {
+    pub nodes: Vec<Resource>,
+    pub drives_display: bool,
+}
+
+/// The parts of an agent's sample on which the rules depend.
+#[derive(Default)]
+pub struct Observation {
+    /// The UUIDs of the worker's GPUs, by their indexes.
+    pub gpus: BTreeMap<u32, String>,
+    /// The GPUs of the driver by their UUIDs, including those that the worker does not offer.
+    pub devices: BTreeMap<String, GpuDevices>,
+    /// The driver has responded for all of its GPUs.
+    pub has_all_devices: bool,
+    /// The ports of the worker's ranges that are not reserved.
+    pub ports: BTreeSet<u32>,
+    pub ports_in_use: BTreeSet<u32>,
+    /// Describes the ports that the kernel can assign without a `bind`, which no filter prevents.
+    pub ephemeral_overlap: Option<String>,
+}
+
+/// The facts about the machine from which rules follow. They survive a restart of the agent.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Machine {
+    pub scope: Scope,
+    gpus: BTreeMap<u32, String>,
+    /// A GPU stays here while the driver does not respond, so that a failure opens nothing.
+    devices: BTreeMap<String, GpuDevices>,
+    has_all_devices: bool,
+    ports: BTreeSet<u32>,
+    /// These ports were in use when they became managed. Anybody can bind one of them until it is granted.
+    pub open_ports: BTreeSet<u32>,
+    /// The users that can open all GPUs outside of jobs.
+    pub exempt: BTreeSet<u32>,
+    pub addresses: BTreeSet<Ipv6Addr>,
+}
+
+/// The cgroups that use an allocation of `run`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Cgroups {
+    pub job: u64,
+    /// `None` if the program starts no container.
+    pub container: Option<Vec<u64>>,
+}
+
+impl Machine {
+    pub fn observe(&mut self, seen: Observation) {
+        self.has_all_devices = seen.has_all_devices;
+        if seen.has_all_devices {
+            self.devices.clear();
+        }
+        self.devices.extend(seen.devices);
+        self.gpus = if self.scope.has_gpus() { seen.gpus } else { BTreeMap::new() };
+        let ports = if self.scope.has_ports() { seen.ports } else { BTreeSet::new() };
+        self.open_ports.extend(seen.ports_in_use.difference(&self.ports));
+        self.open_ports.retain(|port| ports.contains(port));
+        self.ports = ports;
+    }
+
+    /// The indexes of the worker's GPUs, each with its devices if they are known.
+    pub fn gpus(&self) -> impl Iterator<Item = (u32, Option<&GpuDevices>)> {
+        self.gpus.iter().map(|(index, uuid)| (*index, self.devices.get(uuid)))
+    }
+
+    fn nodes_of(&self, index: u32) -> &[Resource] {
+        self.gpus.get(&index).and_then(|uuid| self.devices.get(uuid)).map_or(&[], |it| &it.nodes)
+    }
+
+    /// The GPUs of the driver that everybody can open.
+    fn open_gpus(&self) -> impl Iterator<Item = &GpuDevices> {
+        let is_offered = |uuid| self.gpus.values().any(|offered| offered == uuid);
+        let all = self.devices.iter();
+        all.filter_map(move |(uuid, gpu)| (gpu.drives_display || !is_offered(uuid)).then_some(gpu))
+    }
+
+    /// The nodes that need a right, each with the index of a GPU. MIG slices share the node of their GPU, which must stay
+    /// open if one of them is.
+    pub fn managed_nodes(&self) -> BTreeMap<Resource, u32> {
+        let open: BTreeSet<_> = self.open_gpus().flat_map(|gpu| &gpu.nodes).collect();
+        let of_gpu = |index| self.nodes_of(index).iter().map(move |node| (*node, index));
+        self.gpus.keys().copied().flat_map(of_gpu).filter(|it| !open.contains(&it.0)).collect()
+    }
+
+    /// Whether a job can open no GPU of the machine other than its own.
+    pub fn isolates_jobs(&self) -> bool {
+        let are_known = self.has_all_devices && self.gpus().all(|(_, devices)| devices.is_some());
+        are_known && self.open_gpus().next().is_none()
+    }
+
+    /// The rules that do not depend on an allocation.
+    pub fn rules(&self) -> BTreeSet<Rule> {
+        let ports = self.ports.difference(&self.open_ports).map(|port| Resource::port(*port));
+        let mut rules: BTreeSet<_> = ports.map(Rule::Managed).collect();
+        for node in self.managed_nodes().into_keys() {
+            rules.insert(Rule::Managed(node));
+            rules.extend(self.exempt.iter().map(|uid| Rule::User(node, *uid)));
+        }
+        rules.extend(self.addresses.iter().copied().map(Rule::Local));
+        rules
+    }
+
+    /// The rules that follow from an allocation. `uid` is its account, if that is known.
+    pub fn rules_of(
+        &self,
+        held: &v1::Allocation,
+        uid: Option<u32>,
+        cgroups: Option<&Cgroups>,
+    ) -> BTreeSet<Rule> {
+        let ids = cgroups.iter().flat_map(|it| it.container.iter().flatten().chain([&it.job]));
+        let rights = |resource, uid: Option<u32>| {
+            let of_cgroups = ids.clone().map(move |id| Rule::Cgroup(resource, *id));
+            of_cgroups.chain(uid.map(|uid| Rule::User(resource, uid)))
+        };
+        let mut rules = BTreeSet::new();
+        for port in held.ports.iter().map(|port| Resource::port(port.number)) {
+            rules.insert(Rule::Managed(port));
+            rules.extend(held.is_private().then_some(Rule::Private(port)));
+            rules.extend(rights(port, uid));
+        }
+        // A rootless engine leaves the job, and prepares the GPUs before its container exists.
+        let is_for_account = held.is_hold() || cgroups.is_none_or(|it| it.container.is_some());
+        for node in held.gpus.iter().flat_map(|gpu| self.nodes_of(gpu.index)) {
+            match held.request_to_end() {
+                None => rules.extend(rights(*node, uid.filter(|_| is_for_account))),
+                // Only the job keeps its right, because its deadline ends it.
+                Some(_) => rules.extend(cgroups.map(|it| Rule::Cgroup(*node, it.job))),
+            }
+        }
+        rules
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(minor: u32) -> Resource {
+        Resource::device(195, minor)
+    }
+
+    /// Two slices, A and B, share node 0. The worker offers those in `offered`.
+    fn slices(offered: &[&str]) -> Observation {
+        let slice = |own| GpuDevices { nodes: vec![node(0), node(own)], drives_display: false };
+        Observation {
+            gpus: (0..).zip(offered.iter().map(ToString::to_string)).collect(),
+            devices: [("A".into(), slice(1)), ("B".into(), slice(2))].into(),
+            has_all_devices: true,
+            ..Observation::default()
+        }
+    }
+
+    #[test]
+    fn node_stays_open_if_an_unmanaged_slice_needs_it() {
+        let mut machine = Machine::default();
+        machine.observe(slices(&["A"]));
+        assert_eq!(machine.rules(), [Rule::Managed(node(1))].into());
+        assert!(!machine.isolates_jobs());
+        machine.observe(slices(&["A", "B"]));
+        assert_eq!(machine.rules(), [0, 1, 2].map(node).map(Rule::Managed).into());
+        assert!(machine.isolates_jobs());
+    }
+
+    #[test]
+    fn failed_driver_opens_no_gpu() {
+        let mut machine = Machine::default();
+        machine.observe(slices(&["A", "B"]));
+        let before = machine.rules();
+        machine.observe(Observation { gpus: slices(&["A", "B"]).gpus, ..Observation::default() });
+        assert_eq!(machine.rules(), before);
+    }
+
+    #[test]
+    fn port_stays_open_only_if_it_was_in_use_when_it_became_managed() {
+        let mut machine = Machine::default();
+        for (ports, in_use) in [(1..=2, vec![1]), (1..=4, vec![2, 3])] {
+            let (ports, ports_in_use) = (ports.collect(), in_use.into_iter().collect());
+            machine.observe(Observation { ports, ports_in_use, ..Observation::default() });
+        }
+        assert_eq!(machine.rules(), [2, 4].map(Resource::port).map(Rule::Managed).into());
+    }
+
+    #[test]
+    fn key_survives_a_restore_but_not_a_change_of_the_user() {
+        let key = |token, by: &str| {
+            let held = v1::Allocation { token, granted_by: by.into(), ..Default::default() };
+            AllocationKey::from(&held)
+        };
+        assert_eq!(key(1, "old-certificate"), key(2, "new-certificate"));
+        assert_ne!(key(1, "unix:alice"), key(1, "unix:bob"));
+    }
+}

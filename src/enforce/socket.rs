@@ -1,0 +1,103 @@
+//! Serves the requests of `run`. The kernel names the user and the process of each connection.
+
+use std::convert::Infallible;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use portwarden_runtime::{guard, spawn_blocking};
+use rustix::net::SendFlags;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{sleep, timeout};
+
+use crate::callers::{Caller, Callers, JOBS_PER_ACCOUNT_MAX};
+use crate::job::Job;
+use crate::protocol::{Action, Request, Response, VisibleGpus};
+use crate::state::{State, not_the_account};
+use crate::store;
+
+const REQUEST_MAX_BYTES: usize = 2048;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after each request of an account, which limits the work that it can cause.
+const TURN_DELAY: Duration = Duration::from_millis(1);
+/// The pause after a failure to accept a connection. The usual reason is a lack of descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+pub fn bind() -> io::Result<UnixListener> {
+    store::delete(store::SOCKET)?;
+    let listener = UnixListener::bind(store::path(store::SOCKET))?;
+    fs::set_permissions(store::path(store::SOCKET), Permissions::from_mode(0o666))?;
+    Ok(listener)
+}
+
+pub async fn serve(
+    listener: &UnixListener,
+    callers: &Callers,
+    state: &Arc<Mutex<State>>,
+) -> Infallible {
+    let _root = callers.admit(0);
+    loop {
+        let Ok((mut stream, _)) = listener.accept().await else {
+            sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        let admitted = stream.peer_cred().and_then(|peer| {
+            let caller = callers.get(peer.uid()).ok_or_else(|| not_the_account(peer.uid()))?;
+            let slot = caller.connections.clone().try_acquire_owned().map_err(|_| {
+                io::Error::other(format!("this user has {JOBS_PER_ACCOUNT_MAX} requests in flight"))
+            })?;
+            Ok((caller, slot))
+        });
+        let state = state.clone();
+        match admitted {
+            Err(error) => respond(&stream, Err(error)),
+            Ok((caller, slot)) => drop(tokio::spawn(async move {
+                if let Err(error) = answer(&mut stream, &caller, state).await {
+                    respond(&stream, Err(error));
+                }
+                drop(slot);
+            })),
+        }
+    }
+}
+
+async fn answer(
+    stream: &mut UnixStream,
+    caller: &Caller,
+    state: Arc<Mutex<State>>,
+) -> io::Result<()> {
+    let (pid, uid) = (stream.peer_cred()?.pid().unwrap_or(0), caller.uid);
+    let mut line = String::new();
+    let mut reader = BufReader::new(stream.take(REQUEST_MAX_BYTES as u64));
+    timeout(REQUEST_TIMEOUT, reader.read_line(&mut line)).await??;
+    let _turn = caller.turn.lock().await;
+    let handled = spawn_blocking(move || handle(&state, serde_json::from_str(&line)?, pid, uid));
+    respond(stream, handled.await?);
+    sleep(TURN_DELAY).await;
+    Ok(())
+}
+
+fn handle(state: &Mutex<State>, request: Request, pid: i32, uid: u32) -> io::Result<VisibleGpus> {
+    let visible = guard(state).authorize(&request, uid)?;
+    match request.action {
+        Action::Check => {}
+        Action::Share(cgroups) => guard(state).share(&request.key, cgroups)?,
+        Action::Enter(settings) => {
+            guard(state).admit_job(&request.key, uid)?;
+            // The kernel takes milliseconds to move a process, so the state is not locked meanwhile.
+            let job = Job::create(request.key, pid, uid, settings)?;
+            guard(state).add_job(job)?;
+        }
+    }
+    Ok(visible)
+}
+
+/// A response fits into the buffer of a new connection, so this never waits. The caller may be gone.
+fn respond(stream: &UnixStream, result: io::Result<VisibleGpus>) {
+    let response: Response = result.map_err(|error| error.to_string());
+    let line = serde_json::json!(response).to_string() + "\n";
+    let _ = rustix::net::send(stream, line.as_bytes(), SendFlags::NOSIGNAL);
+}
