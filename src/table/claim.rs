@@ -10,6 +10,7 @@ use itertools::Either;
 
 use super::allocation::Liveness;
 use super::gpu_filter::{GpuFilter, GpuKind};
+use super::levels::LEVEL_EXCLUDED_WORKERS;
 use super::limits::*;
 use super::name::{
     ITEM_BYTES, InstanceName, Invalid, Labels, LeaseId, Millis, Port, PortName, RangeName, Uid,
@@ -68,7 +69,9 @@ impl Placement {
     pub fn accepts(&self, worker: &Worker) -> bool {
         match self {
             Placement::Worker(name) => *name == worker.name,
-            Placement::Select { selector, .. } => selector.matches(&worker.spec.labels),
+            Placement::Select { selector, .. } => {
+                selector.matches_worker(&worker.name, &worker.spec.labels)
+            }
         }
     }
 }
@@ -303,6 +306,10 @@ impl Claim {
 
     /// The lowest feature level that has all fields which the claim sets.
     pub(super) fn feature_level(&self) -> u32 {
+        if matches!(&self.placement, Placement::Select { selector, .. } if selector.excludes_workers())
+        {
+            return LEVEL_EXCLUDED_WORKERS;
+        }
         let has_filter = self.gpus.as_ref().is_some_and(|gpus| gpus.filter != GpuFilter::default());
         if self.program.is_some() || self.adopt.is_some() || has_filter { 4 } else { 2 }
     }

@@ -404,8 +404,9 @@ impl Command {
                         (LEVEL_TIME, terms.wait)
                     }
                     Command::Submit { terms, .. } => (4, terms.wait),
-                    _ => (claims.iter().map(|c| c.feature_level()).max().unwrap_or(2), None),
+                    _ => (2, None),
                 };
+                let level = claims.iter().map(|c| c.feature_level()).fold(level, u32::max);
                 (level, Normal, Grows, items, None, Claims(claims, wait))
             }
             Command::Confirm { name, lease, .. } | Command::Attach { name, lease, .. } => {

@@ -15,6 +15,8 @@ pub const LEVEL_STATED_END: u32 = 5;
 pub const LEVEL_KEPT_PORTS: u32 = 5;
 /// From this level on, a holder can request another port without the risk of losing its allocation.
 pub const LEVEL_OPTIONAL_REPLACEMENT: u32 = 5;
+/// From this level on, the selector of a claim can exclude workers by name.
+pub const LEVEL_EXCLUDED_WORKERS: u32 = 5;
 /// From this level on, the table records that an agent has seen a port of an allocation in use.
 pub const LEVEL_SEEN_OPEN: u32 = 5;
 /// From this level on, the leader marks the GPUs that foreign processes use, and placement chooses them last.

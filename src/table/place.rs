@@ -240,7 +240,7 @@ impl<'a> WorkerSearch<'a> {
     }
 
     fn examine(&mut self, worker: &'a Worker, budget: &mut Budget) -> Result<Match<'a>, LackKind> {
-        if !self.selector.matches(&worker.spec.labels) {
+        if !self.selector.matches_worker(&worker.name, &worker.spec.labels) {
             return Err(LackKind::Labels);
         }
         self.ports_left = self.ports_left.saturating_sub(ports_to_examine(worker, self.claim));

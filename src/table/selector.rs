@@ -10,6 +10,7 @@
 //! - `k notin (a,b)`: the label has none of these values or does not exist.
 //! - `k`: the label exists.
 //! - `!k`: the label does not exist.
+//! - `@worker!=a` or `@worker notin (a,b)`: the worker has none of these names. Kubernetes lacks this form.
 //!
 //! For example, `zone in (a,b),gpu=4090,!spot` selects the workers in zone a or b that have the label
 //! `gpu=4090` and no label `spot`.
@@ -23,7 +24,10 @@ use winnow::prelude::*;
 use winnow::token::take_while;
 
 use super::limits::*;
-use super::name::{ITEM_BYTES, Invalid, LabelKey, LabelValue, Labels};
+use super::name::{ITEM_BYTES, Invalid, LabelKey, LabelValue, Labels, WorkerName};
+
+/// The key that stands for the name of a worker. No label can have it.
+const WORKER_KEY: &str = "@worker";
 
 /// A condition on one label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,6 +38,8 @@ pub enum Term {
     NotIn(LabelKey, BTreeSet<LabelValue>),
     Exists(LabelKey),
     Absent(LabelKey),
+    /// The object is a worker, and has none of these names.
+    NotWorker(BTreeSet<LabelValue>),
 }
 
 impl Term {
@@ -43,6 +49,7 @@ impl Term {
             Term::NotIn(key, values) => labels.get(key).is_none_or(|v| !values.contains(v)),
             Term::Exists(key) => labels.contains_key(key),
             Term::Absent(key) => !labels.contains_key(key),
+            Term::NotWorker(_) => false,
         }
     }
 }
@@ -64,12 +71,26 @@ impl Selector {
                 key.as_str().len() + values.sum::<usize>()
             }
             Term::Exists(key) | Term::Absent(key) => key.as_str().len() + ITEM_BYTES,
+            Term::NotWorker(names) => {
+                names.iter().map(|name| ITEM_BYTES + name.as_str().len()).sum()
+            }
         });
         terms.sum()
     }
 
     pub fn matches(&self, labels: &Labels) -> bool {
         self.terms.iter().all(|term| term.matches(labels))
+    }
+
+    pub fn matches_worker(&self, name: &WorkerName, labels: &Labels) -> bool {
+        self.terms.iter().all(|term| match term {
+            Term::NotWorker(names) => !names.contains(name.as_str()),
+            _ => term.matches(labels),
+        })
+    }
+
+    pub(super) fn excludes_workers(&self) -> bool {
+        self.terms.iter().any(|term| matches!(term, Term::NotWorker(_)))
     }
 
     pub fn new(terms: Vec<Term>) -> Result<Self, Invalid> {
@@ -135,6 +156,7 @@ impl fmt::Display for Term {
             Term::NotIn(key, values) => write!(f, "{key} notin ({})", list(values)),
             Term::Exists(key) => write!(f, "{key}"),
             Term::Absent(key) => write!(f, "!{key}"),
+            Term::NotWorker(names) => write!(f, "{WORKER_KEY} notin ({})", list(names)),
         }
     }
 }
@@ -157,15 +179,18 @@ struct RawTerm<'a> {
 
 impl RawTerm<'_> {
     fn check(self) -> Result<Term, Invalid> {
-        let key = LabelKey::parse(self.key)?;
         if self.values.len() > SELECTOR_VALUES_MAX {
             return Err(Invalid::new(
-                key.as_str(),
+                self.key,
                 self.values.len(),
                 format!("at most {SELECTOR_VALUES_MAX} values"),
             ));
         }
         let values = self.values.into_iter().map(LabelValue::parse).collect::<Result<_, _>>()?;
+        if let (WORKER_KEY, Operator::NotIn) = (self.key, self.operator) {
+            return Ok(Term::NotWorker(values));
+        }
+        let key = LabelKey::parse(self.key)?;
         Ok(match self.operator {
             Operator::In => Term::In(key, values),
             Operator::NotIn => Term::NotIn(key, values),
@@ -210,7 +235,7 @@ fn term<'a>(input: &mut &'a str) -> ModalResult<RawTerm<'a>> {
     if let Some(key) = opt(preceded(("!", multispace0), word)).parse_next(input)? {
         return Ok(RawTerm { key, operator: Operator::Absent, values: vec![] });
     }
-    let key = word.parse_next(input)?;
+    let key = alt((WORKER_KEY, word)).parse_next(input)?;
     let condition = opt(preceded(multispace0, condition)).parse_next(input)?;
     let (operator, values) = condition.unwrap_or((Operator::Exists, vec![]));
     Ok(RawTerm { key, operator, values })
@@ -256,6 +281,17 @@ mod tests {
             assert_eq!(selector.to_string(), printed);
             assert_eq!(Selector::parse(&selector.to_string()).unwrap(), selector);
         }
+    }
+
+    #[test]
+    fn workers_are_excluded_by_name() {
+        let selector = Selector::parse("zone=a,@worker!=w1,@worker notin (w2,w3)").unwrap();
+        let labels = labels(&[("zone", "a")]);
+        let matches = |name: &str| selector.matches_worker(&name.parse().unwrap(), &labels);
+        assert_eq!(["w1", "w3", "w4"].map(matches), [false, false, true]);
+        assert!(!selector.matches(&labels), "the term selects no allocation");
+        assert_eq!(Selector::parse(&selector.to_string()).unwrap(), selector);
+        Selector::parse("@worker=w1").unwrap_err();
     }
 
     #[test]

@@ -241,6 +241,19 @@ fn later_commands_match_their_bytes() {
 }
 
 #[test]
+fn excluded_workers_are_stored_and_need_level_5() {
+    let selector = portwarden_table::Selector::parse("@worker notin (v,w)").unwrap();
+    let placement =
+        portwarden_table::Placement::Select { selector, policy: portwarden_table::Policy::Spread };
+    let claims = [Claim { placement, ..make::claim("a", "w") }];
+    for command in [make::allocate(&claims), make::submit(&claims, Terms::default())] {
+        let entry = batch(&[command]);
+        let bytes = encode_payload(&entry);
+        assert_eq!((bytes[1], decode_payload(&bytes)), (5, Ok(entry)));
+    }
+}
+
+#[test]
 fn snapshot_keeps_links_filters_and_demand() {
     let state = samples::state_of(&choice_of_gpus());
     assert_eq!(state.demand().by_model.len(), 1);

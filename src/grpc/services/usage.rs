@@ -37,7 +37,8 @@ impl Listing for List {
         let PageRequest { services, view, query, .. } = page;
         let (filter, after) = (&query.filter, query.after(WorkerName::parse)?);
         let usage = |worker: &Worker| {
-            let is_shown = !worker.gpus.is_empty() && filter.selector.matches(&worker.spec.labels);
+            let is_shown = !worker.gpus.is_empty()
+                && filter.selector.matches_worker(&worker.name, &worker.spec.labels);
             is_shown.then(|| services.node().usage(view, worker))
         };
         let shown = |worker: &Arc<Worker>| (worker.name.clone(), usage(worker));

@@ -207,7 +207,7 @@ impl Listing for List {
         let PageRequest { view, query, .. } = page;
         let after = query.after(WorkerName::parse)?;
         let workers = view.workers_after(after.as_ref()).map(|worker| {
-            let shown = query.filter.matches(&worker.spec.labels);
+            let shown = query.filter.matches_worker(&worker.name, &worker.spec.labels);
             (worker.name.as_str(), shown.then(|| convert::worker(worker)))
         });
         let (workers, next_page_token) = page.fill(workers);

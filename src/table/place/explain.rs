@@ -92,7 +92,7 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
         .filter(|name| seen.insert(*name))
         .take(PLACEMENT_CANDIDATES_MAX)
         .filter_map(|name| state.worker(name))
-        .filter(|worker| selector.matches(&worker.spec.labels))
+        .filter(|worker| selector.matches_worker(&worker.name, &worker.spec.labels))
         .take(EXPLAINED_WORKERS_MAX)
         .take_while(|worker| {
             let is_in_budget = ports_left > 0;

@@ -43,6 +43,7 @@ enum Term<'a> {
     NotIn(&'a str, Vec<&'a str>),
     Exists(&'a str),
     Absent(&'a str),
+    NotWorker(Vec<&'a str>),
 }
 
 #[derive(Debug, Encode, BorrowDecode)]
@@ -179,6 +180,9 @@ impl<'a> From<&'a table::Term> for Term<'a> {
             }
             table::Term::Exists(key) => Term::Exists(key.as_str()),
             table::Term::Absent(key) => Term::Absent(key.as_str()),
+            table::Term::NotWorker(names) => {
+                Term::NotWorker(names.iter().map(|name| name.as_str()).collect())
+            }
         }
     }
 }
@@ -194,6 +198,7 @@ impl Term<'_> {
             Term::NotIn(name, list) => table::Term::NotIn(key(name)?, values(list)?),
             Term::Exists(name) => table::Term::Exists(key(name)?),
             Term::Absent(name) => table::Term::Absent(key(name)?),
+            Term::NotWorker(list) => table::Term::NotWorker(values(list)?),
         })
     }
 }
