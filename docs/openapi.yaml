@@ -1936,7 +1936,8 @@ components:
           type: string
           description: |-
             Wait in the queue if the request cannot be granted now, for as long as this lease exists. It can be the lease of
-            the claims, or another one. No claim may have `bound` or `adopt`. 0: do not wait. A dry run ignores it.
+            the claims, or another one. No claim may have `bound` or `adopt`. 0: do not wait. A dry run of a request that
+            would wait returns no allocations; a leader of version 0.2.0 refuses it instead.
         priority:
           format: int32
           type: integer
@@ -2392,7 +2393,8 @@ components:
           type: string
           description: |-
             The name of the instance, unique in the cluster. 1 to 253 characters of A-Z a-z 0-9 - . _ : /, the first and the
-            last a letter or digit.
+            last a letter or digit. A Unix user who is no operator can use a `/` only in a name that begins with its own and a
+            slash, such as `alice/sweep-1`.
         uid:
           type: string
           description: |-
@@ -3657,7 +3659,7 @@ components:
       properties:
         worker:
           type: string
-          description: The name of a worker. Claims with a selection do not match.
+          description: The name of a worker. Claims with a selection match only with `selections`.
         selector:
           type: string
           description: A selector on the labels of the claim. Selection.selector describes the syntax.
@@ -3674,6 +3676,9 @@ components:
         pageToken:
           type: string
           description: '`next_page_token` of the previous response, or empty for the first page.'
+        selections:
+          type: boolean
+          description: 'With `worker`: also the claims whose selection accepts that worker.'
     ListQueueResponse:
       type: object
       required:
@@ -4774,7 +4779,8 @@ components:
           type: string
           description: |-
             Conditions on the labels of the worker, joined by commas. All must hold. Empty: any worker. The syntax is that of
-            Kubernetes label selectors: k=v, k!=v, k in (a,b), k notin (a,b), k (exists), !k (does not exist).
+            Kubernetes label selectors: k=v, k!=v, k in (a,b), k notin (a,b), k (exists), !k (does not exist). From feature
+            level 5, `@worker!=a` and `@worker notin (a,b)` exclude workers by name; these terms match no allocation.
         policy:
           $ref: '#/components/schemas/Policy'
     SetFeatureLevelRequest:
@@ -5201,6 +5207,8 @@ components:
       - gpus
       - ports
       - timeMs
+      - mine
+      - foreign
       properties:
         names:
           items:
@@ -5264,6 +5272,12 @@ components:
           description: |-
             An estimate of the time until the grant, which is computed with `reason`. Absent: the ends of the allocations in its
             way are unknown.
+        mine:
+          type: boolean
+          description: The caller has made the request. Only Queue.List sets this field and the next one.
+        foreign:
+          type: boolean
+          description: The caller cannot change the request, because it belongs to another user or is outside the caller's scope.
     WatchEvent:
       type: object
       required:

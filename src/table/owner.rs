@@ -40,13 +40,18 @@ impl Owner {
         self.0.strip_prefix(USERS).unwrap_or(&self.0)
     }
 
-    /// `alice/train-7`, or only the name if there is no identity.
+    /// `alice/train-7`, or only the name if there is no identity or the name already has the prefix.
     pub(crate) fn qualify(&self, name: &InstanceName) -> String {
-        if *self == Owner::ANONYMOUS {
+        if *self == Owner::ANONYMOUS || self.is_prefix_of(name) {
             name.to_string()
         } else {
             format!("{}/{name}", self.short())
         }
+    }
+
+    /// Whether the name begins with that of the owner and a slash, like the names of submitted jobs.
+    pub fn is_prefix_of(&self, name: &InstanceName) -> bool {
+        name.as_str().strip_prefix(self.short()).is_some_and(|rest| rest.starts_with('/'))
     }
 
     pub fn is_team(&self) -> bool {

@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use portwarden_identity::Principal;
 use portwarden_proto::{methods, v1};
 use portwarden_table::{
     self as table, Authority, Claim, Command, GpuChoice, InstanceName, Invalid, Millis, Origin,
-    Outcome, Placement, Port, PortRequest, Ports, Refusal, Revision, State, Terms, Token,
+    Outcome, Owner, Placement, Port, PortRequest, Ports, Refusal, Revision, State, Terms, Token,
     WorkerName, limits,
 };
 use prost::Message as _;
@@ -49,6 +50,16 @@ impl Claims {
     pub(crate) fn command(&self, confirm_within: Millis) -> Command {
         allocate_command(self.claims.clone(), confirm_within, self.known, self.terms)
     }
+
+    /// Keeps the names of a user's jobs for that user. A node has no list of the accounts, so every prefix counts as one.
+    pub(crate) fn denial(&self, caller: &Principal) -> Option<&'static str> {
+        let is_foreign = |name: &InstanceName| {
+            name.as_str().contains('/') && !Owner::of(Some(&caller.name)).is_prefix_of(name)
+        };
+        (caller.is_limited_to_own() && self.claims.iter().any(|claim| is_foreign(&claim.name))).then_some(
+            "a name of the form USER/NAME belongs to that user; use your own user name, or no slash",
+        )
+    }
 }
 
 impl Method for Allocate {
@@ -62,12 +73,16 @@ impl Method for Allocate {
         let known = convert::oldest_known_revision(&request.claims);
         let v1::AllocateRequest { dry_run, priority, preemptible, wait_lease, time_ms, .. } =
             *request;
-        let wait = convert::lease(wait_lease).filter(|_| !dry_run);
+        let wait = convert::lease(wait_lease);
         let time = (time_ms != 0).then_some(Millis(time_ms));
         let parsed =
             Claims { claims, known, terms: Terms { priority, preemptible, wait, time }, dry_run };
         parsed.command(Millis(limits::SPAN_MAX_MS)).validate().map_err(errors::invalid)?;
         Ok(parsed)
+    }
+
+    fn denial(parsed: &Claims, caller: &Principal) -> Option<&'static str> {
+        parsed.denial(caller)
     }
 
     async fn run(services: &Services, parsed: &Claims, context: &Context) -> Reply<Self> {

@@ -64,6 +64,7 @@ impl Method for Batch {
     fn denial(batch: &ParsedBatch, caller: &Principal) -> Option<&'static str> {
         batch.commands.iter().find_map(|command| match command {
             ParsedCommand::Write(command) => denial_of(command, caller),
+            ParsedCommand::Allocate(claims) => claims.denial(caller),
             _ => None,
         })
     }

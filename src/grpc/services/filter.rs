@@ -1,6 +1,8 @@
 //! The filter of listings and watches.
 
-use portwarden_table::{Allocation, Claim, Placement, Selector, WorkerName, check_text, limits};
+use portwarden_table::{
+    Allocation, Claim, Placement, Selector, State, WorkerName, check_text, limits,
+};
 use tonic::Status;
 
 use super::convert;
@@ -14,6 +16,8 @@ pub(crate) struct Filter {
     pub prefix: String,
     /// A watch also receives the ticks of the cluster clock.
     pub ticks: bool,
+    /// A listing of the queue also has the claims whose selection accepts the worker.
+    pub selections: bool,
 }
 
 impl Filter {
@@ -25,6 +29,7 @@ impl Filter {
             selector: convert::selector(selector)?,
             prefix: prefix.into(),
             ticks: false,
+            selections: false,
         })
     }
 
@@ -34,10 +39,15 @@ impl Filter {
     }
 
     /// Like [`Filter::matches`], for a claim that is not granted yet. With a filter for a worker, the claim must name
-    /// that worker: a claim with a selector does not match.
-    pub fn matches_claim(&self, claim: &Claim) -> bool {
-        let is_named = |worker| matches!(&claim.placement, Placement::Worker(w) if w == worker);
-        self.worker.as_ref().is_none_or(is_named) && self.matches_name_and_labels(claim)
+    /// that worker: a claim with a selector matches only with `selections`.
+    pub fn matches_claim(&self, claim: &Claim, view: &State) -> bool {
+        let is_for = |name| match &claim.placement {
+            Placement::Worker(named) => named == name,
+            selection => {
+                self.selections && view.worker(name).is_some_and(|it| selection.accepts(it))
+            }
+        };
+        self.worker.as_ref().is_none_or(is_for) && self.matches_name_and_labels(claim)
     }
 
     fn matches_name_and_labels(&self, claim: &Claim) -> bool {

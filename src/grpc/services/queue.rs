@@ -220,15 +220,16 @@ impl List {
     /// Returns all matching requests by position, without pages and reasons.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn all(filter: &Filter, view: &State) -> Vec<v1::WaitingRequest> {
-        let wanted = (1..).zip(view.queue_order()).filter(|(_, request)| matches(filter, request));
+        let wanted =
+            (1..).zip(view.queue_order()).filter(|(_, request)| matches(filter, request, view));
         wanted
             .map(|(position, request)| v1::WaitingRequest { position, ..message(&request) })
             .collect()
     }
 }
 
-fn matches(filter: &Filter, request: &Request) -> bool {
-    request.claims.iter().any(|claim| filter.matches_claim(claim))
+fn matches(filter: &Filter, request: &Request, view: &State) -> bool {
+    request.claims.iter().any(|claim| filter.matches_claim(claim, view))
 }
 
 impl Listing for List {
@@ -238,7 +239,8 @@ impl Listing for List {
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::QUEUE_LIST;
 
     fn query(request: &v1::ListQueueRequest) -> Result<(Freshness, Paged<Self::Filter>), Status> {
-        let filter = Filter::parse(&request.worker, &request.selector, &request.name_prefix)?;
+        let mut filter = Filter::parse(&request.worker, &request.selector, &request.name_prefix)?;
+        filter.selections = request.selections;
         let query = Paged::parse(filter, request.page_size, &request.page_token)?;
         Ok((Freshness::parse(request.read.as_ref())?, query))
     }
@@ -255,15 +257,21 @@ impl Listing for List {
         // the other requests without their reasons.
         let explain_until = Instant::now() + (context.deadline - Instant::now()) / 2;
         let mut copy = view.clone();
+        let caller = context.caller.principal();
         let mut shown = |request: &Arc<Request>| {
             let shown = match Instant::now() < explain_until {
                 true => explained(&mut copy, request),
                 false => message(request),
             };
-            v1::WaitingRequest { position: order.position(request) as u64, ..shown }
+            v1::WaitingRequest {
+                position: order.position(request) as u64,
+                mine: request.requested_by.as_ref() == caller.map(|caller| &caller.name),
+                foreign: caller.is_some_and(|caller| !view.is_accessible(caller, request.name())),
+                ..shown
+            }
         };
         let requests = order.requests.iter().skip(skipped).map(|request| {
-            (request.name().as_str(), matches(&query.filter, request).then(|| shown(request)))
+            (request.name().as_str(), matches(&query.filter, request, view).then(|| shown(request)))
         });
         let (requests, next_page_token) = page.fill(requests);
         Ok(v1::ListQueueResponse { requests, next_page_token, revision: view.revision.0 })

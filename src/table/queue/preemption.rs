@@ -53,7 +53,13 @@ impl Change<'_> {
     ) {
         let reservation = Reservation { places, has_victims: true };
         self.set_status(head, Status::Reserved(Arc::new(reservation)));
-        let mut reason = format!("needed for {}", head.owner.qualify(head.name()));
+        // The reason is part of the table, so it keeps the repeated prefix of version 0.2.0 at its feature level.
+        let name =
+            match self.state.feature_level < LEVEL_TIME && head.owner.is_prefix_of(head.name()) {
+                true => format!("{}/{}", head.owner.short(), head.name()),
+                false => head.owner.qualify(head.name()),
+            };
+        let mut reason = format!("needed for {name}");
         // Names are ASCII.
         reason.truncate(REASON_MAX_BYTES);
         for victim in victims {

@@ -165,6 +165,11 @@ pub(crate) fn may_change(caller: &Principal, creator: Option<&Arc<str>>) -> bool
 }
 
 impl State {
+    /// Returns true if the scope and the ownership allow the caller to change the allocation or request with this name.
+    pub fn is_accessible(&self, caller: &Principal, name: &InstanceName) -> bool {
+        check_access(self, caller, Target::Instance(name, None)).is_ok()
+    }
+
     /// Returns true if the caller is limited to one worker, and the allocation with this name is on another one, or the
     /// waiting request could be placed on another one.
     fn is_elsewhere(&self, caller: &Principal, name: &InstanceName) -> bool {
