@@ -29,7 +29,7 @@ mod local_ports;
 pub mod probe;
 mod processes;
 mod proxies;
-pub(crate) mod signals;
+pub mod signals;
 pub mod sockets;
 #[cfg(test)]
 mod stand_in;

@@ -20,6 +20,7 @@
 //! - `run` receives SIGTERM: the instance leaves service discovery before the program gets the signal ([`drain`]).
 //! - The allocation is preempted: `run` stops the program. With [`Job::requeue`], it starts again at step 1.
 //! - The time limit is over, or the cluster stops the program for another reason: see [`deadlines`].
+//! - Another process has waited for the allocation: [`Grant::take_over`] replaces step 1.
 //! - The caller has a hold with the name of the job: the program runs in it ([`reuse`]).
 //! - The lease is lost: see [`hold`].
 //! - `run` itself is killed: the kernel kills the program. Processes that the program has started may survive. The
@@ -63,6 +64,7 @@ use self::hold::{Hold, StopReason};
 pub use self::job::{Job, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 pub(crate) use self::predecessor::{requester_handle, supervisor_handle};
 pub use self::program::{check as check_command, check_executable, names_cidfile, summary};
+pub use self::reserve::Grant;
 use self::reserve::{Reserved, reserve};
 pub use self::reuse::find_hold;
 use self::supervisor::Supervisor;
@@ -98,6 +100,21 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
         raise_with_default_action(Signal::INT);
     }
     ended
+}
+
+/// Like [`run`], in an allocation that exists already. It starts the program again only after a port conflict, and returns
+/// also after Ctrl-C.
+pub async fn run_in(
+    client: Client,
+    host: Arc<dyn Host>,
+    job: &Job,
+    signals: &mut Signals,
+    grant: Grant,
+) -> Result<u8, RunError> {
+    match run_granted(client, host, job, signals, grant).await? {
+        Ended::Exited(code) => Ok(code),
+        Ended::Requeue(why) => Err(RunError::Preempted(why)),
+    }
 }
 
 /// The environment variables for the programs that a user starts in a hold. They lack the token, by which `run` and the
@@ -138,7 +155,17 @@ async fn run_job(
     if reserved.is_err() {
         pending.leave(&impatient).await;
     }
-    let Reserved { lease, requested_at, held, has_agent } = reserved?;
+    run_granted(client, host, job, signals, Grant { keeper, reserved: reserved? }).await
+}
+
+async fn run_granted(
+    client: Client,
+    host: Arc<dyn Host>,
+    job: &Job,
+    signals: &mut Signals,
+    Grant { keeper, reserved }: Grant,
+) -> Result<Ended, RunError> {
+    let Reserved { lease, requested_at, held, has_agent } = reserved;
     let id = lease.id();
     let default = if has_agent { OnLeaseLost::Keep } else { OnLeaseLost::Stop };
     let on_lease_lost = job.on_lease_lost.unwrap_or(default);
@@ -216,7 +243,7 @@ async fn release(hold: Hold, exit_code: Option<u8>, signals: &mut Signals) -> Op
 
 /// Checks that a worker is this host, and returns whether the worker has an agent. A worker without an agent has no
 /// identity to compare, and is accepted.
-async fn check_host(client: &Client, host: &dyn Host, worker: &str) -> Result<bool, RunError> {
+pub async fn check_host(client: &Client, host: &dyn Host, worker: &str) -> Result<bool, RunError> {
     let record = client.worker_get(worker, None).await?.worker.unwrap_or_default();
     let Some(there) = record.spec.unwrap_or_default().identity else { return Ok(false) };
     let here = host.identity()?;

@@ -26,7 +26,7 @@ use tracing::{info, warn};
 use super::predecessor::{self, Predecessor, find_remains};
 use super::waiting::{self, Pending};
 use super::{Job, RunError, check_host, hold, reuse};
-use crate::host::Host;
+use crate::host::{Host, boot_clock, wall_clock_ms};
 
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -39,6 +39,32 @@ pub struct Reserved {
     pub held: v1::Allocation,
     /// Whether the worker has an agent.
     pub has_agent: bool,
+}
+
+/// An allocation on a lease that this process renews.
+pub struct Grant {
+    pub(super) keeper: Keeper,
+    pub(super) reserved: Reserved,
+}
+
+impl Grant {
+    /// Takes over an allocation that another process has requested, such as the scheduler of `portwarden submit`. The
+    /// request names the version, so only one process succeeds. `has_agent` is the result of [`check_host`].
+    pub async fn take_over(
+        client: &Client,
+        held: &v1::Allocation,
+        has_agent: bool,
+        lease_ttl: Duration,
+    ) -> Result<Grant, RunError> {
+        let keeper = Keeper::start_with(client.clone(), boot_clock());
+        let lease = keeper.grant(lease_ttl).await?;
+        let attached = client.attach(&held.name, held.token, held.version, lease.id()).await?;
+        // The confirm deadline counts from the grant, and two machines share no other clock.
+        let age = Duration::from_millis(wall_clock_ms().saturating_sub(held.granted_at_ms));
+        let requested_at = keeper.now().saturating_sub(age);
+        let held = attached.allocation.unwrap_or_default();
+        Ok(Grant { keeper, reserved: Reserved { lease, requested_at, held, has_agent } })
+    }
 }
 
 /// The reaction to a refusal.
