@@ -337,9 +337,13 @@ impl Source {
 }
 
 impl ClaimFlags {
+    pub fn has_placement(&self) -> bool {
+        self.worker.is_some() || self.selector.is_some()
+    }
+
     /// Chooses the worker that `own` returns, unless the flags choose one or have a selector.
     pub fn or_worker(self, own: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<Self> {
-        match self.worker.is_some() || self.selector.is_some() {
+        match self.has_placement() {
             true => Ok(self),
             false => Ok(ClaimFlags { worker: Some(own()?), ..self }),
         }

@@ -10,7 +10,7 @@ use super::globals::Globals;
 use super::layout::Kind::Wide;
 use super::output::Format;
 use super::queue::{self, Named};
-use super::{output, parse};
+use super::{account, output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -27,7 +27,9 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
-    let allocation = match queue::look_up(&globals.client()?, &args.name).await? {
+    let client = globals.client()?;
+    let name = account::resolve(&client, &args.name).await?;
+    let allocation = match queue::look_up(&client, &name).await? {
         Named::Granted(allocation) => *allocation,
         Named::Waiting(request) => return Err(CliError::NotFound(request.to_string()).into()),
     };

@@ -258,6 +258,20 @@ impl Globals {
         Ok(Client::connect(self.named_endpoints(), options)?)
     }
 
+    /// The flags with which another process reaches the same cluster, from any directory.
+    pub fn connection_flags(&self) -> std::io::Result<Vec<String>> {
+        let mut flags: Vec<_> =
+            self.endpoints.iter().map(|it| format!("--endpoints={it}")).collect();
+        flags.extend(self.only_endpoints.then(|| "--only-endpoints".into()));
+        let files = [&self.ca, &self.cert, &self.key, &self.token_file, &self.client_config];
+        for (flag, file) in ["ca", "cert", "key", "token-file", "client-config"].iter().zip(files) {
+            if let Some(file) = file {
+                flags.push(format!("--{flag}={}", std::path::absolute(file)?.display()));
+            }
+        }
+        Ok(flags)
+    }
+
     fn uses_socket(&self) -> bool {
         self.named_endpoints().iter().any(|endpoint| endpoint.starts_with(UNIX_SCHEME))
     }

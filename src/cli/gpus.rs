@@ -217,7 +217,11 @@ async fn fetch(client: &Client, name: Option<&str>) -> Result<Overview, ClientEr
     let (allocations, usage, queue) = tokio::try_join!(
         client.list(v1::ListRequest { worker: worker(), ..Default::default() }),
         client.worker_usage(v1::ListUsageRequest { worker: worker(), ..Default::default() }),
-        client.queue(v1::ListQueueRequest { worker: worker(), ..Default::default() }),
+        client.queue(v1::ListQueueRequest {
+            worker: worker(),
+            selections: true,
+            ..Default::default()
+        }),
     )?;
     let waiting = queue.items.into_iter().filter(|request| request.gpus > 0).collect();
     Ok(Overview { gpus: join(&workers, &allocations.items, &usage.items), waiting })

@@ -12,6 +12,7 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::sum_history_request::Group;
 use portwarden_table::{InstanceName, WorkerName};
 
+use super::account;
 use super::error::usage;
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name, Remark, Wide};
@@ -127,7 +128,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Some(until_ms) => format!("from {} to {}", local(since_ms), local(until_ms)),
         None => format!("since {}", local(since_ms)),
     };
-    let filter = v1::HistoryFilter {
+    let mut filter = v1::HistoryFilter {
         since_ms,
         until_ms: until_ms.unwrap_or(0),
         worker: args.worker.unwrap_or_default(),
@@ -139,6 +140,12 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         with_gpus: false,
     };
     let (client, format) = (globals.client()?, globals.output);
+    if !filter.name.is_empty() {
+        let own = v1::HistoryFilter { name: account::qualify(&filter.name), ..filter.clone() };
+        if client.history(own.clone(), 1).await.is_ok_and(|found| !found.items.is_empty()) {
+            filter = own;
+        }
+    }
     let (is_empty, gaps) = match args.sum {
         Some(by) => {
             let (group, title) = match by {

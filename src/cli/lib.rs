@@ -27,9 +27,11 @@
 //! The help texts are written without a final period, and examples in them fit into 80 columns. A test parses
 //! every example. `help.rs` says which parts `-h` shows.
 
+mod account;
 mod adopt;
 mod agent;
 mod allocate;
+mod anywhere;
 mod attach;
 mod bench;
 mod certs;
@@ -49,10 +51,12 @@ mod gpus;
 mod help;
 mod history;
 mod hold;
+mod jobs;
 mod join_token;
 mod layout;
 mod lease;
 mod list;
+mod logs;
 mod man;
 mod member;
 mod output;
@@ -71,6 +75,8 @@ mod settings;
 mod snapshot;
 mod status;
 mod stop;
+mod submit;
+mod targets;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -164,6 +170,12 @@ pub enum Everyday {
     Up(Box<up::Args>),
     /// Run a program on ports and GPUs of its own
     Run(Box<run::Args>),
+    /// Queue a job or an array that runs without you
+    Submit(Box<submit::Args>),
+    /// List your submitted jobs
+    Jobs(jobs::Args),
+    /// Print the output of a submitted job
+    Logs(logs::Args),
     /// Ask a program to end, and wait until it has
     Stop(stop::Args),
     /// List allocations
@@ -331,6 +343,9 @@ async fn run(cli: Cli) -> ExitCode {
         Command::Everyday(command) => match command {
             Everyday::Up(args) => up::run(*args, globals).await,
             Everyday::Run(args) => run::run(*args, globals).await,
+            Everyday::Submit(args) => submit::run(*args, globals).await,
+            Everyday::Jobs(args) => jobs::run(args, globals).await,
+            Everyday::Logs(args) => logs::run(args, globals).await,
             Everyday::Hold(args) => hold::run(args, globals).await,
             Everyday::Update(args) => update::run(args, globals).await,
             Everyday::Stop(args) => stop::run(args, globals).await,

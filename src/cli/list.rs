@@ -5,13 +5,12 @@ use std::process::ExitCode;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
-use portwarden_table::{InstanceName, WorkerName};
+use portwarden_table::{Selector, WorkerName};
 
 use super::globals::Globals;
 use super::layout::Kind::Wide;
 use super::output::Format;
-use super::queue::{self, Named};
-use super::{output, parse, question};
+use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -47,7 +46,7 @@ pub struct Args {
 }
 
 // Flags that select allocations. An allocation must match all of them.
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct Selection {
     /// Only allocations on this worker
     #[arg(long, value_parser = parse::name::<WorkerName>)]
@@ -75,8 +74,12 @@ fn phase() -> impl TypedValueParser<Value = v1::Phase> {
 }
 
 impl Selection {
-    /// Returns the selected requests of the queue, by position. They have neither a phase nor ports yet.
-    async fn waiting(&self, client: &Client) -> Result<Vec<v1::WaitingRequest>, ClientError> {
+    /// Returns the selected requests that the caller can change, by position. They have neither a phase nor ports yet.
+    pub async fn waiting(
+        &self,
+        client: &Client,
+        mine: bool,
+    ) -> Result<Vec<v1::WaitingRequest>, ClientError> {
         if self.phase.is_some() || self.port.is_some() {
             return Ok(Vec::new());
         }
@@ -86,7 +89,37 @@ impl Selection {
             name_prefix: self.prefix.clone().unwrap_or_default(),
             ..Default::default()
         };
-        Ok(client.queue(request).await?.items)
+        let mut found = client.queue(request).await?.items;
+        found.retain(|request| !request.foreign && (request.mine || !mine));
+        Ok(found)
+    }
+
+    /// Returns the selected allocations that the caller can change. The cluster hides the tokens of the others.
+    pub async fn changeable(
+        &self,
+        client: &Client,
+        mine: bool,
+    ) -> Result<Vec<v1::Allocation>, ClientError> {
+        let found = self.clone().list(client, v1::ReadOptions::default(), mine).await?;
+        Ok(found.into_iter().filter(|held| held.token != 0).collect())
+    }
+
+    pub fn with_prefix(prefix: String) -> Selection {
+        Selection { prefix: Some(prefix), ..Selection::default() }
+    }
+
+    /// Whether the selection would have the request of a job that is not in the queue.
+    pub fn matches(&self, name: &str, claim: &v1::Claim) -> bool {
+        let labels =
+            claim.labels.iter().filter_map(|(key, value)| key.parse().ok().zip(value.parse().ok()));
+        let selector = Selector::parse(self.selector.as_deref().unwrap_or_default());
+        (self.phase, self.port) == (None, None)
+            && self
+                .worker
+                .clone()
+                .is_none_or(|it| claim.placement == Some(v1::claim::Placement::Worker(it)))
+            && name.starts_with(self.prefix.as_deref().unwrap_or_default())
+            && selector.is_ok_and(|selector| selector.matches(&labels.collect()))
     }
 
     /// Returns the selected allocations, sorted by name. It is an error if the worker does not exist.
@@ -111,58 +144,6 @@ impl Selection {
             client.worker_get(worker, Some(read)).await?;
         }
         Ok(found)
-    }
-}
-
-// A name or a selection, for commands that change both waiting requests and allocations.
-#[derive(Debug, clap::Args)]
-pub(super) struct Targets {
-    /// Name of the instance
-    #[arg(
-        value_parser = parse::name::<InstanceName>,
-        required_unless_present_any = SELECTION,
-        conflicts_with_all = SELECTION
-    )]
-    name: Option<String>,
-    /// Do not ask before changing a selection
-    #[arg(long, conflicts_with = "name")]
-    yes: bool,
-    #[command(flatten, next_help_heading = "Selection")]
-    selection: Selection,
-}
-
-impl Targets {
-    /// Returns the requests and allocations. For a selection, the user must first agree to `question`.
-    pub async fn find(
-        &self,
-        client: &Client,
-        question: &str,
-        format: Format,
-    ) -> anyhow::Result<(Vec<v1::WaitingRequest>, Vec<v1::Allocation>)> {
-        if let Some(name) = &self.name {
-            return Ok(match queue::look_up(client, name).await? {
-                Named::Granted(held) => (Vec::new(), vec![*held]),
-                Named::Waiting(request) => (vec![*request], Vec::new()),
-            });
-        }
-        let waiting = self.selection.waiting(client).await?;
-        let found = self.selection.clone().list(client, v1::ReadOptions::default(), false).await?;
-        if self.yes || waiting.is_empty() && found.is_empty() {
-            return Ok((waiting, found));
-        }
-        let mut selected = Vec::new();
-        if !waiting.is_empty() {
-            let table = queue::table(&waiting).render(format);
-            output::note(&format!("these waiting requests are selected:\n{table}"));
-            selected.push(format!("{} waiting requests", waiting.len()));
-        }
-        if !found.is_empty() {
-            let table = output::allocations(&found).render(format);
-            output::note(&format!("these allocations are selected:\n{table}"));
-            selected.push(format!("{} allocations", found.len()));
-        }
-        question::ask(&format!("{} are selected", selected.join(" and ")), question)?;
-        Ok((waiting, found))
     }
 }
 

@@ -1,10 +1,12 @@
 //! `portwarden queue`: lists the waiting requests. The file also has what other commands need for the queue.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use portwarden_agent::run::PlaceReport;
 use portwarden_client::{Client, ClientError, Keeper, WaitError};
+use portwarden_jobs::array_of;
 use portwarden_machine::service::stop_signals;
 use portwarden_proto::{Precondition, v1};
 use portwarden_table::WorkerName;
@@ -14,7 +16,7 @@ use tonic::Code;
 use super::error::CliError;
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name, Optional, Remark, Wide};
-use super::layout::Table;
+use super::layout::{Format, Table};
 use super::output::{self, json_objects};
 use super::parse;
 
@@ -29,7 +31,7 @@ const INTERRUPTED: u8 = 130;
 A higher priority goes first. At equal priority, the owner on the fewest GPUs
 goes first. The position is an estimate: a request can pass those that need
 other ports and GPUs. STARTS IN is an estimate too, from the time limits of the
-jobs in the way.
+jobs in the way. An array is one row, except with -o wide.
 
 `portwarden stop NAME` takes a request out of the queue.")]
 pub struct Args {
@@ -91,14 +93,30 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let requests = globals.client()?.queue(request).await?.items;
     let json: Vec<_> = requests.iter().map(Request).collect();
-    output::print(globals.output, &json, || table(&requests).render(globals.output))?;
+    let rows = if globals.output == Format::Wide { requests.clone() } else { rows(&requests) };
+    output::print(globals.output, &json, || table(&rows).render(globals.output))?;
     Ok(ExitCode::SUCCESS)
 }
 
+/// Merges the requests of each array into its first one, which then has all their names.
+pub(super) fn rows(requests: &[v1::WaitingRequest]) -> Vec<v1::WaitingRequest> {
+    let (mut rows, mut arrays) = (Vec::<v1::WaitingRequest>::new(), BTreeMap::new());
+    for request in requests {
+        let array = array_of(request.name(), &request.uid);
+        let row = array.map(|array| *arrays.entry((array, request.lease)).or_insert(rows.len()));
+        match row.and_then(|row| rows.get_mut(row)) {
+            Some(row) => row.names.extend_from_slice(&request.names),
+            None => rows.push(request.clone()),
+        }
+    }
+    rows
+}
+
 pub(super) fn table(requests: &[v1::WaitingRequest]) -> Table<'_, v1::WaitingRequest> {
-    let name = |r: &v1::WaitingRequest| match r.names.len() {
-        0 | 1 => r.name().to_string(),
-        count => format!("{} (+{})", r.name(), count - 1),
+    let name = |r: &v1::WaitingRequest| match (r.names.len(), array_of(r.name(), &r.uid)) {
+        (0 | 1, _) => r.name().to_string(),
+        (count, Some(array)) => format!("{array} ({count} jobs)"),
+        (count, None) => format!("{} (+{})", r.name(), count - 1),
     };
     Table::of(requests)
         .column(Name, "NAME", name)

@@ -21,7 +21,7 @@ use super::error::CliError;
 use super::globals::Globals;
 use super::list::{self, SELECTION, Selection};
 use super::output::{Format, json_objects};
-use super::{output, parse, question};
+use super::{account, output, parse, question};
 
 /// Number of release requests in flight at the same time.
 const RELEASES_AT_ONCE_MAX: usize = 32;
@@ -100,6 +100,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let Some(name) = args.name.clone() else {
         return release_selected(&client, args, globals.output).await;
     };
+    // A token belongs to exactly the name with which it was granted.
+    let name = if args.token.is_some() { name } else { account::resolve(&client, &name).await? };
     let response = match args.token {
         Some(token) => client
             .release_with(request(&name, Authority::Token(token), args.now))
@@ -138,7 +140,7 @@ async fn release_selected(
     Args { selection, dry_run, yes, now, .. }: Args,
     format: Format,
 ) -> anyhow::Result<ExitCode> {
-    let found = selection.list(client, v1::ReadOptions::default(), false).await?;
+    let found = selection.changeable(client, false).await?;
     if dry_run {
         list::print(format, &found)?;
         return Ok(ExitCode::SUCCESS);

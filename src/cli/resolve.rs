@@ -24,7 +24,7 @@ use self::template::Template;
 use super::error::CliError;
 use super::globals::Globals;
 use super::queue::{self, Named};
-use super::{output, parse};
+use super::{account, output, parse};
 
 /// Pause after a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -173,6 +173,9 @@ impl Query {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let Args { name, selector, owner, port, wait, template, to, command } = args;
+    // A job of the caller has precedence, even before it is in the queue.
+    let is_job = |name: &str| account::find_jobs(name).is_ok_and(|(jobs, _)| jobs.is_active());
+    let name = name.map(|name| if is_job(&name) { account::qualify(&name) } else { name });
     let query = Query { name, selector: selector.unwrap_or_default(), owner, port };
     let template = template.zip(to).map(|(from, to)| Template::load(&from, to, command));
     let template = template.transpose()?;

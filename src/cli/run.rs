@@ -6,23 +6,22 @@
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::uri::PathAndQuery;
 use clap::ValueEnum;
 use clap::error::{ContextKind, ContextValue};
-use portwarden_agent::host::Linux;
-use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
+use portwarden_client::Client;
 use portwarden_machine::agent::worker_of_host;
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1::claim::Placement;
-use portwarden_proto::{HOLD_PROGRAM, PRIVATE_LABEL};
+use portwarden_proto::{HOLD_PROGRAM, PRIVATE_LABEL, v1};
 use portwarden_table::{InstanceName, WorkerName, limits};
 use tracing::info;
 
 use super::allocate::ClaimFlags;
+use super::anywhere::{self, Plan};
 use super::error::{CliError, usage};
 use super::globals::Globals;
 use super::queue::RankFlags;
@@ -35,7 +34,9 @@ const PREEMPTED: u8 = 75;
 /// The exit code after the time limit, as of timeout(1).
 const EXPIRED: u8 = 124;
 /// The exit code after `portwarden stop`. A shell shows it for a program that SIGTERM has ended.
-const STOPPED: u8 = 143;
+pub(super) const STOPPED: u8 = 143;
+/// A `run` that still waits after this time looks for free GPUs on other machines.
+const HINT_DELAY: Duration = Duration::from_secs(2);
 /// Length of the program's name in a generated name.
 const NAME_STEM_BYTES: usize = 32;
 
@@ -43,7 +44,7 @@ const NAME_STEM_BYTES: usize = 32;
 #[command(
     mut_group("what", |group| group.required(true)),
     mut_arg("worker", |arg| arg.help(
-        "Worker to place the instance on; it must be this host [default: the worker of `portwarden up`]"
+        "Worker to run on; another machine is reached with ssh [default: this machine]"
     )),
     mut_arg("gpu", |arg| arg.help_heading(None::<&'static str>)),
     override_usage = "portwarden run [OPTIONS] [NAME] -- <CMD>...",
@@ -51,6 +52,7 @@ const NAME_STEM_BYTES: usize = 32;
   portwarden run --gpus 1 -- python train.py
   portwarden run --gpus 2 --time 4h --wait 10m -- python train.py
   portwarden run --gpus 4 --preemptible --requeue -- python sweep.py
+  portwarden run --anywhere --gpus 1 -- bash
   portwarden run web --ports 1 -- python3 -m http.server {port}
   portwarden run llm --ports 1 --ready /health -- llama-server --port {port}
   portwarden run api --port http=any --port metrics=any \\
@@ -106,6 +108,8 @@ The program has the terminal, the pipes and the job control that it has under
   - In a terminal, a signal to the whole job, as by `kill %1`, arrives twice.
     Ctrl-C arrives once. Without a terminal, the program has its own process
     group.
+  - On another machine, Ctrl-Z does not suspend the program. It has a terminal
+    only if nothing is redirected, and gets SIGHUP when the connection ends.
   - A suspended job reacts to `portwarden stop` only when it resumes.
   - PORTWARDEN_TOKEN is outdated after a restore from a backup.
   - On a worker without an agent, a job that is suspended for longer than its
@@ -115,9 +119,9 @@ The program has the terminal, the pipes and the job control that it has under
 
 The exit code is that of the program, or 128 + n if signal n ended it.
 Otherwise:
-  4        the allocation is lost, or the worker is not this host
+  4        the allocation is lost, or the worker is unusable
   5        nothing was free within --wait, or the request can never fit
-  6        the program was not ready in time, or the lease was lost
+  6        the program was not ready in time, or the lease or ssh was lost
   75       the program was preempted
   124      the time limit is over
   126, 127 the program cannot be started; `run` also checks before it waits
@@ -125,11 +129,14 @@ Otherwise:
            program's GPUs were idle for longer than the quota allows"
 )]
 pub struct Args {
-    /// Name of the instance, unique in the cluster [default: the program's name with a random suffix]
+    /// Name of the job; it is unique in the cluster [default: the program's name with a random suffix]
     #[arg(value_parser = parse::name::<InstanceName>)]
     name: Option<String>,
     #[command(flatten)]
     claim: ClaimFlags,
+    /// Run on any machine, with ssh; it must share this directory and ~/.local/state
+    #[arg(long, env = "PORTWARDEN_ANYWHERE", value_parser = clap::builder::BoolishValueParser::new())]
+    pub anywhere: bool,
     /// The program serves only this machine, as a notebook on 127.0.0.1 does: keep it out of service discovery. This
     /// sets the label portwarden/private=true, and keeps other users out only under `up --enforce`
     #[arg(long, help_heading = "Startup")]
@@ -234,15 +241,50 @@ enum Listens {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    let (anywhere, has_placement) = (args.anywhere, args.claim.has_placement());
+    start_log(&args, &globals)?;
+    let mut job = to_job(args, &globals)?;
+    if let Err(error) = run::check_executable(&job.command[0]) {
+        return to_exit_code(error).map(ExitCode::from);
+    }
+    globals.wait_for_up(job.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
+    // `client.toml` may have appeared during the wait.
+    let here = own_worker(&globals)?;
+    if !anywhere && !has_placement {
+        job.claim.placement = Some(Placement::Worker(here.clone()));
+    }
+    let client = globals.patient_client()?;
+    tokio::spawn(globals.clone().follow_config(client.clone()));
+    if job.claim.placement != Some(Placement::Worker(here.clone())) {
+        match Plan::new(&client.failing_fast(), &globals, &job, here, anywhere).await {
+            Ok(plan) if anywhere || !plan.remote.is_empty() => {
+                let ended = Box::pin(anywhere::run(&client, &job, plan)).await;
+                return ended.or_else(|error| to_exit_code(error.downcast()?)).map(ExitCode::from);
+            }
+            Err(error) if anywhere => return Err(error),
+            // A local `run` retries after transient errors, and refuses a worker on another machine.
+            _ => {}
+        }
+    }
+    tokio::spawn(mention_other_machines(client.clone(), job.claim.clone()));
+    let code = run::run(client, anywhere::host(), job).await.or_else(to_exit_code)?;
+    Ok(ExitCode::from(code))
+}
+
+async fn mention_other_machines(client: Client, claim: v1::Claim) {
+    tokio::time::sleep(HINT_DELAY).await;
+    if let Some(hint) = anywhere::free_elsewhere(&client, claim).await {
+        info!(target: run::SUMMARY_TARGET, "{hint}");
+    }
+}
+
+pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
     let confirm_within = args.claim.confirm_within;
     let random = uuid::Uuid::new_v4().as_fields().0;
     let name = args.name.unwrap_or_else(|| generated_name(&args.command[0], random));
-    let mut has_default_worker = false;
-    let default_worker = || {
-        has_default_worker = true;
-        own_worker(&globals)
-    };
-    let mut claim = args.claim.or_worker(default_worker)?.claim(name)?;
+    let flags =
+        if args.anywhere { args.claim } else { args.claim.or_worker(|| own_worker(globals))? };
+    let mut claim = flags.claim(name)?;
     claim.program = program_name(&args.command[0]);
     claim.labels.extend(args.private.then(|| (PRIVATE_LABEL.into(), "true".into())));
     run::check_command(&args.command, &claim).map_err(usage)?;
@@ -278,16 +320,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         let text = "{cidfile} already names the container: remove --container and --cgroup";
         return Err(CliError::Usage(text.into()).into());
     }
-    start_log(args.log_level.as_deref().or(globals.verbose.then_some("info")), args.log_format)?;
-    if let Err(error) = run::check_executable(&args.command[0]) {
-        return to_exit_code(error).map(ExitCode::from);
-    }
-    globals.wait_for_up(args.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
-    if has_default_worker {
-        // `client.toml` may have appeared during the wait.
-        claim.placement = Some(Placement::Worker(own_worker(&globals)?));
-    }
-    let job = Job {
+    Ok(Job {
         claim,
         command: args.command,
         contained: cidfile.or(named),
@@ -312,12 +345,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         stop_delay: args.stop_delay,
         stop_grace: args.stop_timeout,
         all_gpus_visible: args.all_gpus_visible,
-    };
-    let host = Arc::new(Linux::new(Box::new(NoGpus)));
-    let client = globals.patient_client()?;
-    tokio::spawn(globals.follow_config(client.clone()));
-    let code = run::run(client, host, job).await.or_else(to_exit_code)?;
-    Ok(ExitCode::from(code))
+    })
 }
 
 fn http_path(text: &str) -> Result<PathAndQuery, &'static str> {
@@ -325,19 +353,40 @@ fn http_path(text: &str) -> Result<PathAndQuery, &'static str> {
     path.ok_or("must be the path of a URL, such as /health")
 }
 
-/// Adds a tip to the error of a `run` without `--`. `words` is the command line, and `program` the root command.
+/// Adds a tip to the error of a `run` without `--`, or of another scheduler's command. `words` is the command line, and `program` the root command.
 pub(super) fn with_tip(
     mut error: clap::Error,
     program: &clap::Command,
     words: &[OsString],
 ) -> clap::Error {
     let subcommand = words.iter().skip(1).find_map(|word| program.find_subcommand(word));
-    let is_run = subcommand.is_some_and(|command| command.get_name() == "run");
+    if let Some(ContextValue::String(unknown)) = error.get(ContextKind::InvalidSubcommand)
+        && let Some(tip) =
+            equivalent_of(unknown).filter(|_| words.get(1).is_some_and(|it| it == &**unknown))
+    {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        return error;
+    }
+    let is_run = subcommand.is_some_and(|command| ["run", "submit"].contains(&command.get_name()));
     if is_run && !words.iter().any(|word| word == "--") {
-        let tip = "put `--` before the program: portwarden run --gpus 1 -- python3 train.py";
+        let tip = "put `--` before the program, as in `--gpus 1 -- python3 train.py`";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
+}
+
+fn equivalent_of(command: &str) -> Option<&'static str> {
+    Some(match command {
+        "sbatch" => "use `portwarden submit --gpus 1 -- ./job.sh`",
+        "srun" | "salloc" => "use `portwarden run --anywhere --gpus 1 -- bash`",
+        "squeue" | "sacct" | "ps" => {
+            "`portwarden jobs` shows your jobs; `list` and `queue` show those of all users"
+        }
+        "scancel" | "cancel" | "kill" => "use `portwarden stop NAME`, or `portwarden stop --mine`",
+        "sinfo" => "use `portwarden gpus --all`",
+        _ => return None,
+    })
 }
 
 /// The file name of a program, in a form that a claim accepts and that does not mark it as a hold.
@@ -358,7 +407,9 @@ pub(super) fn generated_name(program: &OsStr, random: u32) -> String {
     format!("{stem:.NAME_STEM_BYTES$}-{random:08x}")
 }
 
-fn start_log(filter: Option<&str>, format: LogFormat) -> anyhow::Result<()> {
+pub(super) fn start_log(args: &Args, globals: &Globals) -> anyhow::Result<()> {
+    let (filter, format) =
+        (args.log_level.as_deref().or(globals.verbose.then_some("info")), args.log_format);
     let quiet = format!("warn,{}=info", run::SUMMARY_TARGET);
     match (filter, format) {
         (None, LogFormat::Text) => log_to_stderr(&quiet, LogFormat::Plain),
@@ -376,7 +427,7 @@ pub(super) fn own_worker(globals: &Globals) -> anyhow::Result<String> {
 }
 
 /// Chooses the exit code of a job that has failed or was interrupted. A requested stop is not reported as an error.
-fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
+pub(super) fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
     let text = error.to_string();
     Err(match error {
         RunError::Requested(_) => {

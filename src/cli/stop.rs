@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
+use portwarden_jobs::{State, Submission};
 use portwarden_proto::{Precondition, v1};
 use serde::Serialize;
 use tokio::time::{Instant, timeout};
@@ -17,7 +18,7 @@ use tonic::Code;
 
 use super::error::CliError;
 use super::globals::Globals;
-use super::list::Targets;
+use super::targets::{Found, Targets};
 use super::{output, parse, queue};
 
 /// The command reports what it waits for after this time. Most programs have ended by then.
@@ -33,6 +34,8 @@ const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 #[command(after_long_help = "Examples:
   portwarden stop train-7
   portwarden stop train-7 --reason 'driver update' --wait 5m
+  portwarden stop sweep eval            # an array and a job
+  portwarden stop --mine
   portwarden stop --selector model=qwen --yes
 
 `portwarden run` sends SIGTERM to its program, at once or after --stop-delay,
@@ -42,8 +45,8 @@ job that is suspended with Ctrl-Z reacts only after `fg` or `bg`, and does not
 renew its lease.
 
 A request that still waits leaves the queue at once. Without a name, the command
-stops every allocation and request that matches the other flags. It shows them
-and asks first; scripts must pass --yes.
+stops everything that matches the other flags and that you can change. It shows
+them and asks first; scripts must pass --yes.
 
 Exit code 3: there is no such allocation. Exit code 6: --wait is over. The
 request to stop stays valid then, and also if you interrupt the command.")]
@@ -71,7 +74,10 @@ type Marked = BTreeMap<String, v1::Allocation>;
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let client = globals.client()?;
-    let (waiting, found) = args.targets.find(&client, "Stop them?", globals.output).await?;
+    let Found { waiting, held: mut found, mut submitted } =
+        args.targets.find(&client, "Stop them?", globals.output).await?;
+    let mut jobs = Vec::new();
+    found.extend(stop_jobs(&client, &mut submitted, &mut jobs).await?);
     // The waiting requests leave first, so that they do not get what the others release.
     let (dequeued, granted) = queue::remove(&client, &waiting, &args.reason).await?;
     let found = found.into_iter().chain(granted).unique_by(|held| held.name.clone()).collect_vec();
@@ -87,16 +93,75 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             return Err(CliError::TimedOut(format!("still waiting for {waits}")).into());
         }
     }
+    // A job whose `run` was killed has now lost its allocation.
+    stop_jobs(&client, &mut submitted, &mut jobs).await?;
     let (stopping, stopped) =
         found.into_iter().map(|held| held.name).partition(|name| left.contains_key(name));
-    let done = Stopped { stopped: [dequeued, stopped].concat(), stopping };
+    let stopped = [jobs, dequeued, stopped].concat().into_iter().unique().collect();
+    let done = Stopped { stopped, stopping };
     output::print(globals.output, &done, || {
-        let stopped = done.stopped.iter().map(|name| format!("stopped {name}"));
-        let stopping = done.stopping.iter().map(|name| format!("asked {name} to stop"));
+        let stopped = summarize(&done.stopped, &submitted).map(|name| format!("stopped {name}"));
+        let stopping =
+            summarize(&done.stopping, &submitted).map(|name| format!("asked {name} to stop"));
         let lines = stopped.chain(stopping).join("\n");
         if lines.is_empty() { "no allocation is selected".into() } else { lines }
     })?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Records the stop of each job, and adds those that wait or have no allocation to `stopped`. Returns the allocations of
+/// the others, which may have started since they were selected.
+async fn stop_jobs(
+    client: &Client,
+    submitted: &mut [Submission],
+    stopped: &mut Vec<String>,
+) -> anyhow::Result<Vec<v1::Allocation>> {
+    let mut running = Vec::new();
+    // Later submissions go first, so that they do not fail because of a stopped dependency.
+    for submission in submitted.iter_mut().rev() {
+        for index in submission.jobs.keys().copied().collect_vec() {
+            while let job = &submission.jobs[&index]
+                && job.state.is_active()
+                && !job.is_stopping
+            {
+                submission.advance(index, job.stopping())?;
+            }
+            let name = submission.spec.name_of(index);
+            while let job = &submission.jobs[&index]
+                && job.state == State::Running
+            {
+                let held = match client.get(&name, None).await {
+                    Err(error) if error.code() == Some(Code::NotFound) => None,
+                    found => found?.allocation.filter(|held| job.has_started_in(held)),
+                };
+                if let Some(held) = held {
+                    running.push(held);
+                    break;
+                }
+                submission.set(
+                    index,
+                    State::Stopped,
+                    "outcome unknown: its allocation has ended",
+                )?;
+            }
+            stopped.extend((submission.jobs[&index].state == State::Stopped).then_some(name));
+        }
+    }
+    Ok(running)
+}
+
+/// Replaces several jobs of an array with their number.
+fn summarize(names: &[String], submitted: &[Submission]) -> impl Iterator<Item = String> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for name in names {
+        let array = submitted.iter().find(|it| !it.spec.select(name).is_empty());
+        groups.entry(array.map_or(name, |it| &it.spec.claim.name)).or_default().push(name);
+    }
+    let text = |(array, names): (_, Vec<&String>)| match names[..] {
+        [name] => name.clone(),
+        _ => format!("{} jobs of {array}", names.len()),
+    };
+    groups.into_iter().map(text).collect_vec().into_iter()
 }
 
 /// Sets the stop marks. Returns the allocations that still exist.

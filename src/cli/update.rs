@@ -9,14 +9,15 @@ use portwarden_client::{Client, ClientError};
 use portwarden_proto::{Precondition, v1};
 use serde_json::json;
 
+use super::error::CliError;
 use super::globals::Globals;
-use super::list::Targets;
+use super::targets::Targets;
 use super::{output, parse, queue};
 
 #[derive(Debug, clap::Args)]
 #[command(
     group(ArgGroup::new("change").args(["time", "priority"]).required(true).multiple(true)),
-    override_usage = "portwarden update [OPTIONS] [NAME]",
+    override_usage = "portwarden update [OPTIONS] [NAME]...",
     after_long_help = "Examples:
   portwarden update train-7 --time 8h
   portwarden update --selector batch=sweep --priority 5 --yes
@@ -42,12 +43,12 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let client = globals.client()?;
-    let (waiting, found) = args.targets.find(&client, "Update them?", globals.output).await?;
+    let found = args.targets.find(&client, "Update them?", globals.output).await?;
     let mut results = Vec::new();
-    for request in &waiting {
+    for request in &found.waiting {
         results.extend(update_request(&client, request, &args).await);
     }
-    for held in &found {
+    for held in &found.held {
         results.push(client.update(&held.name, held.token, args.time, args.priority).await);
     }
     let (updated, mut errors): (Vec<_>, Vec<_>) = results.into_iter().partition_result();
@@ -68,7 +69,18 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     }
     let last = errors.pop();
     errors.iter().for_each(|error| output::note(&error.to_string()));
-    last.map_or(Ok(ExitCode::SUCCESS), |error| Err(error.into()))
+    match (last, &found.unqueued()[..]) {
+        (Some(error), _) => Err(error.into()),
+        (None, []) => Ok(ExitCode::SUCCESS),
+        (None, all @ [first, ..]) => {
+            let text = format!(
+                "jobs that are not in the queue yet are unchanged: {}, from {first} on",
+                all.len()
+            );
+            Err(CliError::Conflict(text)
+                .with_hint("update them later, or stop them and submit them again"))
+        }
+    }
 }
 
 /// Updates a waiting request, or its allocations if it was granted in the meantime.

@@ -21,6 +21,7 @@ use super::allocate::{list_or_key, read};
 use super::error::{CliError, usage};
 use super::globals::Globals;
 use super::output::{Format, json_objects};
+use super::queue;
 use super::{output, parse, question};
 
 #[derive(Debug, clap::Args)]
@@ -479,6 +480,12 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
     let Drain { name, wait } = args;
     let deadline = Instant::now() + globals.timeout();
     client.worker_set_phase(&name, Draining).await.map_err(CliError::repeatable)?;
+    let request = v1::ListQueueRequest { worker: name.clone(), ..Default::default() };
+    let waiting = queue::rows(&client.queue(request).await?.items);
+    if !waiting.is_empty() {
+        let table = queue::table(&waiting).render(globals.output);
+        output::note(&format!("these requests wait for {name} until `worker uncordon`:\n{table}"));
+    }
     let left = match wait {
         true => wait_until_empty(client, &name, deadline).await?,
         false => allocations_on(client, &name).await?,

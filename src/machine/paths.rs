@@ -100,6 +100,11 @@ pub fn members_dir() -> Option<PathBuf> {
     Some(cache?.join("portwarden/members"))
 }
 
+/// The directory with the submitted jobs of this user.
+pub fn jobs_dir() -> Option<PathBuf> {
+    Some(user_dir("XDG_STATE_HOME", ".local/state")?.join("portwarden/jobs"))
+}
+
 /// A directory of the XDG Base Directory Specification, which requires absolute paths in its variables.
 fn user_dir(variable: &str, below_home: &str) -> Option<PathBuf> {
     absolute_path(variable).or_else(|| Some(absolute_path("HOME")?.join(below_home)))

@@ -427,7 +427,7 @@ fn second_agent_waits_until_the_first_is_silent() {
     let run = ["run", "b", "--worker", "w", "--ports", "1", "--", "true"];
     let mut elsewhere = apart.cli(&cluster, &run);
     assert_eq!(elsewhere.ended(), 4, "{}", elsewhere.stderr());
-    assert!(elsewhere.stderr().contains("does not see what runs here"), "{}", elsewhere.stderr());
+    assert!(elsewhere.stderr().contains("is not this machine"), "{}", elsewhere.stderr());
     first.assert_running();
     // Once the first agent is silent, the second one takes over. When the first one resumes, it exits.
     first.signal("STOP");

@@ -28,6 +28,7 @@ mod hostile_clients;
 mod hostile_processes;
 mod identity;
 mod idle;
+mod jobs;
 mod json;
 mod large;
 mod leases;

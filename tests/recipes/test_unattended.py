@@ -37,12 +37,11 @@ def test_batch_survives_a_hangup(machine: Machine) -> None:
     (HOME / "finish").touch()
 
     def exit_codes() -> list[int | None]:
-        jobs = query(machine, "history --selector batch=sweep")
-        return [(job.get("end") or {}).get("exit_code") for job in jobs]
+        return [job["exit_code"] for job in query(machine, "jobs")]
 
-    wait_for(lambda: exit_codes() == [0] * 4, "all jobs of the batch succeed")
-    for seed in range(1, 5):
-        assert f"trained {seed}\n" in (HOME / f"sweep-{seed}.log").read_text()
+    wait_for(lambda: exit_codes() == [0] * 5, "all jobs of the batch succeed")
+    for seed, job in enumerate(query(machine, "jobs sweep"), 1):
+        assert f"trained {seed}\n" in Path(job["log"]).read_text()
 
     (HOME / "finish").unlink()
     machine.run(submit, "alice")

@@ -45,14 +45,17 @@ pub(super) fn wide(overview: &Overview, now_ms: u64) -> String {
         .render(Format::Wide);
     match overview.waiting.as_slice() {
         [] => gpus,
-        waiting => format!("{gpus}\n\n{}", queue::table(waiting).render(Format::Wide)),
+        waiting => {
+            format!("{gpus}\n\n{}", queue::table(&queue::rows(waiting)).render(Format::Wide))
+        }
     }
 }
 
 /// Formats the overview with bars, and with colors on a terminal. No line is longer than `columns`.
 pub(super) fn compact(overview: &Overview, now_ms: u64, columns: usize) -> String {
     let mut lines = gpu_lines(&overview.gpus, now_ms, columns);
-    let (shown, hidden) = overview.waiting.split_at(overview.waiting.len().min(WAITING_SHOWN_MAX));
+    let waiting = queue::rows(&overview.waiting);
+    let (shown, hidden) = waiting.split_at(waiting.len().min(WAITING_SHOWN_MAX));
     if !shown.is_empty() {
         lines.push(String::new());
         let table = queue::table(shown).render_within(Format::Table, columns);

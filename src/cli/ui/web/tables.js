@@ -4,6 +4,7 @@ import { dequeueButton } from "./actions.js";
 import { h } from "./dom.js";
 import { age, atMost, byName, count, exactTime, gpuIndexes, heldFor, portNumbers, spans, timeUntil } from "./format.js";
 import { ownerLabel, ownerName } from "./owners.js";
+import { href } from "./route.js";
 import { allocationBadge, allocationLink, badge, recordHref, table, workerLink } from "./widgets.js";
 
 const PLACE = {
@@ -35,17 +36,32 @@ export function demand({ names, gpus, ports }) {
   return parts.join(", ") + (names.length > 1 ? ` for ${names.length} instances` : "");
 }
 
+/** Merges the requests of each array of `portwarden submit` into its first one, with their number as `jobs`. */
+export function mergeArrays(requests) {
+  const rows = new Map();
+  for (const request of requests) {
+    const array = request.uid.startsWith("array:") && request.name.replace(/-\d+$/, "");
+    const key = array ? `${array} ${request.lease}` : request.ticket;
+    if (!rows.has(key)) rows.set(key, { ...request, array, jobs: 0 });
+    rows.get(key).jobs += 1;
+  }
+  return [...rows.values()];
+}
+
+/** The search lists each job of an array. */
+const arrayLink = ({ array, jobs }) => h("a", { href: href("search", { q: `${array}-` }) }, `${array} (${jobs} jobs)`);
+
 export function requestsTable(requests) {
   return table(requests, ({ ticket }) => ticket, {
     Place: ({ position }) => position,
-    Name: allocationLink,
+    Name: (row) => (row.jobs > 1 ? arrayLink(row) : allocationLink(row)),
     Owner: PLACE.Owner,
     Needs: demand,
     Priority: ({ priority, preemptible }) => [priority, preemptible && [" ", badge("preemptible")]],
     Waiting: ({ queuedAtMs }) => age(queuedAtMs),
     "Starts in": countdown(requests, "startsAtMs"),
     Reason: ({ reason = "unknown" }) => reason,
-    Action: requests.some(dequeueButton) && dequeueButton,
+    Action: requests.some(dequeueButton) && ((row) => !(row.jobs > 1) && dequeueButton(row)),
   });
 }
 

@@ -4,7 +4,7 @@ import { h } from "../dom.js";
 import { compare, count, duration, gib, number } from "../format.js";
 import { ownerLabel, ownerName } from "../owners.js";
 import { queue, quotas } from "../poll.js";
-import { requestsTable } from "../tables.js";
+import { mergeArrays, requestsTable } from "../tables.js";
 import { choiceFilter, empty, filters, heading, loaded, meter, section, table } from "../widgets.js";
 
 export function queuePage({ owner = "" }) {
@@ -13,7 +13,7 @@ export function queuePage({ owner = "" }) {
   const owners = (limits.value?.owners ?? []).map((of) => of.owner).sort(compare);
   const showRequests = (all) =>
     all.some(isShown)
-      ? requestsTable(all.filter(isShown))
+      ? requestsTable(mergeArrays(all.filter(isShown)))
       : empty("No request waits", "If the ports or GPUs are busy, `portwarden run` waits here for its turn.");
   const showQuotas = ({ owners, defaults }) =>
     owners.some(isShown)

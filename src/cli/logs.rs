@@ -1,0 +1,95 @@
+//! `portwarden logs`: prints the output of submitted jobs.
+
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use portwarden_jobs::{Record, State, Submission};
+use portwarden_machine::logging::{LogFormat, log_to_stderr};
+use portwarden_machine::terminal::printable;
+
+use super::globals::Globals;
+use super::run::{STOPPED, own_worker};
+use super::{account, output, submit};
+
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "Examples:
+  portwarden logs sweep-7 --follow
+  portwarden logs sweep                 # all jobs of the array, in order
+
+The output has both stdout and stderr. `portwarden jobs NAME -o wide` shows its
+file. Python buffers its output in a file, unless you submit `python -u`.
+
+With --follow, the exit code is that of the job, as `portwarden run` has it, or
+that of the first job of an array that has not succeeded. A job without a code
+counts as 143 if it was stopped, and else as 1. Ctrl-C does not stop the job.")]
+pub struct Args {
+    /// Name of a job or an array
+    name: String,
+    /// Print until the job ends, and exit with its code
+    #[arg(short, long)]
+    follow: bool,
+}
+
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+    log_to_stderr("warn", LogFormat::Plain)?;
+    let (mut submission, indexes) = account::find_jobs(&args.name)?;
+    if args.follow && submission.is_active() {
+        submit::resume(&account::store()?, [&submission.spec], &own_worker(&globals)?);
+    }
+    let mut code = 0;
+    for &index in &indexes {
+        if indexes.len() > 1 {
+            output::emit(&format!("==> {} <==\n", submission.spec.name_of(index)))?;
+        }
+        match print(&mut submission, index, args.follow).await {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
+            printed => printed?,
+        }
+        if args.follow && code == 0 {
+            code = exit_code(&submission.jobs[&index]);
+        }
+    }
+    Ok(ExitCode::from(code))
+}
+
+async fn print(submission: &mut Submission, index: u32, follow: bool) -> io::Result<()> {
+    let (mut offset, mut reported) = (0, None);
+    loop {
+        // An NFS client sees new files after it has opened their directory, and new data after it has opened the file.
+        submission.dir.read_dir()?;
+        match File::open(submission.log_file(index)) {
+            Ok(mut file) => {
+                file.seek(io::SeekFrom::Start(offset))?;
+                offset += io::copy(&mut file, &mut io::stdout())?;
+                io::stdout().flush()?;
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+        // The record is older than the output, so the output of an ended job is complete.
+        let Record { state, reason, .. } = &submission.jobs[&index];
+        if offset == 0 && *state != State::Running && reported.replace(*state) != Some(*state) {
+            let text =
+                format!("{} has no output: {state}; {reason}", submission.spec.name_of(index));
+            output::note(&printable(text.trim_end_matches("; ")));
+        }
+        if !follow || !state.is_active() {
+            return Ok(());
+        }
+        tokio::time::sleep(FOLLOW_INTERVAL).await;
+        submission.refresh()?;
+    }
+}
+
+fn exit_code(record: &Record) -> u8 {
+    match (record.state, record.exit_code) {
+        (State::Succeeded, _) => 0,
+        (_, Some(code @ 1..)) => code,
+        (State::Stopped, _) => STOPPED,
+        _ => 1,
+    }
+}

@@ -1,0 +1,150 @@
+//! Finds the jobs, requests and allocations that `stop` and `update` change.
+
+use std::collections::BTreeSet;
+
+use itertools::Itertools as _;
+use portwarden_client::Client;
+use portwarden_jobs::{Submission, array_of};
+use portwarden_proto::v1;
+use portwarden_table::InstanceName;
+
+use super::list::{SELECTION, Selection};
+use super::output::Format;
+use super::queue::{self, Named};
+use super::{account, output, parse, question};
+
+// Names or a selection, for commands that change both waiting requests and allocations.
+#[derive(Debug, clap::Args)]
+pub(super) struct Targets {
+    /// Names of instances, jobs or arrays
+    #[arg(
+        value_name = "NAME",
+        value_parser = parse::name::<InstanceName>,
+        required_unless_present_any = SELECTION.into_iter().chain(["mine"]),
+        conflicts_with_all = SELECTION
+    )]
+    names: Vec<String>,
+    /// Select all your own jobs and programs
+    #[arg(long, conflicts_with = "names")]
+    mine: bool,
+    /// Do not ask before changing a selection
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten, next_help_heading = "Selection")]
+    selection: Selection,
+}
+
+#[derive(Default)]
+pub(super) struct Found {
+    pub waiting: Vec<v1::WaitingRequest>,
+    pub held: Vec<v1::Allocation>,
+    /// The user's submissions, each with only its selected and active jobs. These need not be in the cluster.
+    pub submitted: Vec<Submission>,
+}
+
+impl Targets {
+    /// Returns the targets. For a selection, the user must first agree to `question`.
+    pub async fn find(
+        &self,
+        client: &Client,
+        question: &str,
+        format: Format,
+    ) -> anyhow::Result<Found> {
+        let mut found = Found::default();
+        let mut names = BTreeSet::new();
+        for name in &self.names {
+            names.insert(found.add_named(client, name).await?);
+        }
+        if self.names.is_empty() {
+            found.waiting = self.selection.waiting(client, self.mine).await?;
+            found.held = self.selection.changeable(client, self.mine).await?;
+        }
+        names.extend(found.names_in_cluster());
+        // An account without a readable home directory has no jobs.
+        let store = account::store().ok().filter(|store| store.dir.exists());
+        for mut submission in store.map_or(Ok(Vec::new()), |store| store.list())? {
+            let spec = &submission.spec;
+            let mut indexes = spec.indexes();
+            indexes.retain(|index| {
+                let name = spec.name_of(*index);
+                names.contains(&name)
+                    || names.contains(&spec.claim.name)
+                    || self.names.is_empty() && self.selection.matches(&name, &spec.claim)
+            });
+            submission.refresh_jobs(&indexes)?;
+            submission.jobs.retain(|_, job| job.state.is_active());
+            found.submitted.extend(Some(submission).filter(Submission::is_active));
+        }
+        if self.names.is_empty() && !self.yes {
+            found.ask(question, format)?;
+        }
+        Ok(found)
+    }
+}
+
+impl Found {
+    /// Adds the instance or the array with a name, and returns its full name. The caller's prefix has precedence.
+    async fn add_named(&mut self, client: &Client, name: &str) -> anyhow::Result<String> {
+        let (own, jobs) = (account::qualify(name), account::find_jobs(name).ok());
+        if InstanceName::parse(&own).is_ok() {
+            let is_named = |name: &str, uid: &str| name == own || array_of(name, uid) == Some(&own);
+            let selection = Selection::with_prefix(own.clone());
+            let before = (self.waiting.len(), self.held.len());
+            let waiting = selection.waiting(client, false).await?;
+            self.waiting.extend(waiting.into_iter().filter(|it| is_named(it.name(), &it.uid)));
+            let held = selection.list(client, v1::ReadOptions::default(), false).await?;
+            self.held.extend(held.into_iter().filter(|it| is_named(&it.name, &it.uid)));
+            if before != (self.waiting.len(), self.held.len())
+                || jobs.iter().any(|(it, _)| it.is_active())
+            {
+                return Ok(own);
+            }
+        }
+        match queue::look_up(client, name).await {
+            Ok(Named::Granted(held)) => self.held.push(*held),
+            Ok(Named::Waiting(request)) => self.waiting.push(*request),
+            Err(error) if error.code().is_some() && jobs.is_some() => {
+                output::note(&format!("{own} has ended"))
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(name.into())
+    }
+
+    fn names_in_cluster(&self) -> BTreeSet<String> {
+        let waiting = self.waiting.iter().flat_map(|request| &request.names);
+        waiting.chain(self.held.iter().map(|held| &held.name)).cloned().collect()
+    }
+
+    /// The names of the jobs that have neither a request nor an allocation.
+    pub fn unqueued(&self) -> Vec<String> {
+        let known = self.names_in_cluster();
+        let jobs = self
+            .submitted
+            .iter()
+            .flat_map(|it| it.jobs.keys().map(|index| it.spec.name_of(*index)));
+        jobs.filter(|name| !known.contains(name)).collect()
+    }
+
+    fn ask(&self, question: &str, format: Format) -> anyhow::Result<()> {
+        let unqueued = self.unqueued();
+        let mut parts = vec![
+            (
+                self.waiting.len(),
+                "waiting requests",
+                queue::table(&queue::rows(&self.waiting)).render(format),
+            ),
+            (self.held.len(), "allocations", output::allocations(&self.held).render(format)),
+            (unqueued.len(), "jobs outside the queue", unqueued.join(" ")),
+        ];
+        parts.retain(|(count, ..)| *count > 0);
+        if parts.is_empty() {
+            return Ok(());
+        }
+        for (_, what, list) in &parts {
+            output::note(&format!("these {what} are selected:\n{list}"));
+        }
+        let selected = parts.iter().map(|(count, what, _)| format!("{count} {what}")).join(" and ");
+        question::ask(&format!("{selected} are selected"), question)
+    }
+}

@@ -1,0 +1,37 @@
+//! Submitted jobs: a scheduler on top of the cluster, which runs as the user (decision 34).
+//!
+//! 1. `portwarden submit` adds a [`Submission`] to the user's [`Store`]. It has one job, or an array of them.
+//! 2. The [`Service`] of this user and machine runs the scheduler, which keeps each waiting job in the cluster's queue.
+//! 3. After a grant, the scheduler sends an [`Order`] to the granted worker, through `ssh` if that is another machine.
+//! 4. The receiver takes over the grant, stores a [`Record`] of the start, runs the program, and records its end.
+//!
+//! Invariants:
+//!
+//! - A program starts only after [`Submission::advance`] has durably changed its job from waiting to running.
+//! - A grant is given back only after the same function has made its start impossible.
+//! - A job counts as interrupted only after a check of its process, on its own machine.
+//! - The crate uses the cluster like any other client, and sends it neither arguments nor environments.
+
+mod array;
+mod files;
+mod line;
+mod logout;
+mod order;
+mod outages;
+mod program;
+mod record;
+mod scheduler;
+mod service;
+mod store;
+mod submission;
+
+pub use self::array::{Array, array_of};
+pub use self::logout::{LOGOUT_KILLS, logout_kills};
+pub use self::order::{Action, Order, Sender, accept};
+pub use self::outages::excluding;
+pub use self::program::{ORIGIN_VARIABLE, Program};
+pub use self::record::{Record, Start, State};
+pub use self::scheduler::schedule;
+pub use self::service::Service;
+pub use self::store::Store;
+pub use self::submission::{Dependency, Spec, Submission};

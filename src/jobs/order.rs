@@ -1,0 +1,233 @@
+//! Makes a worker act on a submission, through `ssh` if it is another machine.
+//!
+//! 1. The [`Sender`] writes an [`Order`] into the directory of the submission.
+//! 2. It runs `portwarden jobs --internal receive FILE` on the worker, which calls [`Order::receive`].
+//! 3. That process starts `portwarden jobs --internal execute FILE` with the environment of the job.
+//! 4. This one calls [`accept`], or prints an error. The sender reads until the output is closed.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use portwarden_proto::v1;
+use rustix::process::{Signal, set_parent_process_death_signal};
+use serde::{Deserialize, Serialize};
+use tempfile::TempPath;
+use tokio::process::{Child, Command};
+
+use crate::files;
+use crate::logout::{LOGOUT_KILLS, kills_sessions, logout_kills};
+use crate::program::{ORIGIN_VARIABLE, portable_variables, spawn_detached};
+use crate::submission::Submission;
+
+const ORDER_TIMEOUT: Duration = Duration::from_secs(45);
+const ACCEPTED: &str = "portwarden has accepted the order";
+/// The exit code of `ssh` for its own errors.
+const SSH_FAILED: i32 = 255;
+/// These options override the user's configuration. A shared connection would end with the login that has opened it.
+const SSH_OPTIONS: &str = "BatchMode=yes StrictHostKeyChecking=yes ForwardAgent=no ControlPath=none \
+    ClearAllForwardings=yes RemoteCommand=none EscapeChar=none LogLevel=ERROR ConnectTimeout=10";
+const SSH_ADVICE: &str = "log in with `ssh` once to accept the host key; it must then work without \
+    a prompt (see ssh-copy-id), and for `submit` without an agent";
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Action {
+    /// Check everything that a start needs.
+    Probe,
+    /// Start a job in this allocation, if its record still has this version.
+    Start { index: u32, version: u32, held: Box<v1::Allocation> },
+    /// Call [`Submission::reap`].
+    Reap,
+    /// Send this signal to the `run` of an attached job.
+    Signal(i32),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Order {
+    pub action: Action,
+    pub worker: String,
+    pub is_remote: bool,
+    /// A file that the sender has created in the working directory.
+    marker: Option<PathBuf>,
+}
+
+/// Sends the orders of one submission to one worker.
+pub struct Sender {
+    worker: String,
+    /// The destinations that `ssh` tries. A worker on this machine has none.
+    hosts: Vec<String>,
+    dir: PathBuf,
+    working_dir: PathBuf,
+    is_attached: bool,
+}
+
+impl Sender {
+    pub fn new(Submission { dir, spec, .. }: &Submission, worker: &v1::Worker) -> Sender {
+        // The user's `known_hosts` and `~/.ssh/config` can have the address of the worker, or its name.
+        let hosts = worker.spec.iter().map(|spec| &spec.address).chain([&worker.name]).dedup();
+        Sender {
+            worker: worker.name.clone(),
+            hosts: hosts.filter(|_| !spec.local.contains(&worker.name)).cloned().collect(),
+            dir: dir.clone(),
+            working_dir: spec.directory.clone(),
+            is_attached: spec.is_attached,
+        }
+    }
+
+    /// Sends an order, and keeps only the destination that has worked. After an error, the order may still be executed.
+    pub async fn send(&mut self, action: Action) -> io::Result<()> {
+        let files = self.write(action)?;
+        let mut errors = Vec::new();
+        for host in self.hosts.iter().map(Some).pad_using(1, |_| None) {
+            let mut command = self.command(host, &files[0], false)?;
+            let output = command.stdin(Stdio::null()).output();
+            let late = |_| io::Error::other(format!("no response within {ORDER_TIMEOUT:?}"));
+            let output = tokio::time::timeout(ORDER_TIMEOUT, output).await.map_err(late)?;
+            let output = output.map_err(files::at(command.as_std().get_program().as_ref()))?;
+            if String::from_utf8_lossy(&output.stdout).contains(ACCEPTED) {
+                self.hosts = Vec::from_iter(host.cloned());
+                return Ok(());
+            }
+            // Earlier lines can come from the startup files of the shell.
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            let why = stderr.trim().lines().last().unwrap_or("no response").trim_end_matches('.');
+            match host.filter(|_| output.status.code() == Some(SSH_FAILED)) {
+                Some(host) => errors.push(format!("{host}: {why}")),
+                None => return Err(io::Error::other(why.trim_start_matches("error: "))),
+            }
+        }
+        Err(io::Error::other(format!("{}; {SSH_ADVICE}", errors.join("; "))))
+    }
+
+    /// Sends an order with the input and the output of this process. The returned files must outlive the start.
+    ///
+    /// `ssh` ignores the signals that would end it, because the caller forwards them to the program.
+    pub fn attach(&self, action: Action, tty: bool) -> io::Result<(Child, Vec<TempPath>)> {
+        let files = self.write(action)?;
+        let mut command = self.command(self.hosts.first(), &files[0], tty)?;
+        // SAFETY: between fork and exec, the closure only makes system calls.
+        unsafe {
+            command.pre_exec(|| {
+                for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM] {
+                    libc::signal(signal, libc::SIG_IGN);
+                }
+                Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
+            });
+        }
+        Ok((command.spawn()?, files))
+    }
+
+    /// Returns the file of a new order, followed by its marker if it needs one.
+    fn write(&self, action: Action) -> io::Result<Vec<TempPath>> {
+        let new_in =
+            |dir| tempfile::Builder::new().prefix(".portwarden-").rand_bytes(16).tempfile_in(dir);
+        let is_remote = !self.hosts.is_empty();
+        let needs_proof = is_remote && matches!(action, Action::Probe | Action::Start { .. });
+        let unproven =
+            |error| io::Error::other(format!("cannot prove a shared directory: {error}"));
+        let marker =
+            needs_proof.then(|| new_in(&self.working_dir)).transpose().map_err(unproven)?;
+        let path = marker.as_ref().map(|marker| marker.path().into());
+        let order = Order { action, worker: self.worker.clone(), is_remote, marker: path };
+        let mut file = new_in(&self.dir)?;
+        file.write_all(&serde_json::to_vec(&order)?)?;
+        // This closes the files, so that NFS sends them to its server.
+        Ok([file].into_iter().chain(marker).map(|file| file.into_temp_path()).collect())
+    }
+
+    fn command(&self, host: Option<&String>, order: &Path, tty: bool) -> io::Result<Command> {
+        let executable = executable()?;
+        let Some(host) = host else {
+            let mut command = Command::new(&executable);
+            command.args(["jobs", "--internal", "receive"]).arg(order);
+            return Ok(command);
+        };
+        let mut ssh = Command::new("ssh");
+        if !self.is_attached {
+            ssh.env_clear().envs(portable_variables()).args(["-x", "-oIdentityAgent=none"]);
+        }
+        ssh.args(SSH_OPTIONS.split(' ').map(|option| format!("-o{option}")));
+        ssh.args([if tty { "-t" } else { "-T" }, "--", host]);
+        // The login shell may be no POSIX shell, and its PATH may lack a directory such as ~/.cargo/bin.
+        ssh.arg(
+            r#"exec sh -c 'PATH=$PATH:${1%/*} exec portwarden jobs --internal receive "$2"' sh"#,
+        );
+        let quoted = |path: &Path| format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"));
+        ssh.args([&executable, order].map(quoted)).kill_on_drop(true);
+        Ok(ssh)
+    }
+}
+
+impl Order {
+    pub fn read(file: &Path) -> io::Result<(Order, Submission)> {
+        let dir = file.parent().unwrap_or(file);
+        let order = files::read(file).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => io::Error::other(format!(
+                "it does not share {}; set XDG_STATE_HOME to a shared directory",
+                dir.parent().unwrap_or(dir).display()
+            )),
+            _ => error,
+        })?;
+        Ok((order, Submission::open(dir)?))
+    }
+
+    /// Checks this machine, and starts the process that executes the order. For an attached job, that process replaces
+    /// this one.
+    pub fn receive(file: &Path, account: &str) -> io::Result<()> {
+        let (order, submission) = Order::read(file)?;
+        let spec = &submission.spec;
+        if let Some(Err(error)) = order.marker.as_ref().map(fs::remove_file) {
+            let (dir, why) = (spec.directory.display(), error.kind());
+            return Err(io::Error::other(format!(
+                "it does not share {dir} (cannot remove a test file: {why}); use a shared directory"
+            )));
+        }
+        let mut command = std::process::Command::new(std::env::current_exe()?);
+        if order.is_remote && !spec.is_attached && kills_sessions(account) {
+            if logout_kills(account) {
+                return Err(io::Error::other(LOGOUT_KILLS));
+            }
+            command = std::process::Command::new("systemd-run");
+            command.args(["--user", "--scope", "--quiet"]).arg(std::env::current_exe()?);
+        }
+        // Each machine has its own client.toml.
+        let applies = |flag: &&String| !(order.is_remote && flag.starts_with("--client-config"));
+        command.args(["jobs", "--internal", "execute"]).arg(file);
+        command.args(spec.connection.iter().filter(applies));
+        submission.program()?.restore(&mut command);
+        if spec.is_attached {
+            if File::open("/dev/tty").is_err() {
+                // Without a terminal, sshd sends no signal when the connection ends.
+                set_parent_process_death_signal(Some(Signal::HUP))?;
+            }
+            return Err(command.exec());
+        }
+        if let (Action::Start { index, .. }, Some(_)) = (order.action, &spec.array) {
+            command.env("PORTWARDEN_ARRAY_INDEX", index.to_string());
+        }
+        spawn_detached(command.env(ORIGIN_VARIABLE, &spec.origin))
+    }
+}
+
+/// The path of this program. The kernel marks it once an upgrade has replaced the file.
+fn executable() -> io::Result<PathBuf> {
+    Ok(std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").into())
+}
+
+/// Reports success to the sender. With a log, all further output goes there, which ends the connection.
+pub fn accept(log: Option<&File>) -> io::Result<()> {
+    // A job does not depend on its sender, which may be gone. This write bypasses the buffer, so it cannot end in the log.
+    let _ = rustix::io::write(io::stdout(), ACCEPTED.as_bytes());
+    for (log, output) in log.iter().cartesian_product([libc::STDOUT_FILENO, libc::STDERR_FILENO]) {
+        // SAFETY: both descriptors are open, and stay open.
+        if unsafe { libc::dup2(log.as_raw_fd(), output) } < 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}

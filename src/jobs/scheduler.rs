@@ -1,0 +1,366 @@
+//! The loop that starts the jobs of one user and machine.
+//!
+//! Each round reads the user's allocations and then the records, and acts on the differences. So the process can be killed
+//! at any time, and its successor needs no recovery.
+//!
+//! | job | allocation | action |
+//! |---|---|---|
+//! | waits, and its dependencies have succeeded | none | send its request |
+//! | waits | a new grant | send the order to start |
+//! | waits or has ended | a grant that it cannot use | advance the record, then give the grant back |
+//! | runs | none, or one that lingers | check its process |
+//!
+//! A worker gets one order at a time. So its jobs start in order, and a machine that hangs delays no other one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use itertools::Itertools as _;
+use portwarden_client::{Client, ClientError, Filter, Keeper};
+use portwarden_proto::v1;
+use portwarden_proto::v1::Phase::{Lingering, Reserved};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use crate::files::now_ms;
+use crate::line::{Line, Queue, Step, StepError};
+use crate::order::{Action, Sender};
+use crate::outages::{Outages, excluding};
+use crate::record::{Record, State};
+use crate::service::Service;
+use crate::submission::Submission;
+
+const NOTIFICATION_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest time between two rounds. The end of a job causes no event after its record is written.
+const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+/// A listing of the queue is expensive, because it has the reason of each request.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
+/// The scheduler relies on the probes of `submit` for this long.
+const PROBE_TTL_MS: u64 = 60_000;
+/// A round sends only this many requests, so that a large array does not delay the starts.
+const REQUESTS_PER_ROUND: usize = 100;
+
+/// Starts the jobs of a service until none is active. Their names begin with `prefix`. Returns at once if another process
+/// does that already.
+pub async fn schedule(service: Service, client: Client, prefix: String) -> io::Result<()> {
+    let mut scheduler = Scheduler {
+        keeper: Keeper::start(client.clone()),
+        service,
+        client,
+        prefix,
+        outages: Outages::default(),
+        orders: JoinSet::new(),
+        busy: BTreeSet::new(),
+        audit_at: Instant::now(),
+        held: BTreeMap::new(),
+        requests_left: 0,
+    };
+    let mut lines = Lines::new();
+    while let Some(lock) = scheduler.service.lock()? {
+        scheduler.run(&mut lines).await;
+        // A command that has found the lock taken relies on this process.
+        drop(lock);
+        scheduler.load(&mut lines)?;
+        if !lines.values().any(|line| line.submission.is_active()) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The submissions of the service by id.
+type Lines = BTreeMap<String, Line>;
+
+struct Scheduler {
+    service: Service,
+    client: Client,
+    keeper: Keeper,
+    prefix: String,
+    outages: Outages,
+    /// The orders in flight, and their workers.
+    orders: JoinSet<Sent>,
+    busy: BTreeSet<String>,
+    audit_at: Instant,
+    /// The user's allocations by name, at the start of the round.
+    held: BTreeMap<String, v1::Allocation>,
+    /// The number of requests that this round can still send. At 0, the next round follows at once.
+    requests_left: usize,
+}
+
+/// An order that is no longer in flight.
+struct Sent {
+    id: String,
+    worker: String,
+    action: Action,
+    error: Option<String>,
+}
+
+impl Scheduler {
+    async fn run(&mut self, lines: &mut Lines) {
+        let store = self.service.store.clone();
+        let mut events =
+            self.client.follow(Filter { name_prefix: self.prefix.clone(), ..Filter::default() });
+        let (mut loaded, mut sent, mut reported) = (None, None, String::new());
+        loop {
+            let notification = Some(store.last_notification());
+            let round = async {
+                if let Some(sent) = sent.take() {
+                    self.complete(lines, sent)?;
+                }
+                if loaded != notification || self.audit_at <= Instant::now() {
+                    self.load(lines)?;
+                    loaded.clone_from(&notification);
+                }
+                self.round(lines).await
+            };
+            match round.await.map_err(|error| error.to_string()) {
+                Ok(()) if self.requests_left == 0 => continue,
+                Ok(()) => {}
+                Err(error) if error == reported => {}
+                Err(error) => {
+                    warn!(error, "cannot schedule some jobs; retrying");
+                    reported = error;
+                }
+            }
+            if self.busy.is_empty() && !lines.values().any(|line| line.submission.is_active()) {
+                return;
+            }
+            let notified = async {
+                while Some(store.last_notification()) == notification {
+                    sleep(NOTIFICATION_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                Some(done) = self.orders.join_next() => sent = Some(done.expect("an order does not panic")),
+                Ok(_) = events.next() => while let Some(Ok(_)) = events.next().now_or_never() {},
+                () = notified => {}
+                () = sleep(ROUND_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Finds new and deleted submissions, and the ended ones that the user has submitted again.
+    fn load(&mut self, lines: &mut Lines) -> io::Result<()> {
+        let store = &self.service.store;
+        let ids = store.ids()?;
+        lines.retain(|id, _| ids.binary_search(id).is_ok());
+        let new = ids.iter().filter(|id| !lines.contains_key(*id)).filter_map(|id| store.open(id));
+        for submission in new.filter(|it| self.service.serves(&it.spec)).collect_vec() {
+            // The probes of a recent `submit` are newer than the known outages.
+            let spec = &submission.spec;
+            if now_ms() < spec.submitted_at_ms + PROBE_TTL_MS {
+                self.outages.of(spec).values_mut().for_each(|it| it.probe_at = Instant::now());
+                spec.unusable.iter().for_each(|(name, why)| self.outages.record(spec, name, why));
+            }
+            lines.insert(submission.id(), Line::new(submission));
+        }
+        for line in lines.values_mut().filter(|line| !line.submission.is_active()) {
+            line.submission.refresh().unwrap_or_else(|error| warn!(%error, "cannot read a job"));
+        }
+        Ok(())
+    }
+
+    async fn round(&mut self, lines: &mut Lines) -> Step {
+        let request =
+            v1::ListRequest { name_prefix: self.prefix.clone(), mine: true, ..Default::default() };
+        let listing = self.client.list(request).await?;
+        self.client.record_revision(listing.revision);
+        self.held = listing.items.into_iter().map(|held| (held.name.clone(), held)).collect();
+        self.requests_left = REQUESTS_PER_ROUND;
+        let mut queue = None;
+        if self.audit_at <= Instant::now() {
+            let request =
+                v1::ListQueueRequest { name_prefix: self.prefix.clone(), ..Default::default() };
+            let requests = self.client.queue(request).await?.items;
+            queue = Some(requests.into_iter().map(|it| (it.name().to_string(), it)).collect());
+            self.audit_at = Instant::now() + AUDIT_INTERVAL;
+        }
+        let mut result = Ok(());
+        for line in lines.values_mut() {
+            let has_work = line.submission.is_active()
+                || line.placement.is_some()
+                || self.held.values().any(|held| line.owns(&held.uid));
+            if has_work {
+                match self.step(line, queue.as_ref()).await {
+                    Err(error @ StepError::Cluster(ClientError::Unavailable { .. })) => {
+                        return Err(error);
+                    }
+                    stepped => result = result.and(stepped),
+                }
+            }
+        }
+        result
+    }
+
+    /// Acts on one submission. A round with an audit passes its listing of the queue.
+    async fn step(&mut self, line: &mut Line, queue: Option<&Queue>) -> Step {
+        line.submission.refresh()?;
+        line.submission.reap(&line.submission.spec.local.clone())?;
+        if let Some(queue) = queue {
+            line.audit(&self.client, queue).await?;
+            self.check_running(&mut line.submission).await?;
+        }
+        let spec = &line.submission.spec;
+        let waits = !line.submission.in_state(State::Waiting).is_empty();
+        let placement = excluding(&spec.claim, self.outages.of(spec).keys()).filter(|_| waits);
+        if placement != line.placement || line.has_lost_lease() {
+            // This round's allocations may lack a grant from just before the withdrawal.
+            if !line.queued.is_empty() {
+                self.requests_left = 0;
+                if queue.is_none() && waits {
+                    // Without an audit, the withdrawal would undo a recent `stop` or `update`.
+                    self.audit_at = Instant::now();
+                    return Ok(());
+                }
+            }
+            line.withdraw(&self.client).await?;
+            line.placement = placement;
+        }
+        let grants = self.held.values().filter(|held| line.owns(&held.uid)).cloned();
+        let grants = grants.sorted_by_key(|held| held.token).collect_vec();
+        for held in &grants {
+            self.use_grant(line, held).await?;
+        }
+        line.queued.retain(|index, _| line.submission.jobs[index].state.is_active());
+        if waits && line.is_ready()? {
+            self.enqueue(line, grants.len()).await?;
+            let outages = self.outages.of(&line.submission.spec).iter();
+            let due = outages.filter(|(_, outage)| outage.probe_at <= Instant::now());
+            for worker in due.map(|(worker, _)| worker.clone()).collect_vec() {
+                self.send(&line.submission, &worker, Action::Probe).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a job in its grant, or gives the grant back.
+    async fn use_grant(&mut self, line: &mut Line, held: &v1::Allocation) -> Step {
+        let submission = &mut line.submission;
+        let [index] = submission.spec.select(&held.name)[..] else { return Ok(()) };
+        line.queued.remove(&index);
+        let record = &submission.jobs[&index];
+        let is_stopped = held.stop.iter().any(|stop| stop.cause() == v1::stop::Cause::Requested);
+        if is_stopped && record.state.is_active() && !record.is_stopping {
+            submission.advance(index, record.stopping())?;
+        }
+        let record = &submission.jobs[&index];
+        if record.has_started_in(held) || self.busy.contains(&held.worker) {
+            return Ok(());
+        }
+        let is_usable = held.phase() == Reserved
+            && held.lease == 0
+            && !self.outages.of(&submission.spec).contains_key(&held.worker);
+        if is_usable && held.stop.is_none() && record.state == State::Waiting {
+            let start = Action::Start { index, version: record.version, held: held.clone().into() };
+            return self.send(submission, &held.worker, start).await;
+        }
+        if submission.advance(index, Record { version: record.version + 1, ..record.clone() })? {
+            let id = v1::ClaimId { name: held.name.clone(), uid: held.uid.clone() };
+            self.client.cancel(&[id]).await?;
+            // The job gets its next request before the later ones do.
+            self.requests_left = 0;
+        }
+        Ok(())
+    }
+
+    /// Checks the processes of the running jobs that lack their allocations, on their machines.
+    async fn check_running(&mut self, submission: &mut Submission) -> Step {
+        for index in submission.in_state(State::Running) {
+            let (name, record) = (submission.spec.name_of(index), &submission.jobs[&index]);
+            let is_held =
+                |held: &v1::Allocation| record.has_started_in(held) && held.phase() != Lingering;
+            let mut reason = String::new();
+            if let Some(start) = record.running()
+                && !self.held.get(&name).is_some_and(is_held)
+            {
+                reason = format!("outcome unknown: no contact with the job on {}", start.worker);
+                self.send(submission, &start.worker, Action::Reap).await?;
+            }
+            explain(submission, index, &reason)?;
+        }
+        Ok(())
+    }
+
+    /// Sends the missing requests. A job whose name is still allocated follows later.
+    async fn enqueue(&mut self, line: &mut Line, granted: usize) -> Step {
+        let spec = &line.submission.spec;
+        let throttle =
+            spec.array.as_ref().and_then(|array| array.throttle).map_or(usize::MAX, usize::from);
+        let mut missing = line.submission.in_state(State::Waiting);
+        missing.retain(|it| {
+            !line.queued.contains_key(it) && !self.held.contains_key(&spec.name_of(*it))
+        });
+        missing.truncate(throttle.saturating_sub(granted + line.queued.len()));
+        for index in missing {
+            if self.requests_left == 0 || Some(Instant::now()) < line.paused_until {
+                break;
+            }
+            let mut refusal = None;
+            if line.placement.is_some() {
+                self.requests_left -= 1;
+                refusal = line.enqueue(&self.client, &self.keeper, index).await?;
+            }
+            if line.placement.is_none() || refusal.is_some() {
+                let outages = self.outages.of(&line.submission.spec).values().map(|it| &it.why);
+                let reason = outages.chain(&refusal).join("; ");
+                return Ok(explain(&mut line.submission, index, &reason)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends an order in the background, unless its worker is busy.
+    async fn send(&mut self, submission: &Submission, worker: &str, action: Action) -> Step {
+        if self.busy.contains(worker) {
+            return Ok(());
+        }
+        let sender = match self.client.worker_get(worker, None).await {
+            Err(removed @ ClientError::Refused(_)) => Err(io::Error::other(removed)),
+            found => Ok(Sender::new(submission, &found?.worker.unwrap_or_default())),
+        };
+        let (id, worker) = (submission.id(), worker.to_string());
+        self.busy.insert(worker.clone());
+        self.orders.spawn(async move {
+            let sent = async { sender?.send(action.clone()).await }.await;
+            Sent { id, worker, action, error: sent.err().map(|error| error.to_string()) }
+        });
+        Ok(())
+    }
+
+    fn complete(&mut self, lines: &mut Lines, Sent { id, worker, action, error }: Sent) -> Step {
+        self.busy.remove(&worker);
+        let Some(Line { submission, .. }) = lines.get_mut(&id) else { return Ok(()) };
+        match (action, error) {
+            (Action::Probe, None) => drop(self.outages.of(&submission.spec).remove(&worker)),
+            (Action::Probe, Some(why)) => self.outages.record(&submission.spec, &worker, &why),
+            (Action::Start { index, version, .. }, Some(why))
+                if submission.jobs[&index].version == version =>
+            {
+                let text = format!("cannot start on {worker}: {why}");
+                let is_new = submission.jobs[&index].reason != text;
+                // If this fails, the job has started or was stopped.
+                let withdrawn = submission.set(index, State::Waiting, &text);
+                if !matches!(withdrawn, Ok(false)) {
+                    self.outages.record(&submission.spec, &worker, &why);
+                }
+                if withdrawn? && is_new {
+                    submission.log(index, &format!("{text}; the job waits again"))?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Changes the reason of an active job.
+fn explain(submission: &mut Submission, index: u32, reason: &str) -> io::Result<()> {
+    let record = &submission.jobs[&index];
+    if record.reason != reason {
+        submission.set(index, record.state, reason)?;
+    }
+    Ok(())
+}

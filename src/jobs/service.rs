@@ -1,0 +1,97 @@
+//! Starts the process of the scheduler: one for each user, machine and cluster, while there are active jobs.
+//!
+//! The scheduler holds a lock on a file that no other machine opens.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use itertools::Itertools as _;
+use tracing::warn;
+
+use crate::files;
+use crate::logout::lingers;
+use crate::program::{portable_variables, spawn_detached};
+use crate::store::Store;
+use crate::submission::Spec;
+
+pub struct Service {
+    pub(crate) store: Store,
+    name: String,
+}
+
+impl Service {
+    /// Returns the service that starts the jobs of a submission.
+    pub fn of(store: &Store, spec: &Spec) -> Service {
+        let key = format!("{} {} {}", store.dir.display(), spec.origin, spec.connection.join(" "));
+        let name = format!("portwarden-jobs-{:08x}", crc32fast::hash(key.as_bytes()));
+        Service { store: store.clone(), name }
+    }
+
+    /// Returns the service whose process has this path in its command line.
+    pub fn at(path: &Path) -> Service {
+        let store = Store { dir: path.parent().unwrap_or(path).into() };
+        Service { store, name: path.file_name().unwrap_or_default().to_string_lossy().into() }
+    }
+
+    pub(crate) fn serves(&self, spec: &Spec) -> bool {
+        Service::of(&self.store, spec).name == self.name
+    }
+
+    /// Takes the lock, unless a scheduler runs.
+    pub(crate) fn lock(&self) -> io::Result<Option<File>> {
+        let file = File::create(self.path()).map_err(files::at(&self.path()))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(file)),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(files::at(&self.path())(error)),
+        }
+    }
+
+    /// Starts the scheduler unless it runs. `connection` is that of its submissions.
+    pub fn start(&self, account: &str, connection: &[String]) -> io::Result<()> {
+        if self.lock()?.is_none() {
+            return Ok(());
+        }
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["jobs", "--internal", "schedule"]).arg(self.path()).args(connection);
+        if lingers(account) {
+            match self.start_unit(&command) {
+                Ok(()) => return Ok(()),
+                Err(error) => warn!("your systemd does not start the jobs at boot: {error}"),
+            }
+        }
+        if std::env::var_os("PORTWARDEN_TOKEN").is_some() {
+            return Err(io::Error::other(
+                "this command is inside a `portwarden run`, whose end would kill the jobs",
+            ));
+        }
+        let log = File::create(self.path().with_extension("log"))?;
+        command.env_clear().envs(portable_variables()).current_dir("/");
+        spawn_detached(command.stdout(log.try_clone()?).stderr(log))
+    }
+
+    /// Runs the command as a unit of the user's systemd, now and at each boot of this machine.
+    fn start_unit(&self, command: &Command) -> io::Result<()> {
+        let words = [command.get_program()].into_iter().chain(command.get_args());
+        let line =
+            words.map(|word| format!("{word:?}").replace('%', "%%").replace('$', "$$")).join(" ");
+        let host = fs::read_to_string("/proc/sys/kernel/hostname")?;
+        let unit = format!(include_str!("scheduler.service"), host = host.trim(), line = line);
+        let file = self.path().with_extension("service");
+        portwarden_runtime::write_file(&file, &unit, 0o644, true)?;
+        // `start` would do nothing while a scheduler without its lock is still exiting.
+        for (verb, unit) in [("enable", file.as_os_str()), ("restart", self.name.as_ref())] {
+            let output = Command::new("systemctl").args(["--user", verb]).arg(unit).output()?;
+            if !output.status.success() {
+                return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
+            }
+        }
+        Ok(())
+    }
+
+    fn path(&self) -> PathBuf {
+        self.store.dir.join(&self.name)
+    }
+}

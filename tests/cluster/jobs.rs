@@ -1,0 +1,298 @@
+//! Submitted jobs and `run --anywhere`, on machines with real accounts, sshd and a shared `/home`. Each machine also has a
+//! PID namespace and a boot id, so that it can reboot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use serde_json::Value;
+
+use crate::spawned::{Spawned, is_running};
+use crate::support::{BINARY, CliOutput, number_from_env, wait_for, wait_within};
+use crate::up::{Host, Namespace};
+
+/// The first process of a machine. The arguments are the program, the directory with the disks, and the machine's name.
+const BOOT: &str = r#"
+cd "$1"
+mkdir -p home $2/etc/systemd $2/var
+cat /proc/sys/kernel/random/uuid >$2/boot
+mount --bind $2/boot /proc/sys/kernel/random/boot_id
+mount -t tmpfs -o mode=755 tmpfs /run
+mkdir /run/bin /run/sshd
+touch /run/bin/portwarden
+mount --bind "$0" /run/bin/portwarden
+for dir in home $2/etc $2/var; do mount --no-canonicalize --bind $dir /${dir#*/}; done
+mount -t tmpfs tmpfs /tmp
+echo $2 >/etc/machine-id
+for user in root:0 sshd:99 alice:2001 bob:2002; do
+    name=${user%:*} id=${user#*:}
+    echo "$name:*:$id:$id::/home/$name:/bin/sh" >>/etc/passwd
+    [ -e /home/key ] || ssh-keygen -q -t ed25519 -N '' -f /home/key
+    [ -e /home/$name ] && continue
+    install -D -m 600 /home/key /home/$name/.ssh/id_ed25519
+    echo "* $(cat /home/key.pub)" >/home/$name/.ssh/known_hosts
+    chown -R $id /home/$name
+done
+/usr/sbin/sshd -f /dev/null -h /home/key -o AuthorizedKeysFile=/home/key.pub -o StrictModes=no \
+    -o KexAlgorithms=curve25519-sha256
+echo ready
+while :; do sleep 3600; done
+"#;
+
+/// A program that records its start, and runs until the file `go` exists.
+const JOB: &str = "sh -c 'echo {i} >>starts; echo output {i}; until [ -e go ]; do sleep 0.2; done'";
+
+struct Machine {
+    /// `unshare`, whose end kills all processes of the machine.
+    init: Spawned,
+    up: Option<Spawned>,
+    number: usize,
+    disks: PathBuf,
+    host: Host,
+}
+
+impl Machine {
+    /// Starts a cluster whose machines w1, w2 and so on have two GPUs each. The roles are those of the further machines.
+    fn cluster<const N: usize>(roles: &[&str]) -> (Namespace, [Machine; N]) {
+        let (switch, hosts) = Host::network(N);
+        let disks = hosts[N - 1].files.dir().to_path_buf();
+        let machine = |(number, host)| {
+            let init = Machine::boot(&host, &disks, number);
+            Machine { init, up: None, number, disks: disks.clone(), host }
+        };
+        let mut machines: [_; N] = (1..).zip(hosts).map(machine).collect_array().expect("N hosts");
+        machines[0].start_up("");
+        for (at, role) in (1..).zip(roles) {
+            machines[0].cli("root", &format!("join-token create --role {role} >token")).ok();
+            machines[at].start_up("--join 10.65.0.1 --join-token-file token");
+        }
+        for number in 1..=N {
+            machines[0]
+                .cli("root", &format!("worker apply w{number} --gpu memory=1GiB --gpu memory=1GiB"))
+                .ok();
+        }
+        (switch, machines)
+    }
+
+    fn boot(host: &Host, disks: &std::path::Path, number: usize) -> Spawned {
+        let mut command = Command::new("ip");
+        command.args([
+            "netns",
+            "exec",
+            &host.namespace.0,
+            "unshare",
+            "--pid",
+            "--kill-child",
+            "--mount-proc",
+        ]);
+        command.args(["sh", "-ec", BOOT, BINARY]).arg(disks).arg(format!("w{number}"));
+        let init = Spawned::start(&host.files, "the machine".into(), command);
+        wait_for("the boot", || init.stdout().contains("ready").then_some(()));
+        init
+    }
+
+    fn start_up(&mut self, flags: &str) {
+        let up = self
+            .spawn("root", &format!("up --worker w{0} --address 10.65.0.{0} {flags}", self.number));
+        let is_up = || up.stdout().contains("To add another").then_some(());
+        wait_within(Duration::from_secs(180), "`up`", is_up);
+        self.up = Some(up);
+    }
+
+    fn reboot(&mut self) {
+        let first = self.first_process();
+        self.init.kill();
+        wait_for("the shutdown", || (!is_running(first)).then_some(()));
+        self.init = Machine::boot(&self.host, &self.disks, self.number);
+        self.start_up("");
+    }
+
+    fn first_process(&self) -> u32 {
+        let children =
+            std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.init.pid()));
+        children.expect("the machine runs").trim().parse().expect("one pid")
+    }
+
+    fn command(&self, user: &str, line: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.env_clear().env("PATH", "/run/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+        command.env("HOME", format!("/home/{user}"));
+        command.args(["--mount", "--net", "--pid", "--target", &self.first_process().to_string()]);
+        command.args(["setpriv", "--reuid", user, "--regid", "65534", "--clear-groups"]);
+        command.args(["sh", "-c", &format!("cd; {line}")]);
+        command
+    }
+
+    fn sh(&self, user: &str, line: &str) -> CliOutput {
+        CliOutput::of(&[user, line], &mut self.command(user, line))
+    }
+
+    fn cli(&self, user: &str, line: &str) -> CliOutput {
+        self.sh(user, &format!("portwarden {line}"))
+    }
+
+    /// Starts a command, and writes its pid on the machine to `/tmp/USER`.
+    fn spawn(&self, user: &str, line: &str) -> Spawned {
+        let command = self.command(user, &format!("echo $$ >/tmp/{user}; exec portwarden {line}"));
+        Spawned::start(&self.host.files, format!("{user}: {line}"), command)
+    }
+
+    fn jobs(&self, user: &str, names: &str) -> Vec<Value> {
+        serde_json::from_value(self.cli(user, &format!("jobs {names} -o json")).ok())
+            .expect("an array")
+    }
+
+    fn wait_for_states(&self, names: &str, states: &str) {
+        let current = || self.jobs("alice", names).iter().map(|job| text(&job["state"])).join(" ");
+        wait_within(Duration::from_secs(180), states, || (current() == states).then_some(()));
+    }
+
+    fn lines(&self, user: &str, file: &str) -> Vec<String> {
+        let text = std::fs::read_to_string(self.disks.join("home").join(user).join(file));
+        text.unwrap_or_default().lines().map(String::from).collect()
+    }
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().into()
+}
+
+/// `PORTWARDEN_TEST_JOBS=200` sets the size of each user's array.
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_and_a_reboot() {
+    const USERS: [&str; 2] = ["alice", "bob"];
+    let count = number_from_env("PORTWARDEN_TEST_JOBS").unwrap_or(8);
+    let limit = Duration::from_secs(180 + 3 * count);
+    let (_switch, mut machines) = Machine::cluster::<3>(&["node", "node"]);
+    let first = &machines[0];
+    let leader = wait_within(limit, "three voters", || {
+        let status = first.cli("root", "status -o json").json()?;
+        let members = status["members"].as_array()?;
+        let leader = members.iter().find(|member| member["id"] == status["leader"])?;
+        let votes = |member: &Value| !text(&member["role"]).eq_ignore_ascii_case("learner");
+        members.iter().all(votes).then(|| text(&leader["endpoint"]))
+    });
+    // The third connection is the first start on another machine. It is cut, and its command continues after that.
+    let cut = "for n in 1 2 3 4; do mkdir login-$n 2>&- && break; done
+        [ $n = 3 ] && kill -9 $(ps -o ppid= -p $(ps -o sid= -p $$)) && echo yes >cut";
+    first.sh("alice", &format!("echo '{cut}' >.ssh/rc")).ok();
+    for user in USERS {
+        let submit = format!("submit sweep --gpus 1 --array 1-{count} --anywhere -- {JOB}");
+        assert_eq!(first.cli(user, &submit).stdout(), format!("{user}/sweep\n"));
+    }
+    let starts = |machine: &Machine| USERS.map(|user| machine.lines(user, "starts"));
+    wait_within(limit, "a job on each GPU", || (starts(first).concat().len() == 6).then_some(()));
+    assert_eq!(first.lines("alice", "cut"), ["yes"]);
+    let jobs = |machine: &Machine| USERS.map(|user| machine.jobs(user, "")).concat();
+    let on_first = jobs(first).into_iter().filter(|job| job["worker"] == "w1");
+    let expected: BTreeMap<_, _> =
+        on_first.map(|job| (text(&job["name"]), "interrupted".to_string())).collect();
+    assert_eq!(expected.len(), 2);
+
+    let leader =
+        machines.iter_mut().find(|it| leader.contains(&format!(".{}:", it.number))).unwrap();
+    leader.sh("root", "kill -9 $(cat /tmp/root)").ok();
+    leader.up.take().unwrap().ended();
+    leader.start_up("");
+    machines[0].reboot();
+    for user in USERS {
+        machines[0].sh(user, "touch go; portwarden jobs").ok();
+    }
+    let other = &machines[1];
+    wait_within(limit, "all starts", || {
+        (starts(other).concat().len() as u64 >= 2 * count).then_some(())
+    });
+    let ended = wait_for("all ends", || {
+        Some(jobs(other)).filter(|jobs| jobs.iter().all(|job| job["ended_at_ms"].is_u64()))
+    });
+    let unsuccessful = ended.iter().filter(|job| job["state"] != "succeeded");
+    let unsuccessful = unsuccessful.map(|job| (text(&job["name"]), text(&job["state"])));
+    assert_eq!(unsuccessful.collect::<BTreeMap<_, _>>(), expected);
+    assert_eq!(ended.iter().map(|job| text(&job["worker"])).collect::<BTreeSet<_>>().len(), 3);
+    for (user, starts) in USERS.into_iter().zip(starts(other)) {
+        itertools::assert_equal(
+            starts.iter().map(|it| it.parse::<u64>().unwrap()).sorted(),
+            1..=count,
+        );
+        let logs = other.cli(user, "logs sweep").stdout();
+        let outputs =
+            logs.lines().filter_map(|line| line.strip_prefix("output ")?.parse::<u64>().ok());
+        itertools::assert_equal(outputs, 1..=count);
+        other.cli(user, "jobs sweep --retry").refused(4, "was submitted on w1");
+        machines[0].cli(user, "jobs sweep --retry").ok();
+        other.sh(user, "timeout 180 portwarden logs sweep --follow").ok();
+    }
+    assert_eq!(starts(other).concat().len() as u64, 2 * count + 2);
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn jobs_and_their_names_belong_to_their_user() {
+    let (_switch, [machine]) = Machine::cluster(&[]);
+    let alice = |line: &str| machine.cli("alice", line);
+    let sweep = format!("submit sweep --gpus 1 --label batch=1 --array 1-4 -- {JOB}");
+    let at_once =
+        machine.sh("alice", &format!("for n in 1 2 3; do portwarden {sweep} & done; wait"));
+    assert_eq!(at_once.stdout(), "alice/sweep\n", "{}", at_once.stderr());
+    alice(&sweep).refused(4, "alice/sweep still waits or runs");
+    alice("submit --gpus 3 -- true").refused(5, "GPUs");
+    alice("submit eval --after sweep --gpus 1 -- touch evaluated").ok();
+    machine.wait_for_states("", "running running waiting waiting waiting");
+    wait_for("one row", || alice("queue").stdout().contains("alice/sweep (2 jobs)").then_some(()));
+    assert_eq!(alice("get sweep-1 -o json").ok()["name"], "alice/sweep-1");
+
+    machine.cli("bob", "allocate alice/x --ports 1").refused(1, "belongs to that user");
+    machine.sh("bob", "ls ../alice/.local/state/portwarden/jobs").refused(2, "Permission denied");
+    machine.sh("root", "HOME=/home/alice portwarden jobs").refused(1, "belongs to another user");
+    machine.cli("bob", &sweep).ok();
+    assert_eq!(machine.cli("bob", "stop --selector batch=1 --yes").code(), 0);
+    assert!(machine.jobs("bob", "").iter().all(|job| job["state"] == "stopped"));
+    assert_eq!(machine.cli("root", "stop --mine --yes").stdout(), "no allocation is selected\n");
+
+    machine.cli("root", "stop alice/sweep-4").ok();
+    alice("stop sweep-1 sweep-2").ok();
+    machine.sh("alice", "touch go").ok();
+    machine.wait_for_states("sweep eval", "stopped stopped succeeded stopped failed");
+    machine.sh("alice", "test ! -e evaluated").ok();
+
+    alice(
+        "submit again --requeue --gpus 1 -- sh -c '[ -e pid ] && exit 7; echo $PPID >pid; sleep 300'").ok();
+    let run = wait_for("the first start", || machine.lines("alice", "pid").pop());
+    machine.sh("alice", &format!("kill {run}")).ok();
+    machine.wait_for_states("again", "failed");
+    let logs = alice("logs again --follow");
+    assert_eq!((logs.code(), logs.stdout().matches("alice/again on").count()), (7, 2));
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn program_on_another_machine_has_its_environment_pipes_signals_and_exit_code() {
+    const RUN: &str = "run --worker w2 --gpus 1 --";
+    let (_switch, [first, second]) = Machine::cluster(&["worker"]);
+    let program = "sh -c 'cat /etc/machine-id -; echo $SECRET $DISPLAY; exit 255'";
+    let ran =
+        first.sh("alice", &format!("echo in | SECRET=s DISPLAY=:0 portwarden {RUN} {program}"));
+    assert_eq!((ran.code(), &*ran.stdout()), (255, "w2\nin\ns\n"), "{}", ran.stderr());
+    let mut run = first.spawn(
+        "alice",
+        &format!("{RUN} sh -c 'trap \"exit 9\" TERM; echo trapped >&2; sleep 300'"),
+    );
+    run.wait_for_stderr("trapped");
+    first.sh("alice", "kill $(cat /tmp/alice)").ok();
+    assert_eq!(run.ended(), 9, "{}", run.stderr());
+
+    second.cli("alice", "submit --anywhere --gpus 1 -- true").refused(1, "joined as a worker");
+    first.sh("alice", &format!("cd /tmp; portwarden {RUN} true")).refused(4, "does not share /tmp");
+    first.sh("bob", &format!("rm .ssh/known_hosts; portwarden {RUN} true")).refused(4, "Host key");
+
+    // The jobs avoid a machine that would kill them, until that has changed.
+    second.sh("root", "echo KillUserProcesses=yes >/etc/systemd/logind.conf").ok();
+    let submit = first.cli("alice", &format!("submit --anywhere --gpus 2 --array 1-2 -- {JOB}"));
+    assert!(submit.stderr().contains("cannot use w2: a logout kills"), "{}", submit.stderr());
+    first.wait_for_states("", "running waiting");
+    second.sh("root", "rm /etc/systemd/logind.conf").ok();
+    first.wait_for_states("", "running running");
+}
