@@ -7,6 +7,7 @@ import http.client
 import itertools
 import json
 import resource
+import selectors
 import signal
 import socket
 import sys
@@ -81,11 +82,16 @@ def history():
 
 
 def connections():
-    while True:
-        held = [connect() for _ in range(1100)]
-        print(len(held), "connections")
-        time.sleep(15)  # A node closes a silent connection after 20 s.
-        held.clear()
+    """Takes each place that becomes free, for example after another command of this user."""
+    held = selectors.DefaultSelector()
+    for number in NUMBERS:
+        held.register(connect(), selectors.EVENT_READ)
+        for closed, _ in held.select(0):
+            held.unregister(closed.fileobj).fileobj.close()
+        if number == 1100:
+            print("1100 connections")
+        if number >= 1100:
+            time.sleep(0.01)
 
 
 def handshakes():
