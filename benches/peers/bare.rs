@@ -34,8 +34,9 @@ use hyper_util::service::TowerToHyperService;
 use portwarden_bench::callers::Turns;
 use portwarden_bench::load::{Caller, Done};
 use portwarden_bench::workload::claim;
-use portwarden_client::batch::{Answer, Command, release};
 use portwarden_proto::batch::BATCH_COMMANDS_MAX;
+use portwarden_proto::v1::batch_command::Command;
+use portwarden_proto::v1::batch_result::Answer;
 use portwarden_proto::v1::{self, BatchCommand, BatchRequest, BatchResponse, BatchResult};
 use portwarden_transport::coalesce::{Coalesced, channel};
 use prost::Message;
@@ -399,7 +400,11 @@ impl Caller for Calls {
     async fn call(&mut self) -> Result<Done, String> {
         let command = |claim: &v1::Claim| {
             let command = match self.is_holding {
-                true => release(&claim.name, TOKEN),
+                true => Command::Release(v1::ReleaseRequest {
+                    name: claim.name.clone(),
+                    authority: Some(v1::release_request::Authority::Token(TOKEN)),
+                    ..Default::default()
+                }),
                 false => Command::Allocate(v1::AllocateRequest {
                     claims: vec![claim.clone()],
                     ..Default::default()

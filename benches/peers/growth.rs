@@ -11,7 +11,6 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use itertools::Itertools as _;
 use portwarden_bench::load::{self, Caller, Done, Report};
 use portwarden_bench::workload;
-use portwarden_client::batch::{Answer, Command};
 use portwarden_client::{Client, Holding, Keeper, LeaseStatus};
 use portwarden_proto::v1;
 use serde::Serialize;
@@ -584,28 +583,19 @@ fn worker(i: u32) -> String {
 async fn fill(client: &Client, workers: u32, from: u64, to: u64) -> anyhow::Result<()> {
     let next = Arc::new(AtomicU64::new(from));
     let filling = (0..FILLERS).map(|_| {
-        let (batcher, next) = (client.batcher(), next.clone());
+        let next = next.clone();
         async move {
             loop {
                 let first = next.fetch_add(BATCH as u64, Ordering::Relaxed);
                 if first >= to {
                     return anyhow::Ok(());
                 }
-                let command = |i: u64| {
+                let allocate = |i: u64| {
                     let on = worker((i % u64::from(workers)) as u32);
-                    let claim = workload::claim(&format!("scale-{i}"), &on, 1);
-                    Command::Allocate(v1::AllocateRequest {
-                        claims: vec![claim],
-                        ..Default::default()
-                    })
+                    client.allocate(vec![workload::claim(&format!("scale-{i}"), &on, 1)])
                 };
-                let batch = (first..to.min(first + BATCH as u64)).map(command).collect();
-                for answer in batcher.run(batch).await {
-                    anyhow::ensure!(
-                        matches!(answer?, Answer::Allocate(_)),
-                        "the response does not match the request"
-                    );
-                }
+                let calls = (first..to.min(first + BATCH as u64)).map(allocate);
+                futures::future::try_join_all(calls).await?;
             }
         }
     });

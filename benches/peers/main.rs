@@ -207,7 +207,7 @@ impl fmt::Display for Workload {
 /// Workloads that the summary compares are neighbours, because the speed of the machine changes over time.
 const WORKLOADS: &[Workload] = &[
     of("portwarden", "allocate", 1, "unary allocate, then release, 1000 workers"),
-    of("portwarden", "batch", 1, "the same in batches of one command"),
+    of("portwarden", "batch", 1, "the same with the ordinary calls of the Rust client"),
     of("etcd", "put", 1, "put of 64 bytes, with one key per client"),
     of("bare", "call", 1, "a call to a program that writes and syncs it together with two others"),
     of("portwarden", "allocate", 64, ""),
@@ -215,6 +215,7 @@ const WORKLOADS: &[Workload] = &[
     of("bare", "call", 64, ""),
     of("portwarden", "allocate", 256, ""),
     of("etcd", "put", 256, ""),
+    of("portwarden", "batch", 256, "ordinary calls of the Rust client, which share requests"),
     of("bare", "call", 256, ""),
     of("python", "sync", 1, "unary allocate, then release, with the Python client"),
     of("python", "asyncio", 1, "the same with its client for asyncio"),
@@ -242,8 +243,7 @@ const WORKLOADS: &[Workload] = &[
         "any free port of one worker: list the keys of the held ports, then create a missing one",
     ),
     of("postgres", "spread", 64, "next free port of one of 20 workers"),
-    of("portwarden", "batch", 256, "commands in batches, 256 in flight: 4 clients with 64 each"),
-    of("portwarden", "batch", 2048, "8 clients with 256 each"),
+    of("portwarden", "batch", 2048, "8 callers with 256 concurrent calls each, in batches"),
     of("etcd", "put", 2048, ""),
     of(
         "portwarden",

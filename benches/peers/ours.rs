@@ -221,9 +221,8 @@ impl Ours {
         // For batches, `clients` is the number of commands in flight over all callers.
         let (callers, batch) = match (name, clients) {
             ("hot-batch", _) => (clients.min(64), clients.div_ceil(64)),
-            ("batch", 1) => (1, 1),
+            ("batch", ..=256) => (clients, 1),
             ("select", _) => (8, clients / 8),
-            ("batch", 256) => (4, 64),
             ("batch", ..=4096) => (8, clients / 8),
             ("batch", _) => (clients / 256, 256),
             ("gang64", _) => (8, clients / 8),

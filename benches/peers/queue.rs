@@ -8,7 +8,6 @@ use anyhow::ensure;
 use portwarden_bench::callers::{Pairs, Turns};
 use portwarden_bench::load::{Caller, Done};
 use portwarden_bench::workload::{register, spec};
-use portwarden_client::batch::Command;
 use portwarden_client::{Client, v1};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -117,12 +116,12 @@ impl<'a> Bench<'a> {
 
     /// Submits `count` jobs. The callers take turns, so the oldest jobs of each one are those that run.
     async fn submit(&self, callers: &mut [Jobs], count: usize) -> anyhow::Result<()> {
-        const BATCH: usize = 1024;
-        let batcher = self.clients[0].batcher();
-        for first in (0..count).step_by(BATCH) {
-            let numbers = first..count.min(first + BATCH);
-            let commands = numbers.map(|i| Command::Allocate(callers[i % CALLERS].next_request()));
-            batcher.run(commands.collect()).await.into_iter().try_for_each(|r| r.map(drop))?;
+        // Concurrent calls have no order, so each round has one job of each caller.
+        for first in (0..count).step_by(CALLERS) {
+            let numbers = first..count.min(first + CALLERS);
+            let calls =
+                numbers.map(|i| self.clients[0].submit(callers[i % CALLERS].next_request()));
+            futures::future::try_join_all(calls).await?;
         }
         Ok(())
     }

@@ -29,6 +29,7 @@ const SUMMARY: &[(&str, Ratio)] = &[
     ("rate of unary allocations, 256 clients, against the bare programs", ("allocate_rpc_vs_bare_256", "portwarden/allocate@256", "bare/call@256")),
     ("rate of unary allocations, 64 clients, against etcd's put", ("allocate_rpc_vs_etcd_put_64", "portwarden/allocate@64", "etcd/put@64")),
     ("rate of unary allocations, 256 clients, against etcd's put", ("allocate_rpc_vs_etcd_put_256", "portwarden/allocate@256", "etcd/put@256")),
+    ("rate of the Rust client's ordinary calls, 256 callers, against etcd's put", ("allocate_stream_vs_etcd_put_256", "portwarden/batch@256", "etcd/put@256")),
     ("rate of batches, 2 048 commands in flight, against etcd's put", ("allocate_stream_vs_etcd_put_2048", "portwarden/batch@2048", "etcd/put@2048")),
     ("rate on one worker, 64 clients, against one unreplicated PostgreSQL", ("allocate_hot_vs_postgres_64", "portwarden/hot@64", "postgres/hot@64")),
     ("time of one caller, against the bare programs", ("ours_p50_1_vs_bare", "portwarden/allocate@1 p50", "bare/call@1 p50")),
@@ -39,7 +40,6 @@ const SUMMARY: &[(&str, Ratio)] = &[
 ];
 
 const DETAILS: &[Ratio] = &[
-    ("allocate_stream_vs_etcd_put_256", "portwarden/batch@256", "etcd/put@256"),
     ("allocate_hot_vs_etcd_any_64", "portwarden/hot@64", "etcd/any@64"),
     ("allocate_hot_vs_etcd_txn_64", "portwarden/hot@64", "etcd/hot@64"),
     ("allocate_hot_stream_vs_etcd_any_64", "portwarden/hot-batch@64", "etcd/any@64"),

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use portwarden_client::batch::{Answer, Command, release};
-use portwarden_client::{Batcher, Client, v1};
+use futures::future::join_all;
+use portwarden_client::{Client, v1};
 
 use super::load::{Caller, Done};
 
@@ -57,10 +57,9 @@ impl Caller for Pairs {
     }
 }
 
-/// Allocates a batch of instances or gangs, and then releases them. All commands of a batch are in flight at the same
-/// time.
+/// Allocates many instances or gangs with concurrent calls, and then releases them in the same way.
 pub struct Batches {
-    pub batcher: Batcher,
+    pub client: Client,
     pub gangs: Vec<Vec<v1::Claim>>,
     pub turns: Turns,
     pub held: Vec<v1::Allocation>,
@@ -69,34 +68,26 @@ pub struct Batches {
 #[tonic::async_trait]
 impl Caller for Batches {
     async fn call(&mut self) -> Result<Done, String> {
-        let releasing = !self.held.is_empty();
-        let operations = match releasing {
-            true => self.held.len(),
-            false => self.gangs.iter().map(Vec::len).sum(),
-        };
-        let commands: Vec<Command> = match releasing {
-            true => self.held.drain(..).map(|held| release(&held.name, held.token)).collect(),
-            false => {
-                let allocate = |claims| {
-                    Command::Allocate(v1::AllocateRequest { claims, ..Default::default() })
-                };
-                self.gangs.iter().cloned().map(allocate).collect()
-            }
-        };
-        let mut failed = None;
-        for (at, answer) in self.batcher.run(commands).await.into_iter().enumerate() {
+        let held = std::mem::take(&mut self.held);
+        if !held.is_empty() {
+            let calls = held.iter().map(|held| self.client.release(&held.name, held.token));
+            let failed = join_all(calls).await.into_iter().find_map(Result::err);
+            let done = Done { kind: "release", operations: held.len() as u64, ports: 0 };
+            return failed.map_or(Ok(done), |error| Err(error.to_string()));
+        }
+        let calls = self.gangs.iter().map(|claims| self.client.allocate(claims.clone()));
+        let (answers, mut failed) = (join_all(calls).await, None);
+        for (answer, claims) in answers.into_iter().zip(&mut self.gangs) {
             match answer {
-                Ok(Answer::Allocate(granted)) => {
-                    self.turns.place(&mut self.gangs[at]);
+                Ok(granted) => {
+                    self.turns.place(claims);
                     self.held.extend(granted.allocations);
                 }
-                Ok(_) => {}
                 Err(error) => failed = Some(error.to_string()),
             }
         }
         let ports = self.held.iter().map(|held| held.ports.len() as u64).sum();
-        let kind = if releasing { "release" } else { "allocate" };
-        failed.map_or(Ok(Done { kind, operations: operations as u64, ports }), Err)
+        failed.map_or(Ok(Done { kind: "allocate", operations: self.held.len() as u64, ports }), Err)
     }
 }
 
@@ -112,20 +103,6 @@ impl Caller for Reads {
     async fn call(&mut self) -> Result<Done, String> {
         let read = v1::ReadOptions { stale: self.stale, min_revision: 0 };
         let got = self.client.get(&self.name, Some(read)).await;
-        got.map(|_| Done::one("get")).map_err(|e| e.to_string())
-    }
-}
-
-/// Reads one allocation repeatedly, in requests that it shares with other callers.
-pub struct BatchReads {
-    pub batcher: Batcher,
-    pub name: String,
-}
-
-#[tonic::async_trait]
-impl Caller for BatchReads {
-    async fn call(&mut self) -> Result<Done, String> {
-        let got = self.batcher.get(&self.name).await;
         got.map(|_| Done::one("get")).map_err(|e| e.to_string())
     }
 }

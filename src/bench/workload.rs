@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use portwarden_client::{Client, ClientError, Options, batch, v1};
+use portwarden_client::{Client, ClientError, Options, v1};
 use uuid::Uuid;
 
-use super::callers::{BatchReads, Batches, Pairs, Reads, Turns};
+use super::callers::{Batches, Pairs, Reads, Turns};
 use super::load::Caller;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -77,7 +77,7 @@ pub struct Args {
 pub enum Workload {
     /// Allocate and release, with one request for each
     Allocate,
-    /// Allocate and release, with many commands in each request
+    /// Allocate and release, with calls that share requests, as in the Rust client
     Batch,
     /// Read allocations (linearizable)
     Get,
@@ -102,7 +102,7 @@ const RANGE_LAST: u32 = 10_999;
 const LABEL: &str = "bench";
 /// Number of different values of the label.
 const LABELS: usize = 10;
-/// Number of workers that are registered or removed at the same time.
+/// Number of concurrent calls during the set-up and the clean-up.
 const AT_ONCE: usize = 64;
 /// Number of allocations that the read workloads read.
 const READ_INSTANCES: u32 = 64;
@@ -182,9 +182,10 @@ impl Bench {
         };
         let in_turns: Arc<[String]> =
             if args.by_label { [].into() } else { workers.clone().into() };
-        let clients: Vec<Client> =
-            (0..args.connections).map(|_| self.client()).collect::<Result<_, _>>()?;
-        let batchers: Vec<_> = clients.iter().map(Client::batcher).collect();
+        let combines_calls = matches!(args.workload, Workload::Batch | Workload::GetBatch);
+        let options = Options { combines_calls, ..self.options.clone() };
+        let connect = |_| Client::connect(self.endpoints.clone(), options.clone());
+        let clients: Vec<Client> = (0..args.connections).map(connect).collect::<Result<_, _>>()?;
         let at = |i: u32| i as usize % clients.len();
         let worker = |i: u32| workers[i as usize % workers.len()].as_str();
         let gang = |name: &str, i: u32| -> Vec<v1::Claim> {
@@ -210,21 +211,18 @@ impl Bench {
                     held: Vec::new(),
                 }),
                 Workload::Batch => Box::new(Batches {
-                    batcher: batchers[at(i)].clone(),
+                    client: clients[at(i)].clone(),
                     gangs: (0..args.batch)
                         .map(|j| gang(&format!("{name}-{j}"), (i * args.batch + j) * args.gang))
                         .collect(),
                     turns: Turns::new(in_turns.clone(), (i * args.batch * args.gang) as usize),
                     held: Vec::new(),
                 }),
-                Workload::Get | Workload::GetStale => Box::new(Reads {
+                Workload::Get | Workload::GetBatch | Workload::GetStale => Box::new(Reads {
                     client: clients[at(i)].clone(),
                     name: read(i),
                     stale: args.workload == Workload::GetStale,
                 }),
-                Workload::GetBatch => {
-                    Box::new(BatchReads { batcher: batchers[at(i)].clone(), name: read(i) })
-                }
             }
         };
         Ok((0..args.clients).map(caller).collect())
@@ -235,10 +233,9 @@ impl Bench {
         let client = self.client()?;
         let request = v1::ListRequest { name_prefix: self.prefix.clone(), ..Default::default() };
         let left = client.list(request).await?.items;
-        let release = |held: &v1::Allocation| batch::release(&held.name, held.token);
-        for released in client.batcher().run(left.iter().map(release).collect()).await {
-            released?;
-        }
+        let release =
+            async |held: v1::Allocation| client.release(&held.name, held.token).await.map(drop);
+        stream::iter(left).map(release).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
         let remove = async |name: String| client.worker_remove(&name).await.map(drop);
         let all = stream::iter(self.workers(args)).map(remove);
         Ok(all.buffer_unordered(AT_ONCE).try_collect().await?)

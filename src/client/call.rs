@@ -23,6 +23,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::Client;
+use super::batch::{self, Command, Payload};
 use super::endpoints::NamedChannel;
 use super::error::{AttemptError, ClientError, classify};
 use super::rotation::EndpointRotation;
@@ -45,36 +46,37 @@ impl Client {
         Req: Message,
         Res: Message + Default,
     {
-        self.call_after(method, request, None).await
+        let response = self.relay(method.info, request.encode_to_vec().into()).await?;
+        decode(method.info, response)
     }
 
-    /// Like [`Client::call`]. `uncertain` is the error of an earlier attempt in a batch whose
-    /// outcome is uncertain, if there was one.
-    pub(super) async fn call_after<Req, Res>(
+    /// Like [`Client::call`], for a method whose concurrent calls can share a request.
+    pub(super) async fn call_command<Req, Res: Message + Default>(
         &self,
         method: Method<Req, Res>,
-        request: Req,
+        command: Command,
+    ) -> Result<Res, ClientError> {
+        self.call_after(method, command, None).await
+    }
+
+    /// Like [`Client::call_command`]. `uncertain` is the error of an earlier call whose outcome is unknown.
+    pub(super) async fn call_after<Req, Res: Message + Default>(
+        &self,
+        method: Method<Req, Res>,
+        command: Command,
         uncertain: Option<String>,
-    ) -> Result<Res, ClientError>
-    where
-        Req: Message,
-        Res: Message + Default,
-    {
-        let request = request.encode_to_vec().into();
-        let response = self.call_encoded(method.info, request, uncertain).await?;
-        Res::decode(response).map_err(|error| {
-            let why = format!("cannot decode the response: {error}");
-            match method.info.effect {
-                Effect::Read => ClientError::Unavailable { why, overloaded: false },
-                _ => ClientError::OutcomeUnknown { why },
-            }
-        })
+    ) -> Result<Res, ClientError> {
+        let mut request = Payload::of(&command);
+        if !self.shared.combines_calls {
+            request = Payload::alone(request.unary);
+        }
+        decode(method.info, self.call_encoded(method.info, request, uncertain).await?)
     }
 
     /// Calls a unary method with an encoded request, and returns the encoded response. It is for
     /// proxies. The effect of `method` must be that of this request, because it decides about retries.
     pub async fn relay(&self, method: MethodInfo, request: Bytes) -> Result<Bytes, ClientError> {
-        self.call_encoded(method, request, None).await
+        self.call_encoded(method, Payload::alone(request), None).await
     }
 
     /// Makes all attempts of a call. The messages are encoded, so that the compiler generates this
@@ -82,13 +84,10 @@ impl Client {
     async fn call_encoded(
         &self,
         method: MethodInfo,
-        request: Bytes,
+        request: Payload,
         mut uncertain: Option<String>,
     ) -> Result<Bytes, ClientError> {
         let MethodInfo { path, effect, .. } = method;
-        if let (Effect::Once, Some(why)) = (effect, &uncertain) {
-            return Err(ClientError::OutcomeUnknown { why: why.clone() });
-        }
         let deadline = Instant::now() + self.timeout;
         let mut rotation = self.rotation();
         // Whether all endpoints that answered were overloaded.
@@ -99,9 +98,8 @@ impl Client {
                 break;
             }
             let mut gives_up = false;
-            let message = Request::new(request.clone());
             let requested_pause =
-                match self.attempt_next(method, &mut rotation, message, deadline).await {
+                match self.attempt_next(method, &mut rotation, &request, deadline).await {
                     Ok(response) => {
                         rotation.answered();
                         return Ok(response);
@@ -176,18 +174,19 @@ impl Client {
         &self,
         MethodInfo { path, effect, .. }: MethodInfo,
         rotation: &mut EndpointRotation,
-        request: Request<Bytes>,
+        request: &Payload,
         deadline: Instant,
     ) -> Result<Bytes, AttemptError> {
         rotation.find(effect, deadline).await?;
         let left = deadline.saturating_duration_since(Instant::now());
         if effect == Effect::Once {
-            return self.attempt(path, rotation.endpoint(), request, left).await;
+            return Box::pin(send_unary(path, rotation.endpoint(), request.unary.clone(), left))
+                .await;
         }
         // An idempotent call divides its time among the endpoints of a round, since one of them may
         // be cut off from the others.
         let time_limit = (left / rotation.untried()).min(self.shared.attempt_timeout);
-        let attempt = pin!(self.attempt(path, rotation.endpoint(), request, time_limit));
+        let attempt = pin!(batch::send(path, rotation.endpoint(), request, time_limit));
         rotation.abort_if_silent(attempt).await
     }
 
@@ -203,28 +202,11 @@ impl Client {
         Req: Message,
         Res: Message + Default,
     {
-        let request = Request::new(request.encode_to_vec().into());
-        let response = self.attempt(method.info.path, endpoint, request, time_limit).await?;
+        let request = request.encode_to_vec().into();
+        let response = send_unary(method.info.path, endpoint, request, time_limit).await?;
         Res::decode(response).map_err(|error| AttemptError::Uncertain {
             why: format!("cannot decode the response: {error}"),
         })
-    }
-
-    /// Makes one attempt of a call with encoded messages.
-    async fn attempt(
-        &self,
-        path: &'static str,
-        endpoint: &NamedChannel,
-        mut request: Request<Bytes>,
-        time_limit: Duration,
-    ) -> Result<Bytes, AttemptError> {
-        request.set_timeout(time_limit);
-        add_token(endpoint, &mut request);
-        let path = PathAndQuery::from_static(path);
-        call_endpoint(endpoint, time_limit, async |grpc| {
-            grpc.unary(request, path, BytesCodec).await
-        })
-        .await
     }
 
     /// Sends a request to an endpoint, and returns the stream of its responses.
@@ -260,6 +242,31 @@ impl Client {
         let mut rng = guard(&self.shared.rng);
         pause * rng.random_range(50..150) / 100
     }
+}
+
+/// Sends an encoded request to one endpoint, once.
+pub(super) async fn send_unary(
+    path: &'static str,
+    endpoint: &NamedChannel,
+    request: Bytes,
+    time_limit: Duration,
+) -> Result<Bytes, AttemptError> {
+    let mut request = Request::new(request);
+    request.set_timeout(time_limit);
+    add_token(endpoint, &mut request);
+    let path = PathAndQuery::from_static(path);
+    call_endpoint(endpoint, time_limit, async |grpc| grpc.unary(request, path, BytesCodec).await)
+        .await
+}
+
+fn decode<Res: Message + Default>(method: MethodInfo, response: Bytes) -> Result<Res, ClientError> {
+    Res::decode(response).map_err(|error| {
+        let why = format!("cannot decode the response: {error}");
+        match method.effect {
+            Effect::Read => ClientError::Unavailable { why, overloaded: false },
+            _ => ClientError::OutcomeUnknown { why },
+        }
+    })
 }
 
 /// Adds the client's access token to a request, if it has one.

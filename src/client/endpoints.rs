@@ -20,6 +20,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
+use super::batch::Batches;
 use super::saved_members::{Members, SavedMembers};
 use super::{ClientError, TokenFile, UNIX_SCHEME};
 
@@ -34,13 +35,15 @@ pub(super) struct NamedChannel {
     pub channel: Channel,
     /// The access token for this connection. Without TLS there is none.
     pub token: Option<TokenFile>,
+    pub batches: Batches,
     /// The time of the last response. `None` before the first one, and after a failure.
     answered: Mutex<Option<Instant>>,
 }
 
 impl NamedChannel {
     pub fn new(name: String, channel: Channel, token: Option<TokenFile>) -> Arc<NamedChannel> {
-        Arc::new(NamedChannel { name, channel, token, answered: Mutex::default() })
+        let (batches, answered) = Default::default();
+        Arc::new(NamedChannel { name, channel, token, batches, answered })
     }
 
     /// Records whether a request to this endpoint got a response.

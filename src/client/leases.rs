@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use portwarden_proto::{methods, v1};
 
+use super::batch::Command;
 use super::{Client, ClientError, Listing};
 
 impl Client {
@@ -60,6 +61,6 @@ impl Client {
         lease: u64,
     ) -> Result<v1::AttachResponse, ClientError> {
         let request = v1::AttachRequest { name: name.into(), token, version, lease };
-        self.call(methods::ATTACH, request).await
+        self.call_command(methods::ATTACH, Command::Attach(request)).await
     }
 }

@@ -66,9 +66,13 @@
 //! is wrong, because a wrong token never becomes valid again. A wrong version is not conclusive,
 //! because the uncertain attempt may itself have changed the version.
 //!
+//! # Many calls
+//!
+//! Concurrent calls of a client and its clones share requests automatically. So use one client for all tasks, and start
+//! independent calls together, for example with `futures::future::join_all`. A single call waits for nothing.
+//!
 //! # Longer-lived parts
 //!
-//! - [`Batcher`] sends the commands of many callers in shared requests.
 //! - [`Keeper`] keeps leases alive.
 //! - [`Keeper::wait_for`] waits in the queue until a request is granted.
 //! - [`Client::watch`] returns every change of the table, in order and without gaps.
@@ -77,7 +81,7 @@
 //! - [`Client::start_on`] starts an instance and replaces ports that turn out to be in use.
 
 mod backup;
-pub mod batch;
+mod batch;
 mod call;
 mod conflicts;
 mod discovery;
@@ -118,7 +122,7 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 pub use self::backup::{BackupError, BackupSummary};
-pub use self::batch::Batcher;
+use self::batch::Command;
 pub use self::conflicts::{NoPortLeft, StartAttempt, StartError};
 use self::endpoints::{Connect, Endpoints};
 pub use self::error::{ClientError, Refused};
@@ -162,6 +166,8 @@ pub struct Options {
     /// The file with the client's access token. It needs `tls` or a Unix socket, because others could
     /// read the token from an unencrypted TCP connection.
     pub token: Option<TokenFile>,
+    /// Lets concurrent calls share requests. Benchmarks turn it off to measure plain unary gRPC.
+    pub combines_calls: bool,
 }
 
 impl Default for Options {
@@ -174,6 +180,7 @@ impl Default for Options {
             seed: None,
             tls: None,
             token: None,
+            combines_calls: true,
         }
     }
 }
@@ -199,6 +206,7 @@ pub struct Client {
 struct Shared {
     endpoints: Mutex<Arc<Endpoints>>,
     attempt_timeout: Duration,
+    combines_calls: bool,
     rng: Mutex<StdRng>,
     /// The newest revision in any response; 0 before the first response.
     revision: AtomicU64,
@@ -289,6 +297,7 @@ impl Client {
         let shared = Shared {
             endpoints: Mutex::new(Arc::new(endpoints)),
             attempt_timeout: options.attempt_timeout,
+            combines_calls: options.combines_calls,
             rng: Mutex::new(rng),
             revision: AtomicU64::new(0),
         };
@@ -387,12 +396,13 @@ impl Client {
         let deadline = Instant::now() + self.timeout;
         let client = || self.with_timeout(deadline.saturating_duration_since(Instant::now()));
         let chosen = client().choose_uids(&mut request.claims).await?;
-        let mut answer = client().call(methods::ALLOCATE, request.clone()).await;
-        if chosen
+        let renewable = chosen.then(|| request.clone());
+        let mut answer = client().call_command(methods::ALLOCATE, Command::Allocate(request)).await;
+        if let Some(mut request) = renewable
             && let Err(ClientError::Refused(refused)) = &answer
             && self.renew_uids(&mut request.claims, refused)
         {
-            answer = client().call(methods::ALLOCATE, request).await;
+            answer = client().call_command(methods::ALLOCATE, Command::Allocate(request)).await;
         }
         self.record_revision(answer.as_ref().map_or(0, |answer| answer.revision));
         answer
@@ -484,7 +494,8 @@ impl Client {
             let (name, token, lease) = (name.clone(), *token, *lease);
             let request = v1::ConfirmRequest { name, token, version, lease, liveness };
             let left = deadline.saturating_duration_since(Instant::now());
-            async move { self.with_timeout(left).call_after(methods::CONFIRM, request, uncertain).await }
+            let (client, command) = (self.with_timeout(left), Command::Confirm(request));
+            async move { client.call_after(methods::CONFIRM, command, uncertain).await }
         };
         let failed = match confirm(held.version, None).await {
             Err(error) if error.code() == Some(Code::FailedPrecondition) => error,
@@ -520,7 +531,7 @@ impl Client {
         &self,
         request: v1::ConfirmRequest,
     ) -> Result<v1::ConfirmResponse, ClientError> {
-        self.call(methods::CONFIRM, request).await
+        self.call_command(methods::CONFIRM, Command::Confirm(request)).await
     }
 
     /// Releases the allocation with this name and token.
@@ -550,7 +561,7 @@ impl Client {
             Some(v1::release_request::Authority::Force(_)) => methods::FORCE_RELEASE,
             _ => methods::RELEASE,
         };
-        let answer = self.call(method, request).await?;
+        let answer = self.call_command(method, Command::Release(request)).await?;
         self.record_revision(answer.revision);
         Ok(answer)
     }
@@ -597,7 +608,7 @@ impl Client {
     ) -> Result<v1::ReportConflictResponse, ClientError> {
         let request =
             v1::ReportConflictRequest { name: name.into(), token, version, port, or_keep: false };
-        self.call(methods::REPORT_CONFLICT, request).await
+        self.call_command(methods::REPORT_CONFLICT, Command::ReportConflict(request)).await
     }
 
     /// Returns one allocation by name; `NOT_FOUND` if there is none. Without `read` the result is
@@ -607,7 +618,8 @@ impl Client {
         name: &str,
         read: Option<v1::ReadOptions>,
     ) -> Result<v1::GetResponse, ClientError> {
-        self.call(methods::GET, v1::GetRequest { name: name.into(), read }).await
+        let request = v1::GetRequest { name: name.into(), read };
+        self.call_command(methods::GET, Command::Get(request)).await
     }
 
     /// Returns all allocations that match the filters of the request, at one revision.

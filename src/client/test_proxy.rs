@@ -18,7 +18,6 @@ use portwarden_server::watch::WatchEnd;
 use prost::Message;
 use prost::bytes::Bytes;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::Status;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -42,8 +41,8 @@ pub struct Proxy {
     pub writes: Mutex<usize>,
     /// The number of requests with at least one read, after their delay.
     pub reads: Mutex<usize>,
-    /// Each request in flight holds a receiver.
-    pub in_flight: watch::Sender<()>,
+    /// The proxy denies this many batches as a whole.
+    pub batch_denials: Mutex<usize>,
 }
 
 impl Proxy {
@@ -56,7 +55,7 @@ impl Proxy {
             members: Mutex::default(),
             writes: Mutex::default(),
             reads: Mutex::default(),
-            in_flight: watch::Sender::new(()),
+            batch_denials: Mutex::default(),
         })
     }
 
@@ -88,7 +87,6 @@ impl Proxy {
         if method == methods::MEMBERS.info {
             return Ok(once(&*self.members.lock().unwrap()));
         }
-        let _in_flight = self.in_flight.subscribe();
         let delay = *self.delay.lock().unwrap();
         if !delay.is_zero() {
             sleep(delay).await;
@@ -105,6 +103,10 @@ impl Proxy {
 
     /// Forwards the commands that do not fail, and merges their results with the errors of the others.
     async fn relay_batch(&self, mut batch: v1::BatchRequest) -> Result<Responses, Status> {
+        if let left @ 1.. = &mut *self.batch_denials.lock().unwrap() {
+            *left -= 1;
+            return Err(Status::permission_denied("a reader cannot send batches"));
+        }
         let method_of = |command: &v1::BatchCommand| command.command.as_ref().unwrap().method();
         let methods: Vec<_> = batch.commands.iter().map(method_of).collect();
         *self.reads.lock().unwrap() += usize::from(methods.iter().any(|method| !method.writes()));

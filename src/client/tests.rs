@@ -23,11 +23,10 @@ use tokio::time::{Instant, advance, pause, resume, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::batch::{Answer, Command};
 use super::test_proxy::Proxy;
 use super::{
-    Batcher, Client, ClientError, ClientTls, Filter, Follow, FollowUpdate, Keeper, LeaseStatus,
-    Options, StartAttempt, StartError, TokenFile,
+    Client, ClientError, ClientTls, Filter, Follow, FollowUpdate, Keeper, LeaseStatus, Options,
+    StartAttempt, StartError, TokenFile,
 };
 
 const PATIENT: Duration = Duration::from_secs(60);
@@ -457,92 +456,101 @@ async fn no_attempt_starts_without_time_for_its_response() {
     assert!(matches!(refused, ClientError::Unavailable { overloaded: true, .. }), "{refused}");
 }
 
-/// Sixty commands wait for the end of an overload together, not one after the other.
 #[tokio::test]
-async fn overloaded_commands_are_sent_again_together() {
+async fn each_command_of_a_batch_has_its_own_result_and_retries() {
     let (proxy, address) = proxied().await;
-    let batcher = patient(&address).batcher();
-    let overloaded = CallError::Overloaded { retry_after: Duration::from_millis(500) };
-    let asked = |i: usize| {
-        let claims = vec![claim(&format!("b{i}"))];
-        Command::Allocate(v1::AllocateRequest { claims, ..Default::default() })
-    };
-    *proxy.failures.lock().unwrap() = vec![overloaded.clone(); 50].into();
-    let all = batcher.run((0..60).map(asked).collect());
-    let answers = timeout(PATIENT / 4, all).await.unwrap();
-    let name = |answer| match answer {
-        Ok(Answer::Allocate(granted)) => granted.allocations[0].name.clone(),
-        other => panic!("{other:?}"),
-    };
-    let names: Vec<_> = answers.into_iter().map(name).collect();
-    assert_eq!(names, (0..60).map(|i| format!("b{i}")).collect::<Vec<_>>());
-    assert_eq!(*proxy.writes.lock().unwrap(), 110);
-
-    let longer = CallError::Overloaded { retry_after: PATIENT };
-    *proxy.failures.lock().unwrap() = [vec![overloaded; 10], vec![longer; 10]].concat().into();
-    let all = batcher.run((100..110).map(asked).collect());
-    for answer in timeout(PATIENT, all).await.unwrap() {
-        let overloaded = matches!(answer, Err(ClientError::Unavailable { overloaded: true, .. }));
-        assert!(overloaded, "{answer:?}");
+    let client = patient(&address);
+    let overloaded = CallError::Overloaded { retry_after: Duration::from_millis(100) };
+    *proxy.failures.lock().unwrap() = vec![overloaded; 50].into();
+    let mut names: Vec<_> = (0..59).map(|i| format!("b{i}")).collect();
+    names.push("not a name".into());
+    let mut answers = join_all(names.iter().map(|name| client.allocate(vec![claim(name)]))).await;
+    assert_eq!(answers.pop().unwrap().unwrap_err().code(), Some(Code::InvalidArgument));
+    for (answer, name) in answers.into_iter().zip(names) {
+        assert_eq!(answer.unwrap().allocations[0].name, name);
     }
-    assert_eq!(*proxy.writes.lock().unwrap(), 130);
+    assert_eq!(*proxy.writes.lock().unwrap(), 110);
 }
 
 /// The node would refuse an oversized request as a whole.
 #[tokio::test]
 async fn large_batches_are_split_into_several_requests() {
-    let (_, address) = node().await;
-    let forced = |reason: String| {
-        let authority = Some(v1::release_request::Authority::Force(v1::Force { reason }));
-        Command::Release(v1::ReleaseRequest { name: "b".into(), authority, ..Default::default() })
-    };
-    let mut commands = vec![forced("r".repeat(10_000)); 250];
-    commands.push(forced("r".repeat(REQUEST_MAX_BYTES)));
-    let answers = patient(&address).batcher().run(commands).await;
+    let client = patient(&node().await.1);
+    let mut names = vec!["n".repeat(10_000); 250];
+    names.push("n".repeat(REQUEST_MAX_BYTES));
+    let answers = join_all(names.iter().map(|name| client.release(name, 1))).await;
     for (at, answer) in answers.into_iter().enumerate() {
-        let refused = answer.expect_err("its reason is too long").code();
+        let refused = answer.expect_err("its name is too long").code();
         let code = if at < 250 { Code::InvalidArgument } else { Code::OutOfRange };
         assert_eq!(refused, Some(code), "{at}");
     }
 }
 
-/// The node would wait for longer than the caller waits for the node.
+/// The other calls neither prolong a command, nor end with it.
 #[tokio::test]
 async fn command_in_a_batch_expires_with_its_caller() {
-    let (proxy, address) = cut_off_node().await;
-    let options = Options { attempt_timeout: Duration::from_secs(30), ..options() };
-    let client = Client::connect(vec![address], options).unwrap();
-    let batcher = client.with_timeout(Duration::from_millis(500)).batcher();
-    batcher.allocate(vec![claim("b")]).await.unwrap_err();
-    let cancelled = timeout(Duration::from_secs(15), proxy.in_flight.closed()).await;
-    cancelled.expect("the request must not last as long as an attempt can");
-    assert_eq!(*proxy.writes.lock().unwrap(), 0);
+    let (proxy, address) = proxied().await;
+    let client = patient(&address);
+    client.get("a", None).await.unwrap();
+    *proxy.delay.lock().unwrap() = Duration::from_secs(4);
+    let hasty = client.with_timeout(Duration::from_millis(500));
+    let calls = [(&client, "b"), (&client, "c"), (&hasty, "d"), (&client, "e")];
+    let answers = join_all(calls.map(|(client, name)| client.allocate(vec![claim(name)]))).await;
+    assert!(matches!(answers[..], [Ok(_), Ok(_), Err(ClientError::OutcomeUnknown { .. }), Ok(_)]));
+    assert_eq!(*proxy.writes.lock().unwrap(), 3);
+}
+
+#[tokio::test]
+async fn command_that_is_cancelled_in_an_open_batch_is_not_sent() {
+    let (proxy, address) = proxied().await;
+    let client = patient(&address);
+    client.get("a", None).await.unwrap();
+    let mut calls = ["b", "c", "d"].map(|name| Box::pin(client.allocate(vec![claim(name)])));
+    for call in &mut calls {
+        assert!(futures::poll!(call).is_pending());
+    }
+    let [alone, cancelled, shared] = calls;
+    drop(cancelled);
+    tokio::try_join!(alone, shared).unwrap();
+    assert_eq!(*proxy.writes.lock().unwrap(), 2);
+}
+
+#[tokio::test]
+async fn commands_of_a_denied_batch_are_sent_alone() {
+    let (proxy, address) = proxied().await;
+    let client = patient(&address);
+    client.get("a", None).await.unwrap();
+    *proxy.batch_denials.lock().unwrap() = 2;
+    for _ in 0..2 {
+        assert!(join_all((0..8).map(|_| client.get("a", None))).await.iter().all(Result::is_ok));
+    }
+    assert_eq!(*proxy.batch_denials.lock().unwrap(), 1, "the client tries only one batch");
 }
 
 /// Each task waits for its answer before it sends the next command.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_callers_share_requests() {
     let (proxy, address) = proxied().await;
-    let batcher = patient(&address).batcher();
-    let ask = |batcher: Batcher| async move {
+    let client = patient(&address);
+    let ask = |client: Client| async move {
         for _ in 0..20 {
-            let got = batcher.get("a").await.unwrap();
+            let got = client.get("a", None).await.unwrap();
             assert_eq!(got.allocation.unwrap().name, "a");
         }
     };
-    let all: JoinSet<()> = (0..32).map(|_| ask(batcher.clone())).collect();
+    let all: JoinSet<()> = (0..32).map(|_| ask(client.clone())).collect();
     timeout(Duration::from_secs(20), all.join_all()).await.unwrap();
     let requests = *proxy.reads.lock().unwrap();
     assert!((20..32 * 20 / 2).contains(&requests), "{requests}");
 }
 
 #[tokio::test]
-async fn batcher_without_a_node_fails_in_time() {
+async fn concurrent_calls_without_a_node_fail_in_time() {
     let given = Duration::from_secs(2);
-    let batcher = client(&[&unused_address().await]).with_timeout(given).batcher();
+    let client = client(&[&unused_address().await]).with_timeout(given);
     let all = (0..300).map(|i| {
-        let batcher = batcher.clone();
-        async move { batcher.allocate(vec![claim(&format!("b{i}"))]).await }
+        let client = client.clone();
+        async move { client.allocate(vec![claim(&format!("b{i}"))]).await }
     });
     // On a busy machine an attempt may time out before the connection is refused.
     let open = |e: &ClientError| {
@@ -822,14 +830,10 @@ async fn client_replaces_only_its_own_expired_uids() {
     assert_eq!(granted.allocations.len(), 2);
     assert_eq!(client.known_revision().await.unwrap(), granted.revision);
 
-    expire_uids(&proxy).await;
-    assert_eq!(client.batcher().allocate(vec![unnamed("d")]).await.unwrap().allocations.len(), 1);
-
     let own = v1::Claim { known_revision: known, ..claim("e") };
     for refused in [
         client.allocate(vec![own.clone()]).await.unwrap_err(),
         client.allocate(vec![own.clone(), unnamed("f")]).await.unwrap_err(),
-        client.batcher().allocate(vec![own]).await.unwrap_err(),
     ] {
         assert_eq!(refused.reason(), Some(portwarden_proto::Reason::UidExpired));
     }

@@ -3,7 +3,6 @@
 
 use std::process::Command;
 
-use portwarden_proto::v1::batch_command::Command::Allocate;
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::v1::port_request::Ports;
 use portwarden_proto::{Reason, v1};
@@ -85,7 +84,7 @@ fn batch_of_expensive_claims_is_spread_over_several_log_entries() {
             ports: vec![ports(Ports::Specific(9))],
             ..claim(&format!("claim-{number}"), "", 1)
         }];
-        Allocate(v1::AllocateRequest { claims, ..Default::default() })
+        client.allocate(claims)
     };
     runtime.block_on(async {
         let workers = (0..200).map(async |number| {
@@ -94,7 +93,7 @@ fn batch_of_expensive_claims_is_spread_over_several_log_entries() {
         });
         futures::future::join_all(workers).await;
         // The client retries the deferred claims, so each gets its real answer.
-        for result in client.batcher().run((0..256).map(hopeless).collect()).await {
+        for result in futures::future::join_all((0..256).map(hopeless)).await {
             assert_eq!(result.expect_err("no worker has port 9").reason(), Some(Reason::Capacity));
         }
     });

@@ -6,7 +6,6 @@ use std::process::Command;
 
 use itertools::Itertools as _;
 use portwarden_proto::v1;
-use portwarden_proto::v1::batch_command::Command::Allocate;
 
 use crate::agent::{allocate, confirm, wait_until_quarantined};
 use crate::run::{run_server, wait_until_bound, worker_here};
@@ -80,13 +79,9 @@ fn many_allocations_and_changes_leave_the_agent_small_and_reporting() {
     };
     let before = peak_resident_mib(agent.pid());
     runtime.block_on(async {
-        let flood = (0..8_000).map(|number| {
-            Allocate(v1::AllocateRequest { claims: share(number), ..Default::default() })
-        });
-        for chunk in &flood.chunks(200) {
-            for result in client.batcher().run(chunk.collect()).await {
-                result.expect("a share");
-            }
+        for chunk in &(0..8_000).chunks(200) {
+            let calls = chunk.map(|number| client.allocate(share(number)));
+            futures::future::try_join_all(calls).await.expect("the shares");
         }
         for number in 8_000..8_200 {
             let held = client.allocate(share(number)).await.expect("a share").allocations.remove(0);
