@@ -127,8 +127,14 @@ fn check_times(state: &State) -> Checked {
         let hopeless = state.allocations_after(None).find(is_hopeless).filter(|_| is_whole);
         ensure!(hopeless.is_none(), "{name} keeps GPUs idle behind an old holder");
     }
-    // No wake-up is missed: a scan of all heads grants nothing.
-    let events = rescanned(state).1.into_iter();
+    // No wake-up is missed: a scan of all heads grants nothing, as long as it moves no reservation. The best place of a
+    // reservation changes with the ages of the holders, so a move is due only at the next full minute.
+    let is_move = |event: &Event| {
+        let Event::RequestChanged(head) = event else { return false };
+        let old = state.request(head.name()).and_then(|old| old.reservation());
+        old.zip(head.reservation()).is_some_and(|(old, new)| !new.has_victims && old != new)
+    };
+    let events = rescanned(state).1.into_iter().take_while(|event| !is_move(event));
     match events.filter_map(|event| event.allocation().cloned()).find(|held| held.stop.is_none()) {
         Some(held) => Err(format!("{} waits, but a new scan grants it", held.name())),
         None => Ok(()),
