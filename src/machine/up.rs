@@ -28,7 +28,7 @@ use std::time::Duration;
 use portwarden_agent::AgentError;
 use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::host::probe::describe_owner;
-use portwarden_agent::host::{Host as _, Linux};
+use portwarden_agent::host::{Host as _, Linux, boot_id};
 use portwarden_client::Client;
 use portwarden_proto::v1;
 use portwarden_storage::DataDir;
@@ -143,6 +143,18 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     let (scope, dir) = (options.enforcement.enforce, Some(machine.data_dir.clone()));
     let agent = machine.agent(&client)?.enforcing(scope, dir).map_err(machine::agent_error)?;
     let agent = agent.run(stop_signals(1)?);
+    // No other machine can reach a node on loopback.
+    let only_node =
+        own.as_ref().filter(|_| machine.address().is_none()).map(|own| own.node.clone());
+    let (worker, boot_id) = (machine.worker().parse()?, boot_id()?);
+    let agent = async {
+        if let Some(node) = only_node
+            && let Err(error) = node.lose_earlier_boot(worker, &boot_id).await
+        {
+            warn!(%error, "cannot check for a reboot, so the worker may be ready later");
+        }
+        agent.await
+    };
     tokio::select! {
         ended = run_until_stopped(started, &machine, &client) => ended,
         failed = agent_failure(agent) => Err(failed),

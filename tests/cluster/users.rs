@@ -413,3 +413,20 @@ fn installed_unit_has_the_address_and_the_worker_that_override_the_file() {
     let held = machine.cli("alice", "allocate a --worker w2 --ports 1 -o json").ok();
     assert_eq!(held["address"], "127.0.0.1");
 }
+
+#[test]
+#[ignore = "needs root and ip"]
+fn single_machine_does_not_wait_for_its_agent_from_before_a_reboot() {
+    let machine = Machine::new(Host::new(), 2001);
+    machine.sh("root", "echo 0123456789abcdef0123456789abcdef >/etc/machine-id").ok();
+    machine.up("root", "--worker w1").terminate();
+    let random = "/proc/sys/kernel/random";
+    machine
+        .sh(
+            "root",
+            &format!("cat {random}/uuid >/tmp/boot && mount --bind /tmp/boot {random}/boot_id"),
+        )
+        .ok();
+    let _up = machine.up("root", "--worker-lost-after 1h");
+    machine.cli("alice", "run --ports 1 -- true").ok();
+}

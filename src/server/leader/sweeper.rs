@@ -133,6 +133,26 @@ impl Node {
         Ok(ReportAck { ignored, revision: state.revision, lost_after })
     }
 
+    /// Marks a worker as lost if its record has another boot than `boot_id`, so that a new agent can take it over at once.
+    ///
+    /// The caller must know that no other machine can reach the cluster. Otherwise that boot could be a running clone.
+    pub async fn lose_earlier_boot(
+        &self,
+        worker: WorkerName,
+        boot_id: &str,
+    ) -> Result<(), CallError> {
+        let deadline = Instant::now() + PROPOSE_TIMEOUT;
+        self.route(deadline).await?;
+        let state = self.read(deadline).await?;
+        let identity = state.worker(&worker).and_then(|worker| worker.spec.identity.as_ref());
+        if identity.is_some_and(|identity| identity.boot_id != boot_id) {
+            let by = Actor::Leader(self.leads().ok_or(CallError::NotLeader { leader: None })?);
+            let lost = Command::SetWorkerPhase { name: worker, phase: WorkerPhase::Lost, by };
+            self.propose(lost, deadline).await?;
+        }
+        Ok(())
+    }
+
     /// Proposes commands in the background.
     fn propose_in_background(&self, worker: WorkerName, commands: Vec<Command>) {
         if commands.is_empty() {
