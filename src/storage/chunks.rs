@@ -21,7 +21,10 @@ use super::record::LogRecord;
 
 /// Largest value that is written to sled, in bytes. sled stores a page in a separate file if it exceeds
 /// a quarter of a segment, which is 128 KiB. A page has up to 17 values, or 20 after a merge.
-const CHUNK_BYTES: usize = 6 << 10;
+///
+/// The size also bounds the memory: whatever its capacity, each of the 256 shards of sled's cache keeps
+/// a few pages. With values of 6 KiB, a cache of 8 MiB took 37 MB.
+const CHUNK_BYTES: usize = 2 << 10;
 
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 2 + 4 + 4 + 8 + 8;
