@@ -80,6 +80,7 @@ impl WorkerView {
 /// Converts an allocation into an entry of the view.
 fn entry(mut held: v1::Allocation) -> (String, Arc<v1::Allocation>) {
     held.labels = held.labels.remove_entry(PRIVATE_LABEL).into_iter().collect();
+    held.gpus.shrink_to_fit();
     (held.name.clone(), Arc::new(held))
 }
 

@@ -20,9 +20,12 @@ use crate::state::State;
 /// The name and the limit of each amount in a [`Footprint`].
 const LIMITS: [(&str, usize); 3] = [
     ("allocations and waiting claims", ACCOUNT_OBJECTS_MAX),
-    ("bytes in names, labels and selectors", ACCOUNT_MAX_BYTES),
+    ("bytes in claims and their labels", ACCOUNT_MAX_BYTES),
     ("leases", ACCOUNT_OBJECTS_MAX),
 ];
+
+/// An estimate of the memory for the fixed parts of a claim, its allocation and their indexes.
+pub(crate) const CLAIM_BYTES: usize = 1400;
 
 /// An amount for each of the [`LIMITS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -32,7 +35,8 @@ impl Footprint {
     pub const LEASE: Footprint = Footprint([0, 0, 1]);
 
     pub fn of(claims: &[Arc<Claim>]) -> Footprint {
-        Footprint([claims.len(), claims.iter().map(|claim| claim.data_bytes()).sum(), 0])
+        let bytes = claims.iter().map(|claim| CLAIM_BYTES + claim.data_bytes());
+        Footprint([claims.len(), bytes.sum(), 0])
     }
 }
 

@@ -76,7 +76,7 @@ pub const LEASES_MAX: usize = 1_000_000;
 pub const OPERATOR_RESERVE_DIVISOR: usize = 16;
 /// Most leases of an ordinary Unix account, and most of its allocations and waiting claims together.
 pub const ACCOUNT_OBJECTS_MAX: usize = 20_000;
-/// Most bytes in all claims of an ordinary Unix account, as [`Claim::data_bytes`](super::Claim) counts them.
+/// Most bytes in all claims of an ordinary Unix account, including an estimate for their fixed parts.
 pub const ACCOUNT_MAX_BYTES: usize = 32_000_000;
 /// Most allocations on one lease. When the lease ends, a single command handles all of them.
 pub const LEASE_ALLOCATIONS_MAX: usize = 4096;

@@ -112,6 +112,10 @@ impl<'a> QueueSearch<'a> {
         let view = self.view(worker, budget);
         let has_room = match &claim.gpus {
             Some(request) => usable_gpus(&view, request, budget).any(|gpu| view.has_room_on(gpu)),
+            // The last holder of a closing port could take it again.
+            None if self.state.feature_level >= LEVEL_KEPT_PORTS => {
+                view.pools.iter().any(|pool| pool.free_count() + pool.closing_count() > 0)
+            }
             None => view.free_ports() > 0,
         };
         has_room && worker.phase == WorkerPhase::Ready

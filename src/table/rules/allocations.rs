@@ -21,6 +21,27 @@ use crate::shortage::Lack;
 use crate::worker::{Worker, WorkerPhase};
 
 impl Change<'_> {
+    /// Finds an allocation whose holder may still change it.
+    ///
+    /// Each change invalidates the agent's evidence. So a holder could keep a preempted allocation for ever by changing it.
+    fn changeable_allocation(
+        &self,
+        name: &InstanceName,
+        token: Token,
+    ) -> Result<Arc<Allocation>, Refusal> {
+        let held = self.allocation_with_token(name, token)?;
+        check_not_released(&held)?;
+        match self.caller.filter(|caller| caller.is_limited_to_own()) {
+            Some(user) if held.overdue && held.preemption_grace().is_some() => {
+                Err(Refusal::Denied {
+                    caller: user.name.clone(),
+                    what: format!("can only release {name}, because the grace of its stop is over"),
+                })
+            }
+            _ => Ok(held),
+        }
+    }
+
     /// Marks an allocation as `Bound`, and stores the liveness handle and the lease if there are any. This also
     /// revives a `Lingering` allocation.
     pub(crate) fn confirm(
@@ -31,8 +52,7 @@ impl Change<'_> {
         liveness: Option<&Liveness>,
         lease: Option<LeaseId>,
     ) -> Result<Outcome, Refusal> {
-        let held = self.allocation_with_token(name, token)?;
-        check_not_released(&held)?;
+        let held = self.changeable_allocation(name, token)?;
         let changes_nothing = held.phase == Phase::Bound
             && (liveness.is_none() || liveness == held.liveness.as_deref())
             && (lease.is_none() || lease == held.lease);
@@ -70,8 +90,7 @@ impl Change<'_> {
         version: Revision,
         lease: Option<LeaseId>,
     ) -> Result<Outcome, Refusal> {
-        let held = self.allocation_with_token(name, token)?;
-        check_not_released(&held)?;
+        let held = self.changeable_allocation(name, token)?;
         if held.phase == Phase::Lingering {
             let reason = held.reason.as_deref().unwrap_or_default().into();
             return Err(Refusal::Lingers { name: name.clone(), reason });
@@ -118,8 +137,7 @@ impl Change<'_> {
         port: Port,
         or_keep: bool,
     ) -> Result<Outcome, Refusal> {
-        let held = self.allocation_with_token(name, token)?;
-        check_not_released(&held)?;
+        let held = self.changeable_allocation(name, token)?;
         let number = port.get();
         let swapped = ChangeKind::Swapped { port: number };
         let last_from = held.last_change.as_ref().map_or(Revision(0), |last| last.from);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use portwarden_identity::{Principal, Role, Scope};
 
 use super::*;
+use crate::footprint::CLAIM_BYTES;
 use crate::limits::{ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, LABEL_VALUE_MAX_BYTES, LABELS_MAX};
 use crate::rules::change::Change;
 
@@ -67,7 +68,7 @@ fn bytes_of_labels_are_limited() {
     let large = |i| Claim { labels: labels.clone(), ..claim(&format!("a{i:05}"), "w").count(1) };
     let state = &mut Table::with_ports(60_000).state;
     let count = accepted(state, &origin_of("unix:ann"), |i| allocate(&[large(i)]));
-    assert_eq!(count, ACCOUNT_MAX_BYTES / large(0).data_bytes());
+    assert_eq!(count, ACCOUNT_MAX_BYTES / (CLAIM_BYTES + large(0).data_bytes()));
 }
 
 #[test]
@@ -108,4 +109,18 @@ fn adoptions_stay_within_the_quota_except_after_a_restore() {
     t.apply_from(&ann, submit(&adoption("preemptible", 2), preemptible)).unwrap();
     t.state = t.state.restored(Millis(0));
     t.apply_from(&ann, second).unwrap();
+}
+
+#[test]
+fn holder_cannot_change_a_preempted_allocation_after_its_grace() {
+    let (mut t, ann) = (Table::with_ports(40_000), origin_of("unix:ann"));
+    let (lease, preemptible) = (t.lease(), Terms { preemptible: true, ..Terms::default() });
+    t.apply_from(&ann, submit(&[claim("hog", "w").count(1)], preemptible)).unwrap();
+    let token = Token(t.state.revision.0);
+    t.ok(submit(&[claim("next", "w").count(1)], waiting(lease)));
+    settle(&mut t.state, &ORIGIN);
+    t.apply_from(&ann, confirm("hog", token, 0)).unwrap();
+    t.ok(mark_overdue("hog", token));
+    assert!(matches!(t.apply_from(&ann, confirm("hog", token, 0)), Err(Refusal::Denied { .. })));
+    t.apply_from(&ann, release("hog", token)).unwrap();
 }

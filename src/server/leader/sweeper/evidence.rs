@@ -63,7 +63,7 @@
 //! - A process that is alive while its port is closed counts as drift. The allocation is never reclaimed for that.
 //! - An allocation without a lease is *unprovable* if it shows no sign of life for `zombie_after`, and no rule applies
 //!   to it. Only a release can end it, so `status` names it.
-//! - A sample leads to at most [`COMMANDS_MAX`] reclaims for each owner, and as many commands of each other kind.
+//! - A sample leads to at most [`RECLAIMS_MAX`] reclaims for each owner, and [`COMMANDS_MAX`] commands of each other kind.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -105,9 +105,10 @@ const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of earlier agent processes of a worker that are remembered. They show whether an old agent still runs
 /// beside its successor.
 const FORMER_RUNS: usize = 4;
-/// Maximum number of commands of one kind that follow from one sample. The next samples lead to the rest. Reclaims count
-/// for each owner, so the allocations of one cannot delay those of the others.
+/// Maximum number of commands of one kind that follow from one sample. The next samples lead to the rest.
 pub(super) const COMMANDS_MAX: usize = 64;
+/// The same for reclaims. They count for each owner, so the allocations of one cannot delay those of the others.
+pub(super) const RECLAIMS_MAX: usize = 1024;
 
 /// A report of an agent about its worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -640,7 +641,7 @@ impl WorkerEvidence {
                 Proof::For(span) => now.duration_since(streak.since) >= span,
             };
             let reclaims = reclaims_of.entry(&held.granted_by).or_default();
-            if proven && *reclaims < COMMANDS_MAX {
+            if proven && *reclaims < RECLAIMS_MAX {
                 *reclaims += 1;
                 let (identity, seen) = (sample.identity.clone(), sample.revision);
                 commands.push(Command::Reclaim {

@@ -14,7 +14,7 @@ use portwarden_table::{
     ReclaimReason, ReleaseReason, State, Token, Uid, WorkerSpec, apply,
 };
 
-use super::evidence::{COMMANDS_MAX, GPU_OVERHEAD_BYTES, InUse};
+use super::evidence::{COMMANDS_MAX, GPU_OVERHEAD_BYTES, InUse, RECLAIMS_MAX};
 use super::samples::{Sweeper, Sweeps};
 use super::usage::IDLE_MARK_DELAY;
 use super::*;

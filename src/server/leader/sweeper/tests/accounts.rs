@@ -47,7 +47,7 @@ async fn preemptible_allocation_stays_while_its_instance_may_run() {
 #[tokio::test(start_paused = true)]
 async fn reclaims_of_one_account_do_not_delay_those_of_another() {
     let mut s = Scene::new();
-    let flood = (0..=COMMANDS_MAX).map(|i| ("unix:ann", format!("a{i}")));
+    let flood = (0..=RECLAIMS_MAX).map(|i| ("unix:ann", format!("a{i}")));
     for (user, name) in flood.chain([("unix:bob", "b".into())]) {
         let claim = make::claim(&name, "w").gpus(GpuChoice::Count(1, GpuShare::MemoryBytes(1)));
         apply(&mut s.state, &make::origin_of(user), &make::allocate(&[claim]));
