@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::HeaderMap;
+use tonic::codegen::http::{HeaderMap, HeaderValue, Response};
 
 use super::errors;
 use super::large_responses::acquire_before;
@@ -106,6 +106,24 @@ impl CallBudget {
     pub fn count_response<B>(&self, body: B, permits: ResponsePermits) -> ResponseBody<B> {
         ResponseBody { body, budget: self.0.clone(), permits }
     }
+}
+
+/// If the response is an error, counts it until it has been sent.
+pub(super) fn count_error(
+    budget: &Arc<ConnectionBudget>,
+    mut response: Response<Body>,
+) -> Response<Body> {
+    if !response.status().is_success() {
+        let budget = CallBudget(Some(budget.clone()));
+        return response.map(|body| Body::new(budget.count_response(body, Default::default())));
+    }
+    // An error of gRPC has only headers. HPACK does not keep a sensitive one, so it is dropped when it is sent.
+    if let Some(code) = response.headers_mut().get_mut(Status::GRPC_STATUS) {
+        let counted = budget.count_unsent(Bytes::copy_from_slice(code.as_bytes()), ());
+        *code = HeaderValue::from_maybe_shared(counted).expect("these are the bytes of a header");
+        code.set_sensitive(true);
+    }
+    response
 }
 
 fn overloaded() -> Status {

@@ -8,6 +8,7 @@
 //! - At most [`LARGE_PER_CONNECTION_MAX`](portwarden_net::budget::LARGE_PER_CONNECTION_MAX) calls of one
 //!   connection are in this queue, or have a response that is not sent yet. Its other calls wait
 //!   outside, so a client that requests a thousand pages at once delays other clients only a little.
+//! - An ordinary Unix account has only one call in this queue, whatever its method is.
 //! - A waiting call holds no view of the table, because a view keeps all data in memory that
 //!   changes meanwhile. The call takes the newest view when its turn comes.
 
@@ -17,6 +18,8 @@ use portwarden_runtime::blocking;
 use portwarden_server::{CallError, Deadline, RETRY_AFTER};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout_at;
+
+use crate::account::Account;
 
 /// Maximum number of large responses that a node builds concurrently.
 pub const LARGE_AT_ONCE_MAX: usize = 2;
@@ -28,6 +31,7 @@ pub(super) struct Builders(Arc<Semaphore>);
 /// The permit to build one large response.
 pub(super) struct Turn {
     _permit: OwnedSemaphorePermit,
+    _place: Option<OwnedSemaphorePermit>,
 }
 
 impl Default for Builders {
@@ -39,7 +43,11 @@ impl Default for Builders {
 impl Builders {
     /// Waits for a permit. Returns [`CallError::Overloaded`] at the deadline.
     pub async fn turn(&self, deadline: Deadline) -> Result<Turn, CallError> {
-        Ok(Turn { _permit: acquire_before(&self.0, deadline).await? })
+        let _place = match Account::current().share() {
+            Some(share) => Some(acquire_before(&share.builder, deadline).await?),
+            None => None,
+        };
+        Ok(Turn { _place, _permit: acquire_before(&self.0, deadline).await? })
     }
 
     /// Waits for a permit, and then runs `work` as [`Turn::run`] does.

@@ -18,6 +18,7 @@
 //! [`errors`] converts a failure into a status with details for programs. [`large_responses`] are built outside the
 //! async runtime. [`startup`] starts a node with all its listeners.
 
+mod account;
 mod address;
 mod api;
 mod authentication;

@@ -21,3 +21,5 @@ pub const BATCH_RESPONSE_MAX_BYTES: usize = 32 << 20;
 pub const CALLS_IN_FLIGHT_MAX: usize = 16_384;
 /// Additional capacity for calls with [`Priority::Urgent`](portwarden_proto::methods::Priority).
 pub const URGENT_CALLS_MAX: usize = 4_096;
+/// The results of one batch of an ordinary Unix account stop at this size. Its client retries the other commands.
+pub const ACCOUNT_BATCH_RESPONSE_MAX_BYTES: usize = 1 << 20;

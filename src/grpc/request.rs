@@ -14,7 +14,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures::TryFutureExt as _;
 use http_body::Body as _;
 use portwarden_net::connections::{Caller, ConnectInfo};
+use portwarden_net::turns::Turns;
 use portwarden_proto::{BytesCodec, methods, v1};
+use portwarden_server::RETRY_AFTER;
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 use tonic::Status;
@@ -27,9 +29,11 @@ use tonic::transport::server::Connected;
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt as _, service_fn};
 
-use super::bodies::{CallBudget, EndingBody};
+use super::account::Account;
+use super::bodies::{CallBudget, EndingBody, count_error};
 use super::call::Call;
 use super::deadline::timeout_of;
+use super::errors;
 use super::handler::Handler;
 use super::json::{self, WebAccess};
 use super::limits::{BATCH_RESPONSE_MAX_BYTES, REQUEST_MAX_BYTES, RESPONSE_MAX_BYTES};
@@ -41,6 +45,8 @@ pub(super) struct Router {
     pub web: WebAccess,
     /// The standard services of gRPC: health checks and reflection.
     pub standard: Routes,
+    /// The connections of all unknown clients share these turns.
+    pub unknown_clients: Turns,
 }
 
 /// The client of one connection. All requests of the connection share this value.
@@ -59,6 +65,17 @@ impl Client {
         let caller = caller.cloned().unwrap_or(Caller::Unchecked);
         Client { caller, connection: connection.cloned() }
     }
+
+    /// Whether the client has shown neither a certificate nor a valid access token so far.
+    pub fn is_unknown(&self) -> bool {
+        self.caller == Caller::Anonymous
+            && self.connection.as_ref().is_some_and(|it| !it.is_proven())
+    }
+
+    /// Whether the client is an ordinary Unix user.
+    pub fn is_account(&self) -> bool {
+        self.connection.is_some() && self.caller.is_account()
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,6 +87,25 @@ enum Protocol {
 }
 
 impl Router {
+    /// Serves one HTTP request of an ordinary Unix account within the share of that account (decision 32).
+    pub async fn respond_to_account(
+        &self,
+        client: &Client,
+        request: Request<Body>,
+    ) -> Response<Body> {
+        let connection = client.connection.as_ref().expect("an account has a connection");
+        // The account is the caller of its connection, even if a request has an access token or is malformed.
+        connection.set_proven(&client.caller);
+        let budget = connection.budget();
+        let share = budget.account_share().expect("the caller is an account");
+        let Ok(_request) = share.requests.try_acquire() else {
+            budget.close();
+            return errors::overloaded(RETRY_AFTER).into_http();
+        };
+        let respond = async { Box::pin(self.respond(client, request)).await };
+        count_error(budget, Account(Some(budget.clone())).run(respond).await)
+    }
+
     /// Serves one HTTP request.
     ///
     /// Unary gRPC calls are by far the most frequent ones. The futures of all others are boxed, so that the future of
@@ -165,8 +201,8 @@ impl Router {
                 grpc(BytesCodec, max_bytes).unary(serve, request).await
             }
             Protocol::Json => {
-                let (body, serve) = (request.into_body(), |message| serve(message));
-                Box::pin(json::unary(api, path, &call, body, serve)).await?
+                let serve = |message| serve(message).map_ok(|data| Account::current().count(data));
+                Box::pin(json::unary(api, path, &call, request.into_body(), serve)).await?
             }
             Protocol::Targets => {
                 let (uri, list) = (request.uri().clone(), |message| serve(message));

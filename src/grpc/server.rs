@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -68,7 +68,8 @@ pub(super) async fn serve<Io, E>(
 where
     Io: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    let router = Arc::new(Router { services, web, standard: standard_services(readiness)? });
+    let standard = standard_services(readiness)?;
+    let router = Arc::new(Router { services, web, standard, unknown_clients: Default::default() });
     let connections = GracefulShutdown::new();
     // The listener closes at the end of this statement, so new clients are refused during the wait below.
     incoming
@@ -90,16 +91,19 @@ where
 {
     let client = Client::of(&io);
     let server = http_server(client.connection.as_ref().is_some_and(|c| c.has_agreed_on_http2));
-    let shared = Arc::new((router, client));
+    let client = Arc::new(client);
+    let shared = (router.clone(), client.clone());
     let service = service_fn(move |request: Request<Incoming>| {
-        let (shared, request) = (shared.clone(), request.map(Body::new));
-        // Without the box, hyper and tokio would copy this large future several times.
-        Box::pin(async move {
-            let (router, client) = &*shared;
-            Ok::<_, Infallible>(router.respond(client, request).await)
-        })
+        let ((router, client), request) = (shared.clone(), request.map(Body::new));
+        // Without the boxes, hyper and tokio would copy these large futures several times.
+        let response = match client.is_account() {
+            true => async move { router.respond_to_account(&client, request).await }.boxed(),
+            false => async move { router.respond(&client, request).await }.boxed(),
+        };
+        response.map(Ok::<_, Infallible>)
     });
-    if let Err(error) = shutdown.watch(server.serve_connection(TokioIo::new(io), service)).await {
+    let connection = shutdown.watch(server.serve_connection(TokioIo::new(io), service)).boxed();
+    if let Err(error) = router.unknown_clients.run_while(|| client.is_unknown(), connection).await {
         tracing::debug!(%error, "the connection of a client failed");
     }
 }

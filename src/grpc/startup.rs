@@ -17,7 +17,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::serve::ListenerExt as _;
@@ -30,6 +30,7 @@ use portwarden_net::connections::{
     self, Caller, Connection, Entrance, Kind, local_incoming, tcp_incoming,
 };
 use portwarden_net::tls::{NodeTls, ServerTls};
+use portwarden_net::turns::Turns;
 use portwarden_proto::{Precondition, methods, v1};
 use portwarden_server::{LocalCalls as _, Node, NodeConfig, StartError, formation, telemetry};
 use portwarden_storage::bootstrap_secret;
@@ -435,7 +436,13 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
         };
         async move { response }
     };
-    axum::Router::new().route("/readyz", get(ready)).route("/metrics", get(render))
+    // Any local user can reach this listener, and must not delay the other ones.
+    let turns = Arc::new(Turns::default());
+    let in_turns = from_fn(move |request: Request, next: Next| {
+        let turns = turns.clone();
+        async move { turns.run(next.run(request)).await }
+    });
+    axum::Router::new().route("/readyz", get(ready)).route("/metrics", get(render)).layer(in_turns)
 }
 
 /// Checks the host of a request if the HTTP listener has known `names`, and counts the response.

@@ -37,6 +37,7 @@ use tracing::warn;
 
 use super::connections::Caller;
 use super::pool::{CloseSignal, Slot};
+use super::turns::Turns;
 
 /// Maximum number of concurrent calls of one caller: half of those that the node can serve.
 pub const CALLS_PER_CALLER_MAX: usize = 8_192;
@@ -66,6 +67,8 @@ pub const HELD_MAX: usize = 65_536;
 pub const UNSENT_MAX_BYTES: usize = 256 << 20;
 /// The same limit for an ordinary Unix account, whose small responses count too.
 pub const UNSENT_PER_ACCOUNT_MAX_BYTES: usize = 32 << 20;
+/// Maximum number of unanswered requests of an ordinary Unix account. A further one closes its connection.
+pub const REQUESTS_PER_ACCOUNT_MAX: usize = 4_096;
 /// An estimate of the memory that the HTTP library needs for a stream with a small response.
 const STREAM_BYTES: usize = 2 << 10;
 /// An ordinary Unix account has this part of the limits of a caller.
@@ -120,6 +123,16 @@ struct CallerBudget {
     streams: Arc<Semaphore>,
     /// Changes only under the lock of [`NodeBudget::unsent`].
     unsent_bytes: AtomicUsize,
+    share: AccountShare,
+}
+
+/// The limits that only an ordinary Unix account has.
+pub struct AccountShare {
+    /// Each request holds a permit, also one that will be refused.
+    pub requests: Semaphore,
+    pub turns: Turns,
+    /// The one place of the account in the queue for building large responses.
+    pub builder: Arc<Semaphore>,
 }
 
 impl Default for CallerBudget {
@@ -133,6 +146,11 @@ impl Default for CallerBudget {
             large_responses: Arc::new(Semaphore::new(LARGE_PER_CALLER_MAX)),
             streams: Arc::new(Semaphore::new(WATCHES_PER_CALLER_MAX)),
             unsent_bytes: AtomicUsize::new(0),
+            share: AccountShare {
+                requests: Semaphore::new(REQUESTS_PER_ACCOUNT_MAX),
+                turns: Turns::default(),
+                builder: Arc::new(Semaphore::new(1)),
+            },
         }
     }
 }
@@ -189,6 +207,11 @@ impl ConnectionBudget {
 
     fn caller(&self) -> &CallerBudget {
         self.caller.get_or_init(Arc::default)
+    }
+
+    /// `None` unless the connection belongs to an ordinary Unix account.
+    pub fn account_share(&self) -> Option<&AccountShare> {
+        self.account.get().map(|account| &account.share)
     }
 
     /// The number of connections that the caller has.

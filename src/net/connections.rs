@@ -326,6 +326,11 @@ pub enum Caller {
 }
 
 impl Caller {
+    /// Whether the caller is an ordinary Unix user.
+    pub fn is_account(&self) -> bool {
+        self.principal().is_some_and(|caller| caller.is_limited_to_own())
+    }
+
     /// Returns the identity of a known caller.
     pub fn principal(&self) -> Option<&Arc<Principal>> {
         match self {
@@ -405,10 +410,11 @@ impl OpenConnection {
     }
 
     fn set_proven(&self, caller: &Caller, certificate: Option<&CertificateId>) {
-        if self.is_proven.swap(true, Ordering::Relaxed) {
+        if self.is_proven.load(Ordering::Acquire) {
             return;
         }
         self.budget.set_caller(caller, certificate.map_or("", |id| &id.name));
+        self.is_proven.store(true, Ordering::Release);
         let is_within_share = self.budget.connections_of_caller() <= self.slot.share();
         if self.kind != Kind::Http && is_within_share {
             self.slot.keep();
@@ -445,6 +451,10 @@ impl ConnectInfo {
     pub fn set_proven(&self, caller: &Caller) {
         self.open.set_proven(caller, self.certificate.as_ref());
         self.carrier.iter().for_each(|carrier| carrier.set_proven(&carrier.caller));
+    }
+
+    pub fn is_proven(&self) -> bool {
+        self.open.is_proven.load(Ordering::Acquire)
     }
 
     pub fn budget(&self) -> &Arc<ConnectionBudget> {
@@ -536,8 +546,7 @@ impl Connection {
 
     /// Lifts the deadline for authentication if the connection has authenticated since. Returns whether it did.
     fn takes_proof(&mut self) -> bool {
-        let is_proven = self.info.open.is_proven.load(Ordering::Relaxed);
-        if self.prove_until.is_none() || !is_proven {
+        if self.prove_until.is_none() || !self.info.is_proven() {
             return false;
         }
         self.prove_until = None;

@@ -79,9 +79,10 @@ impl Drop for Running<'_> {
 }
 
 /// The source for which a connection counts: an IPv4 address, or the /64 network of an IPv6 address. A host can use
-/// all addresses of its network.
+/// all addresses of its network, and a local user all loopback addresses.
 pub(super) fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
+        address if address.is_loopback() => Ipv6Addr::LOCALHOST.into(),
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,
     }

@@ -2,7 +2,7 @@
 //!
 //! - [`connections`] accepts connections and limits their number. `handshakes` and [`pool`] decide which connection must
 //!   close when there are too many.
-//! - [`budget`] limits how much of a node one caller can use.
+//! - [`budget`] limits how much of a node one caller can use, and [`turns`] its share of the processor.
 //! - [`tls`] accepts TLS connections, identifies callers by their certificates, and signs certificates.
 //! - [`relay`] carries the connections of Unix users from their machine to a node.
 //! - [`request_id`] keeps the id of the current request, for the logs.
@@ -14,6 +14,7 @@ pub mod pool;
 pub mod relay;
 pub mod request_id;
 pub mod tls;
+pub mod turns;
 
 /// Returns the host in `host:port`, without the brackets of an IPv6 address.
 pub fn host_of(address: &str) -> &str {

@@ -141,16 +141,29 @@ pub fn channel_to(
 pub fn unix_channel(endpoint: &Endpoint, path: PathBuf) -> Channel {
     let connector = service_fn(move |_: Uri| {
         let path = path.clone();
-        async move {
-            let stream = UnixStream::connect(path).await.map_err(|error| match error.kind() {
-                // Both mean that no process listens there.
-                io::ErrorKind::NotFound => io::ErrorKind::ConnectionRefused.into(),
-                _ => error,
-            })?;
-            Ok::<_, io::Error>(TokioIo::new(Coalesced::new(stream)))
-        }
+        async move { Ok::<_, io::Error>(TokioIo::new(Coalesced::new(connect_unix(path).await?))) }
     });
     endpoint.connect_with_connector_lazy(connector)
+}
+
+async fn connect_unix(path: PathBuf) -> io::Result<UnixStream> {
+    match UnixStream::connect(&path).await {
+        // Both errors mean that no process listens there.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(io::ErrorKind::ConnectionRefused.into())
+        }
+        // The backlog is full. The kernel queues only blocking calls, so a flood would win against each retry. The
+        // thread is not one of the runtime, whose shutdown would wait for it.
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            let (done, connected) = tokio::sync::oneshot::channel();
+            let connect = move || done.send(std::os::unix::net::UnixStream::connect(path));
+            std::thread::Builder::new().spawn(connect)?;
+            let stream = connected.await.map_err(io::Error::other)??;
+            stream.set_nonblocking(true)?;
+            UnixStream::from_std(stream)
+        }
+        connected => connected,
+    }
 }
 
 /// Performs the TLS handshake, and waits for the first bytes of the server, which HTTP/2 servers send at once.

@@ -75,6 +75,23 @@ fn floods_of_connections_and_handshakes_leave_the_socket_to_the_others() {
 }
 
 #[test]
+#[ignore = "needs root, ip and python3"]
+fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
+    let _turn = processor_bound();
+    for (name, effect) in [
+        ("storm", "storm"),
+        ("responses", "the results of the batch are too large"),
+        ("streams", "streams"),
+        ("metrics", "metrics"),
+    ] {
+        let (machine, up) = Machine::with_gpus("");
+        let _flood = machine.flood(name, effect);
+        machine.assert_usable();
+        assert!(!up.stderr().contains("Too many open files"), "{name}");
+    }
+}
+
+#[test]
 #[ignore = "needs root and ip"]
 fn subordinate_ids_share_the_quota_of_their_user() {
     let (machine, _up) = Machine::with_gpus("");

@@ -3,6 +3,7 @@
 Prints a line once the flood has its full effect, and ends after five minutes.
 """
 
+import contextlib
 import http.client
 import itertools
 import json
@@ -10,6 +11,7 @@ import resource
 import selectors
 import signal
 import socket
+import struct
 import sys
 import threading
 import time
@@ -92,6 +94,58 @@ def connections():
             print("1100 connections")
         if number >= 1100:
             time.sleep(0.01)
+
+
+def storm():
+    for number in NUMBERS:
+        connect().close()
+        if number == 50_000:
+            print("a storm of connections")
+
+
+def responses():
+    """Sends small requests that have large responses."""
+    ports = [{"name": "p" * 63, "count": 1024}]
+    name = Api().allocate(1, ports=ports, labels=LABELS)["allocations"][0]["name"]
+
+    def step(api):
+        results = api.call("Allocator/Batch", commands=[{"get": {"name": name}}] * 256)
+        print(results.get("results", [{}])[-1].get("error", {}).get("message"))
+        return {}
+
+    repeat(16, step)
+
+
+def streams():
+    """Opens HTTP/2 streams for a method that does not exist, and never reads the errors."""
+
+    def frame(kind, flags, stream, data):
+        return len(data).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + data
+
+    # HPACK for POST, http, the path / and the authority localhost. The window of each stream is 0.
+    headers = b"\x83\x86\x84\x01\x09localhost"
+    data = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, struct.pack(">HI", 4, 0))
+    data += b"".join(frame(1, 5, 2 * i + 1, headers) for i in range(1000))
+    held = []
+    for number in NUMBERS:
+        held = [*held[-200:], connect()]
+        with contextlib.suppress(ConnectionError):
+            held[-1].sendall(data)
+        if number == 40:
+            print("40 000 streams")
+        time.sleep(0.05)
+
+
+def metrics():
+    def run(source):
+        scraper = http.client.HTTPConnection("127.0.0.1", 7801, source_address=(source, 0))
+        while True:
+            scraper.request("GET", "/metrics")
+            scraper.getresponse().read()
+
+    for host in range(200):
+        threading.Thread(target=run, args=[f"127.0.1.{host + 1}"]).start()
+    print("200 readers of the metrics")
 
 
 def handshakes():

@@ -13,6 +13,7 @@ use std::time::Duration;
 use axum::http;
 use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
+use futures::FutureExt as _;
 use futures::StreamExt as _;
 use futures::stream;
 use portwarden_proto::v1;
@@ -25,6 +26,7 @@ use tonic::body::Body;
 
 use super::error_response::error_json;
 use super::messages::{self, Defaults, convert};
+use crate::account::Account;
 use crate::api::Api;
 use crate::call::Call;
 use crate::deadline::LONGEST_TIMEOUT;
@@ -41,15 +43,22 @@ pub async fn watch(
     request: http::request::Parts,
 ) -> Result<http::Response<Body>, Status> {
     let responses = watch::serve(api, call, read_request(&request)?).await?;
-    let api = api.clone();
+    // The HTTP library stops polling a body whose client does not read. So the conversion needs a task of its own,
+    // which cannot stall while it has a turn.
+    let (api, account) = (api.clone(), Account::current());
     let events = responses.then(move |response| {
         let api = api.clone();
-        async move {
-            let response = response?;
-            let (bytes, deadline) = (response.len(), Instant::now() + LONGEST_TIMEOUT);
-            let events = convert(&api, bytes, deadline, move || events_of(response));
-            events.await.map_err(errors::call)?
-        }
+        let (task, converted) = account
+            .clone()
+            .run(async move {
+                let response = response?;
+                let (bytes, deadline) = (response.len(), Instant::now() + LONGEST_TIMEOUT);
+                let events = convert(&api, bytes, deadline, move || events_of(response));
+                events.await.map_err(errors::call)?
+            })
+            .remote_handle();
+        tokio::spawn(task);
+        converted
     });
     let mut has_ended = false;
     // The stream ends at its first error. If it continued, the client would not notice that changes are missing.

@@ -19,6 +19,7 @@ use super::method::{Encoded, Method, Read as _, Reply, Write, denial_of, respond
 use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
+use crate::limits::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
 
 pub(crate) struct Batch;
 
@@ -90,9 +91,13 @@ impl Method for Batch {
             return Err(Failure::Call(error));
         }
         let (mut applied, denials) = (applied.into_iter(), &services.api.inner.denials);
+        let mut bytes_of_account = 0;
         let result = |command: &ParsedCommand| {
             let answer = match (command, &read) {
                 (ParsedCommand::Rejected(status), _) => Err(status.clone()),
+                _ if bytes_of_account > ACCOUNT_BATCH_RESPONSE_MAX_BYTES => {
+                    Err(errors::outcome_unknown("the results of the batch are too large"))
+                }
                 (ParsedCommand::Allocate(_) | ParsedCommand::Write(_), _) => match applied.next() {
                     Some(Ok(written)) => respond(node, written, write_answer).map_err(Status::from),
                     Some(Err(error)) => Err(errors::call(error)),
@@ -110,6 +115,9 @@ impl Method for Batch {
                 denials.record(Self::METHOD.info.path, &context.caller, None, &status);
                 error_answer(status)
             });
+            if context.caller.is_account() {
+                bytes_of_account += answer.encoded_len();
+            }
             v1::BatchResult { answer: Some(answer) }
         };
         let results = commands.iter().map(result).collect();

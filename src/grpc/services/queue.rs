@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use portwarden_proto::v1::await_response::State as RequestState;
 use portwarden_proto::{methods, v1};
 use portwarden_server::wall_clock;
@@ -48,6 +49,9 @@ pub(crate) fn claim_ids(claims: &[v1::ClaimId]) -> Result<ClaimIds, Status> {
     if !(1..=limits::CLAIMS_MAX).contains(&claims.len()) {
         let limit = format!("1 to {} claims", limits::CLAIMS_MAX);
         return Err(errors::invalid(Invalid::new("claims", claims.len(), limit)));
+    }
+    if let Some(twice) = claims.iter().duplicates_by(|id| (&id.name, &id.uid)).next() {
+        return Err(errors::invalid(Invalid::new("claims", &twice.name, "named only once")));
     }
     let parse = |id: &v1::ClaimId| Ok((InstanceName::parse(&id.name)?, Uid::parse(&id.uid)?));
     let invalid = |i, error: Invalid| errors::invalid(error.within(format!("claims[{i}]")));

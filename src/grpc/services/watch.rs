@@ -31,6 +31,7 @@ use tonic::Status;
 use super::convert::{Lookup, NodeLookup, sees_token};
 use super::filter::Filter;
 use super::{convert, queue};
+use crate::account::Account;
 use crate::api::Api;
 use crate::authentication::Authenticated;
 use crate::call::Call;
@@ -263,7 +264,7 @@ impl Watcher {
     }
 
     async fn send(&self, message: Bytes) -> Result<(), Status> {
-        match timeout(SEND_TIMEOUT, self.out.send(Ok(message))).await {
+        match timeout(SEND_TIMEOUT, self.out.send(Ok(Account::current().count(message)))).await {
             Ok(_) => Ok(()), // `run` notices a disconnected client
             Err(_) => Err(slow()),
         }
@@ -410,9 +411,9 @@ async fn start_watch(
     let (out, messages) = mpsc::channel(MESSAGES_AHEAD);
     let sent = Revision(from.0 - 1);
     let api = api.clone();
-    tokio::spawn(
-        Watcher { api, filter: Arc::new(filter), identity, subscription, from, sent, out }.run(),
-    );
+    let watcher =
+        Watcher { api, filter: Arc::new(filter), identity, subscription, from, sent, out };
+    tokio::spawn(Account::current().run(Box::pin(watcher.run())));
     Ok(messages)
 }
 

@@ -48,10 +48,12 @@ impl Accounts {
 
     /// Returns the account of a user id. Its subordinate ids have the same one.
     pub async fn find(&self, uid: u32) -> io::Result<Arc<Account>> {
-        if let Some((account, at)) = guard(&self.by_uid).get(&uid)
-            && at.elapsed() < LOOKUP_TTL
-        {
-            return Ok(account.clone());
+        if let Some((account, at)) = guard(&self.by_uid).get_mut(&uid) {
+            if at.elapsed() < LOOKUP_TTL {
+                return Ok(account.clone());
+            }
+            // Only this connection waits for the refresh.
+            *at = Instant::now();
         }
         let _lookup = self.lookups.try_acquire().map_err(io::Error::other)?;
         let name = spawn_blocking(move || account_of(uid)).await??;

@@ -40,6 +40,8 @@ use crate::paths;
 const LOCAL_CONNECTIONS_MAX: usize = 4096;
 /// Maximum number of refused connections that stay open until their clients have read the reason.
 const REFUSALS_MAX: usize = 64;
+/// The time that a refused client gets to send its request, and then to read the reason.
+const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 /// The size of the buffer for each direction of a connection.
 const BUFFER_BYTES: usize = 4 << 10;
 /// A new connection counts as this many bytes towards the rate of its account, and each read as some more than it has.
@@ -130,11 +132,15 @@ impl Relay {
             match listener.accept().await {
                 Ok((client, _)) => {
                     let relay = self.clone();
-                    tokio::spawn(async move {
+                    let mut serve = Box::pin(async move {
                         if let Err(error) = relay.serve(client).await {
                             debug!("closed the connection of a local user: {error:#}");
                         }
                     });
+                    // The first poll counts the connection or closes it. Otherwise a flood could take all descriptors.
+                    if futures::poll!(&mut serve).is_pending() {
+                        tokio::spawn(serve);
+                    }
                 }
                 Err(error) => {
                     warn!(%error, "cannot accept the connection of a local user");
@@ -267,9 +273,9 @@ impl Relay {
         let [_, length @ ..] = (8 + why.len() as u32).to_be_bytes();
         let goaway = [0x7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xb];
         // The client reports the reason only if it has a request in flight.
-        sleep(ACCEPT_RETRY_DELAY).await;
+        sleep(REFUSAL_DELAY).await;
         client.write_all(&[&settings[..], &length, &goaway, why.as_bytes()].concat()).await?;
-        sleep(ACCEPT_RETRY_DELAY).await;
+        sleep(REFUSAL_DELAY).await;
         bail!(why)
     }
 }
