@@ -170,6 +170,16 @@ class Fake:
         found = self.held.get(request["name"])
         return self.find(request) or (200, {"allocation": found, "revision": str(self.revision)})
 
+    def allocator_batch(self, request: Json) -> Answer:
+        """Serves only commands that succeed."""
+        results = []
+        for command in request["commands"]:
+            [(name, message)] = command.items()
+            status, answer = getattr(self, f"allocator_{name.lower()}")(message)
+            assert status == 200, answer
+            results.append({name: answer})
+        return 200, {"results": results}
+
     def allocator_list(self, request: Json) -> Answer:
         """Returns two allocations on each page."""
         names = sorted(self.held)

@@ -7,8 +7,9 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
@@ -28,7 +29,9 @@ from portwarden_client import (
     PermissionDenied,
     Ports,
     Quota,
+    Refused,
     RequestEnded,
+    Unavailable,
 )
 
 TTL = 10.0
@@ -154,6 +157,37 @@ def test_watch_continues_after_the_leader_was_killed(cluster: Cluster) -> None:
             kill_leader(cluster)
             pw.release(allocation)
             assert next(changes).type == "released"
+
+
+def test_shared_calls_have_the_results_of_single_ones(cluster: Cluster) -> None:
+    async def outcome(call: Awaitable[object]) -> object:
+        try:
+            return await call
+        except Refused as error:
+            return type(error), str(error), vars(error)
+
+    async def main() -> None:
+        async with AsyncClient(cluster.endpoints, timeout=30) as pw:
+            held = await pw.allocate(replace(claim("shared"), bound=True))
+            stale, missing = replace(held, token=held.token - 1), replace(held, name="missing")
+            calls: list[Callable[[], Awaitable[object]]] = [
+                lambda: pw.get("shared"),
+                lambda: pw.get("missing"),
+                lambda: pw.allocate(replace(claim("shared"), uid="other")),
+                lambda: pw.allocate(claim("not a name")),
+                lambda: pw.allocate(Claim("large", gpus=Gpus(2))),
+                lambda: pw.confirm(held),
+                lambda: pw.confirm(missing),
+                lambda: pw.attach(held, 1 << 40),
+                lambda: pw.report_conflict(stale, held.port()),
+                lambda: pw.release(stale),
+                lambda: pw.release(missing),
+            ]
+            alone = [await outcome(call()) for call in calls]
+            assert await asyncio.gather(*(outcome(call()) for call in calls * 3)) == alone * 3
+            await pw.release(held)
+
+    asyncio.run(main())
 
 
 def test_lost_lease_is_noticed(cluster: Cluster) -> None:
@@ -327,4 +361,17 @@ def test_tls_with_an_access_token(tmp_path: Path) -> None:
             assert pw.run(Claim("job", gpus=Gpus(1), worker="gpu1"), ["true"]) == 0
         pw = Client(cluster.endpoints, ca=cluster.ca, token="pwt_wrong")
         with pw, pytest.raises(PermissionDenied):
+            pw.workers()
+
+        async def check_certificate() -> None:
+            async with AsyncClient(url, ca=cluster.ca, token_file=cluster.token_file) as pw:
+                assert await pw.workers()
+            async with AsyncClient(url, ca=cluster.ca, timeout=2) as pw:
+                pw._caller.endpoints.server_names[cluster.endpoints[0]] = "other"
+                with pytest.raises(Unavailable):
+                    await pw.workers()
+
+        asyncio.run(check_certificate())
+        with Client(url, ca=cluster.ca, timeout=2) as pw, pytest.raises(Unavailable):
+            pw._core._caller.endpoints.server_names[cluster.endpoints[0]] = "other"
             pw.workers()

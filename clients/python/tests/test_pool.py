@@ -1,39 +1,33 @@
-"""Tests of the connection pools of both transports."""
+"""Tests of the connections and pools of both transports."""
 
 from __future__ import annotations
 
 import asyncio
-import ssl
+import socket
 import threading
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 from fake import Fake
 
-from portwarden_client import _pool
-from portwarden_client._transport import (
-    AsyncTransport,
-    BlockingTransport,
-    Broken,
-    NotSent,
-    Reply,
-    run,
-)
+from portwarden_client import _pool, _transport
+from portwarden_client._http import Broken, NotSent, Reply, Server
+from portwarden_client._transport import AsyncTransport, BlockingTransport, run
 
 
 class Poster:
     """Sends requests with either transport. The blocking one runs in threads."""
 
     def __init__(self, node: Fake, is_blocking: bool) -> None:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        kind = BlockingTransport if is_blocking else AsyncTransport
-        self._transport = kind(lambda: context, None)
+        self._transport = BlockingTransport() if is_blocking else AsyncTransport()
+        self.server = Server(node.endpoint)
         self._node, self._is_blocking = node, is_blocking
 
     async def post(self, limit: float = 60) -> Reply:
-        url = f"{self._node.url}/portwarden.v1.Queue/List"
-        work = self._transport.post(url, b"{}", {}, limit, None)
+        path = "/portwarden.v1.Queue/List"
+        work = self._transport.post(self.server, path, {}, lambda: b"{}", limit)
         return await (asyncio.to_thread(run, work) if self._is_blocking else work)
 
     def run(self, test: Callable[[], Awaitable[None]]) -> None:
@@ -49,7 +43,7 @@ class Poster:
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("portwarden_client._transport.CONNECT_TIMEOUT", 60)
+    monkeypatch.setattr("portwarden_client._http.CONNECT_TIMEOUT", 60)
 
 
 @pytest.fixture
@@ -69,7 +63,7 @@ def accepted(node: Fake, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 def test_request_over_the_limit_is_not_sent(
     node: Fake, is_blocking: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_pool, "REQUESTS_MAX", 1)
+    monkeypatch.setattr(_transport, "REQUESTS_MAX", 1)
     poster = Poster(node, is_blocking)
     node.stalled_method = "List"
 
@@ -99,6 +93,79 @@ def test_idle_connection_expires(
         await poster.post()
         await poster.post()
         assert len(accepted) == 2
+
+    poster.run(test)
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_closed_or_overdue_connection_is_not_reused(
+    node: Fake, accepted: list[Any], is_blocking: bool
+) -> None:
+    poster = Poster(node, is_blocking)
+
+    async def test() -> None:
+        await poster.post()
+        accepted[0].shutdown(socket.SHUT_WR)
+        await poster.post()
+        node.stalled_method = "List"
+        with pytest.raises(Broken, match="no response in time"):
+            await poster.post(limit=0.01)
+        assert node.is_stalled.wait(60)
+        await poster.post()
+        assert len(accepted) == 3
+
+    poster.run(test)
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_next_address_of_a_name_is_tried(
+    node: Fake, is_blocking: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    poster = Poster(node, is_blocking)
+    host, port = poster.server.address()
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, port)) for ip in ("127.0.0.2", host)]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: found)
+    poster.server = Server(f"node.test:{port}")
+
+    async def test() -> None:
+        assert await poster.post() == Reply(200, b"{}")
+
+    poster.run(test)
+
+
+OK = b"HTTP/1.1 200 OK\r\n"
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+@pytest.mark.parametrize(
+    ("response", "is_complete"),
+    [
+        (OK + b"\r\n{}", True),
+        (OK + b"Transfer-Encoding: chunked\r\n\r\n1\r\n{\r\n1\r\n}\r\n0\r\n\r\n", True),
+        (b"HTTP/1.1 100 Continue\r\n\r\n" + OK + b"Content-Length: 2\r\n\r\n{}", True),
+        (OK + b"Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n", False),
+        (OK + b"Content-Length: 3\r\n\r\n{}", False),
+        (OK, False),
+        (b"SSH-2.0\r\n", False),
+    ],
+)
+def test_only_a_complete_response_counts(
+    node: Fake, tmp_path: Path, is_blocking: bool, response: bytes, is_complete: bool
+) -> None:
+    poster = Poster(node, is_blocking)
+    poster.server = Server("localhost", socket=str(tmp_path / "socket"))
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"{}")
+        writer.write(response)
+        writer.close()
+
+    async def test() -> None:
+        with pytest.raises(NotSent):
+            await poster.post()
+        async with await asyncio.start_unix_server(respond, poster.server.socket):
+            [reply] = await asyncio.gather(poster.post(), return_exceptions=True)
+        assert reply == Reply(200, b"{}") if is_complete else isinstance(reply, Broken)
 
     poster.run(test)
 

@@ -18,11 +18,14 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from . import errors
+from ._batch import Batcher, Message
 from ._credentials import Credentials
 from ._endpoints import Endpoints, Rotation
+from ._http import Broken, NotSent, Server
+from ._pool import Body
 from ._saved_members import Members
 from ._status import NotDone, Uncertain, read_reply
-from ._transport import Broken, NotSent, Transport, Work
+from ._transport import AsyncTransport, Transport, Work
 from .types import (
     Allocation,
     Explanation,
@@ -42,6 +45,7 @@ E = TypeVar("E")
 
 log = logging.getLogger("portwarden_client")
 
+PATH_PREFIX = "/portwarden.v1."
 ATTEMPT_TIMEOUT = 3.0
 ATTEMPT_TIME_MIN = 0.05
 """Minimum time for another attempt. A shorter one could only make the outcome unknown."""
@@ -192,6 +196,7 @@ class Caller(Generic[E]):
         self.timeout = timeout
         self._credentials = credentials
         self._scheme = scheme
+        self._batcher = Batcher() if isinstance(transport, AsyncTransport) else None
 
     def deadline(self) -> float:
         """Returns the end of a call that begins now."""
@@ -221,7 +226,9 @@ class Caller(Generic[E]):
                 # The endpoints of a round share the time, because one of them may be cut off.
                 left = deadline - time.monotonic()
                 limit = min(left / len(rotation.untried), ATTEMPT_TIMEOUT) + delay
-                response = await self.attempt(rotation.endpoint, method, request, limit, request_id)
+                response = await self.attempt(
+                    rotation.endpoint, method, request, limit, request_id, is_retry=bool(failures)
+                )
             except errors.Refused as refused:
                 self.answered(rotation)
                 if uncertain and not _is_conclusive(method.effect, refused):
@@ -258,8 +265,25 @@ class Caller(Generic[E]):
         request: dict[str, Any],
         limit: float,
         request_id: str = "",
+        is_retry: bool = False,
     ) -> T:
         """Sends a request to one endpoint, once. Raises `NotDone`, `Uncertain` or `Refused`."""
+        if limit <= 0:
+            raise NotDone("no time was left to send the request")
+        body = json.dumps(request).encode()
+        send = functools.partial(self._send, endpoint, request_id, "token" in request)
+        if self._batcher is None or is_retry:
+            message = await send(method.path, lambda: body, limit)
+        else:
+            message = await self._batcher.send(send, endpoint, method.path, request, body, limit)
+        try:
+            return decode(method.response, message)
+        except (TypeError, ValueError, AttributeError) as error:
+            raise Uncertain(f"cannot decode the response: {error}") from error
+
+    async def _send(
+        self, endpoint: str, request_id: str, has_token: bool, path: str, body: Body, limit: float
+    ) -> Message:
         headers = {
             **self._credentials.headers(),
             "Content-Type": "application/json",
@@ -268,27 +292,20 @@ class Caller(Generic[E]):
         }
         if request_id:
             headers["X-Request-Id"] = request_id
-        body = json.dumps(request).encode()
-        url, server_name = self.url(endpoint, method.path), self.server_name(endpoint)
+        server = self.server(endpoint)
         try:
-            reply = await self.transport.post(url, body, headers, limit, server_name)
+            reply = await self.transport.post(server, PATH_PREFIX + path, headers, body, limit)
         except (NotSent, Broken) as error:
             self.endpoints.record(endpoint, False)
             raise (NotDone if isinstance(error, NotSent) else Uncertain)(str(error)) from error
         self.endpoints.record(endpoint, True)
-        message = read_reply(reply, has_token="token" in request)
-        try:
-            return decode(method.response, message)
-        except (TypeError, ValueError, AttributeError) as error:
-            raise Uncertain(f"cannot decode the response: {error}") from error
+        return read_reply(reply, has_token)
 
-    def url(self, endpoint: str, path: str) -> str:
-        base = "http://localhost" if self.endpoints.socket else f"{self._scheme}://{endpoint}"
-        return f"{base}/portwarden.v1.{path}"
-
-    def server_name(self, endpoint: str) -> str | None:
-        """Returns the name in the certificate of an endpoint, if it has another one."""
-        return self.endpoints.server_names.get(endpoint)
+    def server(self, endpoint: str) -> Server:
+        if self.endpoints.socket:
+            return Server("localhost", socket=self.endpoints.socket)
+        tls = self._credentials.context() if self._scheme == "https" else None
+        return Server(endpoint, tls, self.endpoints.server_names.get(endpoint))
 
     def headers(self) -> dict[str, str]:
         return self._credentials.headers()

@@ -23,7 +23,7 @@ TIMEOUT = 10.0
 
 
 class AsyncClient(Core[asyncio.Event]):
-    """A client for asyncio. See `Client` for the parameters."""
+    """A client for asyncio that combines concurrent calls. See `Client` for the parameters."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class AsyncClient(Core[asyncio.Event]):
         members_dir: File | None = None,
     ) -> None:
         sources = Sources(ca, cert, key, token, token_file)
-        super().__init__(AsyncTransport, sources, endpoints, timeout, members_dir)
+        super().__init__(AsyncTransport(), sources, endpoints, timeout, members_dir)
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -78,7 +78,7 @@ class Client:
     ) -> None:
         sources = Sources(ca, cert, key, token, token_file)
         self._core: Core[threading.Event]
-        self._core = Core(BlockingTransport, sources, endpoints, timeout, members_dir)
+        self._core = Core(BlockingTransport(), sources, endpoints, timeout, members_dir)
 
     def __enter__(self) -> Client:
         return self

@@ -6,7 +6,6 @@ import contextlib
 import logging
 import math
 import os
-import ssl
 import time
 import uuid
 import weakref
@@ -61,7 +60,7 @@ class Core(Generic[E]):
 
     def __init__(
         self,
-        transport: Callable[[Callable[[], ssl.SSLContext], str | None], Transport[E]],
+        transport: Transport[E],
         sources: Sources,
         endpoints: str | Sequence[str] | None,
         timeout: float,
@@ -74,12 +73,11 @@ class Core(Generic[E]):
             endpoints, sources = config.endpoints, config.credentials
         credentials = Credentials(sources)
         scheme, names = parse_endpoints(endpoints, credentials.need_tls)
-        # The certificates of the system take long to load, and plain HTTP does not need them.
-        unused = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context = credentials.context if scheme == "https" else lambda: unused
+        if scheme == "https":
+            credentials.context()  # reports invalid files now, and not in the first call
         saved = SavedMembers(members_dir, names) if members_dir is not None else None
         found = Endpoints(names, saved)
-        self._caller = Caller(transport(context, found.socket), credentials, scheme, found, timeout)
+        self._caller = Caller(transport, credentials, scheme, found, timeout)
         self._keeper = Keeper(self._caller)
         self._queue = Queue(self._caller)
         self._handles = Handles()

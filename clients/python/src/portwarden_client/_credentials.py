@@ -73,6 +73,7 @@ class Credentials:
 
         def load_context() -> ssl.SSLContext:
             context = ssl.create_default_context(cafile=sources.ca)
+            context.set_alpn_protocols(["http/1.1"])
             if sources.cert is not None:
                 context.load_cert_chain(sources.cert, sources.key)
             return context

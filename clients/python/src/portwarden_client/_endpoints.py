@@ -119,11 +119,11 @@ class Endpoints:
         return [
             (url.hostname, url.port)
             for url in urls
-            if url.hostname and url.port and not _is_address(url.hostname)
+            if url.hostname and url.port and not is_address(url.hostname)
         ]
 
 
-def _is_address(host: str) -> bool:
+def is_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from . import errors
-from ._transport import Reply
+from ._http import Reply
 
 DOMAIN = "portwarden"
 """The domain of the reasons that portwarden itself sends, and not a proxy."""

@@ -1,4 +1,4 @@
-"""Sends requests with httpx, and runs work in the background.
+"""Sends requests, and runs work in the background.
 
 `Client` uses `BlockingTransport`, and `AsyncClient` uses `AsyncTransport`. Both have the same
 coroutines, so the rest of the package is written only once. The coroutines of `BlockingTransport`
@@ -13,15 +13,13 @@ import functools
 import math
 import queue
 import socket
-import ssl
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Optional, Protocol, TypeVar, cast
+from collections.abc import Callable, Coroutine, Iterable
+from typing import TYPE_CHECKING, Any, Literal, Optional, Protocol, TypeVar, cast
 
-import httpx
-
-from ._pool import AsyncPool, BlockingPool, limits
+from ._http import AsyncConnection, BlockingConnection, Connection, NotSent, Reply, Server, timeout
+from ._pool import Body, Pool
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -33,46 +31,22 @@ E_co = TypeVar("E_co", covariant=True)
 Work = Callable[[], Coroutine[Any, Any, Optional[T]]]
 Background = Callable[[], Coroutine[Any, Any, None]]
 
-CONNECT_TIMEOUT = 1.0
+REQUESTS_MAX = 100
+"""Maximum number of requests in flight. Further ones wait, at most for their timeout."""
 WAIT_MAX = 1.0
 """Maximum time until the clock is read again, because it may jump after a suspension."""
-
-
-class Reply(NamedTuple):
-    status: int
-    body: bytes
-
-
-class NotSent(Exception):
-    """The request was certainly not sent."""
-
-
-class Broken(Exception):
-    """The request may have been sent, but there is no complete response."""
-
-
-class Stream(Protocol):
-    """A response whose body arrives over a long time."""
-
-    status: int
-
-    async def read(self) -> bytes:
-        """Returns the next bytes. Empty: the response has ended."""
-
-    async def close(self) -> None: ...
 
 
 class Transport(Protocol[E_co]):
     """`E_co` is the type of events: `threading.Event` or `asyncio.Event`."""
 
     async def post(
-        self, url: str, body: bytes, headers: dict[str, str], limit: float, server_name: str | None
+        self, server: Server, path: str, headers: dict[str, str], body: Body, limit: float
     ) -> Reply:
-        """`server_name`: the name in the certificate of the server, if the URL has another one."""
+        """Sends a request on a connection of the pool. Raises `NotSent` or `Broken`."""
 
-    async def open(
-        self, url: str, headers: dict[str, str], silence_max: float, server_name: str | None
-    ) -> Stream: ...
+    def connection(self, server: Server) -> Connection:
+        """Returns a new connection outside the pool, for a response that takes long."""
 
     async def resolve(self, host: str, port: int) -> list[str]:
         """Returns the addresses of a host name."""
@@ -123,85 +97,33 @@ def blocking(
     return call
 
 
-@contextlib.contextmanager
-def _classified_errors() -> Iterator[None]:
-    try:
-        yield
-    except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
-        raise NotSent(str(error) or "no connection in time") from error
-    except httpx.ReadTimeout as error:
-        raise Broken("no response in time") from error
-    except httpx.RequestError as error:
-        raise Broken(str(error) or type(error).__name__) from error
-
-
-def _extensions(server_name: str | None) -> dict[str, Any]:
-    return {} if server_name is None else {"sni_hostname": server_name}
-
-
 def _hosts(found: Iterable[tuple[Any, ...]]) -> list[str]:
     """Returns the addresses in a result of `getaddrinfo`, as they stand in a URL."""
     hosts = [str(address[0]) for *_, address in found]
     return [f"[{host}]" if ":" in host else host for host in dict.fromkeys(hosts)]
 
 
-def _timeout(limit: float) -> httpx.Timeout:
-    return httpx.Timeout(limit, connect=min(limit, CONNECT_TIMEOUT))
-
-
 class BlockingTransport:
-    def __init__(self, tls: Callable[[], ssl.SSLContext], socket: str | None) -> None:
-        self._tls, self._socket = tls, socket
+    def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
         self._woken = threading.Event()
-        self._context = self._tls()
-        self._http = self._new_client(self._context)
-
-    def _new_client(self, context: ssl.SSLContext, stream: bool = False) -> httpx.Client:
-        new = functools.partial(
-            httpx.HTTPTransport, verify=context, uds=self._socket, limits=limits()
-        )
-        # `trust_env`: proxies of the environment usually cannot reach the nodes.
-        return httpx.Client(transport=new() if stream else BlockingPool(new), trust_env=False)
-
-    def _pool(self) -> httpx.Client:
-        context = self._tls()
-        if context is not self._context:
-            # Other threads may still use the old connections, so they are not closed here.
-            self._context = context
-            self._http = self._new_client(context)
-        return self._http
+        self._pool = Pool(BlockingConnection)
+        self._permits = threading.Semaphore(REQUESTS_MAX)
 
     async def post(
-        self, url: str, body: bytes, headers: dict[str, str], limit: float, server_name: str | None
+        self, server: Server, path: str, headers: dict[str, str], body: Body, limit: float
     ) -> Reply:
-        with _classified_errors():
-            response = self._pool().post(
-                url,
-                content=body,
-                headers=headers,
-                timeout=_timeout(limit),
-                extensions=_extensions(server_name),
-            )
-        return Reply(response.status_code, response.content)
-
-    async def open(
-        self, url: str, headers: dict[str, str], silence_max: float, server_name: str | None
-    ) -> Stream:
-        # A watch keeps its connection, so it must not use one of the pool.
-        http = self._new_client(self._tls(), stream=True)
+        if not self._permits.acquire(timeout=limit):
+            raise NotSent("no connection in time")
         try:
-            with _classified_errors():
-                timeout, extensions = _timeout(silence_max), _extensions(server_name)
-                request = http.build_request(
-                    "GET", url, headers=headers, timeout=timeout, extensions=extensions
-                )
-                return BlockingStream(http, http.send(request, stream=True))
-        except BaseException:
-            http.close()
-            raise
+            return await self._pool.post(server, path, headers, body, limit)
+        finally:
+            self._permits.release()
+
+    def connection(self, server: Server) -> Connection:
+        return BlockingConnection(server)
 
     async def resolve(self, host: str, port: int) -> list[str]:
         return _hosts(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
@@ -252,83 +174,43 @@ class BlockingTransport:
         return _ExpiringThreadEvent(time_left)
 
     async def close(self) -> None:
-        self._http.close()
-
-
-class BlockingStream:
-    def __init__(self, http: httpx.Client, response: httpx.Response) -> None:
-        self._http, self._response = http, response
-        self._chunks: Iterator[bytes] = response.iter_bytes()
-        self.status = response.status_code
-
-    async def read(self) -> bytes:
-        with _classified_errors():
-            return next(self._chunks, b"")
-
-    async def close(self) -> None:
-        self._response.close()
-        self._http.close()
+        self._pool.close()
 
 
 class AsyncTransport:
     _woken: asyncio.Event
-    _context: ssl.SSLContext
-    _http: httpx.AsyncClient
+    _permits: asyncio.Semaphore
 
-    def __init__(self, tls: Callable[[], ssl.SSLContext], socket: str | None) -> None:
-        self._tls, self._socket = tls, socket
+    def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: set[asyncio.Task[None]] = set()
+        self._pool = Pool(AsyncConnection)
 
-    def _new_client(self, context: ssl.SSLContext, stream: bool = False) -> httpx.AsyncClient:
-        new = functools.partial(
-            httpx.AsyncHTTPTransport, verify=context, uds=self._socket, limits=limits()
-        )
-        return httpx.AsyncClient(transport=new() if stream else AsyncPool(new), trust_env=False)
-
-    def _pool(self) -> httpx.AsyncClient:
-        context, loop = self._tls(), asyncio.get_running_loop()
+    async def post(
+        self, server: Server, path: str, headers: dict[str, str], body: Body, limit: float
+    ) -> Reply:
+        loop = asyncio.get_running_loop()
         if loop is not self._loop:
             # Connections and events work only in the event loop that created them.
             self.reset()
             self._loop, self._woken = loop, asyncio.Event()
-        elif context is self._context:
-            return self._http
-        self._context = context
-        self._http = self._new_client(context)
-        return self._http
-
-    async def post(
-        self, url: str, body: bytes, headers: dict[str, str], limit: float, server_name: str | None
-    ) -> Reply:
-        with _classified_errors():
-            response = await self._pool().post(
-                url,
-                content=body,
-                headers=headers,
-                timeout=_timeout(limit),
-                extensions=_extensions(server_name),
-            )
-        return Reply(response.status_code, response.content)
-
-    async def open(
-        self, url: str, headers: dict[str, str], silence_max: float, server_name: str | None
-    ) -> Stream:
-        # A watch keeps its connection, so it must not use one of the pool.
-        http = self._new_client(self._tls(), stream=True)
+            self._permits = asyncio.Semaphore(REQUESTS_MAX)
+        permits = self._permits
         try:
-            with _classified_errors():
-                timeout, extensions = _timeout(silence_max), _extensions(server_name)
-                request = http.build_request(
-                    "GET", url, headers=headers, timeout=timeout, extensions=extensions
-                )
-                return AsyncStream(http, await http.send(request, stream=True))
-        except BaseException:
-            await http.aclose()
-            raise
+            async with timeout(limit if permits.locked() else None):
+                await permits.acquire()
+        except asyncio.TimeoutError:
+            raise NotSent("no connection in time") from None
+        try:
+            return await self._pool.post(server, path, headers, body, limit)
+        finally:
+            permits.release()
+
+    def connection(self, server: Server) -> Connection:
+        return AsyncConnection(server)
 
     async def resolve(self, host: str, port: int) -> list[str]:
         loop = asyncio.get_running_loop()
@@ -379,25 +261,8 @@ class AsyncTransport:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._loop is not None:
-            await self._http.aclose()
-
-
-class AsyncStream:
-    def __init__(self, http: httpx.AsyncClient, response: httpx.Response) -> None:
-        self._http, self._response = http, response
-        self._chunks: AsyncIterator[bytes] = response.aiter_bytes()
-        self.status = response.status_code
-
-    async def read(self) -> bytes:
-        with _classified_errors():
-            async for chunk in self._chunks:
-                return chunk
-        return b""
-
-    async def close(self) -> None:
-        await self._response.aclose()
-        await self._http.aclose()
+        self._pool.close()
+        await asyncio.sleep(0)  # the event loop closes the sockets in its next turn
 
 
 class _ExpiringThreadEvent(threading.Event):
@@ -442,4 +307,5 @@ class _ExpiringAsyncEvent(asyncio.Event):
 
 async def _wait(event: Coroutine[Any, Any, object], seconds: float) -> None:
     with contextlib.suppress(asyncio.TimeoutError):
-        await asyncio.wait_for(event, seconds)
+        async with timeout(seconds):
+            await event

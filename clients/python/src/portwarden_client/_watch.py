@@ -15,10 +15,11 @@ from typing import Any
 from urllib.parse import urlencode
 
 from . import errors
-from ._calls import Caller
+from ._calls import PATH_PREFIX, Caller
 from ._endpoints import Rotation
+from ._http import Broken, Connection, NotSent
 from ._status import NotDone, Uncertain, classify, read_reply
-from ._transport import Broken, NotSent, Reply, Stream, blocking
+from ._transport import blocking
 from .types import Event, decode
 
 SILENCE_MAX = 15.0
@@ -39,7 +40,7 @@ class AsyncWatch:
         self._filters = filters
         self._seen = from_revision - 1 if from_revision else None
         self._rotation = Rotation(caller.endpoints)
-        self._stream: Stream | None = None
+        self._stream: Connection | None = None
         self._received = b""
         # Events of a revision that is not complete yet, and events for the next iterations.
         self._incomplete: list[Event] = []
@@ -89,7 +90,7 @@ class AsyncWatch:
         # The next stream sends an incomplete revision again.
         self._incomplete, self._received = [], b""
         if stream is not None:
-            await stream.close()
+            stream.close()
 
     def _check_refusal(self, failure: Exception, deadline: float) -> None:
         """Raises a refusal if no other endpoint can serve the watch."""
@@ -119,23 +120,22 @@ class AsyncWatch:
         for message in messages:
             self._take(dict(_fields(message)))
 
-    async def _open(self) -> Stream:
+    async def _open(self) -> Connection:
         query = dict(self._filters)
         if self._seen is not None:
             query["fromRevision"] = str(self._seen + 1)
         await self._caller.find(self._rotation, self._caller.deadline())
-        endpoint = self._rotation.endpoint
-        url = f"{self._caller.url(endpoint, 'Allocator/Watch')}?{urlencode(query)}"
-        headers, server_name = self._caller.headers(), self._caller.server_name(endpoint)
-        stream = await self._caller.transport.open(url, headers, SILENCE_MAX, server_name)
-        if stream.status == 200:
-            return stream
-        body = b""
-        while part := await stream.read():
-            body += part
-        await stream.close()
-        read_reply(Reply(stream.status, body), has_token=False)
-        raise Uncertain(f"the server returned HTTP status {stream.status}")
+        path = f"{PATH_PREFIX}Allocator/Watch?{urlencode(query)}"
+        stream = self._caller.transport.connection(self._caller.server(self._rotation.endpoint))
+        await stream.connect(SILENCE_MAX)
+        try:
+            await stream.request("GET", path, self._caller.headers(), b"", SILENCE_MAX)
+            if stream.status != 200:
+                read_reply(await stream.reply(), has_token=False)  # raises the error
+        except BaseException:
+            stream.close()
+            raise
+        return stream
 
     def _take(self, message: dict[str, str]) -> None:
         """Processes a message. Its id is the last revision whose changes are complete."""

@@ -6,7 +6,7 @@ import functools
 import os
 import re
 import typing
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
 from datetime import datetime
 from typing import Any, Generic, Optional, TypeVar
@@ -625,18 +625,18 @@ class Listing(list[T]):
 def decode(cls: type[T], message: Mapping[str, Any]) -> T:
     """Converts a message in protobuf JSON to a data class. Unknown fields are ignored."""
     values = {}
-    for name, (key, hint) in _fields(typing.cast(Any, cls)).items():
+    for name, key, convert in _fields(typing.cast(Any, cls)):
         value = message.get(key)
         if value is not None:
-            values[name] = _decode_value(hint, value)
+            values[name] = convert(value) if convert else value
     return cls(**values)
 
 
 @functools.cache
-def _fields(cls: Any) -> dict[str, tuple[str, Any]]:
-    """Returns the key in JSON and the type of each field."""
+def _fields(cls: Any) -> list[tuple[str, str, Callable[[Any], Any] | None]]:
+    """Returns the name, the key in JSON and the converter of each field."""
     hints = typing.get_type_hints(cls)
-    return {name: (_camel_case(name), hint) for name, hint in hints.items()}
+    return [(name, _camel_case(name), _converter(hint)) for name, hint in hints.items()]
 
 
 def _camel_case(name: str) -> str:
@@ -644,13 +644,18 @@ def _camel_case(name: str) -> str:
     return first + "".join(other.capitalize() for other in others)
 
 
-def _decode_value(hint: Any, value: Any) -> Any:
+def _converter(hint: Any) -> Callable[[Any], Any] | None:
+    """Returns the function that converts JSON to this type. None: the value needs no conversion."""
+    origin = typing.get_origin(hint)
     arguments = [one for one in typing.get_args(hint) if one is not type(None)]
-    if typing.get_origin(hint) is list:
-        return [_decode_value(arguments[0], item) for item in value]
-    if typing.get_origin(hint) is typing.Union:
-        return _decode_value(arguments[0], value)
+    if origin is list:
+        convert = _converter(arguments[0])
+        return (lambda items: list(map(convert, items))) if convert else list
+    if origin is dict:
+        return dict  # a copy, because several calls can share one response
+    if origin is typing.Union:
+        return _converter(arguments[0])
     if is_dataclass(hint):
-        return decode(typing.cast(type[Any], hint), value)
+        return functools.partial(decode, typing.cast(type[Any], hint))
     # Numbers of 64 bits are texts in JSON.
-    return int(value) if hint is int else value
+    return int if hint is int else None

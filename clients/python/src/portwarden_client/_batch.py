@@ -1,0 +1,173 @@
+"""Combines the concurrent calls of an `AsyncClient` into shared requests.
+
+A call is sent at once if no other one is in flight. Otherwise it lets the tasks that are ready run
+first, and shares a request with their calls of the same method. It never waits for a timer or for
+the response to another call. So of 64 tasks that allocate together, the first sends `Allocate`, and
+the other 63 send one `Batch`.
+
+A shared request is only the first attempt of its calls, and `Caller` retries each of them alone:
+
+- Each call gets the response or the error that its own request would have got.
+- If the node refuses a batch as a whole, no command has run, and each call is sent alone.
+- A call that is cancelled before the request is written is left out of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import math
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from . import errors
+from ._batch_errors import batch_problem
+from ._pool import Body
+from ._status import NotDone, Uncertain, classify
+
+Message = dict[str, Any]
+Send = Callable[[str, Body, float], Awaitable[Message]]
+"""Sends a request with this path, body and time limit to one endpoint."""
+
+CALLS_MAX = 128
+CALL_MAX_BYTES = 2048
+"""A larger call is sent alone, so that a batch stays below the size limit of a request."""
+
+COMMANDS = {
+    "Allocator/Allocate": "allocate",
+    "Allocator/Confirm": "confirm",
+    "Allocator/Attach": "attach",
+    "Allocator/Release": "release",
+    "Allocator/ReportConflict": "reportConflict",
+    "Allocator/Get": "get",
+}
+"""The methods that a batch can contain, with their fields in `BatchCommand` and `BatchResult`."""
+READS = {"Cluster/ListMembers", "Allocator/List"}
+"""A new or idle client sends these before a command. Equal requests share one response, which is
+never stale, because the request is sent after all of its calls have begun."""
+
+
+class _Call(NamedTuple):
+    body: bytes
+    limit: float
+    result: asyncio.Future[Message | None]
+    """None: the call must be sent alone."""
+
+
+@dataclass
+class _Group:
+    """The calls that share a request."""
+
+    calls: list[_Call] = field(default_factory=list)
+    waiting: int = 0
+    task: asyncio.Task[list[Message] | None] = field(init=False)
+
+
+class Batcher:
+    def __init__(self) -> None:
+        self._paths = {*COMMANDS, *READS}
+        self._open: dict[object, _Group] = {}
+        self._in_flight = 0
+
+    async def send(
+        self, send: Send, endpoint: str, path: str, request: Message, body: bytes, limit: float
+    ) -> Message:
+        """Returns the response to a request, or raises `NotDone`, `Uncertain` or `Refused`."""
+        adopts = any("adopt" in claim for claim in request.get("claims", ()))
+        if path not in self._paths or adopts or len(body) > CALL_MAX_BYTES:
+            return await send(path, lambda: body, limit)
+        self._in_flight += 1
+        try:
+            if self._in_flight > 1:
+                began = time.monotonic()
+                result = await self._join(send, endpoint, path, body, limit)
+                if result is not None:
+                    return result if path in READS else _answer(result, path, "token" in request)
+                spent = time.monotonic() - began
+                if spent > limit / 2:
+                    raise NotDone("too little time was left to send the request")
+                limit -= spent
+            return await send(path, lambda: body, limit)
+        finally:
+            self._in_flight -= 1
+
+    async def _join(
+        self, send: Send, endpoint: str, path: str, body: bytes, limit: float
+    ) -> Message | None:
+        loop = asyncio.get_running_loop()
+        # The shortest limit ends the request, so the limits of a group differ by less than half.
+        _, magnitude = math.frexp(limit)
+        key = loop, endpoint, path, magnitude, body if path in READS else None
+        group = self._open.get(key)
+        if group is None or not group.waiting or len(group.calls) == CALLS_MAX:
+            group = self._open[key] = _Group()
+            group.task = loop.create_task(self._send_group(send, path, key, group))
+            group.task.add_done_callback(functools.partial(self._finish, key, group))
+        call = _Call(body, limit, loop.create_future())
+        group.calls.append(call)
+        group.waiting += 1
+        try:
+            return await call.result
+        finally:
+            group.waiting -= 1
+            if not group.waiting:
+                group.task.cancel()
+
+    async def _send_group(
+        self, send: Send, path: str, key: object, group: _Group
+    ) -> list[Message] | None:
+        """Returns one result for each call of the group. None: they must be sent alone."""
+
+        def batch() -> bytes:
+            group.calls = [call for call in group.calls if not call.result.cancelled()]
+            name = COMMANDS[path].encode()
+            commands = [b'{"%s":%s}' % (name, call.body) for call in group.calls]
+            return b'{"commands":[%s]}' % b",".join(commands)
+
+        await asyncio.sleep(0)
+        self._seal(key, group)
+        if len(group.calls) == 1:
+            return None
+        limit = min(call.limit for call in group.calls)
+        try:
+            if path in READS:
+                return [await send(path, lambda: group.calls[0].body, limit)] * len(group.calls)
+            results = (await send("Allocator/Batch", batch, limit)).get("results")
+        except errors.Refused as refused:
+            # A reader may call `Get` but not `Batch`, and the node logs each denial.
+            if refused.code == "permission_denied":
+                self._paths.discard(path)
+            return None
+        if not isinstance(results, list) or len(results) != len(group.calls) or None in results:
+            raise Uncertain("the response does not have one result for each command")
+        return results
+
+    def _seal(self, key: object, group: _Group) -> None:
+        """Makes further calls begin another group."""
+        if self._open.get(key) is group:
+            del self._open[key]
+
+    def _finish(self, key: object, group: _Group, task: asyncio.Task[list[Message] | None]) -> None:
+        self._seal(key, group)
+        error = Uncertain("the request was cancelled") if task.cancelled() else task.exception()
+        results = None if error else task.result()
+        for index, call in enumerate(group.calls):
+            if call.result.cancelled():
+                continue
+            if error:
+                call.result.set_exception(error)
+            else:
+                call.result.set_result(results[index] if results else None)
+
+
+def _answer(result: Message, path: str, has_token: bool) -> Message:
+    """Returns the response in a `BatchResult`, or raises its error."""
+    try:
+        if "error" in result:
+            raise classify(batch_problem(result["error"]), has_token)
+        answer: Message = result[COMMANDS[path]]
+    except (LookupError, TypeError, ValueError, AttributeError) as error:
+        raise Uncertain(f"cannot decode the result: {error!r}") from error
+    return answer
