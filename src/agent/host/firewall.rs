@@ -24,11 +24,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::ops::RangeInclusive;
 
-use netlink_sys::{Socket as Netlink, SocketAddr, protocols::NETLINK_NETFILTER};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 
 use super::absence::{FORBIDDEN, UNSUPPORTED, absent_if};
-use super::sockets::{DATAGRAM_MAX_BYTES, DATAGRAMS_MAX};
+use super::netlink;
 
 /// The rules are read again when they have changed, and also after this many samples, because the addresses of the
 /// host may have changed.
@@ -39,11 +40,6 @@ const SUBSYSTEM: u16 = 10 << 8;
 const GET_RULES: u16 = SUBSYSTEM | 7;
 const GET_SET_ELEMENTS: u16 = SUBSYSTEM | 13;
 const GET_GENERATION: u16 = SUBSYSTEM | 16;
-const REQUEST: u16 = 1;
-const DUMP: u16 = 0x300;
-const DUMP_INTERRUPTED: u16 = 0x10;
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
 const FAMILY_IPV4: u8 = 2;
 const JUMP: i32 = -3;
 const GOTO: i32 = -4;
@@ -162,8 +158,7 @@ fn published(effects: &[Effect]) -> Vec<Published> {
 }
 
 fn read_effects() -> io::Result<Vec<Effect>> {
-    let mut rules = Vec::new();
-    ask(GET_RULES, 0, &[], |family, rule| rules.push((family, rule.to_vec())))?;
+    let rules = ask(GET_RULES, 0, &[])?;
     let mut sets = BTreeMap::new();
     let effects = effects(&rules, &mut |table, set| {
         let read = || read_elements(table, set);
@@ -439,9 +434,8 @@ fn read_elements(table: &Chain, set: &[u8]) -> io::Result<Vec<Element>> {
         request.extend(value);
         request.resize(request.len().next_multiple_of(4), 0);
     }
-    let mut answers = Vec::new();
-    ask(GET_SET_ELEMENTS, table.family, &request, |_, answer| answers.push(answer.to_vec()))?;
-    Ok(parse_elements(&answers))
+    let answers = ask(GET_SET_ELEMENTS, table.family, &request)?;
+    Ok(parse_elements(&Vec::from_iter(answers.into_iter().map(|(_, answer)| answer))))
 }
 
 fn parse_elements(answers: &[Vec<u8>]) -> Vec<Element> {
@@ -542,59 +536,17 @@ fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
 
 /// The generation number of the rules. It changes with every change of them.
 fn generation() -> io::Result<u32> {
-    let mut generation = None;
-    ask(GET_GENERATION, 0, &[], |_, answer| generation = attribute(answer, 1).and_then(be32))?;
+    let generation =
+        ask(GET_GENERATION, 0, &[])?.pop().and_then(|(_, it)| be32(attribute(&it, 1)?));
     generation.ok_or_else(|| io::Error::other("the kernel returned no generation of its rules"))
 }
 
-/// Sends a request to nf_tables. Calls `each` for every message of the response, with its address family and
-/// attributes.
-fn ask(kind: u16, family: u8, request: &[u8], mut each: impl FnMut(u8, &[u8])) -> io::Result<()> {
-    let is_dump = kind != GET_GENERATION;
-    let flags = if is_dump { REQUEST | DUMP } else { REQUEST };
-    let mut message = Vec::with_capacity(20 + request.len());
-    message.extend((20 + request.len() as u32).to_ne_bytes());
-    message.extend(kind.to_ne_bytes());
-    message.extend(flags.to_ne_bytes());
-    message.extend([0; 8]); // the sequence number and port id are not used
-    message.extend([family, 0, 0, 0]);
-    message.extend(request);
-    let mut netlink = Netlink::new(NETLINK_NETFILTER)?;
-    netlink.bind_auto()?;
-    netlink.connect(&SocketAddr::new(0, 0))?;
-    netlink.send(&message, 0)?;
-    for _ in 0..DATAGRAMS_MAX {
-        let mut datagram = Vec::with_capacity(DATAGRAM_MAX_BYTES);
-        netlink.recv(&mut datagram, 0)?;
-        let mut rest = &datagram[..];
-        while let Some(header) = rest.get(..16) {
-            let length = u32::from_ne_bytes([header[0], header[1], header[2], header[3]]) as usize;
-            let kind = u16::from_ne_bytes([header[4], header[5]]);
-            if u16::from_ne_bytes([header[6], header[7]]) & DUMP_INTERRUPTED != 0 {
-                return Err(io::Error::other("the rules have changed while they were read"));
-            }
-            let body = rest.get(16..length).ok_or(io::ErrorKind::UnexpectedEof)?;
-            match kind {
-                ERROR | DONE => {
-                    let code = body.get(..4).and_then(|code| code.try_into().ok());
-                    return match code.map_or(0, i32::from_ne_bytes) {
-                        0 => Ok(()),
-                        code => Err(io::Error::from_raw_os_error(-code)),
-                    };
-                }
-                _ => {
-                    if let Some((family, attributes)) = body.first().zip(body.get(4..)) {
-                        each(*family, attributes);
-                    }
-                }
-            }
-            if !is_dump {
-                return Ok(());
-            }
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        }
-    }
-    Err(io::Error::other("the kernel's response about firewall rules is too long"))
+/// Sends a request to nf_tables. Returns the address family and the attributes of each message of the response.
+fn ask(kind: u16, family: u8, attributes: &[u8]) -> io::Result<Vec<(u8, Vec<u8>)>> {
+    let flags = if kind == GET_GENERATION { NLM_F_ACK } else { NLM_F_DUMP };
+    let request = [&[family, 0, 0, 0], attributes].concat();
+    let response = netlink::request(NETLINK_NETFILTER, kind, flags, &request)?;
+    Ok(response.iter().filter_map(|it| Some((*it.first()?, it.get(4..)?.to_vec()))).collect())
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ pub mod gpus;
 mod identity;
 mod links;
 mod local_ports;
+mod netlink;
 pub mod probe;
 mod processes;
 mod proxies;

@@ -12,27 +12,22 @@
 //! usually set.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use itertools::{Itertools as _, iproduct};
-use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
-use netlink_packet_core::{NetlinkHeader, NetlinkMessage, NetlinkPayload};
-use netlink_packet_sock_diag::SockDiagMessage;
+use netlink_packet_core::{NLM_F_DUMP, Parseable as _};
 use netlink_packet_sock_diag::constants::{
-    AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, TCP_CLOSE, TCP_LISTEN,
+    AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, SOCK_DIAG_BY_FAMILY, TCP_CLOSE, TCP_LISTEN,
+    TCP_SYN_SENT,
 };
-use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
-use netlink_sys::{Socket as Netlink, SocketAddr, protocols::NETLINK_SOCK_DIAG};
-use procfs::net::{TcpNetEntry, TcpState, UdpNetEntry};
+use netlink_packet_sock_diag::inet::InetResponseHeader;
+use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+use procfs::net::{TcpNetEntry, UdpNetEntry};
 use procfs::{ProcError, ProcResult};
 
 use super::absence::{FORBIDDEN, UNSUPPORTED, absent_if};
-
-/// Size of the buffer for one datagram. The kernel sends no larger ones.
-pub(super) const DATAGRAM_MAX_BYTES: usize = 32 << 10;
-/// Maximum number of datagrams in one response of the kernel; no host has sockets or firewall rules for so many.
-pub(super) const DATAGRAMS_MAX: usize = 1 << 16;
+use super::netlink;
 
 /// A socket that has a local port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,8 +51,43 @@ pub enum SocketState {
     Closing,
 }
 
+/// A socket as the kernel lists it.
+#[derive(Debug, PartialEq)]
+struct Entry {
+    local: SocketAddr,
+    remote: SocketAddr,
+    /// `None` for UDP.
+    tcp_state: Option<u8>,
+    uid: u32,
+    inode: u64,
+}
+
 /// Lists the sockets on these ports, including those of the kernel itself.
 pub fn sockets(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
+    let socket = |Entry { local, remote, tcp_state, inode, .. }| {
+        let state = match tcp_state {
+            None if remote.port() == 0 => SocketState::Listening,
+            Some(TCP_LISTEN) => SocketState::Listening,
+            // A socket that is only bound has the state `TCP_CLOSE`.
+            Some(state) if inode == 0 && state != TCP_CLOSE => SocketState::Closing,
+            _ => SocketState::Other,
+        };
+        let loopback = is_loopback(local.ip());
+        Socket { port: local.port(), state, udp: tcp_state.is_none(), loopback, inode }
+    };
+    Ok(entries(ports)?.into_iter().map(socket).sorted_unstable().dedup().collect())
+}
+
+/// Lists the loopback ports to which a socket is connecting (TCP) or connected (UDP), each with the socket's user.
+pub fn loopback_clients() -> io::Result<Vec<(u16, u32)>> {
+    let mut all = entries(&[0..=u16::MAX])?;
+    all.retain(|it| {
+        matches!(it.tcp_state, None | Some(TCP_SYN_SENT)) && is_loopback(it.remote.ip())
+    });
+    Ok(all.iter().map(|client| (client.remote.port(), client.uid)).collect())
+}
+
+fn entries(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Entry>> {
     let mut found = Vec::new();
     for (family, protocol) in iproduct!([AF_INET, AF_INET6], [IPPROTO_TCP, IPPROTO_UDP]) {
         found.extend(match absent_if(&[UNSUPPORTED, FORBIDDEN], dump(family, protocol, ports))? {
@@ -68,55 +98,24 @@ pub fn sockets(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
             },
         });
     }
-    found.retain(|socket| ports.iter().any(|range| range.contains(&socket.port)));
-    found.sort_unstable();
-    found.dedup();
+    found.retain(|entry| ports.iter().any(|range| range.contains(&entry.local.port())));
     Ok(found)
 }
 
-/// Lists the loopback ports to which a socket is connecting (TCP) or connected (UDP), each with the socket's user.
-pub fn loopback_clients() -> io::Result<Vec<(u16, u32)>> {
-    let mut clients = Vec::new();
-    let tcp = both_families([procfs::net::tcp(), procfs::net::tcp6()])?;
-    let connecting = tcp.iter().filter(|it| it.state == TcpState::SynSent);
-    clients.extend(connecting.map(|it| (it.remote_address, it.uid)));
-    let udp = both_families([procfs::net::udp(), procfs::net::udp6()])?;
-    clients.extend(udp.iter().map(|it| (it.remote_address, it.uid)));
-    clients.retain(|(to, _)| is_loopback(to.ip()));
-    Ok(clients.into_iter().map(|(to, uid)| (to.port(), uid)).collect())
-}
-
-/// A kernel without IPv6 lacks the second list.
-fn both_families<T>(lists: [ProcResult<Vec<T>>; 2]) -> io::Result<Vec<T>> {
-    let lists = lists.into_iter().filter(|list| !matches!(list, Err(ProcError::NotFound(_))));
-    lists.flatten_ok().try_collect().map_err(io::Error::other)
-}
-
-fn from_proc(family: u8, protocol: u8) -> ProcResult<Vec<Socket>> {
-    Ok(match (family, protocol) {
-        (AF_INET, IPPROTO_TCP) => procfs::net::tcp()?.iter().map(tcp).collect(),
-        (AF_INET, _) => procfs::net::udp()?.iter().map(udp).collect(),
-        (_, IPPROTO_TCP) => procfs::net::tcp6()?.iter().map(tcp).collect(),
-        _ => procfs::net::udp6()?.iter().map(udp).collect(),
-    })
-}
-
-fn tcp(entry: &TcpNetEntry) -> Socket {
-    let state = match entry.state {
-        TcpState::Listen => SocketState::Listening,
-        TcpState::TimeWait => SocketState::Closing,
-        _ if entry.inode == 0 => SocketState::Closing,
-        _ => SocketState::Other,
+fn from_proc(family: u8, protocol: u8) -> ProcResult<Vec<Entry>> {
+    let tcp =
+        |TcpNetEntry {
+             local_address: local, remote_address: remote, state, uid, inode, ..
+         }| { Entry { local, remote, tcp_state: Some(state.to_u8()), uid, inode } };
+    let udp = |UdpNetEntry { local_address: local, remote_address: remote, uid, inode, .. }| {
+        Entry { local, remote, tcp_state: None, uid, inode }
     };
-    let loopback = is_loopback(entry.local_address.ip());
-    Socket { port: entry.local_address.port(), state, udp: false, loopback, inode: entry.inode }
-}
-
-fn udp(entry: &UdpNetEntry) -> Socket {
-    let connected = entry.remote_address.port() != 0;
-    let state = if connected { SocketState::Other } else { SocketState::Listening };
-    let loopback = is_loopback(entry.local_address.ip());
-    Socket { port: entry.local_address.port(), state, udp: true, loopback, inode: entry.inode }
+    Ok(match (family, protocol) {
+        (AF_INET, IPPROTO_TCP) => procfs::net::tcp()?.into_iter().map(tcp).collect(),
+        (AF_INET, _) => procfs::net::udp()?.into_iter().map(udp).collect(),
+        (_, IPPROTO_TCP) => procfs::net::tcp6()?.into_iter().map(tcp).collect(),
+        _ => procfs::net::udp6()?.into_iter().map(udp).collect(),
+    })
 }
 
 /// Java binds `::ffff:127.0.0.1` for `127.0.0.1`.
@@ -125,40 +124,20 @@ pub fn is_loopback(address: IpAddr) -> bool {
 }
 
 /// Requests sockets from the socket diagnostics.
-fn dump(family: u8, protocol: u8, ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Socket>> {
-    let mut netlink = Netlink::new(NETLINK_SOCK_DIAG)?;
-    netlink.bind_auto()?;
-    netlink.connect(&SocketAddr::new(0, 0))?;
-    netlink.send(&request(family, protocol, &port_filter(ports)), 0)?;
-    let mut found = Vec::new();
-    for _ in 0..DATAGRAMS_MAX {
-        let mut datagram = Vec::with_capacity(DATAGRAM_MAX_BYTES);
-        netlink.recv(&mut datagram, 0)?;
-        if !read(&datagram, protocol == IPPROTO_UDP, &mut found)? {
-            return Ok(found);
-        }
-    }
-    Err(io::Error::other("the kernel's response about sockets is too long"))
-}
-
-fn request(family: u8, protocol: u8, filter: &[u8]) -> Vec<u8> {
-    let mut header = NetlinkHeader::default();
-    header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-    let socket_id = if family == AF_INET { SocketId::new_v4() } else { SocketId::new_v6() };
-    let request = InetRequest {
-        family,
-        protocol,
-        extensions: ExtensionFlags::empty(),
-        states: StateFlags::from_bits_retain(u32::MAX),
-        socket_id,
+fn dump(family: u8, protocol: u8, ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Entry>> {
+    let entry = |payload: &Vec<u8>| {
+        let InetResponseHeader { socket_id: id, state, uid, inode, .. } =
+            InetResponseHeader::parse(&payload[..]).map_err(io::Error::other)?;
+        let local = (id.source_address, id.source_port).into();
+        let remote = (id.destination_address, id.destination_port).into();
+        let tcp_state = (protocol == IPPROTO_TCP).then_some(state);
+        Ok(Entry { local, remote, tcp_state, uid, inode: inode.into() })
     };
-    let mut message = NetlinkMessage::new(header, SockDiagMessage::InetRequest(request).into());
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
-    // The library cannot add attributes. A message begins with its length.
-    let length = (bytes.len() + filter.len()) as u32;
-    [&length.to_ne_bytes(), &bytes[4..], filter].concat()
+    // This is `struct inet_diag_req_v2` with all states and no specific socket, followed by its attribute.
+    let request =
+        [&[family, protocol, 0, 0][..], &[0xff; 4], &[0; 48], &port_filter(ports)].concat();
+    let response = netlink::request(NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)?;
+    response.iter().map(entry).collect()
 }
 
 /// Encodes `INET_DIAG_REQ_BYTECODE` of the kernel's `inet_diag.h`, for the local ports from the lowest to the highest of
@@ -171,38 +150,6 @@ fn port_filter(ports: &[RangeInclusive<u16>]) -> Vec<u8> {
     let at_least = [[2, 8], 20u16.to_ne_bytes(), [0, 0], first.to_ne_bytes()];
     let at_most = [[3, 8], 12u16.to_ne_bytes(), [0, 0], last.to_ne_bytes()];
     [&length_and_type[..], &at_least, &at_most].concat().concat()
-}
-
-/// Adds the sockets of one datagram to `found`. Returns false if it was the last datagram of the response.
-fn read(mut datagram: &[u8], udp: bool, found: &mut Vec<Socket>) -> io::Result<bool> {
-    while !datagram.is_empty() {
-        let message = NetlinkMessage::<SockDiagMessage>::deserialize(datagram);
-        let message = message.map_err(io::Error::other)?;
-        match message.payload {
-            NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(response)) => {
-                let port = response.header.socket_id.source_port;
-                let inode = u64::from(response.header.inode);
-                let loopback = is_loopback(response.header.socket_id.source_address);
-                let state = match response.header.state {
-                    _ if udp && response.header.socket_id.destination_port == 0 => {
-                        SocketState::Listening
-                    }
-                    TCP_LISTEN => SocketState::Listening,
-                    // A socket that is only bound has the state `TCP_CLOSE`.
-                    state if udp || inode != 0 || state == TCP_CLOSE => SocketState::Other,
-                    _ => SocketState::Closing,
-                };
-                found.push(Socket { port, state, udp, loopback, inode });
-            }
-            NetlinkPayload::Done(done) if done.code >= 0 => return Ok(false),
-            NetlinkPayload::Done(done) => return Err(io::Error::from_raw_os_error(-done.code)),
-            NetlinkPayload::Error(error) => return Err(error.to_io()),
-            _ => {}
-        }
-        let length = (message.header.length as usize).next_multiple_of(4).max(1);
-        datagram = datagram.get(length..).unwrap_or_default();
-    }
-    Ok(true)
 }
 
 #[cfg(test)]
@@ -275,7 +222,7 @@ mod tests {
         let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         for port in listeners.iter().map(|listener| listener.local_addr().unwrap().port()) {
             let dumped = dump(AF_INET, IPPROTO_TCP, &[port..=port]).unwrap();
-            assert!(dumped.iter().all(|socket| socket.port == port), "{dumped:?}");
+            assert!(dumped.iter().all(|entry| entry.local.port() == port), "{dumped:?}");
             crate::testing::eventually(|| {
                 from_proc(AF_INET, IPPROTO_TCP)
                     .unwrap()
