@@ -1,52 +1,25 @@
 //! Logs drift, the differences between the host and the table: once when a difference appears, and once when it is
 //! gone. A difference may last for days, so it is not logged with every report.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use portwarden_proto::v1;
 use tracing::{info, warn};
 
-/// The current differences with their details, by kind, name and port. A report has a limited number of them, so the
-/// map is bounded, too.
-#[derive(Default)]
-pub struct Differences(BTreeMap<Key, String>);
-
-type Key = (i32, String, u32);
-
-impl Differences {
-    /// Logs the changes since the previous call.
-    pub fn log_changes(&mut self, drift: &[v1::Drift]) {
-        let (appeared, gone) = self.replace(drift);
-        for (kind, name, port, detail) in appeared {
-            warn!(kind, name, port, "{detail}");
-        }
-        for (kind, name, port) in gone {
-            info!(kind, name, port, "the difference is gone");
-        }
+/// Logs the changes between the differences of two reports.
+pub fn log_changes(before: &[v1::Drift], now: &[v1::Drift]) {
+    for new in except(now, before) {
+        warn!(kind = new.kind().as_str_name(), name = new.name, port = new.port, "{}", new.detail);
     }
-
-    /// Replaces the current differences. Returns the new ones and those that are gone.
-    fn replace(&mut self, drift: &[v1::Drift]) -> (Vec<Appeared>, Vec<Gone>) {
-        let now: BTreeMap<Key, String> =
-            drift.iter().map(|d| ((d.kind, d.name.clone(), d.port), d.detail.clone())).collect();
-        let Differences(before) = self;
-        let appeared = now.iter().filter(|(key, _)| !before.contains_key(key));
-        let appeared = appeared.map(|((kind, name, port), detail)| {
-            (kind_name(*kind), name.clone(), *port, detail.clone())
-        });
-        let gone = before.keys().filter(|key| !now.contains_key(key));
-        let gone = gone.map(|(kind, name, port)| (kind_name(*kind), name.clone(), *port));
-        let changes = (appeared.collect(), gone.collect());
-        self.0 = now;
-        changes
+    for old @ v1::Drift { name, port, .. } in except(before, now) {
+        info!(kind = old.kind().as_str_name(), name, port, "the difference is gone");
     }
 }
 
-type Appeared = (&'static str, String, u32, String);
-type Gone = (&'static str, String, u32);
-
-fn kind_name(kind: i32) -> &'static str {
-    v1::DriftKind::try_from(kind).unwrap_or_default().as_str_name()
+/// The differences that are not among `others`. Their details do not count.
+fn except<'a>(all: &'a [v1::Drift], others: &[v1::Drift]) -> Vec<&'a v1::Drift> {
+    let others: BTreeSet<_> = others.iter().map(|it| (it.kind, &it.name, it.port)).collect();
+    all.iter().filter(|it| !others.contains(&(it.kind, &it.name, it.port))).collect()
 }
 
 #[cfg(test)]
@@ -61,13 +34,9 @@ mod tests {
             detail: "in use".into(),
             ..Default::default()
         };
-        let kind = "OPEN_BUT_UNKNOWN";
-        let appeared = |port| (kind, String::new(), port, "in use".to_string());
-        let mut differences = Differences::default();
-        let both = vec![appeared(1), appeared(2)];
-        assert_eq!(differences.replace(&[drift(1), drift(2)]), (both, vec![]));
-        assert_eq!(differences.replace(&[drift(1), drift(2)]), (vec![], vec![]));
-        let gone = (kind, String::new(), 1);
-        assert_eq!(differences.replace(&[drift(2), drift(3)]), (vec![appeared(3)], vec![gone]));
+        let before = [drift(1), drift(2)];
+        let now = [v1::Drift { detail: "by another process".into(), ..drift(2) }, drift(3)];
+        assert_eq!(except(&now, &before), [&drift(3)]);
+        assert_eq!(except(&before, &now), [&drift(1)]);
     }
 }

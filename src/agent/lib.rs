@@ -60,7 +60,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
 use tracing::{info, warn};
 
-use self::drift::Differences;
 pub use self::error::AgentError;
 use self::host::gpus::Look;
 use self::host::{Host, Seen};
@@ -102,7 +101,8 @@ pub struct Agent {
     run_id: String,
     /// Number of the last report. It starts again at 1 with each run.
     sample_number: u64,
-    differences: Differences,
+    /// The differences in the last report.
+    drift: Vec<v1::Drift>,
     seen_open: Arc<Mutex<SeenOpen>>,
     idle_periods: IdlePeriods,
     /// The inquiries in the last response, for the next report.
@@ -144,7 +144,7 @@ impl Agent {
             options,
             identity,
             sample_number: 0,
-            differences: Differences::default(),
+            drift: Vec::new(),
             seen_open: Arc::default(),
             idle_periods: IdlePeriods::default(),
             inquiries: Vec::new(),
@@ -337,7 +337,8 @@ impl Agent {
             findings,
             ..report
         });
-        self.differences.log_changes(&report.drift);
+        drift::log_changes(&self.drift, &report.drift);
+        self.drift.clone_from(&report.drift);
         let timeout = REPORT_TIMEOUT_MAX.min(self.interval.max(Duration::from_secs(2)));
         match self.client.with_timeout(timeout).worker_report(report).await {
             Ok(v1::ReportResponse { ignored, lost_after_ms, inquiries, .. }) => {

@@ -6,8 +6,7 @@
 //! connection can take its ports. [`LocalPorts::warning`] describes the problem and the `sysctl` command that solves
 //! it.
 
-use std::collections::BTreeSet;
-
+use itertools::Itertools as _;
 use portwarden_proto::v1;
 
 /// A range of ports, both ends included.
@@ -82,15 +81,8 @@ fn show_spans(spans: &[Span]) -> String {
 
 /// Merges spans that overlap or are adjacent.
 fn merged(spans: impl Iterator<Item = Span>) -> Vec<Span> {
-    let sorted: BTreeSet<Span> = spans.collect();
-    let mut merged: Vec<Span> = Vec::new();
-    for (first, last) in sorted {
-        match merged.last_mut() {
-            Some((_, end)) if first <= end.saturating_add(1) => *end = last.max(*end),
-            _ => merged.push((first, last)),
-        }
-    }
-    merged
+    let join = |a: Span, b: Span| (b.0 <= a.1.saturating_add(1)).then_some((a.0, a.1.max(b.1)));
+    spans.sorted().coalesce(|a, b| join(a, b).ok_or((a, b))).collect()
 }
 
 #[cfg(test)]

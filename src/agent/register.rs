@@ -37,18 +37,6 @@ pub const IDENTITY: &str = "identity";
 pub const GPUS: &str = "gpus";
 pub const GPU_LINKS: &str = "gpu_links";
 
-/// The request that reconciles the record of a worker with the options.
-#[derive(Debug, PartialEq)]
-pub enum Step {
-    Register(v1::WorkerSpec),
-    Update {
-        spec: v1::WorkerSpec,
-        fields: Vec<String>,
-    },
-    /// The record is up to date.
-    Nothing,
-}
-
 /// Returns `None` if the worker does not exist.
 pub async fn find(client: &Client, name: &str) -> Result<Option<v1::Worker>, ClientError> {
     match client.worker_get(name, None).await {
@@ -82,39 +70,44 @@ pub async fn attempt(
     options: &WorkerOptions,
     identity: &v1::Identity,
 ) -> Result<(), AgentError> {
-    let record = find(client, name).await?;
-    let spec = record.as_ref().map(|worker| worker.spec.clone().unwrap_or_default());
-    match step(name, spec.as_ref(), options, identity)? {
-        Step::Nothing => info!(worker = name, "the worker is registered and up to date"),
-        Step::Register(spec) => {
-            client.worker_register(name, spec).await?;
-            info!(worker = name, "registered the worker");
+    let spec = v1::WorkerSpec { identity: Some(identity.clone()), ..options.spec.clone() };
+    let Some(record) = find(client, name).await?.and_then(|worker| worker.spec) else {
+        if spec.address.is_empty() {
+            return Err(AgentError::NoSuchWorker { worker: name.into() });
         }
-        Step::Update { spec, fields } => {
-            info!(worker = name, ?fields, "updating the existing worker");
-            let was = record.and_then(|worker| worker.spec).and_then(|spec| spec.identity);
-            if was.is_none_or(|was| !was.is_same_machine(identity)) {
-                client.worker_update(name, spec, fields).await?;
-                return Ok(());
-            }
-            let (identity_field, rest): (Vec<_>, Vec<_>) =
-                fields.into_iter().partition(|f| f == IDENTITY);
-            if !identity_field.is_empty() {
-                client.worker_update(name, spec.clone(), identity_field).await?;
-            }
-            if rest.is_empty() {
-                return Ok(());
-            }
-            match client.worker_update(name, spec, rest.clone()).await {
-                Err(error) if can_work_without(&error) => warn!(
-                    worker = name,
-                    %error,
-                    "cannot update {} of the worker; restart the agent to try again",
-                    rest.join(", ")
-                ),
-                answer => drop(answer?),
-            }
+        client.worker_register(name, spec).await?;
+        info!(worker = name, "registered the worker");
+        return Ok(());
+    };
+    let mut fields = options.fields.clone();
+    fields.retain(|field| differs(field, &record, &spec));
+    info!(worker = name, ?fields, "updating the existing worker");
+    match record.identity {
+        Some(known) if known == *identity => {}
+        Some(known) if known.is_same_machine(identity) => {
+            client.worker_update(name, spec.clone(), vec![IDENTITY.into()]).await?;
         }
+        Some(machine) if !options.take_over => {
+            return Err(AgentError::OtherMachine { worker: name.into(), machine });
+        }
+        // A machine that is new to the worker gets it only together with its settings.
+        _ => {
+            fields.push(IDENTITY.into());
+            client.worker_update(name, spec, fields).await?;
+            return Ok(());
+        }
+    }
+    if fields.is_empty() {
+        return Ok(());
+    }
+    match client.worker_update(name, spec, fields.clone()).await {
+        Err(error) if can_work_without(&error) => warn!(
+            worker = name,
+            %error,
+            "cannot update {} of the worker; restart the agent to try again",
+            fields.join(", ")
+        ),
+        answer => drop(answer?),
     }
     Ok(())
 }
@@ -129,38 +122,6 @@ fn can_work_without(error: &ClientError) -> bool {
     error.reason() == Some(Reason::LowSpace)
         || error.code() == Some(Code::PermissionDenied)
         || matches!(error, ClientError::Refused(refused) if would_lose(refused))
-}
-
-/// Compares the record of a worker with the options; `record` is `None` if the worker does not exist. Returns an
-/// error if the record belongs to another machine, or if the address of a new worker is missing.
-pub fn step(
-    name: &str,
-    record: Option<&v1::WorkerSpec>,
-    options: &WorkerOptions,
-    identity: &v1::Identity,
-) -> Result<Step, AgentError> {
-    let Some(record) = record else {
-        if options.spec.address.is_empty() {
-            return Err(AgentError::NoSuchWorker { worker: name.into() });
-        }
-        let mut spec = options.spec.clone();
-        spec.identity = Some(identity.clone());
-        return Ok(Step::Register(spec));
-    };
-    if let Some(other) = &record.identity
-        && !other.is_same_machine(identity)
-        && !options.take_over
-    {
-        return Err(AgentError::OtherMachine { worker: name.into(), machine: other.clone() });
-    }
-    let mut spec = options.spec.clone();
-    spec.identity = Some(identity.clone());
-    let mut fields = options.fields.clone();
-    if record.identity.as_ref() != Some(identity) {
-        fields.push(IDENTITY.into());
-    }
-    fields.retain(|field| differs(field, record, &spec));
-    if fields.is_empty() { Ok(Step::Nothing) } else { Ok(Step::Update { spec, fields }) }
 }
 
 /// Returns the identity in the record if another agent took the worker over from `me`, and `None` if the record has
@@ -182,7 +143,6 @@ fn differs(field: &str, record: &v1::WorkerSpec, spec: &v1::WorkerSpec) -> bool 
         "ranges" => record.ranges != spec.ranges,
         "reserved" => record.reserved != spec.reserved,
         GPUS => record.gpus != spec.gpus,
-        IDENTITY => record.identity != spec.identity,
         _ => true,
     }
 }
@@ -200,7 +160,7 @@ mod tests {
     }
 
     fn options(address: &str, fields: &[&str]) -> WorkerOptions {
-        let ranges = vec![v1::PortRange { name: "service".into(), first: 1, last: 9 }];
+        let ranges = vec![v1::PortRange { name: "service".into(), first: 2001, last: 2009 }];
         let spec = v1::WorkerSpec { address: address.into(), ranges, ..Default::default() };
         let fields = fields.iter().map(ToString::to_string).collect();
         WorkerOptions { spec, fields, ..WorkerOptions::default() }
@@ -210,11 +170,19 @@ mod tests {
         v1::WorkerSpec { address: "h".into(), identity, ..Default::default() }
     }
 
-    #[test]
-    fn new_worker_is_registered_with_the_options() {
+    async fn worker(client: &Client) -> v1::Worker {
+        find(client, "w").await.unwrap().unwrap()
+    }
+
+    #[tokio::test]
+    async fn new_worker_is_registered_with_the_options_only_once() {
+        let (_node, client) = start_node().await;
         let (me, options) = (identity("m", "b"), options("h", &["address", "ranges"]));
-        let step = step("w", None, &options, &me).unwrap();
-        let Step::Register(spec) = step else { panic!("{step:?}") };
+        attempt(&client, "w", &options, &me).await.unwrap();
+        let first = worker(&client).await;
+        attempt(&client, "w", &options, &me).await.unwrap();
+        assert_eq!(worker(&client).await.version, first.version);
+        let spec = first.spec.unwrap();
         assert_eq!((spec.identity, spec.ranges), (Some(me), options.spec.ranges));
     }
 
@@ -234,23 +202,23 @@ mod tests {
         }
     }
 
-    #[test]
-    fn new_worker_requires_an_address() {
-        let error = step("w", None, &options("", &[]), &identity("m", "b")).unwrap_err();
+    #[tokio::test]
+    async fn new_worker_requires_an_address() {
+        let (_node, client) = start_node().await;
+        let error =
+            attempt(&client, "w", &options("", &[]), &identity("m", "b")).await.unwrap_err();
         assert!(error.to_string().contains("--address"), "{error}");
     }
 
-    #[test]
-    fn updating_a_worker_changes_its_identity_and_the_named_fields_only() {
-        let me = identity("m", "b");
-        let update = step("w", Some(&record(None)), &options("", &[]), &me).unwrap();
-        let Step::Update { spec, fields } = update else { panic!("{update:?}") };
-        assert_eq!((fields, spec.identity.as_ref()), (vec![IDENTITY.to_string()], Some(&me)));
-        // Fields that the flags name are updated too if they differ.
-        let named = options("h", &["address", "ranges"]);
-        let update = step("w", Some(&record(None)), &named, &me).unwrap();
-        let Step::Update { fields, .. } = update else { panic!("{update:?}") };
-        assert_eq!(fields, ["ranges", IDENTITY]);
+    #[tokio::test]
+    async fn updating_a_worker_changes_its_identity_and_the_named_fields_only() {
+        let (_node, client) = start_node().await;
+        client.worker_register("w", testing::spec()).await.unwrap();
+        let (me, options) = (identity("m", "b"), options("other", &["ranges"]));
+        attempt(&client, "w", &options, &me).await.unwrap();
+        let spec = worker(&client).await.spec.unwrap();
+        assert_eq!((spec.identity, spec.ranges), (Some(me), options.spec.ranges));
+        assert_eq!(spec.address, testing::spec().address);
     }
 
     /// The allocation `b` holds a port outside the ranges of the options.
@@ -282,25 +250,17 @@ mod tests {
         assert_eq!((spec.identity, spec.ranges), (Some(new), watched.ranges));
     }
 
-    #[test]
-    fn only_a_reboot_changes_the_identity() {
-        let (old, new) = (identity("m", "b1"), identity("m", "b2"));
-        let record = record(Some(old.clone()));
-        let again = step("w", Some(&record), &options("", &[]), &old).unwrap();
-        assert_eq!(again, Step::Nothing);
-        let booted = step("w", Some(&record), &options("", &[]), &new).unwrap();
-        let Step::Update { spec, fields } = booted else { panic!("{booted:?}") };
-        assert_eq!((fields, spec.identity), (vec![IDENTITY.to_string()], Some(new)));
-    }
-
-    #[test]
-    fn worker_of_another_machine_requires_take_over() {
-        let record = record(Some(identity("other", "b1")));
+    #[tokio::test]
+    async fn worker_of_another_machine_requires_take_over() {
+        let (node, client) = start_node().await;
+        attempt(&client, "w", &options("h", &[]), &identity("other", "b1")).await.unwrap();
+        let (phase, by) = (table::WorkerPhase::Lost, table::Actor::Leader(node.leader()));
+        node.apply(table::Command::SetWorkerPhase { name: "w".parse().unwrap(), phase, by }).await;
         let me = identity("m", "b");
-        let error = step("w", Some(&record), &options("", &[]), &me).unwrap_err();
+        let error = attempt(&client, "w", &options("", &[]), &me).await.unwrap_err();
         assert!(error.to_string().contains("machine other"), "{error}");
         let options = WorkerOptions { take_over: true, ..options("", &[]) };
-        let taken = step("w", Some(&record), &options, &me).unwrap();
-        assert!(matches!(taken, Step::Update { .. }));
+        attempt(&client, "w", &options, &me).await.unwrap();
+        assert_eq!(worker(&client).await.spec.unwrap().identity, Some(me));
     }
 }

@@ -21,6 +21,7 @@
 //! too. So the variables for AMD stay unchanged if there is such a GPU.
 
 use std::ffi::{OsStr, OsString};
+use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
 use std::{env, io};
@@ -62,34 +63,25 @@ pub fn check(command: &[OsString], claim: &v1::Claim) -> Result<(), String> {
             ));
         }
     }
-    for argument in command {
-        let mut wrong = None;
-        fill(argument.as_bytes(), |placeholder| {
-            let known = match placeholder {
-                Placeholder::First | Placeholder::All => !ports.is_empty(),
-                Placeholder::Gpus => claim.gpus.is_some(),
-                Placeholder::Address | Placeholder::Cidfile => true,
-                Placeholder::Named(name) => ports.iter().any(|p| p.name.as_bytes() == name),
-            };
-            if !known {
-                wrong = Some(argument.to_string_lossy().into_owned());
-            }
-            Vec::new()
-        });
-        if let Some(argument) = wrong {
-            return Err(format!(
-                "argument {argument:?} uses a port or GPU that is not requested; add it with --port, \
-                 --ports or --gpus"
-            ));
-        }
+    let is_requested = |placeholder| match placeholder {
+        Placeholder::First | Placeholder::All => !ports.is_empty(),
+        Placeholder::Gpus => claim.gpus.is_some(),
+        Placeholder::Address | Placeholder::Cidfile => true,
+        Placeholder::Named(name) => ports.iter().any(|p| p.name.as_bytes() == name),
+    };
+    match command.iter().find(|it| !placeholders(it).map(|(_, it)| it).all(is_requested)) {
+        None => Ok(()),
+        Some(argument) => Err(format!(
+            "argument {argument:?} uses a port or GPU that is not requested; add it with --port, \
+             --ports or --gpus"
+        )),
     }
-    Ok(())
 }
 
 /// Checks that a program can be started, so that a mistyped name fails before the wait in the queue. A name with a
 /// placeholder is known only after the grant, and passes.
 pub fn check_executable(program: &OsStr) -> Result<(), RunError> {
-    if fill(program.as_bytes(), |_| Vec::new()) != program.as_bytes() {
+    if placeholders(program).next().is_some() {
         return Ok(());
     }
     search(program, env::var_os("PATH").as_deref()).map_err(|error| RunError::NotStarted {
@@ -124,14 +116,7 @@ pub fn exit_code_of(error: &io::Error) -> u8 {
 
 /// Whether the command has a `{cidfile}` placeholder.
 pub fn names_cidfile(command: &[OsString]) -> bool {
-    let mut found = false;
-    for argument in command {
-        fill(argument.as_bytes(), |placeholder| {
-            found |= placeholder == Placeholder::Cidfile;
-            Vec::new()
-        });
-    }
-    found
+    command.iter().flat_map(|it| placeholders(it)).any(|(_, it)| it == Placeholder::Cidfile)
 }
 
 /// Builds the program from a command, which must not be empty, and the allocation. With `all_gpus_visible`, a program
@@ -143,18 +128,17 @@ pub fn program(
     all_gpus_visible: bool,
     indexes: Indexes,
 ) -> Program {
-    let mut words = command.iter().map(|argument| {
-        OsString::from_vec(fill(argument.as_bytes(), |placeholder| match placeholder {
-            Placeholder::Cidfile => {
-                cidfile.map_or(Vec::new(), |file| file.as_os_str().as_bytes().to_vec())
-            }
-            Placeholder::Gpus => {
-                let by_index = matches!(indexes, Indexes::InPlaceholder | Indexes::Everywhere);
-                gpu_ids(&Vec::from_iter(&held.gpus), by_index).join(",").into()
-            }
-            placeholder => text(placeholder, held).into_bytes(),
-        }))
-    });
+    let number = |port: Option<&v1::Port>| port.iter().map(|it| it.number).join("").into();
+    let by_index = matches!(indexes, Indexes::InPlaceholder | Indexes::Everywhere);
+    let value = |placeholder: Placeholder<'_>| match placeholder {
+        Placeholder::First => number(held.ports.first()),
+        Placeholder::Named(name) => number(held.ports.iter().find(|it| it.name.as_bytes() == name)),
+        Placeholder::All => all_ports(held).into(),
+        Placeholder::Gpus => gpu_ids(&Vec::from_iter(&held.gpus), by_index).join(",").into(),
+        Placeholder::Address => OsString::from(&held.address),
+        Placeholder::Cidfile => cidfile.map(OsString::from).unwrap_or_default(),
+    };
+    let mut words = command.iter().map(|argument| fill(argument, value));
     Program {
         path: words.next().unwrap_or_default(),
         args: words.collect(),
@@ -164,43 +148,27 @@ pub fn program(
     }
 }
 
-fn text(placeholder: Placeholder<'_>, held: &v1::Allocation) -> String {
-    let mut numbers = held.ports.iter().filter(|port| match placeholder {
-        Placeholder::Named(name) => port.name.as_bytes() == name,
-        _ => true,
-    });
-    match placeholder {
-        Placeholder::All => all_ports(held),
-        Placeholder::Address => held.address.clone(),
-        _ => numbers.next().map_or_else(String::new, |port| port.number.to_string()),
-    }
-}
-
 fn all_ports(held: &v1::Allocation) -> String {
     held.ports.iter().map(|port| port.number.to_string()).collect::<Vec<_>>().join(",")
 }
 
-/// Replaces each placeholder in an argument. Other braces stay as they are, and so does `${port}` for a shell.
-fn fill(argument: &[u8], mut with: impl FnMut(Placeholder<'_>) -> Vec<u8>) -> Vec<u8> {
-    let mut filled = Vec::with_capacity(argument.len());
-    let mut rest = argument;
-    while let Some(start) = rest.iter().position(|byte| *byte == b'{') {
-        let (before, from) = rest.split_at(start);
-        filled.extend_from_slice(before);
-        let end = from.iter().position(|byte| *byte == b'}').filter(|_| !before.ends_with(b"$"));
-        match end.and_then(|end| Some((end, placeholder(&from[1..end])?))) {
-            Some((end, placeholder)) => {
-                filled.extend(with(placeholder));
-                rest = &from[end + 1..];
-            }
-            None => {
-                filled.push(b'{');
-                rest = &from[1..];
-            }
-        }
+/// Replaces each placeholder in an argument.
+fn fill(argument: &OsStr, value: impl Fn(Placeholder<'_>) -> OsString) -> OsString {
+    let mut filled = argument.as_bytes().to_vec();
+    for (place, placeholder) in placeholders(argument) {
+        filled.splice(place, value(placeholder).into_vec());
     }
-    filled.extend_from_slice(rest);
-    filled
+    OsString::from_vec(filled)
+}
+
+/// Finds the placeholders in an argument, from the last to the first. Other braces are none, nor is `${port}` for a shell.
+fn placeholders(argument: &OsStr) -> impl Iterator<Item = (Range<usize>, Placeholder<'_>)> {
+    let bytes = argument.as_bytes();
+    let braces = bytes.iter().positions(|byte| b"{}".contains(byte));
+    braces.rev().tuple_windows().filter_map(|(end, start)| {
+        let inside = bytes[start..=end].strip_prefix(b"{")?.strip_suffix(b"}")?;
+        (!bytes[..start].ends_with(b"$")).then_some((start..end + 1, placeholder(inside)?))
+    })
 }
 
 fn placeholder(inside: &[u8]) -> Option<Placeholder<'_>> {
@@ -250,8 +218,7 @@ pub fn environment(
         set("ROCR_VISIBLE_DEVICES", shown.join(","));
         // Ray refuses to start if only ROCR_VISIBLE_DEVICES is set. Without this variable, AMD's programs would also
         // look for their GPUs in CUDA_VISIBLE_DEVICES.
-        let positions = (0..shown.len()).map(|position| position.to_string());
-        set("HIP_VISIBLE_DEVICES", positions.collect::<Vec<_>>().join(","));
+        set("HIP_VISIBLE_DEVICES", (0..shown.len()).join(","));
         set("AMD_VISIBLE_DEVICES", amd_container_ids(&shown));
     }
     set(NAME_VARIABLE, held.name.clone());
@@ -308,8 +275,7 @@ pub fn summary(held: &v1::Allocation) -> String {
 
 /// The command as text, for messages.
 pub fn display(command: &[OsString]) -> String {
-    let words = command.iter().map(|argument| OsStr::to_string_lossy(argument));
-    words.collect::<Vec<_>>().join(" ")
+    command.iter().map(|argument| argument.display()).join(" ")
 }
 
 #[cfg(test)]
