@@ -1,9 +1,13 @@
 //! Connects the agent to its [`Enforcer`], which needs the samples of the host, and adds to the reports.
 
+use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
+use portwarden_client::Client;
 use portwarden_enforce::{Enforcer, Observation, Owner, Scope};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
@@ -11,7 +15,10 @@ use portwarden_proto::v1::liveness::Handle;
 use crate::gpu_record;
 use crate::host::{Seen, pid_namespace, start_ticks};
 use crate::ranges::LocalPorts;
-use crate::run::requester_handle;
+use crate::run::{graces, requester_handle};
+
+/// The interval at which the agent checks whether a job needs the grace of its owner.
+const GRACE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Without a scope, this only checks that the agent has left no rules, which would no longer follow the grants.
 pub fn open(
@@ -32,6 +39,24 @@ pub fn open(
     }
 }
 
+/// Runs the enforcer, and reads the quotas when it needs them. They are no part of the worker's watch.
+pub async fn run(enforcer: Arc<Enforcer>, client: Client) -> Infallible {
+    let limit_deadlines = async {
+        loop {
+            tokio::time::sleep(GRACE_INTERVAL).await;
+            if enforcer.needs_graces()
+                && let Ok(grace_of) = graces(&client).await
+            {
+                enforcer.apply_graces(grace_of);
+            }
+        }
+    };
+    tokio::select! {
+        never = enforcer.clone().run() => never,
+        never = limit_deadlines => never,
+    }
+}
+
 /// The user of the allocation's `run`, or else of the process in its handle.
 fn user_of_process(held: &v1::Allocation) -> Option<u32> {
     let liveness = requester_handle(&held.uid).or_else(|| held.liveness.clone())?;
@@ -40,7 +65,14 @@ fn user_of_process(held: &v1::Allocation) -> Option<u32> {
     (start_ticks(process.pid).ok()? == process.start_ticks).then_some(uid)
 }
 
-pub fn observation(spec: &v1::WorkerSpec, kernel: &LocalPorts, seen: &Seen) -> Observation {
+/// The ports of the machine's `node` count as managed. Otherwise a user could bind one during a restart, and so keep a
+/// grant for good.
+pub fn observation(
+    spec: &v1::WorkerSpec,
+    node: &[u16],
+    kernel: &LocalPorts,
+    seen: &Seen,
+) -> Observation {
     let look = seen.gpus.clone().unwrap_or_default();
     let with_uuid = |v1::GpuSpec { index, uuid, .. }: &v1::GpuSpec| {
         (*index, gpu_record::find(&look, *index, uuid).map_or(uuid, |gpu| &gpu.uuid).clone())
@@ -48,11 +80,12 @@ pub fn observation(spec: &v1::WorkerSpec, kernel: &LocalPorts, seen: &Seen) -> O
     let devices = look.gpus.iter().filter_map(|gpu| Some((gpu.uuid.clone(), gpu.devices.clone()?)));
     let has_responded = seen.gpus.is_some() && look.failed.is_empty() && look.pending.is_empty();
     let ports = spec.ranges.iter().flat_map(|range| range.first..=range.last);
+    let of_node = node.iter().filter(|port| **port != 0).map(|port| u32::from(*port));
     Observation {
         gpus: spec.gpus.iter().map(with_uuid).collect(),
         devices: devices.collect(),
         has_all_devices: has_responded && look.gpus.iter().all(|gpu| gpu.devices.is_some()),
-        ports: ports.filter(|port| !spec.reserved.contains(port)).collect(),
+        ports: ports.filter(|port| !spec.reserved.contains(port)).chain(of_node).collect(),
         ports_in_use: seen.sockets.iter().map(|(socket, _)| socket.port.into()).collect(),
         ephemeral_overlap: kernel.warning(&spec.ranges),
     }

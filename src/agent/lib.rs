@@ -118,6 +118,7 @@ pub struct Agent {
     /// Number of consecutive samples with an unknown.
     unknown_samples: u32,
     enforcer: Option<Arc<Enforcer>>,
+    node_ports: Vec<u16>,
 }
 
 /// Whether a retry of the same request may succeed.
@@ -157,17 +158,20 @@ impl Agent {
             unknown: RepeatedWarning::default(),
             unknown_samples: 0,
             enforcer: None,
+            node_ports: Vec::new(),
         })
     }
 
-    /// Applies the flag `--enforce`, or its absence. `data_dir` is that of `up`.
+    /// Applies the flag `--enforce`, or its absence. `data_dir` and `node_ports` are those of `up`.
     pub fn enforcing(
         self,
         scope: Option<Scope>,
         data_dir: Option<PathBuf>,
+        node_ports: Vec<u16>,
     ) -> Result<Self, AgentError> {
         let opened = enforcement::open(scope, self.worker.clone(), data_dir, &self.identity);
-        Ok(Agent { enforcer: opened.map_err(AgentError::Enforcement)?.map(Arc::new), ..self })
+        let enforcer = opened.map_err(AgentError::Enforcement)?.map(Arc::new);
+        Ok(Agent { enforcer, node_ports, ..self })
     }
 
     /// Registers the worker in one attempt, without reporting. Fails if another agent reports for it.
@@ -179,11 +183,10 @@ impl Agent {
 
     /// Runs until `stop` resolves, or until the worker is removed or taken over by another agent.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), AgentError> {
-        let enforcer = self.enforcer.clone().map(|enforcer| enforcer.run(self.client.clone()));
-        let enforcer = OptionFuture::from(enforcer);
+        let enforcer = self.enforcer.clone().map(|it| enforcement::run(it, self.client.clone()));
         tokio::select! {
             ended = self.serve() => ended,
-            Some(never) = enforcer => match never {},
+            Some(never) = OptionFuture::from(enforcer) => match never {},
             () = stop => {
                 info!(worker = self.worker, "agent is stopping");
                 Ok(())
@@ -200,7 +203,12 @@ impl Agent {
         self.find_gpus().await;
         self.register_until_done().await?;
         let (shown, view) = watch::channel(WorkerView::default());
-        let follower = worker_view::follow(self.client.clone(), self.worker.clone(), shown);
+        let follower = worker_view::follow(
+            self.client.clone(),
+            self.worker.clone(),
+            shown,
+            self.enforcer.clone(),
+        );
         tokio::select! {
             never = follower => match never {},
             ended = self.report_periodically(view) => ended,
@@ -309,13 +317,10 @@ impl Agent {
         let began = Instant::now();
         while began.elapsed() < REPEAT_WARNING_AFTER {
             sleep(REGISTER_RETRY_PAUSE).await;
-            if let Ok(answer) = self.client.worker_get(&self.worker, None).await
-                && let Some(worker) = answer.worker
-                && !matches!(worker.phase(), v1::WorkerPhase::Lost | v1::WorkerPhase::Unverified)
-            {
-                continue;
+            let Ok(Some(worker)) = register::find(&self.client, &self.worker).await else { return };
+            if matches!(worker.phase(), v1::WorkerPhase::Lost | v1::WorkerPhase::Unverified) {
+                return;
             }
-            return;
         }
     }
 
@@ -392,9 +397,9 @@ impl Agent {
         };
         self.warn_of_exposed_ranges(view, &kernel);
         self.idle_periods.count(&mut report.gpus, view, Instant::now());
-        let spec = view.worker.as_ref().and_then(|worker| worker.spec.as_ref());
-        if let Some((enforcer, spec)) = self.enforcer.as_ref().zip(spec) {
-            let problems = enforcer.observe(enforcement::observation(spec, &kernel, &seen)).await;
+        if let Some((enforcer, spec)) = self.enforcer.as_ref().zip(view.spec()) {
+            let observed = enforcement::observation(spec, &self.node_ports, &kernel, &seen);
+            let problems = enforcer.observe(observed).await;
             report.enforcement_problems = problems.map_err(AgentError::Enforcement)?;
             report.emptied = sample::emptied(ended_jobs, &report.handles);
         }
@@ -419,8 +424,7 @@ impl Agent {
             return Vec::new();
         }
         let (host, inquiries) = (self.host.clone(), std::mem::take(&mut self.inquiries));
-        let specs = view.worker.iter().flat_map(|worker| &worker.spec);
-        let gpus: Vec<_> = specs.flat_map(|spec| spec.gpus.clone()).collect();
+        let gpus = view.spec().map(|spec| spec.gpus.clone()).unwrap_or_default();
         let found = spawn_blocking(move || findings::answer(&*host, &gpus, inquiries)).await;
         found.ok().and_then(Result::ok).unwrap_or_default()
     }
@@ -428,7 +432,7 @@ impl Agent {
     /// Writes the links that the driver shows to the worker's record, if the driver's links have changed or the record
     /// has none. So links that an operator has declared stay as long as the driver's do not change.
     async fn follow_links(&mut self, view: &WorkerView, look: &Look, timeout: Duration) {
-        let Some(record) = view.worker.as_ref().and_then(|worker| worker.spec.as_ref()) else {
+        let Some(record) = view.spec() else {
             return;
         };
         let Some(links) = gpu_record::links(&record.gpus, look) else { return };
@@ -455,16 +459,12 @@ impl Agent {
     /// Updates the GPUs in the worker's record to those that the driver shows, unless the agent's flags list the
     /// GPUs.
     async fn follow_gpus(&mut self, view: &WorkerView, look: &Look, timeout: Duration) {
-        let Some(worker) = &view.worker else { return };
-        if self.lists_gpus() {
-            return;
-        }
-        let record = worker.spec.iter().flat_map(|spec| &spec.gpus).cloned().collect::<Vec<_>>();
+        let Some(record) = view.spec().filter(|_| !self.lists_gpus()) else { return };
         // The record's own count of GPU holders is only as recent as the record's last change.
         let held = view.allocations.values().flat_map(|held| &held.gpus).map(|gpu| gpu.index);
         let held = held.collect();
         let exact = self.options.gpus_of_driver;
-        let Some(gpus) = gpu_record::follow(&record, &held, look, exact) else { return };
+        let Some(gpus) = gpu_record::follow(&record.gpus, &held, look, exact) else { return };
         let shown = gpus.iter().map(|gpu| format!("{}={}", gpu.index, gpu.uuid));
         let shown = shown.collect::<Vec<_>>().join(", ");
         let spec = v1::WorkerSpec { gpus, ..v1::WorkerSpec::default() };
@@ -518,8 +518,7 @@ impl Agent {
     /// Logs a warning when the kernel may use managed ports for outgoing connections, and a message when that is
     /// solved.
     fn warn_of_exposed_ranges(&mut self, view: &WorkerView, kernel: &LocalPorts) {
-        let spec = view.worker.as_ref().and_then(|worker| worker.spec.as_ref());
-        let warning = spec.and_then(|spec| kernel.warning(&spec.ranges));
+        let warning = view.spec().and_then(|spec| kernel.warning(&spec.ranges));
         if warning != self.range_warning {
             match &warning {
                 Some(warning) => warn!("{warning}"),

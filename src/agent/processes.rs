@@ -169,7 +169,7 @@ impl Processes {
 }
 
 /// Whether a cgroup is the one at `path` or below it.
-pub fn is_below(cgroup: &str, path: &str) -> bool {
+fn is_below(cgroup: &str, path: &str) -> bool {
     let (cgroup, path) = (cgroup.trim_matches('/'), path.trim_matches('/'));
     cgroup == path || cgroup.strip_prefix(path).is_some_and(|rest| rest.starts_with('/'))
 }

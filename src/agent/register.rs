@@ -171,16 +171,16 @@ mod tests {
     }
 
     async fn worker(client: &Client) -> v1::Worker {
-        find(client, "w").await.unwrap().unwrap()
+        find(client, "new").await.unwrap().unwrap()
     }
 
     #[tokio::test]
     async fn new_worker_is_registered_with_the_options_only_once() {
         let (_node, client) = start_node().await;
         let (me, options) = (identity("m", "b"), options("h", &["address", "ranges"]));
-        attempt(&client, "w", &options, &me).await.unwrap();
+        attempt(&client, "new", &options, &me).await.unwrap();
         let first = worker(&client).await;
-        attempt(&client, "w", &options, &me).await.unwrap();
+        attempt(&client, "new", &options, &me).await.unwrap();
         assert_eq!(worker(&client).await.version, first.version);
         let spec = first.spec.unwrap();
         assert_eq!((spec.identity, spec.ranges), (Some(me), options.spec.ranges));
@@ -206,19 +206,19 @@ mod tests {
     async fn new_worker_requires_an_address() {
         let (_node, client) = start_node().await;
         let error =
-            attempt(&client, "w", &options("", &[]), &identity("m", "b")).await.unwrap_err();
+            attempt(&client, "new", &options("", &[]), &identity("m", "b")).await.unwrap_err();
         assert!(error.to_string().contains("--address"), "{error}");
     }
 
     #[tokio::test]
     async fn updating_a_worker_changes_its_identity_and_the_named_fields_only() {
         let (_node, client) = start_node().await;
-        client.worker_register("w", testing::spec()).await.unwrap();
+        client.worker_register("new", record(None)).await.unwrap();
         let (me, options) = (identity("m", "b"), options("other", &["ranges"]));
-        attempt(&client, "w", &options, &me).await.unwrap();
+        attempt(&client, "new", &options, &me).await.unwrap();
         let spec = worker(&client).await.spec.unwrap();
         assert_eq!((spec.identity, spec.ranges), (Some(me), options.spec.ranges));
-        assert_eq!(spec.address, testing::spec().address);
+        assert_eq!(spec.address, "h");
     }
 
     /// The allocation `b` holds a port outside the ranges of the options.
@@ -253,14 +253,15 @@ mod tests {
     #[tokio::test]
     async fn worker_of_another_machine_requires_take_over() {
         let (node, client) = start_node().await;
-        attempt(&client, "w", &options("h", &[]), &identity("other", "b1")).await.unwrap();
+        attempt(&client, "new", &options("h", &[]), &identity("other", "b1")).await.unwrap();
         let (phase, by) = (table::WorkerPhase::Lost, table::Actor::Leader(node.leader()));
-        node.apply(table::Command::SetWorkerPhase { name: "w".parse().unwrap(), phase, by }).await;
+        node.apply(table::Command::SetWorkerPhase { name: "new".parse().unwrap(), phase, by })
+            .await;
         let me = identity("m", "b");
-        let error = attempt(&client, "w", &options("", &[]), &me).await.unwrap_err();
+        let error = attempt(&client, "new", &options("", &[]), &me).await.unwrap_err();
         assert!(error.to_string().contains("machine other"), "{error}");
         let options = WorkerOptions { take_over: true, ..options("", &[]) };
-        attempt(&client, "w", &options, &me).await.unwrap();
+        attempt(&client, "new", &options, &me).await.unwrap();
         assert_eq!(worker(&client).await.spec.unwrap().identity, Some(me));
     }
 }

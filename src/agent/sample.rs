@@ -229,8 +229,7 @@ pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
 /// Lists the worker's GPUs that respond, with their use, and those that cannot be used. Both lists are empty if the
 /// driver was not queried.
 fn gpus(view: &WorkerView, seen: &Seen) -> (Vec<v1::GpuInUse>, Vec<v1::GpuFault>) {
-    let spec = view.worker.as_ref().and_then(|worker| worker.spec.as_ref());
-    let (Some(spec), Some(look)) = (spec, &seen.gpus) else { return Default::default() };
+    let (Some(spec), Some(look)) = (view.spec(), &seen.gpus) else { return Default::default() };
     let holder = |index, pid| {
         let owns = |held: &&v1::Allocation| {
             held.handle().is_some_and(|handle| seen.processes.belongs(pid, handle))

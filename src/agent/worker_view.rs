@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Listing};
+use portwarden_enforce::{Enforcer, USER_LABEL};
 use portwarden_proto::{PRIVATE_LABEL, v1};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -36,6 +37,10 @@ pub struct WorkerView {
 }
 
 impl WorkerView {
+    pub fn spec(&self) -> Option<&v1::WorkerSpec> {
+        self.worker.as_ref()?.spec.as_ref()
+    }
+
     /// The allocations that hold a share of the GPU with this index.
     pub fn holders_of(&self, index: u32) -> impl Iterator<Item = &v1::Allocation> {
         self.held().filter(move |held| held.gpus.iter().any(|gpu| gpu.index == index))
@@ -59,7 +64,7 @@ impl WorkerView {
     pub fn snapshot(&self) -> WorkerView {
         let mut view = self.clone();
         // A new address of the worker is no event of its allocations.
-        if let Some(v1::Worker { spec: Some(spec), .. }) = &self.worker {
+        if let Some(spec) = self.spec() {
             let is_advertised = !spec.advertise_address.is_empty();
             let address = if is_advertised { &spec.advertise_address } else { &spec.address };
             let outdated = view.allocations.values_mut().filter(|held| held.address != *address);
@@ -68,18 +73,24 @@ impl WorkerView {
         view
     }
 
-    fn apply(&mut self, mut event: v1::WatchEvent) {
-        match (event.allocation.take(), event.r#type.as_str()) {
-            (Some(ended), "released" | "reclaimed") => drop(self.allocations.remove(&ended.name)),
-            (changed, _) => self.allocations.extend(changed.map(entry)),
-        }
+    /// Returns the allocation of the event, and whether it has ended.
+    fn apply(&mut self, mut event: v1::WatchEvent) -> Option<(Arc<v1::Allocation>, bool)> {
+        let has_ended = matches!(event.r#type.as_str(), "released" | "reclaimed");
+        let changed = event.allocation.take();
         apply_event(&mut self.worker, event);
+        let (name, held) = entry(changed?);
+        match has_ended {
+            true => self.allocations.remove(&name),
+            false => self.allocations.insert(name, held.clone()),
+        };
+        Some((held, has_ended))
     }
 }
 
 /// Converts an allocation into an entry of the view.
 fn entry(mut held: v1::Allocation) -> (String, Arc<v1::Allocation>) {
-    held.labels = held.labels.remove_entry(PRIVATE_LABEL).into_iter().collect();
+    let used = [PRIVATE_LABEL, USER_LABEL].map(|key| held.labels.remove_entry(key));
+    held.labels = used.into_iter().flatten().collect();
     (held.name.clone(), Arc::new(held))
 }
 
@@ -88,9 +99,10 @@ pub async fn follow(
     client: Client,
     worker: String,
     shown: watch::Sender<WorkerView>,
+    enforcer: Option<Arc<Enforcer>>,
 ) -> Infallible {
     loop {
-        let Err(error) = follow_from_listing(&client, &worker, &shown).await;
+        let Err(error) = follow_from_listing(&client, &worker, &shown, enforcer.as_ref()).await;
         warn!(%error, "the watch of the worker has failed; listing it again");
         sleep(RELIST_PAUSE).await;
     }
@@ -101,12 +113,16 @@ async fn follow_from_listing(
     client: &Client,
     name: &str,
     shown: &watch::Sender<WorkerView>,
+    enforcer: Option<&Arc<Enforcer>>,
 ) -> Result<Infallible, ClientError> {
     let request = v1::ListRequest { worker: name.into(), ..Default::default() };
     let Listing { items, revision } = client.list_map(request, entry).await?;
     // The record is fetched after the allocations have been listed, so it is at least as recent as the listing.
     let worker = super::register::find(client, name).await?;
     info!(revision, held = items.len(), "listed the worker's allocations");
+    if let Some(enforcer) = enforcer {
+        enforcer.relist(items.iter().map(|(_, held)| held.clone()).collect()).await;
+    }
     shown.send_replace(WorkerView { revision, worker, allocations: items.into_iter().collect() });
     let (from_revision, worker) = (revision + 1, name.into());
     let mut watch = client.watch(v1::WatchRequest { from_revision, worker, ..Default::default() });
@@ -115,10 +131,15 @@ async fn follow_from_listing(
         match watch.next().await {
             Ok(update) => {
                 watch_failure.resolve("receiving changes of the worker again");
+                let mut changes = Vec::new();
                 shown.send_modify(|view| {
                     view.revision = update.revision;
-                    update.events.into_iter().for_each(|event| view.apply(event));
+                    changes.extend(update.events.into_iter().filter_map(|it| view.apply(it)));
                 });
+                let Some(enforcer) = enforcer else { continue };
+                for (held, has_ended) in changes {
+                    enforcer.update(held, has_ended).await;
+                }
             }
             // The view keeps its revision during the interruption. So the leader does not apply the agent's reports
             // to newer changes.

@@ -105,7 +105,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let interval = args.interval.unwrap_or(INTERVAL);
     let client = globals.agent_client()?;
     let agent = Agent::new(client, host, worker, interval, options).map_err(classify)?;
-    let agent = agent.enforcing(args.enforcement.enforce, None).map_err(classify)?;
+    let agent = agent.enforcing(args.enforcement.enforce, None, vec![]).map_err(classify)?;
     let stop = stop_signals(1)?;
     notify_ready();
     agent.run(stop).await.map_err(classify)?;

@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirEntry, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, openat};
@@ -11,8 +11,6 @@ use crate::error::{cannot, if_exists};
 
 /// Maximum length of the path of a cgroup in which `run` can start a job. The kernel truncates much longer ones.
 const CGROUP_PATH_MAX_BYTES: usize = 1024;
-/// Maximum number of cgroups that one search visits.
-const SEARCHED_CGROUPS_MAX: usize = 20_000;
 
 /// The mount point of the hierarchy.
 pub fn root() -> io::Result<&'static Path> {
@@ -35,32 +33,12 @@ pub fn dir_of(pid: i32) -> io::Result<PathBuf> {
     }
 }
 
-/// The cgroups below a directory, each after its parent. Those that cannot be read are missing.
-fn descendants(dir: &Path) -> Vec<(PathBuf, u64)> {
-    let children = |dir: &Path| {
-        let is_dir = |entry: &DirEntry| entry.file_type().is_ok_and(|it| it.is_dir());
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        entries.filter(is_dir).map(|entry| (entry.path(), entry.ino())).collect::<Vec<_>>()
-    };
-    let (mut found, mut next) = (children(dir), 0);
-    while next < found.len() && found.len() < SEARCHED_CGROUPS_MAX {
-        found.extend(children(&found[next].0));
-        next += 1;
-    }
-    found
-}
-
-/// The ids of the cgroups whose paths below the root match, each after its parent.
-pub fn find(matches: impl Fn(&str) -> bool) -> io::Result<Vec<u64>> {
-    let root = root()?;
-    let id_if_wanted =
-        |(dir, id): (PathBuf, u64)| matches(dir.strip_prefix(root).ok()?.to_str()?).then_some(id);
-    Ok(descendants(root).into_iter().filter_map(id_if_wanted).collect())
-}
-
 /// Removes an empty cgroup with those below it. A cgroup that stays is harmless, so errors are ignored.
 pub fn remove(dir: &Path) {
-    descendants(dir).iter().rev().for_each(|(below, _)| drop(fs::remove_dir(below)));
+    // A user may have replaced the cgroup by a large tree.
+    let is_of_root = |it: &DirEntry| it.metadata().is_ok_and(|it| it.is_dir() && it.uid() == 0);
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter(is_of_root).for_each(|below| remove(&below.path()));
     let _ = fs::remove_dir(dir);
 }
 

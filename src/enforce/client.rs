@@ -69,22 +69,19 @@ impl Call {
 
 /// Waits until the kernel has the rules of an allocation. Returns `None` if its worker is not enforced on this machine.
 pub async fn wait_for_rules(held: &v1::Allocation) -> io::Result<Option<VisibleGpus>> {
-    retry(held, || Action::Check).await
+    retry(held, Action::Check).await
 }
 
 /// Gives the cgroups of a container the rights of the allocation's job.
 pub async fn share(held: &v1::Allocation, cgroups: &[u64]) -> io::Result<()> {
-    retry(held, || Action::Share(cgroups.into())).await.map(drop)
+    retry(held, Action::Share(cgroups.into())).await.map(drop)
 }
 
-async fn retry(
-    held: &v1::Allocation,
-    action: impl Fn() -> Action,
-) -> io::Result<Option<VisibleGpus>> {
+async fn retry(held: &v1::Allocation, action: Action) -> io::Result<Option<VisibleGpus>> {
     let started = Instant::now();
     let mut warn_at = Some(started + 3 * RETRY_DELAY_MAX);
     while store::is_enforced(&held.worker)? {
-        let call = Call::new(held, action())?;
+        let call = Call::new(held, action.clone())?;
         let called = spawn_blocking(move || {
             let _ = call.send(); // the response has the better error
             call.response()

@@ -8,8 +8,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use portwarden_client::{Client, Filter, FollowUpdate};
-use portwarden_proto::{PRIVATE_LABEL, v1};
+use portwarden_proto::v1;
 use portwarden_runtime::{guard, spawn_blocking};
 use rustix::process::{self, Resource::Nofile, Rlimit};
 use tokio::net::UnixListener;
@@ -17,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::accounts::{Accounts, USER_LABEL, UserOfProcess, exempt_users};
+use crate::accounts::{Accounts, UserOfProcess, exempt_users};
 use crate::bpf::Program;
 use crate::callers::Callers;
 use crate::cgroup::{self, Cgroup};
@@ -37,7 +36,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a scan is this many times as long as the scan. Users choose how many descriptors they have, but
 /// cannot raise the agent's load with them.
 const SCAN_PAUSE_FACTOR: u32 = 50;
-const WATCH_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of processes that a report names for their descriptors.
 const NAMED_PROCESSES_MAX: usize = 4;
 
@@ -46,7 +44,6 @@ pub struct Enforcer {
     is_first_start: bool,
     /// Notified when a job has ended before its allocation, so that the agent can report that at once.
     pub job_ended: Notify,
-    worker: String,
     state: Arc<Mutex<State>>,
     accounts: Mutex<Accounts>,
     callers: Callers,
@@ -84,7 +81,6 @@ impl Enforcer {
         Ok(Enforcer {
             is_first_start: earlier.is_empty(),
             job_ended: Notify::new(),
-            worker: owner.worker,
             state: Arc::new(Mutex::new(state)),
             accounts: Mutex::new(Accounts { user_of_process, cache: Default::default() }),
             callers: Callers::default(),
@@ -94,17 +90,14 @@ impl Enforcer {
     }
 
     /// Runs until it is dropped. The rules stay in the kernel afterwards.
-    pub async fn run(self: Arc<Self>, client: Client) -> Infallible {
+    pub async fn run(self: Arc<Self>) -> Infallible {
         let mut tasks = JoinSet::new();
-        let follower = self.clone().follow(client);
         tasks.spawn(self.clone().repeat(REVIEW_INTERVAL, 1, Enforcer::review_jobs));
         tasks.spawn(self.clone().repeat(REFRESH_INTERVAL, 1, Enforcer::refresh_accounts));
         tasks.spawn(self.clone().repeat(REFRESH_INTERVAL, SCAN_PAUSE_FACTOR, Enforcer::scan));
         tasks.spawn(async move { socket::serve(&self.listener, &self.callers, &self.state).await });
-        tokio::select! {
-            never = follower => never,
-            ended = tasks.join_next() => panic!("a task of the enforcement has ended: {ended:?}"),
-        }
+        let ended = tasks.join_next().await;
+        panic!("a task of the enforcement has ended: {ended:?}")
     }
 
     /// Applies a sample of the host, and returns the problems for `status`. Fails if the enforcement must not begin.
@@ -133,47 +126,42 @@ impl Enforcer {
         let describe = |job: &Job| {
             Some((state.grants.get(&job.key)?.held.token, job.cgroups.container.is_some()))
         };
-        state.jobs.values().filter(|job| job.has_ended).filter_map(describe).collect()
+        state.jobs.values().filter(|job| job.cgroups.has_ended).filter_map(describe).collect()
     }
 
-    /// Applies each change of the worker's allocations. The rules stay as they are while the cluster is unreachable.
-    async fn follow(self: Arc<Self>, client: Client) -> Infallible {
-        let mut copy = client.follow(Filter { worker: self.worker.clone(), ..Filter::default() });
-        loop {
-            match copy.next().await {
-                Ok(FollowUpdate::Listed) => {
-                    let listed = copy.allocations().values().cloned().collect();
-                    self.blocking(|this| this.apply_listing(listed)).await;
-                }
-                Ok(FollowUpdate::WatchUpdate(update)) => {
-                    self.blocking(|this| this.apply_events(update.events)).await;
-                }
-                // The agent's own watch logs the failure.
-                Err(_) => sleep(WATCH_RETRY_DELAY).await,
+    /// Whether a job has a deadline that only its holder has chosen.
+    pub fn needs_graces(&self) -> bool {
+        guard(&self.state).jobs.values().any(|job| job.needs_grace_of.is_some())
+    }
+
+    /// Limits these deadlines by the graces of the jobs' owners.
+    pub fn apply_graces(&self, grace_of: impl Fn(&str) -> Duration) {
+        let apply = |job: &mut Job| job.apply_grace(&grace_of);
+        guard(&self.state).attempt(|state| state.jobs.values_mut().try_for_each(apply));
+    }
+
+    /// Replaces all allocations of the worker.
+    pub async fn relist(self: &Arc<Self>, listed: Vec<Arc<v1::Allocation>>) {
+        let relist = |this: &Self| {
+            let grants = listed.into_iter().map(|held| this.grant(held)).collect();
+            guard(&this.state).attempt(|state| state.relist(grants));
+        };
+        self.blocking(relist).await;
+    }
+
+    /// Applies an event of the worker's watch.
+    pub async fn update(self: &Arc<Self>, held: Arc<v1::Allocation>, has_ended: bool) {
+        let update = move |this: &Self| {
+            if has_ended {
+                return guard(&this.state).attempt(|state| state.end(&held));
             }
-        }
+            let grant = this.grant(held);
+            guard(&this.state).attempt(|state| state.put(grant));
+        };
+        self.blocking(update).await;
     }
 
-    fn apply_listing(&self, listed: Vec<v1::Allocation>) {
-        let grants = listed.into_iter().map(|held| self.grant(held)).collect();
-        guard(&self.state).attempt(|state| state.relist(grants));
-    }
-
-    fn apply_events(&self, events: Vec<v1::WatchEvent>) {
-        for event in events {
-            let Some(held) = event.allocation else { continue };
-            if matches!(event.r#type.as_str(), "released" | "reclaimed") {
-                guard(&self.state).attempt(|state| state.end(&held));
-            } else {
-                let grant = self.grant(held);
-                guard(&self.state).attempt(|state| state.put(grant));
-            }
-        }
-    }
-
-    fn grant(&self, mut held: v1::Allocation) -> Grant {
-        // Labels can be the largest part of an allocation.
-        held.labels.retain(|key, _| [USER_LABEL, PRIVATE_LABEL].contains(&key.as_str()));
+    fn grant(&self, held: Arc<v1::Allocation>) -> Grant {
         let uid = guard(&self.accounts).uid_of(&held);
         Grant { held, account: uid.map(|uid| self.callers.admit(uid)) }
     }
@@ -189,7 +177,7 @@ impl Enforcer {
         let unknown: Vec<_> = guard(&self.state).grants.values().filter_map(if_unknown).collect();
         for found in unknown.into_iter().map(|held| self.grant(held)) {
             let mut state = guard(&self.state);
-            let current = state.grants.get(&(&found.held).into());
+            let current = state.grants.get(&(&*found.held).into());
             if found.account.is_some() && current.is_some_and(|it| it.held == found.held) {
                 state.attempt(|state| state.put(found));
             }

@@ -88,7 +88,8 @@ impl Filters {
 
     /// Whether the cgroup or the user of a process has a right to a device.
     pub fn has_right(&self, device: Resource, cgroup: u64, uid: u32) -> bool {
-        let rights = [Rule::Cgroup(device, cgroup), Rule::User(device, uid)];
+        let rights =
+            [Rule::Cgroup(device, cgroup), Rule::Shared(device, cgroup), Rule::User(device, uid)];
         uid == 0 || rights.iter().any(|right| self.counts.contains_key(&right.key()))
     }
 }

@@ -20,8 +20,6 @@ use crate::protocol::JobSettings;
 use crate::store;
 
 const FILE_PREFIX: &str = "job-";
-/// The largest sum of `--stop-delay` and `--stop-timeout`.
-const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(48 * 3600);
 /// The agent leaves `run` this much time beyond its own stop timeout.
 const KILL_DELAY: Duration = Duration::from_secs(2);
 /// The grace of a job whose GPUs were freed while it runs, as by `release --now`. They may have a new holder already.
@@ -40,11 +38,10 @@ pub struct Job {
     stop_within: Duration,
     /// The deadline on the monotonic clock of the machine, which continues through a restart of the agent.
     kill_at: Option<Duration>,
+    /// The owner of the allocation, until its grace limits a deadline that follows from `stop_within`.
+    pub needs_grace_of: Option<String>,
     #[serde(skip)]
     was_killed: bool,
-    /// The job was due to be killed, and its cgroup is now empty.
-    #[serde(skip)]
-    pub has_ended: bool,
 }
 
 impl Job {
@@ -61,17 +58,18 @@ impl Job {
         let check = || if has_exited(&caller)? { Err(gone()) } else { Ok(()) };
         let moved = check().and_then(|()| cgroup.add(pid)).and_then(|()| check());
         moved.inspect_err(|_| cgroup::remove(&dir)).map_err(cannot("enter a new cgroup"))?;
+        let container = asked.has_container.then(Vec::new);
         Ok(Job {
             key,
             uid,
-            cgroups: Cgroups { job: cgroup.id, container: asked.has_container.then(Vec::new) },
+            cgroups: Cgroups { job: cgroup.id, container, has_ended: false },
             dir,
             run_pid: status.ppid,
             run: Some(run),
-            stop_within: asked.stop_within.min(STOP_TIMEOUT_MAX) + KILL_DELAY,
+            stop_within: asked.stop_within.saturating_add(KILL_DELAY),
             kill_at: None,
+            needs_grace_of: None,
             was_killed: false,
-            has_ended: false,
         })
     }
 
@@ -101,13 +99,25 @@ impl Job {
             _ if is_freed && !held.gpus.is_empty() => self.stop_within.min(FREED_GPUS_TIMEOUT),
             Some(stop) if stop.grace_ms > 0 => Duration::from_millis(stop.grace_ms),
             None if !is_freed => return Ok(()),
-            _ => self.stop_within,
+            _ => {
+                self.needs_grace_of = Some(held.owner.clone());
+                self.stop_within
+            }
         };
+        self.kill_within(within)
+    }
+
+    pub fn apply_grace(&mut self, grace_of: impl Fn(&str) -> Duration) -> io::Result<()> {
+        let Some(owner) = self.needs_grace_of.take() else { return Ok(()) };
+        self.kill_within(grace_of(&owner) + KILL_DELAY)
+    }
+
+    fn kill_within(&mut self, within: Duration) -> io::Result<()> {
         self.kill_at = self.kill_at.into_iter().chain([now().saturating_add(within)]).min();
         self.save()
     }
 
-    /// Kills the job if it is due, and sets [`Job::has_ended`] once it is empty.
+    /// Kills the job if it is due, and sets [`Cgroups::has_ended`] once it is empty.
     pub fn kill_if_due(&mut self) -> io::Result<()> {
         let why = if self.run.as_ref().map_or(Ok(true), has_exited)? {
             "its `run` has ended"
@@ -117,7 +127,7 @@ impl Job {
             return Ok(());
         };
         let Some(cgroup) = self.remove_if_empty()? else {
-            (self.has_ended, self.run) = (true, None);
+            (self.cgroups.has_ended, self.run) = (true, None);
             return Ok(());
         };
         // A process that waits for a device can take minutes to die, and one log line is enough.

@@ -1,6 +1,6 @@
 //! Lets the kernel enforce the grants of one worker (decision 33).
 //!
-//! The agent runs an [`Enforcer`], which follows the worker's allocations. [`policy`] derives rules from them, and
+//! The agent runs an [`Enforcer`], and passes it the worker's allocations. [`policy`] derives rules from them, and
 //! [`filters`] writes these to a BPF map. [`programs`] on the root cgroup check each access against the map. `run` uses
 //! the [`client`] to start its program as a [`job`].
 //!
@@ -30,7 +30,7 @@ mod state;
 mod store;
 
 pub use self::accounts::USER_LABEL;
-pub use self::cgroup::find as find_cgroups;
+pub use self::cgroup::root as cgroup_root;
 pub use self::enforcer::Enforcer;
 pub use self::policy::{GpuDevices, Observation, Scope};
 pub use self::protocol::{CONTAINER_CGROUPS_MAX, JobSettings, VisibleGpus};

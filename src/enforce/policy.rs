@@ -68,7 +68,7 @@ pub struct Observation {
     pub devices: BTreeMap<String, GpuDevices>,
     /// The driver has responded for all of its GPUs.
     pub has_all_devices: bool,
-    /// The ports of the worker's ranges that are not reserved.
+    /// The ports of the worker's ranges that are not reserved, and those of the machine's node.
     pub ports: BTreeSet<u32>,
     pub ports_in_use: BTreeSet<u32>,
     /// Describes the ports that the kernel can assign without a `bind`, which no filter prevents.
@@ -97,6 +97,9 @@ pub struct Cgroups {
     pub job: u64,
     /// `None` if the program starts no container.
     pub container: Option<Vec<u64>>,
+    /// The job was due to be killed, and its cgroup is now empty.
+    #[serde(skip)]
+    pub has_ended: bool,
 }
 
 impl Machine {
@@ -162,10 +165,11 @@ impl Machine {
         uid: Option<u32>,
         cgroups: Option<&Cgroups>,
     ) -> BTreeSet<Rule> {
-        let ids = cgroups.iter().flat_map(|it| it.container.iter().flatten().chain([&it.job]));
+        let container = cgroups.filter(|it| !it.has_ended).and_then(|it| it.container.as_ref());
+        let of_job = |resource| cgroups.map(|it| Rule::Cgroup(resource, it.job));
         let rights = |resource, uid: Option<u32>| {
-            let of_cgroups = ids.clone().map(move |id| Rule::Cgroup(resource, *id));
-            of_cgroups.chain(uid.map(|uid| Rule::User(resource, uid)))
+            let shared = container.into_iter().flatten().map(move |id| Rule::Shared(resource, *id));
+            shared.chain(of_job(resource)).chain(uid.map(|uid| Rule::User(resource, uid)))
         };
         let mut rules = BTreeSet::new();
         for port in held.ports.iter().map(|port| Resource::port(port.number)) {
@@ -174,12 +178,12 @@ impl Machine {
             rules.extend(rights(port, uid));
         }
         // A rootless engine leaves the job, and prepares the GPUs before its container exists.
-        let is_for_account = held.is_hold() || cgroups.is_none_or(|it| it.container.is_some());
+        let is_for_account = held.is_hold() || cgroups.is_none() || container.is_some();
         for node in held.gpus.iter().flat_map(|gpu| self.nodes_of(gpu.index)) {
             match held.request_to_end() {
                 None => rules.extend(rights(*node, uid.filter(|_| is_for_account))),
                 // Only the job keeps its right, because its deadline ends it.
-                Some(_) => rules.extend(cgroups.map(|it| Rule::Cgroup(*node, it.job))),
+                Some(_) => rules.extend(of_job(*node)),
             }
         }
         rules
@@ -243,5 +247,19 @@ mod tests {
         };
         assert_eq!(key(1, "old-certificate"), key(2, "new-certificate"));
         assert_ne!(key(1, "unix:alice"), key(1, "unix:bob"));
+    }
+
+    #[test]
+    fn container_and_account_lose_the_gpus_when_the_job_ends() {
+        let mut machine = Machine::default();
+        machine.observe(slices(&["A"]));
+        let held = v1::Allocation { gpus: vec![v1::Gpu::default()], ..Default::default() };
+        for has_ended in [false, true] {
+            let cgroups = Cgroups { job: 7, container: Some(vec![8]), has_ended };
+            let rules = machine.rules_of(&held, Some(1001), Some(&cgroups));
+            for right in [Rule::Shared(node(1), 8), Rule::User(node(1), 1001)] {
+                assert_eq!(rules.contains(&right), !has_ended, "{right:?}");
+            }
+        }
     }
 }

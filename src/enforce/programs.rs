@@ -5,8 +5,9 @@
 //! | the socket is in another network namespace | | allow | allow |
 //! | the resource is not managed (not private, for a connection) | allow | allow | allow |
 //! | the destination is not this machine | | | allow |
-//! | the cgroup has a right | allow | allow | allow |
-//! | the cgroup is a job | `EPERM` | | |
+//! | the cgroup is a job with a right | allow | allow | allow |
+//! | the cgroup is another job | `EPERM` | | |
+//! | a holder shares its right with the cgroup | allow | allow | allow |
 //! | the user is root, or has a right | allow | allow | allow |
 //! | otherwise | `EPERM` | `EADDRINUSE` | `EPERM` |
 //!
@@ -68,28 +69,25 @@ pub fn assemble(hook: Hook, rules: &Set, namespace: u64) -> Vec<Instruction> {
     let mut program = Assembler { code: Vec::new(), map_fd: rules.0.as_raw_fd() };
     program.register(Op::MoveRegister, CONTEXT, R1);
     match hook {
-        Hook::Device => {
-            program.read_device();
-            program.allow_unless(Kind::Managed);
-            program.allow_cgroup();
-            program.deny_job();
-            program.allow_user();
-        }
-        Hook::Bind4 | Hook::Bind6 => {
-            program.read_port(namespace);
-            program.allow_unless(Kind::Managed);
-            program.allow_cgroup();
-            program.allow_user();
-            program.immediate(Op::Move, R1, -libc::EADDRINUSE);
-            program.call(Helper::SetRetval);
-        }
-        Hook::Connect4 | Hook::Connect6 | Hook::Send4 | Hook::Send6 => {
-            program.read_port(namespace);
-            program.allow_unless(Kind::Private);
-            program.allow_remote(matches!(hook, Hook::Connect4 | Hook::Send4));
-            program.allow_cgroup();
-            program.allow_user();
-        }
+        Hook::Device => program.read_device(),
+        _ => program.read_port(namespace),
+    }
+    let is_bind = matches!(hook, Hook::Bind4 | Hook::Bind6);
+    if hook == Hook::Device || is_bind {
+        program.allow_unless(Kind::Managed);
+    } else {
+        program.allow_unless(Kind::Private);
+        program.allow_remote(matches!(hook, Hook::Connect4 | Hook::Send4));
+    }
+    program.exit_if_cgroup(Kind::Cgroup, ALLOW);
+    if hook == Hook::Device {
+        program.exit_if_cgroup(Kind::Job, DENY);
+    }
+    program.exit_if_cgroup(Kind::Shared, ALLOW);
+    program.allow_user();
+    if is_bind {
+        program.immediate(Op::Move, R1, -libc::EADDRINUSE);
+        program.call(Helper::SetRetval);
     }
     program.exit(DENY);
     program.code
@@ -134,14 +132,12 @@ impl Assembler {
         self.exit_if_zero(ALLOW);
     }
 
-    fn allow_cgroup(&mut self) {
-        self.look_up_cgroup(Kind::Cgroup);
-        self.exit_unless_zero(ALLOW);
-    }
-
-    fn deny_job(&mut self) {
-        self.look_up_cgroup(Kind::Job);
-        self.exit_unless_zero(DENY);
+    fn exit_if_cgroup(&mut self, kind: Kind, verdict: i32) {
+        self.begin_key(kind);
+        self.call(Helper::CgroupId);
+        self.push(Op::Store64Register, STACK, R0, KEY + SUBJECT, 0);
+        self.look_up();
+        self.exit_unless_zero(verdict);
     }
 
     fn allow_user(&mut self) {
@@ -197,13 +193,6 @@ impl Assembler {
         self.register(Op::MoveRegister, R2, STACK);
         self.immediate(Op::Add, R2, KEY.into());
         self.call(Helper::MapLookup);
-    }
-
-    fn look_up_cgroup(&mut self, kind: Kind) {
-        self.begin_key(kind);
-        self.call(Helper::CgroupId);
-        self.push(Op::Store64Register, STACK, R0, KEY + SUBJECT, 0);
-        self.look_up();
     }
 
     fn exit_if_zero(&mut self, verdict: i32) {

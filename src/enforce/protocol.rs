@@ -17,7 +17,7 @@ pub struct Request {
     pub action: Action,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub enum Action {
     /// Changes nothing.
     Check,

@@ -36,9 +36,11 @@ pub enum Rule {
     Private(Resource),
     /// The processes with this user id have a right to the resource.
     User(Resource, u32),
-    /// The processes in the cgroup with this id have a right to the resource.
+    /// The job whose cgroup has this id has a right to the resource.
     Cgroup(Resource, u64),
-    /// The cgroup is a job, in which the rights of users to devices do not count.
+    /// The holder shares its right with the cgroup of a container.
+    Shared(Resource, u64),
+    /// The cgroup is a job, in which only its own rights to devices count.
     Job(u64),
     /// The address leads to this machine. IPv4 addresses are mapped to IPv6.
     Local(Ipv6Addr),
@@ -49,6 +51,7 @@ pub enum Kind {
     Private,
     User,
     Cgroup,
+    Shared,
     Job,
     Local,
 }
@@ -61,6 +64,7 @@ impl Rule {
             Rule::Private(resource) => (Kind::Private, resource, &[]),
             Rule::User(resource, uid) => (Kind::User, resource, &uid.to_ne_bytes()),
             Rule::Cgroup(resource, id) => (Kind::Cgroup, resource, &id.to_ne_bytes()),
+            Rule::Shared(resource, id) => (Kind::Shared, resource, &id.to_ne_bytes()),
             Rule::Job(id) => (Kind::Job, Resource(0), &id.to_ne_bytes()),
             Rule::Local(address) => (Kind::Local, Resource(0), &local_key(address)),
         };

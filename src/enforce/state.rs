@@ -21,7 +21,7 @@ use crate::rule::Rule;
 use crate::store;
 
 pub struct Grant {
-    pub held: v1::Allocation,
+    pub held: Arc<v1::Allocation>,
     /// `None` if the account is unknown.
     pub account: Option<Arc<Caller>>,
 }
@@ -83,7 +83,7 @@ impl State {
 
     /// Adds or updates an allocation. It keeps its account if a later lookup has failed.
     pub fn put(&mut self, Grant { held, account }: Grant) -> io::Result<()> {
-        let key = AllocationKey::from(&held);
+        let key = AllocationKey::from(&*held);
         let account = account.or_else(|| self.grants.remove(&key)?.account);
         for port in &held.ports {
             self.machine.open_ports.remove(&port.number);
@@ -105,7 +105,7 @@ impl State {
     pub fn relist(&mut self, listed: Vec<Grant>) -> io::Result<()> {
         let mut missing: BTreeSet<_> = self.grants.keys().cloned().collect();
         for grant in listed {
-            missing.remove(&AllocationKey::from(&grant.held));
+            missing.remove(&AllocationKey::from(&*grant.held));
             self.attempt(|state| state.put(grant));
         }
         for key in missing {
@@ -192,8 +192,10 @@ impl State {
         self.update(&key)
     }
 
+    /// Gives cgroups the rights of a job. Ids grow, so the rule excludes the services and sessions from before the job.
     pub fn share(&mut self, key: &AllocationKey, mut cgroups: Vec<u64>) -> io::Result<()> {
         let Some(job) = self.jobs.get_mut(key) else { return refuse("the allocation has no job") };
+        cgroups.retain(|id| *id > job.cgroups.job);
         cgroups.truncate(CONTAINER_CGROUPS_MAX);
         job.cgroups.container = Some(cgroups);
         job.save()?;
@@ -203,21 +205,20 @@ impl State {
     /// Kills the jobs that are due, and forgets those that have ended with their allocations. Calls `on_end` if a job
     /// has just ended while its allocation remains.
     pub fn review_jobs(&mut self, on_end: impl Fn()) -> io::Result<()> {
-        let (mut result, mut obsolete) = (Ok(()), Vec::new());
+        let (mut result, mut ended) = (Ok(()), Vec::new());
         for (key, job) in &mut self.jobs {
-            let had_ended = job.has_ended;
-            if !had_ended {
+            if !job.cgroups.has_ended || !self.grants.contains_key(key) {
                 result = result.and(job.kill_if_due().map_err(cannot("end a job")));
-            }
-            match self.grants.contains_key(key) {
-                true if job.has_ended && !had_ended => on_end(),
-                false if job.has_ended && self.is_listed => obsolete.push(key.clone()),
-                _ => {}
+                ended.extend(job.cgroups.has_ended.then(|| key.clone()));
             }
         }
-        for key in obsolete {
-            self.jobs.remove(&key).as_ref().map_or(Ok(()), Job::delete)?;
-            self.update(&key)?;
+        for key in ended {
+            if self.grants.contains_key(&key) {
+                on_end();
+            } else if self.is_listed {
+                result = result.and(self.jobs.remove(&key).as_ref().map_or(Ok(()), Job::delete));
+            }
+            result = result.and(self.update(&key));
         }
         result
     }

@@ -141,8 +141,8 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     };
     let (client, own) = (machine.client()?, machine.own_node(&started));
     let (scope, dir) = (options.enforcement.enforce, Some(machine.data_dir.clone()));
-    let agent = machine.agent(&client)?.enforcing(scope, dir).map_err(machine::agent_error)?;
-    let agent = agent.run(stop_signals(1)?);
+    let agent = machine.agent(&client)?.enforcing(scope, dir, machine.ports().into());
+    let agent = agent.map_err(machine::agent_error)?.run(stop_signals(1)?);
     tokio::select! {
         ended = run_until_stopped(started, &machine, &client) => ended,
         failed = agent_failure(agent) => Err(failed),

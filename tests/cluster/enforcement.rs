@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::gpus::stand_in::StandIn;
@@ -91,6 +92,17 @@ impl Machine {
         up
     }
 
+    /// Sends the request with which `run` shares the grant with this name and holder. Returns the response.
+    fn share(&self, user: &str, (name, holder): (&str, &str), cgroups: &[u64]) -> String {
+        let uid = &self.try_sh(user, &format!("portwarden get {name} -o json")).ok()["uid"];
+        let key = json!({ "name": name, "uid": uid, "user": holder });
+        let request = json!({ "key": key, "version": 0, "action": { "Share": cgroups } });
+        let send = "import socket; s = socket.socket(socket.AF_UNIX); \
+                    s.connect('/run/portwarden-enforce/socket'); \
+                    s.send(open(0, 'rb').read()); print(s.recv(999))";
+        self.sh(user, &format!("echo '{request}' | python3 -c \"{send}\""))
+    }
+
     /// Starts a shell under `run`, and waits until its allocation is confirmed.
     fn job(&self, user: &str, name: &str, flags: &str) -> Shell {
         let line = format!("exec portwarden run {name} --listens none {flags} -- sh");
@@ -161,6 +173,7 @@ fn each_account_has_exactly_its_grants_also_through_a_restart() {
     machine.try_sh("carol", second).refused(4, "needs root");
     machine.try_sh("root", second).refused(4, "another agent enforces");
     up.kill();
+    assert_eq!(machine.sh("carol", "probe 7601 7701 7801"), "", "a user can block the restart");
     machine.try_sh("root", second).refused(4, "the rules of another agent");
     machine.try_sh("root", "portwarden up").refused(4, "portwarden unenforce");
     check("");
@@ -184,6 +197,9 @@ fn separate_agent_serves_callers_without_an_identity_and_outlasts_its_cluster() 
     let [mut node, mut first] = [serve, agent].map(|line| machine.spawn("root", line));
     machine.wait_for("carol", PROBE, "");
     let mut job = machine.job("alice", "a", "--worker w --gpu 0");
+    let submit = "portwarden submit s --worker w --gpu 1 --label portwarden/user=bob";
+    machine.sh("bob", &format!("cd; {submit} -- sh -c '{PROBE} >seen'"));
+    machine.wait_for("bob", "cat ~/seen", "gpu2");
     machine.sh("bob", "portwarden hold --worker w --gpu 1");
     let contained = "portwarden run --worker w --gpu 2 --cgroup /none -- probe gpu3";
     let contained = machine.spawn("carol", contained);
@@ -307,21 +323,14 @@ fn job_with_a_mig_slice_shares_it_only_with_its_container() {
     let job = machine.job("bob", "b", "--gpu 16");
     assert_eq!(job.sh(&format!("echo $CUDA_VISIBLE_DEVICES $({probe})")), "MIG-a gpu1 cap1 cap2");
 
-    let _run =
-        machine.spawn("alice", "portwarden run --gpu 17 --container 0123456789ab -- sleep 600");
+    let _run = machine.job("alice", "a", "--gpu 17 --container 0123456789ab");
     let dir = "/sys/fs/cgroup/docker-0123456789ab.scope";
     let engine =
         format!("mkdir -p {dir}; echo $$ >{dir}/cgroup.procs; setpriv --reuid 777 {probe}");
     machine.wait_for("root", &engine, "gpu1 cap3 cap4");
     assert_eq!(machine.sh("777", probe), "");
 
-    let uid = &machine.try_sh("alice", "portwarden get b -o json").ok()["uid"];
-    let key = serde_json::json!({ "name": "b", "uid": uid, "user": "bob" });
-    let request = serde_json::json!({ "key": key, "version": 0, "action": { "Share": [1] } });
-    let send = "import socket; s = socket.socket(socket.AF_UNIX); \
-                s.connect('/run/portwarden-enforce/socket'); \
-                s.send(open(0, 'rb').read()); print(s.recv(999))";
-    let response = machine.sh("alice", &format!("echo '{request}' | python3 -c \"{send}\""));
+    let response = machine.share("alice", ("b", "bob"), &[1]);
     assert!(response.contains("no such allocation for user 2001"), "{response}");
 }
 
@@ -338,4 +347,104 @@ fn program_does_not_start_if_the_agent_refuses_its_job() {
     refused.refused(1, "has 1025 bytes; the limit is 1024");
     assert_eq!(refused.stdout(), "");
     assert_eq!(machine.sh("root", &run_below(1024)), "ran");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn holder_shares_its_grant_with_neither_an_older_cgroup_nor_another_job() {
+    let machine = Machine::new(GPUS);
+    let _up = machine.up("--enforce");
+    let _alice = machine.job("alice", "a", "--gpu 0");
+    let bob = machine.job("bob", "b", "--gpu 1");
+    let ids = machine.sh("alice", "find /sys/fs/cgroup -type d -printf '%i\n'");
+    let ids: Vec<_> = ids.lines().map(|id| id.parse().unwrap()).collect();
+    assert!(machine.share("alice", ("a", "alice"), &ids).contains("Ok"));
+    assert_eq!([bob.sh(PROBE), machine.sh("carol", PROBE)], ["gpu2", ""]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn grace_of_the_operator_limits_every_stop() {
+    let machine = Machine::new(GPUS);
+    let _up = machine.up("--enforce");
+    machine.sh("root", "portwarden quota set --default --max-grace 1s");
+    machine.sh("root", "portwarden quota set bob --max-grace 10s");
+    let flags = "--gpus 1 --stop-delay 24h --stop-timeout 24h --lease-ttl 1h";
+    let [suspended, delayed] = ["alice", "bob"].map(|user| machine.job(user, user, flags));
+    let daemon = suspended.detach();
+    suspended.run.signal("STOP");
+    delayed.sh("trap 'echo saved; exit' TERM; echo; sleep 600 & wait");
+    let _stops = ["alice", "bob"].map(|it| machine.spawn("root", &format!("portwarden stop {it}")));
+    machine.sh("carol", "portwarden run --gpus 3 --wait 60s -- true");
+    assert!(!is_running(daemon));
+    assert!(delayed.run.stdout().contains("saved"), "SIGTERM must precede the kill");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn submitted_jobs_take_turns_on_exactly_their_grant() {
+    let machine = Machine::new(GPUS);
+    let _up = machine.up("--enforce");
+    let submit = |user, flags: &str, rest: &str| {
+        let program = format!("echo $CUDA_VISIBLE_DEVICES $({PROBE}) >seen; {rest}");
+        machine.sh(user, &format!("cd; portwarden submit s --gpu 1 {flags} -- sh -c '{program}'"));
+    };
+    let stubborn = r#"trap "" TERM; env -i setsid sleep 600 & echo $! >pid; wait"#;
+    submit("alice", "--port http=20001 --listens none --stop-timeout 1s", stubborn);
+    let daemon =
+        wait_for("the job", || machine.try_sh("alice", "cat ~/pid").stdout().trim().parse().ok());
+    assert_eq!(machine.sh("alice", &format!("cat ~/seen; {PROBE}")), "0 gpu2 20001\n20001");
+    submit("bob", "", "");
+    machine.sh("alice", "portwarden stop s");
+    machine.wait_for("bob", "cat ~/seen", "0 gpu2");
+    assert!(!is_running(daemon));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn jobs_keep_their_grants_through_a_restore() {
+    let machine = Machine::new(GPUS);
+    let mut up = machine.up("--enforce --data-dir /var/up");
+    let older = machine.job("alice", "a", "--gpu 0 --port http=20001");
+    machine.sh("root", "portwarden snapshot save /var/backup");
+    let newer = machine.job("bob", "b", "--gpu 1");
+    let pid = newer.sh("echo $$");
+    machine.driver.shows(&GPUS.replace("b 1000 0", &format!("b 1000 9 {pid} 9")));
+    up.kill();
+    machine.sh("root", "rm -r /var/up");
+    let _up = machine.up("--enforce --data-dir /var/up --restore /var/backup");
+    assert_eq!(machine.sh("carol", &format!("portwarden run --gpus 1 -- {PROBE}")), "gpu3");
+    assert_eq!([older.sh(PROBE), newer.sh(PROBE)], ["gpu1 20001", "gpu2"]);
+    assert_eq!(["alice", "bob"].map(|user| machine.sh(user, PROBE)), ["20001", ""]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn container_of_a_killed_run_loses_its_right_and_delays_the_next_job() {
+    let machine = Machine::new(GPUS);
+    let up = machine.up("--enforce");
+    // The agent judges containers only in the initial cgroup namespace, so it is shown that of this process.
+    let links = format!(
+        "/proc/{}/ns/cgroup /proc/thread-self/ns/net /proc/thread-self/ns/pid",
+        std::process::id()
+    );
+    let disguise =
+        format!("mkdir /run/ns; ln -s {links} /run/ns; mount -B /run/ns /proc/{}/ns", up.pid());
+    machine.sh("root", &disguise);
+    let mut job = machine.job("alice", "a", "--gpu 0 --container 0123456789ab --lease-ttl 1h");
+    let dir = "/sys/fs/cgroup/docker-0123456789ab.scope";
+    let engine = format!("mkdir -p {dir}; echo $$ >{dir}/cgroup.procs; exec setpriv --reuid 777");
+    let mut container = machine.spawn("root", &format!("sh -c '{engine} sleep 600'"));
+    machine.wait_for("root", &format!("{engine} {PROBE}"), "gpu1");
+
+    let mut plain = machine.job("carol", "c", "--gpu 1 --lease-ttl 1h");
+    job.run.kill();
+    machine.wait_for("root", &format!("{engine} {PROBE}"), "");
+    // The report that frees the later job also covers the earlier one.
+    plain.run.kill();
+    machine.sh("bob", "portwarden run --gpu 1 --wait 60s -- true");
+    machine.sh("alice", "portwarden get a");
+    container.assert_running();
+    container.kill();
+    assert_eq!(machine.sh("bob", &format!("portwarden run --gpu 0 --wait 60s -- {PROBE}")), "gpu1");
 }

@@ -5,7 +5,7 @@
 //! gone.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
@@ -64,15 +64,7 @@ impl Hierarchies {
 
     /// Whether a container has a process. The answer is also unknown if the host has more than `CGROUPS_MAX` cgroups.
     pub fn is_container_populated(&self, id: &str) -> Option<bool> {
-        let (all, is_complete) = self.listed.get_or_init(|| {
-            let (mut all, mut left) = (Vec::new(), CGROUPS_MAX);
-            let mut add = |dir: &Path| {
-                all.push(dir.to_path_buf());
-                Some(false)
-            };
-            let walked = any(self.roots.iter().map(|root| walk(root, &mut left, &mut add)));
-            (all, walked.is_some())
-        });
+        let (all, is_complete) = self.listed.get_or_init(|| walk(self.roots.clone()));
         let is_named = |name: &OsStr| names_container(&name.to_string_lossy(), id);
         let named = all.iter().filter(|dir| dir.file_name().is_some_and(is_named));
         any(named.map(|dir| is_populated(dir)).chain([is_complete.then_some(false)]))
@@ -80,82 +72,55 @@ impl Hierarchies {
 
     /// The pids of all processes in a container or cgroup, and below it, as far as they can be read.
     pub fn processes(&self, handle: &Handle) -> BTreeSet<i32> {
-        let (path, id) = match handle {
-            Handle::Cgroup(path) => (path.trim_start_matches('/'), None),
-            Handle::Container(id) => ("", Some(id)),
-            Handle::Process(_) => return BTreeSet::new(),
-        };
-        let mut found = BTreeSet::new();
-        let mut left = CGROUPS_MAX;
-        for root in &self.roots {
-            walk(&root.join(path), &mut left, |dir| {
-                let shown = dir.strip_prefix(root).ok().and_then(Path::to_str).unwrap_or_default();
-                if id.is_none_or(|id| names_container(shown, id)) {
-                    let pids = text(&dir.join("cgroup.procs")).ok().flatten().unwrap_or_default();
-                    found.extend(pids.lines().filter_map(|pid| pid.parse::<i32>().ok()));
-                }
-                Some(false)
-            });
-        }
-        found
+        let dirs = self.roots.iter().flat_map(|root| dirs_of(root, handle));
+        let pids: String = dirs.filter_map(|it| text(&it.join("cgroup.procs")).ok()?).collect();
+        pids.lines().flat_map(str::parse).collect()
     }
+}
+
+/// The directories of a container or cgroup in one hierarchy, each after its parent, as far as they can be read.
+pub fn dirs_of(root: &Path, handle: &Handle) -> Vec<PathBuf> {
+    let (path, id) = match handle {
+        Handle::Cgroup(path) => (path.trim_start_matches('/'), None),
+        Handle::Container(id) => ("", Some(id)),
+        Handle::Process(_) => return Vec::new(),
+    };
+    let (mut dirs, _) = walk([root.join(path)]);
+    dirs.retain(|dir| id.is_none_or(|id| names_container(&dir.to_string_lossy(), id)));
+    dirs
 }
 
 /// Whether a cgroup has processes. Version 2 of cgroups provides the answer in `cgroup.events`. With version 1, the
 /// process lists of the cgroup and of all cgroups below it are read.
 fn is_populated(dir: &Path) -> Option<bool> {
-    match text(&dir.join("cgroup.events")) {
-        Ok(Some(events)) => Some(events.lines().any(|line| line == "populated 1")),
-        Ok(None) => {
-            let mut left = CGROUPS_MAX;
-            walk(dir, &mut left, |dir| {
-                let processes = text(&dir.join("cgroup.procs")).ok()?;
-                Some(processes.is_some_and(|processes| !processes.is_empty()))
-            })
-        }
-        Err(_) => None,
+    if let Some(events) = text(&dir.join("cgroup.events")).ok()? {
+        return Some(events.lines().any(|line| line == "populated 1"));
     }
+    let (all, is_complete) = walk([dir.into()]);
+    let lists = all.iter().map(|dir| text(&dir.join("cgroup.procs")).ok());
+    let populated = lists.map(|list| Some(list?.is_some_and(|pids| !pids.is_empty())));
+    any(populated.chain([is_complete.then_some(false)]))
 }
 
-/// Whether `holds` is true for `root` or any directory below it. Visits `left` directories at most, and counts them
-/// down.
-fn walk(
-    root: &Path,
-    left: &mut usize,
-    mut holds: impl FnMut(&Path) -> Option<bool>,
-) -> Option<bool> {
-    let mut queue = VecDeque::from([root.to_path_buf()]);
-    let mut all_seen = true;
-    loop {
-        let Some(dir) = queue.pop_front() else { return all_seen.then_some(false) };
-        *left = left.checked_sub(1)?;
-        match holds(&dir) {
-            Some(true) => return Some(true),
-            Some(false) => {}
-            None => all_seen = false,
+/// Lists `roots` and the directories below them, each after its parent. Also returns whether the list is complete, which
+/// an empty one is not.
+fn walk(roots: impl Into<Vec<PathBuf>>) -> (Vec<PathBuf>, bool) {
+    let (mut found, mut next, mut is_complete) = (roots.into(), 0, true);
+    while next < found.len() && found.len() <= CGROUPS_MAX {
+        match children(&found[next]) {
+            Ok(children) => found.extend(children),
+            Err(_) => is_complete = false,
         }
-        match children(&dir) {
-            Ok(_) if queue.len() > *left => {} // the search ends before it reaches them
-            Ok(children) => queue.extend(children),
-            Err(_) => all_seen = false,
-        }
+        next += 1;
     }
+    is_complete &= (1..=CGROUPS_MAX).contains(&found.len());
+    (found, is_complete)
 }
 
 /// True if one answer is true, false if all are false, and unknown otherwise. Without any answer, the result is
 /// unknown.
 fn any(each: impl Iterator<Item = Option<bool>>) -> Option<bool> {
-    let mut each = each.peekable();
-    each.peek()?;
-    let mut all_seen = true;
-    for holds in each {
-        match holds {
-            Some(true) => return Some(true),
-            Some(false) => {}
-            None => all_seen = false,
-        }
-    }
-    all_seen.then_some(false)
+    each.reduce(|a, b| if a == Some(true) || b == Some(false) { a } else { b })?
 }
 
 /// Reads a file; `None` if it does not exist.

@@ -119,38 +119,30 @@ enum Next {
     Jump(Chain),
 }
 
+/// The destinations of the packets that enter each chain.
+type Targets<'a> = BTreeMap<&'a Chain, BTreeSet<Option<IpAddr>>>;
+
 /// The ports that these rules publish.
 fn published(effects: &[Effect]) -> Vec<Published> {
-    // The destinations of the packets that enter each chain. A chain can jump to one whose rules come later.
-    let mut targets: BTreeMap<&Chain, BTreeSet<Option<IpAddr>>> = BTreeMap::new();
-    loop {
-        let mut changed = false;
+    // A chain can jump to one whose rules come later.
+    let mut targets = Targets::new();
+    let reached = |next: &Next, targets: &Targets<'_>| match next {
+        Next::Translate(to) => BTreeSet::from([*to]),
+        Next::Jump(chain) => targets.get(chain).cloned().unwrap_or_default(),
+    };
+    let mut has_changed = true;
+    while std::mem::take(&mut has_changed) {
         for Effect { chain, next, .. } in effects {
-            let reached = match next {
-                Next::Translate(to) => BTreeSet::from([*to]),
-                Next::Jump(to) => targets.get(to).cloned().unwrap_or_default(),
-            };
-            if !reached.is_empty() {
-                let known = targets.entry(chain).or_default();
-                let before = known.len();
-                known.extend(reached);
-                changed |= known.len() != before;
+            for to in reached(next, &targets) {
+                has_changed |= targets.entry(chain).or_default().insert(to);
             }
-        }
-        if !changed {
-            break;
         }
     }
     let mut published = Vec::new();
     for Effect { ports, next, .. } in effects {
-        let to = match next {
-            Next::Translate(to) => Some(*to),
-            Next::Jump(chain) => targets.get(chain).map(|all| match all.len() {
-                1 => all.first().copied().flatten(),
-                _ => None,
-            }),
-        };
-        if let (Some(to), Some(ports)) = (to, ports) {
+        let all = reached(next, &targets);
+        if let Some((first, ports)) = all.first().zip(ports.as_ref()) {
+            let to = first.filter(|_| all.len() == 1);
             published.extend(ports.iter().map(|ports| Published { ports: ports.clone(), to }));
         }
     }

@@ -16,7 +16,7 @@ mod absence;
 pub mod accounts;
 mod amd;
 mod bounded;
-mod cgroups;
+pub(crate) mod cgroups;
 pub(crate) mod child;
 mod clock;
 mod devices;

@@ -13,7 +13,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::{fs, io};
@@ -136,16 +136,8 @@ fn addresses(pid: u32) -> io::Result<Vec<IpAddr>> {
 /// Parses the local addresses from `fib_trie`, the kernel's routing table. Each address is on a line of its own, and
 /// the next line has its type.
 fn ipv4_addresses(routes: &str) -> BTreeSet<IpAddr> {
-    let mut addresses = BTreeSet::new();
-    let mut last: Option<Ipv4Addr> = None;
-    for line in routes.lines() {
-        if let Some((_, address)) = line.split_once("|-- ") {
-            last = address.trim().parse().ok();
-        } else if line.contains("/32 host LOCAL") {
-            addresses.extend(last.map(IpAddr::from));
-        }
-    }
-    addresses
+    let local = routes.split("|-- ").filter(|entry| entry.contains("/32 host LOCAL"));
+    local.filter_map(|entry| entry.lines().next()?.trim().parse().ok()).collect()
 }
 
 #[cfg(test)]
@@ -159,7 +151,7 @@ mod tests {
                       /32 host LOCAL\n     |-- 172.17.255.255\n        /32 link BROADCAST\n";
         let expected: [IpAddr; 2] = ["127.0.0.1".parse().unwrap(), "172.17.0.2".parse().unwrap()];
         assert_eq!(ipv4_addresses(routes), expected.into());
-        assert!(addresses(std::process::id()).unwrap().contains(&Ipv4Addr::LOCALHOST.into()));
+        assert!(addresses(std::process::id()).unwrap().contains(&[127, 0, 0, 1].into()));
     }
 
     #[test]

@@ -103,10 +103,13 @@ fn entries(ports: &[RangeInclusive<u16>]) -> io::Result<Vec<Entry>> {
 }
 
 fn from_proc(family: u8, protocol: u8) -> ProcResult<Vec<Entry>> {
-    let tcp =
-        |TcpNetEntry {
-             local_address: local, remote_address: remote, state, uid, inode, ..
-         }| { Entry { local, remote, tcp_state: Some(state.to_u8()), uid, inode } };
+    let tcp = |TcpNetEntry { local_address: local, remote_address, state, uid, inode, .. }| Entry {
+        local,
+        remote: remote_address,
+        tcp_state: Some(state.to_u8()),
+        uid,
+        inode,
+    };
     let udp = |UdpNetEntry { local_address: local, remote_address: remote, uid, inode, .. }| {
         Entry { local, remote, tcp_state: None, uid, inode }
     };

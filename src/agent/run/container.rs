@@ -12,6 +12,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt as _;
-use portwarden_enforce::{CONTAINER_CGROUPS_MAX, client, find_cgroups};
+use portwarden_enforce::{CONTAINER_CGROUPS_MAX, cgroup_root, client};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_runtime::spawn_blocking;
@@ -30,10 +31,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use crate::host::cgroups::dirs_of;
 use crate::host::child::{Child, ChildEvent, Program, start};
 use crate::host::signals::{Received, TERMINATING};
 use crate::host::{GONE, Host, SampleRequest, absent_if, liveness_of, signal_contained};
-use crate::processes::{Processes, is_below, names_container};
+use crate::processes::Processes;
 use crate::warning::RepeatedWarning;
 
 /// Shortest and longest pause between two checks of a container whose client has ended.
@@ -84,12 +86,8 @@ impl ContainerLookup {
         };
         let (mut shared, mut pause) = (Vec::new(), SHARE_PAUSE_MIN);
         loop {
-            let mut found = find_cgroups(|cgroup| match &container {
-                Handle::Container(id) => names_container(cgroup, id),
-                Handle::Cgroup(path) => is_below(cgroup, path),
-                Handle::Process(_) => false,
-            })?;
-            found.truncate(CONTAINER_CGROUPS_MAX);
+            let dirs = dirs_of(cgroup_root()?, &container).into_iter().flat_map(fs::metadata);
+            let found: Vec<_> = dirs.map(|dir| dir.ino()).take(CONTAINER_CGROUPS_MAX).collect();
             if found != shared {
                 client::share(&held, &found).await?;
                 (shared, pause) = (found, SHARE_PAUSE_MIN);

@@ -13,9 +13,10 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
-use portwarden_client::Client;
+use portwarden_client::{Client, ClientError};
+use portwarden_enforce::is_enforced;
 use portwarden_proto::v1;
-use portwarden_table::Millis;
+use portwarden_table::{Millis, limits};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
@@ -98,11 +99,26 @@ impl Deadlines {
                 return sleep_until(since + grace * percent / 100).await;
             }
             sleep(LOOKUP_INTERVAL).await;
-            if let Ok(Some(found)) = find_again(&client, &held).await {
-                self.observe(&found);
+            let Ok(Some(found)) = find_again(&client, &held).await else { continue };
+            self.observe(&found);
+            // An enforcing agent applies the grace to every request to end.
+            if found.request_to_end().is_some_and(|stop| stop.grace_ms == 0)
+                && matches!(is_enforced(&found.worker), Ok(true))
+                && let Ok(grace_of) = graces(&client).await
+            {
+                self.0.send_modify(|it| it.grace = Some((grace_of(&found.owner), Instant::now())));
             }
         }
     }
+}
+
+/// Reads the quotas, and returns a function from an owner to its `--max-grace`.
+pub async fn graces(client: &Client) -> Result<impl Fn(&str) -> Duration + use<>, ClientError> {
+    let (default, owners) = client.quotas("").await?;
+    Ok(move |owner: &str| {
+        let own = owners.iter().find(|it| it.owner == owner).and_then(|it| it.quota?.max_grace_ms);
+        Duration::from_millis(own.or(default.max_grace_ms).unwrap_or(limits::GRACE_DEFAULT_MS))
+    })
 }
 
 #[cfg(test)]

@@ -41,13 +41,11 @@ pub enum RunError {
     NotHealthy { path: String, within: Duration },
     #[error(
         "the lease could not be kept alive, or the allocation was not confirmed in time; the \
-         program does not run, because the cluster then reuses the ports of a worker without an \
+         program must not run, because the cluster then reuses the ports of a worker without an \
          agent"
     )]
     LeaseEnds,
-    #[error(
-        "the program was stopped because the cluster has reclaimed its allocation or its ports: {0}"
-    )]
+    #[error("the program has lost its allocation or its ports: {0}")]
     Gone(String),
     /// A caller has asked the program to end with `portwarden stop`, or the cluster has because its GPUs were idle.
     #[error("{0}")]

@@ -49,38 +49,6 @@ struct Margin {
 /// suspension.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// The reasons for which a program must stop.
-#[derive(Debug, thiserror::Error)]
-pub enum StopReason {
-    /// The lease, or the time for the confirmation, is about to end, and the cluster is unreachable.
-    #[error("its lease or its time for the confirmation is about to end")]
-    LeaseEnds,
-    /// The allocation was released or changed, or belongs to another instance; the text has the details.
-    #[error("{0}")]
-    Gone(String),
-    /// A caller has asked the program to end, or its GPUs were idle; the text has the details.
-    #[error("{0}")]
-    Requested(String),
-    /// A waiting request needs the ports or GPUs; the text has the details.
-    #[error("{0}")]
-    Preempted(String),
-    /// The time limit is over; the text has the details.
-    #[error("{0}")]
-    Expired(String),
-}
-
-impl From<StopReason> for RunError {
-    fn from(lost: StopReason) -> Self {
-        match lost {
-            StopReason::LeaseEnds => RunError::LeaseEnds,
-            StopReason::Gone(why) => RunError::Gone(why),
-            StopReason::Requested(why) => RunError::Requested(why),
-            StopReason::Preempted(why) => RunError::Preempted(why),
-            StopReason::Expired(why) => RunError::Expired(why),
-        }
-    }
-}
-
 /// An allocation, the lease that it is on, and the deadlines that follow from both.
 pub struct Hold {
     client: Client,
@@ -174,7 +142,7 @@ impl Hold {
     }
 
     /// Checks whether a suspended program may continue. The lease was not renewed during the suspension.
-    pub async fn check_after_suspension(&mut self) -> Result<(), StopReason> {
+    pub async fn check_after_suspension(&mut self) -> Result<(), RunError> {
         let check = async {
             while self.is_ending() && self.lease.status() != LeaseStatus::Gone {
                 self.lease.changed().await;
@@ -182,7 +150,7 @@ impl Hold {
             self.refresh().await
         };
         match timeout(RESUME_TIMEOUT, check).await {
-            _ if self.is_ending() => Err(StopReason::LeaseEnds),
+            _ if self.is_ending() => Err(RunError::LeaseEnds),
             checked => checked.unwrap_or(Ok(())),
         }
     }
@@ -208,12 +176,12 @@ impl Hold {
 
     /// Confirms the allocation, with a handle by which the worker's agent watches the program. This also revives an
     /// allocation that lingers. Retries until the cluster responds, or until the program must stop.
-    pub async fn confirm(&mut self, liveness: Option<v1::Liveness>) -> Result<(), StopReason> {
+    pub async fn confirm(&mut self, liveness: Option<v1::Liveness>) -> Result<(), RunError> {
         let mut confirm_failure = RepeatedWarning::default();
         loop {
             let remaining = self.time_until_term();
             if remaining.is_zero() {
-                return Err(StopReason::LeaseEnds);
+                return Err(RunError::LeaseEnds);
             }
             let error = match timeout(remaining, self.try_confirm(liveness.clone())).await {
                 Ok(Ok(())) => return Ok(()),
@@ -252,7 +220,7 @@ impl Hold {
 
     /// Reads the allocation again, because its token, its version or its lease may have changed. If it is missing,
     /// [`Monitor`] adopts the program or stops it.
-    async fn refresh(&mut self) -> Result<(), StopReason> {
+    async fn refresh(&mut self) -> Result<(), RunError> {
         match find_again(&self.client, &self.held).await {
             Ok(Some(found)) => {
                 self.deadlines.observe(&found);
@@ -268,10 +236,10 @@ impl Hold {
     }
 
     /// Keeps the allocation, and returns when the program must stop.
-    pub async fn keep(&mut self, liveness: Option<v1::Liveness>) -> StopReason {
+    pub async fn keep(&mut self, liveness: Option<v1::Liveness>) -> RunError {
         if self.on_lease_lost == OnLeaseLost::Stop {
             self.wait_until_ending().await;
-            return StopReason::LeaseEnds;
+            return RunError::LeaseEnds;
         }
         loop {
             tokio::select! {
@@ -296,7 +264,7 @@ impl Hold {
     }
 
     /// Resolves when the program must stop although the lease is valid, for example after `portwarden stop`.
-    pub fn wait_until_lost(&self) -> impl Future<Output = StopReason> + use<> {
+    pub fn wait_until_lost(&self) -> impl Future<Output = RunError> + use<> {
         let (client, held) = (self.client.clone(), self.held.clone());
         let monitor = Monitor::new(client, held, self.restored.clone(), self.deadlines.clone());
         monitor.run(self.lease.ttl() / 3)
@@ -321,7 +289,7 @@ impl Hold {
 
     /// Releases the allocation and its lease. The caller ensures that the program has ended. Returns the stop mark that
     /// the allocation had at its end.
-    pub async fn release(self, exit_code: Option<u8>) -> Option<StopReason> {
+    pub async fn release(self, exit_code: Option<u8>) -> Option<RunError> {
         let last = release_with_lease(&self.client, &self.lease, &self.held, exit_code).await?;
         stop_reason(&last, &last)
     }
@@ -440,7 +408,7 @@ mod tests {
             authority: table::Authority::Operator { reason: "test".into() },
         })
         .await;
-        assert!(matches!(gone.await, StopReason::Gone(_)));
+        assert!(matches!(gone.await, RunError::Gone(_)));
     }
 
     /// The ports change when somebody else reports a conflict, or when the cluster is restored from a backup that is
@@ -455,9 +423,9 @@ mod tests {
         let taken = held.ports[0].number;
         let version = hold.held.version;
         client.report_conflict("b", held.token, version, taken).await.unwrap();
-        let StopReason::Gone(why) = gone.await else { panic!("not the lease") };
+        let RunError::Gone(why) = gone.await else { panic!("not the lease") };
         assert!(why.contains(&format!("was given ports {taken}")), "{why}");
-        let Err(StopReason::Gone(_)) = hold.confirm(None).await else { panic!("it was confirmed") };
+        let Err(RunError::Gone(_)) = hold.confirm(None).await else { panic!("it was confirmed") };
         let found = client.get("b", None).await.unwrap().allocation.unwrap();
         assert_eq!(found.phase(), v1::Phase::Reserved);
     }
@@ -506,7 +474,7 @@ mod tests {
         clock.store(570, Ordering::Relaxed);
         hold.wait_until_ending().await;
         assert!(hold.is_ending());
-        assert!(matches!(hold.confirm(None).await, Err(StopReason::LeaseEnds)));
+        assert!(matches!(hold.confirm(None).await, Err(RunError::LeaseEnds)));
         hold.restart_confirm_time();
         assert!(!hold.is_ending(), "other ports have their own time");
         hold.confirm(None).await.unwrap();

@@ -59,8 +59,9 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 pub use self::container::ContainerSource;
+pub(crate) use self::deadlines::graces;
 pub use self::error::RunError;
-use self::hold::{Hold, StopReason};
+use self::hold::Hold;
 pub use self::job::{Job, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 pub(crate) use self::predecessor::{requester_handle, supervisor_handle};
 pub use self::program::{check as check_command, check_executable, names_cidfile, summary};
@@ -208,9 +209,9 @@ async fn run_granted(
     match (ended, last_reason) {
         // Another mark, such as that of `portwarden stop`, has replaced the preemption while the program was ending.
         (Err(RunError::Preempted(_)), Some(reason))
-            if !matches!(reason, StopReason::Preempted(_)) =>
+            if !matches!(reason, RunError::Preempted(_)) =>
         {
-            Err(reason.into())
+            Err(reason)
         }
         (Err(RunError::Preempted(why)), _)
             if job.requeue && signals.last_termination().is_none() =>
@@ -222,7 +223,7 @@ async fn run_granted(
 }
 
 /// Releases the allocation, unless a signal interrupts that. Returns the stop mark that it had at its end.
-async fn release(hold: Hold, exit_code: Option<u8>, signals: &mut Signals) -> Option<StopReason> {
+async fn release(hold: Hold, exit_code: Option<u8>, signals: &mut Signals) -> Option<RunError> {
     let mut released = std::pin::pin!(hold.release(exit_code));
     if let Ok(reason) = timeout(RELEASE_TIMEOUT_MIN, &mut released).await {
         return reason;

@@ -30,7 +30,8 @@ use tonic::Code;
 use tracing::{debug, warn};
 
 use super::deadlines::Deadlines;
-use super::hold::{StopReason, is_same_allocation};
+use super::error::RunError;
+use super::hold::is_same_allocation;
 use super::ports::port_numbers;
 use crate::host::gpus::NoGpus;
 use crate::host::{Host as _, Linux, SampleRequest, boot_id, start_ticks};
@@ -61,7 +62,7 @@ impl Monitor {
 
     /// Returns when the program must stop. A watch shows most changes at once. A lookup after each `interval`, and
     /// after each failure of the watch, finds the others.
-    pub async fn run(mut self, interval: Duration) -> StopReason {
+    pub async fn run(mut self, interval: Duration) -> RunError {
         if let Some(reason) = stop_reason(&self.held, &self.held) {
             return reason;
         }
@@ -96,13 +97,13 @@ impl Monitor {
     }
 
     /// Reads events until one of them shows that the program must stop.
-    async fn follow(&self, watch: &mut Watch) -> Result<StopReason, ClientError> {
+    async fn follow(&self, watch: &mut Watch) -> Result<RunError, ClientError> {
         let reason_in = |event: &v1::WatchEvent| {
             let found = event.allocation.as_ref().filter(|found| self.is_own(found))?;
             self.deadlines.observe(found);
             match event.r#type.as_str() {
                 "released" | "reclaimed" => {
-                    Some(StopReason::Gone(format!("{} was {}", found.name, event.reason)))
+                    Some(RunError::Gone(format!("{} was {}", found.name, event.reason)))
                 }
                 _ => stop_reason(&self.held, found),
             }
@@ -120,7 +121,7 @@ impl Monitor {
 
     /// Looks the allocation up, and adopts the program if it is missing. Returns a revision at which the allocation
     /// was in order, or `None` if the caller has to try again.
-    async fn look_up(&mut self) -> Result<Option<u64>, StopReason> {
+    async fn look_up(&mut self) -> Result<Option<u64>, RunError> {
         let missing = match self.client.get(&self.held.name, None).await {
             Ok(v1::GetResponse { allocation: Some(found), revision }) if self.is_own(&found) => {
                 self.deadlines.observe(&found);
@@ -141,8 +142,8 @@ impl Monitor {
     }
 
     /// Tries once to claim the ports and GPUs of the program again. `missing` describes the failed lookup.
-    async fn adopt(&mut self, missing: String) -> Result<(), StopReason> {
-        let handle = self.handle().map_err(|why| StopReason::Gone(format!("{missing}; {why}")))?;
+    async fn adopt(&mut self, missing: String) -> Result<(), RunError> {
+        let handle = self.handle().map_err(|why| RunError::Gone(format!("{missing}; {why}")))?;
         let (claims, preemptible) = (vec![adoption(&self.held, handle)], self.held.preemptible);
         let time_ms =
             self.deadlines.remaining().map_or(0, |left| ms(left).max(limits::SPAN_MIN_MS));
@@ -165,7 +166,7 @@ impl Monitor {
             (ClientError::Refused(why), Some(Reason::UidExpired)) => {
                 let now = Revision(why.uid_expired_at().unwrap_or(0));
                 if !now.is_restored_since(Revision(self.held.token)) {
-                    return Err(StopReason::Gone(missing));
+                    return Err(RunError::Gone(missing));
                 }
                 ""
             }
@@ -178,7 +179,7 @@ impl Monitor {
         };
         for name in holders.split(',').filter(|name| !name.is_empty()) {
             if self.must_yield_to(name).await {
-                return Err(StopReason::Gone(format!("{error}, and {name} is running")));
+                return Err(RunError::Gone(format!("{error}, and {name} is running")));
             }
         }
         self.adoption_failure.warn(&format!(
@@ -219,25 +220,23 @@ impl Monitor {
 }
 
 /// Returns why a program that was started with `held` must stop, now that its allocation is `found`.
-pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<StopReason> {
+pub fn stop_reason(held: &v1::Allocation, found: &v1::Allocation) -> Option<RunError> {
     use v1::stop::Cause;
     let name = &held.name;
     if let Some(stop) = found.request_to_end() {
         return Some(match stop.cause() {
-            Cause::Released | Cause::Forced => StopReason::Gone(format!("{name} was {stop}")),
-            Cause::Preempted => StopReason::Preempted(format!("{name} was {stop}")),
-            Cause::Expired => StopReason::Expired(format!("{name} was {stop}")),
+            Cause::Released | Cause::Forced => RunError::Gone(format!("{name} was {stop}")),
+            Cause::Preempted => RunError::Preempted(format!("{name} was {stop}")),
+            Cause::Expired => RunError::Expired(format!("{name} was {stop}")),
             Cause::Requested | Cause::Idle | Cause::Unlisted | Cause::Unspecified => {
-                StopReason::Requested(format!("{name} was {stop}"))
+                RunError::Requested(format!("{name} was {stop}"))
             }
         });
     }
     // With other ports in the allocation, clients would connect to the wrong ones.
     let [had, has] = [held, found].map(|of| port_numbers(of).into_iter().join(", "));
     (had != has).then(|| {
-        StopReason::Gone(format!(
-            "{name} now has ports {has}, and its program was given ports {had}"
-        ))
+        RunError::Gone(format!("{name} now has ports {has}, and its program was given ports {had}"))
     })
 }
 
@@ -314,7 +313,7 @@ mod tests {
         let monitor = Monitor::new(client, held, Arc::default(), Deadlines::default());
         let reason = monitor.run(Duration::MAX).await;
         assert!(
-            matches!(&reason, StopReason::Requested(why) if why.ends_with(": enough")),
+            matches!(&reason, RunError::Requested(why) if why.ends_with(": enough")),
             "{reason:?}"
         );
     }
@@ -335,7 +334,7 @@ mod tests {
         assert!(found.preemptible);
         assert!((500_000..=600_000).contains(&found.time_ms), "{}", found.time_ms);
         client.release("late", found.token).await.unwrap();
-        assert!(matches!(monitor.look_up().await, Err(StopReason::Gone(_))));
+        assert!(matches!(monitor.look_up().await, Err(RunError::Gone(_))));
     }
 
     #[tokio::test]

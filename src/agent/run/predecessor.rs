@@ -17,11 +17,12 @@ use portwarden_proto::v1::liveness::Handle;
 use portwarden_runtime::spawn_blocking;
 use tracing::debug;
 
+use super::monitor::own_process;
 use super::ports::port_numbers;
 use crate::host::gpus::{Driver, Gpus as _};
 use crate::host::{
     Host, SampleRequest, boot_id, describe_process, is_instance, pid_namespace, read_starts,
-    sees_other_users, start_ticks,
+    sees_other_users,
 };
 
 /// The suffix of a uid whose program is a descendant of its `run`. It is missing for a container, which is a child of
@@ -39,13 +40,8 @@ struct Supervisor {
 
 impl Supervisor {
     fn this_process() -> io::Result<Supervisor> {
-        let pid = std::process::id();
-        let start_ticks = start_ticks(pid)?;
-        Ok(Supervisor {
-            process: v1::Process { pid, start_ticks },
-            pid_namespace: pid_namespace()?,
-            boot_id: boot_id()?,
-        })
+        let process = own_process()?;
+        Ok(Supervisor { process, pid_namespace: pid_namespace()?, boot_id: boot_id()? })
     }
 
     /// The uid of an allocation of this process. `fresh` makes it unique among them.

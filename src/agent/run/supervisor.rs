@@ -23,7 +23,7 @@ use super::deadlines::{KILL_PERCENT, TERM_PERCENT};
 use super::drain::Drain;
 use super::gpu_names::{self, Indexes};
 use super::health::wait_until_healthy;
-use super::hold::{Hold, StopReason, find_again};
+use super::hold::{Hold, find_again};
 use super::monitor::{own_process, stop_reason};
 use super::ports::{self, Conflict, port_numbers, probe_ports};
 use super::readiness::{ReadinessCheck, Stage};
@@ -130,7 +130,7 @@ impl<'a> Supervisor<'a> {
             prepared = prepare => prepared?,
             signal = self.signals.next_termination() => return Err(RunError::Stopped(signal)),
             () = hold.wait_until_ending() => return Err(RunError::LeaseEnds),
-            lost = lost => return Err(lost.into()),
+            lost = lost => return Err(lost),
         };
         if let Some(conflict) = probed.in_use {
             return Ok(Err(conflict));
@@ -196,7 +196,7 @@ impl<'a> Supervisor<'a> {
             (Err(RunError::NotStarted { .. }), Err(refusal)) => {
                 let found = find_again(&hold.client(), &hold.held).await.ok().flatten();
                 let stopped = found.and_then(|found| stop_reason(&hold.held, &found));
-                Err(stopped.map_or(RunError::Host(refusal), RunError::from))
+                Err(stopped.unwrap_or(RunError::Host(refusal)))
             }
             (started, _) => started.map(|child| child.sharing(&hold.held)),
         }
@@ -218,7 +218,7 @@ impl<'a> Supervisor<'a> {
         }
         // A grant from the queue can have a stop mark before it arrives.
         if let Some(reason) = stop_reason(&hold.held, &hold.held) {
-            return Err(reason.into());
+            return Err(reason);
         }
         // The requests to the cluster may have taken so long that the lease is about to expire.
         if hold.is_ending() {
@@ -270,7 +270,7 @@ impl<'a> Supervisor<'a> {
                         deadline += since.elapsed();
                     }
                 },
-                () = hold.wait_until_ending() => return Err(announce(StopReason::LeaseEnds)),
+                () = hold.wait_until_ending() => return Err(announce(RunError::LeaseEnds)),
                 lost = &mut lost => return Err(announce(lost)),
                 () = &mut healthy, if listens => break,
                 () = sleep(readiness.pause()), if !listens => match readiness.run(child).await {
@@ -326,8 +326,7 @@ impl<'a> Supervisor<'a> {
                 ChildEvent::Suspended => self.suspend(child, hold).await?,
             }
         };
-        let is_asked = !matches!(lost, StopReason::LeaseEnds | StopReason::Gone(_));
-        if is_asked && !self.job.stop_delay.is_zero() {
+        if lost.is_stop() && !self.job.stop_delay.is_zero() {
             let delay = self.job.stop_delay;
             info!(target: SUMMARY_TARGET, "{lost}; delaying SIGTERM by {delay:?}");
             let half_of_grace = hold.wait_for_grace(TERM_PERCENT);
@@ -395,10 +394,10 @@ impl<'a> Supervisor<'a> {
         let checked = hold.check_after_suspension().await;
         match checked {
             // Another program may already have the ports and GPUs.
-            Err(StopReason::LeaseEnds) => child.kill(),
+            Err(RunError::LeaseEnds) => child.kill(),
             _ => self.resume(child),
         }
-        Ok(checked?)
+        checked
     }
 
     /// Continues the program, and discards the SIGCONT that has continued this process. If it were handled later, it
@@ -492,13 +491,13 @@ impl<'a> Supervisor<'a> {
 
 /// Logs why the program is about to get SIGTERM, because the error appears only after the program has ended. A requested
 /// stop is no cause for a warning.
-fn announce(reason: StopReason) -> RunError {
-    if matches!(reason, StopReason::Requested(_)) {
+fn announce(reason: RunError) -> RunError {
+    if matches!(reason, RunError::Requested(_)) {
         info!("stopping the program: {reason}");
     } else {
         warn!("stopping the program: {reason}");
     }
-    reason.into()
+    reason
 }
 
 /// Lets the agent watch another process instead of the program. A container stays the handle of its allocation.
@@ -516,7 +515,7 @@ async fn replace_handle(
 }
 
 /// Confirms the allocation, then keeps it until the program must stop.
-async fn confirm_and_keep(hold: &mut Hold, liveness: Option<v1::Liveness>) -> StopReason {
+async fn confirm_and_keep(hold: &mut Hold, liveness: Option<v1::Liveness>) -> RunError {
     if let Err(lost) = hold.confirm(liveness.clone()).await {
         return lost;
     }
