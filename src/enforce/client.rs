@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::error::cannot;
-use crate::protocol::{Action, JobSettings, Request, Response, SUCCESS, VisibleGpus};
+use crate::protocol::{Action, Request, Response, SUCCESS, VisibleGpus};
 use crate::store;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,7 +31,7 @@ pub struct Call {
 }
 
 impl Call {
-    fn new(held: &v1::Allocation, action: Action) -> io::Result<Call> {
+    pub fn new(held: &v1::Allocation, action: Action) -> io::Result<Call> {
         let (family, flags) = (AddressFamily::UNIX, SocketFlags::CLOEXEC);
         let socket =
             UnixStream::from(net::socket_with(family, net::SocketType::STREAM, flags, None)?);
@@ -40,11 +40,6 @@ impl Call {
         let request = Request { key: held.into(), version: held.version, action };
         let address = SocketAddrUnix::new(store::path(store::SOCKET))?;
         Ok(Call { socket, address, request: serde_json::to_string(&request)? + "\n" })
-    }
-
-    /// Prepares the request that moves its sender into a new job.
-    pub fn enter(held: &v1::Allocation, settings: JobSettings) -> io::Result<Call> {
-        Call::new(held, Action::Enter(settings))
     }
 
     /// Sends the request, and fails unless the agent accepts it. This only makes system calls, and leaves the response
@@ -69,15 +64,11 @@ impl Call {
 
 /// Waits until the kernel has the rules of an allocation. Returns `None` if its worker is not enforced on this machine.
 pub async fn wait_for_rules(held: &v1::Allocation) -> io::Result<Option<VisibleGpus>> {
-    retry(held, Action::Check).await
+    request(held, Action::Check).await
 }
 
-/// Gives the cgroups of a container the rights of the allocation's job.
-pub async fn share(held: &v1::Allocation, cgroups: &[u64]) -> io::Result<()> {
-    retry(held, Action::Share(cgroups.into())).await.map(drop)
-}
-
-async fn retry(held: &v1::Allocation, action: Action) -> io::Result<Option<VisibleGpus>> {
+/// Sends a request until the agent accepts it, or the enforcement ends.
+pub async fn request(held: &v1::Allocation, action: Action) -> io::Result<Option<VisibleGpus>> {
     let started = Instant::now();
     let mut warn_at = Some(started + 3 * RETRY_DELAY_MAX);
     while store::is_enforced(&held.worker)? {

@@ -110,9 +110,8 @@ impl Enforcer {
                 return Err(io::Error::other(why));
             }
             state.attempt(|state| {
-                state.machine.observe(seen);
-                (state.machine.addresses, state.is_observed) = (local_addresses()?, true);
-                state.apply()
+                state.machine.addresses = local_addresses()?;
+                state.observe(seen)
             });
             let overlap = overlap.map(|why| why.replace('\n', " "));
             Ok(overlap.into_iter().chain(state.take_problems()).collect())
@@ -140,11 +139,11 @@ impl Enforcer {
         guard(&self.state).attempt(|state| state.jobs.values_mut().try_for_each(apply));
     }
 
-    /// Replaces all allocations of the worker.
+    /// Replaces all allocations of the worker. The first call must precede [`Enforcer::observe`].
     pub async fn relist(self: &Arc<Self>, listed: Vec<Arc<v1::Allocation>>) {
         let relist = |this: &Self| {
             let grants = listed.into_iter().map(|held| this.grant(held)).collect();
-            guard(&this.state).attempt(|state| state.relist(grants));
+            guard(&this.state).relist(grants);
         };
         self.blocking(relist).await;
     }

@@ -33,6 +33,6 @@ pub use self::accounts::USER_LABEL;
 pub use self::cgroup::root as cgroup_root;
 pub use self::enforcer::Enforcer;
 pub use self::policy::{GpuDevices, Observation, Scope};
-pub use self::protocol::{CONTAINER_CGROUPS_MAX, JobSettings, VisibleGpus};
+pub use self::protocol::{Action, CONTAINER_CGROUPS_MAX, JobSettings, VisibleGpus};
 pub use self::rule::Resource;
 pub use self::store::{Owner, is_enforced, is_pending, notices, remove};

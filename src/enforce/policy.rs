@@ -85,7 +85,9 @@ pub struct Machine {
     has_all_devices: bool,
     ports: BTreeSet<u32>,
     /// These ports were in use when they became managed. Anybody can bind one of them until it is granted.
-    pub open_ports: BTreeSet<u32>,
+    open_ports: BTreeSet<u32>,
+    /// The last grant of these ports was private. A server can outlive its grant, so a port stays here while it is in use.
+    private_ports: BTreeSet<u32>,
     /// The users that can open all GPUs outside of jobs.
     pub exempt: BTreeSet<u32>,
     pub addresses: BTreeSet<Ipv6Addr>,
@@ -113,7 +115,21 @@ impl Machine {
         let ports = if self.scope.has_ports() { seen.ports } else { BTreeSet::new() };
         self.open_ports.extend(seen.ports_in_use.difference(&self.ports));
         self.open_ports.retain(|port| ports.contains(port));
+        self.private_ports.retain(|port| seen.ports_in_use.contains(port));
         self.ports = ports;
+    }
+
+    /// Records the ports of a current allocation. The caller repeats this after [`Machine::observe`].
+    pub fn record_ports(&mut self, held: &v1::Allocation) {
+        for port in held.ports.iter().map(|port| port.number) {
+            self.open_ports.remove(&port);
+            self.private_ports.remove(&port);
+            self.private_ports.extend(held.is_private().then_some(port));
+        }
+    }
+
+    pub fn private_rules(&self) -> BTreeSet<Rule> {
+        self.private_ports.iter().map(|port| Rule::Private(Resource::port(*port))).collect()
     }
 
     /// The indexes of the worker's GPUs, each with its devices if they are known.
@@ -174,7 +190,6 @@ impl Machine {
         let mut rules = BTreeSet::new();
         for port in held.ports.iter().map(|port| Resource::port(port.number)) {
             rules.insert(Rule::Managed(port));
-            rules.extend(held.is_private().then_some(Rule::Private(port)));
             rules.extend(rights(port, uid));
         }
         // A rootless engine leaves the job, and prepares the GPUs before its container exists.
@@ -261,5 +276,17 @@ mod tests {
                 assert_eq!(rules.contains(&right), !has_ended, "{right:?}");
             }
         }
+    }
+
+    #[test]
+    fn port_stays_private_until_it_is_closed_or_granted_again() {
+        let mut machine = Machine::default();
+        let port = |number| v1::Port { number, ..Default::default() };
+        let labels = [(portwarden_proto::PRIVATE_LABEL.into(), "true".into())].into();
+        let ports = [1, 2, 3].map(port).into();
+        machine.record_ports(&v1::Allocation { ports, labels, ..Default::default() });
+        machine.observe(Observation { ports_in_use: [1, 2].into(), ..Observation::default() });
+        machine.record_ports(&v1::Allocation { ports: vec![port(2)], ..Default::default() });
+        assert_eq!(machine.private_rules(), [Rule::Private(Resource::port(1))].into());
     }
 }

@@ -13,9 +13,9 @@ use tracing::warn;
 use crate::accounts::USER_LABEL;
 use crate::callers::{Caller, JOBS_PER_ACCOUNT_MAX};
 use crate::error::cannot;
-use crate::filters::Filters;
+use crate::filters::{Filters, Source};
 use crate::job::Job;
-use crate::policy::{AllocationKey, Machine};
+use crate::policy::{AllocationKey, Machine, Observation};
 use crate::protocol::{CONTAINER_CGROUPS_MAX, Request, VisibleGpus};
 use crate::rule::Rule;
 use crate::store;
@@ -34,8 +34,7 @@ pub struct State {
     pub grants: BTreeMap<AllocationKey, Grant>,
     /// A job that has ended stays as long as its allocation, whose GPUs would otherwise return to the account.
     pub jobs: BTreeMap<AllocationKey, Job>,
-    /// The rules are complete only after a listing of the allocations, and a sample of the host.
-    is_listed: bool,
+    /// The rules are complete only after a sample of the host, which follows the first listing of the allocations.
     pub is_observed: bool,
     /// Root has removed the rules.
     is_removed: bool,
@@ -53,7 +52,6 @@ impl State {
             applied: None,
             grants: BTreeMap::new(),
             jobs: jobs.into_iter().map(|job| (job.key.clone(), job)).collect(),
-            is_listed: false,
             is_observed: false,
             is_removed: false,
             kept_descriptors: Vec::new(),
@@ -85,12 +83,11 @@ impl State {
     pub fn put(&mut self, Grant { held, account }: Grant) -> io::Result<()> {
         let key = AllocationKey::from(&*held);
         let account = account.or_else(|| self.grants.remove(&key)?.account);
-        for port in &held.ports {
-            self.machine.open_ports.remove(&port.number);
-        }
+        self.machine.record_ports(&held);
         let followed = self.jobs.get_mut(&key).map_or(Ok(()), |job| job.follow(&held, false));
         self.grants.insert(key.clone(), Grant { held, account });
-        self.update(&key).and(followed)
+        self.update(&key)?;
+        self.set(Source::PrivatePorts, self.machine.private_rules()).and(followed)
     }
 
     /// Removes an allocation whose end the watch has delivered.
@@ -102,7 +99,7 @@ impl State {
     }
 
     /// Replaces all allocations by a listing. The job of a missing one loses its rights, but gets no deadline.
-    pub fn relist(&mut self, listed: Vec<Grant>) -> io::Result<()> {
+    pub fn relist(&mut self, listed: Vec<Grant>) {
         let mut missing: BTreeSet<_> = self.grants.keys().cloned().collect();
         for grant in listed {
             missing.remove(&AllocationKey::from(&*grant.held));
@@ -112,8 +109,6 @@ impl State {
             self.grants.remove(&key);
             self.attempt(|state| state.update(&key));
         }
-        self.is_listed = true;
-        self.apply()
     }
 
     fn update(&mut self, key: &AllocationKey) -> io::Result<()> {
@@ -122,25 +117,30 @@ impl State {
         if let Some(Grant { held, account }) = self.grants.get(key) {
             rules.extend(self.machine.rules_of(held, account.as_ref().map(|it| it.uid), cgroups));
         }
-        let updated = self.filters.set(Some(key.clone()), rules);
+        self.set(Source::Allocation(key.clone()), rules)
+    }
+
+    fn set(&mut self, source: Source, rules: BTreeSet<Rule>) -> io::Result<()> {
+        let updated = self.filters.set(source, rules);
         updated.inspect_err(|_| self.applied = None).map_err(cannot("update the BPF map"))
     }
 
-    /// Applies a change of [`State::machine`]. The rules of an earlier process stay until the new ones are complete.
-    pub fn apply(&mut self) -> io::Result<()> {
-        if self.is_removed || !(self.is_listed && self.is_observed) {
+    /// Applies a sample of the host. The rules of an earlier process stay until the new ones are complete.
+    pub fn observe(&mut self, seen: Observation) -> io::Result<()> {
+        if self.is_removed {
             return Ok(());
         }
+        self.is_observed = true;
+        self.machine.observe(seen);
+        self.grants.values().for_each(|grant| self.machine.record_ports(&grant.held));
         if self.applied.as_ref() == Some(&self.machine) {
             return self.filters.attach();
-        }
-        for port in self.grants.values().flat_map(|grant| &grant.held.ports) {
-            self.machine.open_ports.remove(&port.number);
         }
         // The rights come first, so that a holder is never denied.
         let keys: BTreeSet<_> = self.grants.keys().chain(self.jobs.keys()).cloned().collect();
         keys.iter().try_for_each(|key| self.update(key))?;
-        self.filters.set(None, self.machine.rules()).map_err(cannot("update the BPF map"))?;
+        self.set(Source::Machine, self.machine.rules())?;
+        self.set(Source::PrivatePorts, self.machine.private_rules())?;
         self.filters.attach().map_err(cannot("attach the filters"))?;
         store::save(store::MACHINE, &self.machine)?;
         store::write(store::NOTICE, &notice(&self.machine))?;
@@ -215,7 +215,7 @@ impl State {
         for key in ended {
             if self.grants.contains_key(&key) {
                 on_end();
-            } else if self.is_listed {
+            } else if self.is_observed {
                 result = result.and(self.jobs.remove(&key).as_ref().map_or(Ok(()), Job::delete));
             }
             result = result.and(self.update(&key));

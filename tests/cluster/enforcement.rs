@@ -220,7 +220,7 @@ fn separate_agent_serves_callers_without_an_identity_and_outlasts_its_cluster() 
 fn only_the_owner_connects_to_a_private_port() {
     let machine = Machine::new(GPUS);
     let _up = machine.up("--enforce=ports");
-    let _job = machine.job("alice", "a", "--private --port http=20001");
+    let mut job = machine.job("alice", "a", "--private --port http=20001");
     let hosts = ["127.0.0.1", "127.1.2.3", "0.0.0.0", "10.66.0.1", "::1", "::", "::ffff:127.0.0.9"];
     let local = hosts.map(|host| format!("{host}:20001")).join(" ");
     let reached = ["alice", "root", "bob"].map(|user| machine.sh(user, &format!("probe {local}")));
@@ -240,6 +240,12 @@ fn only_the_owner_connects_to_a_private_port() {
     machine
         .try_sh("alice", "portwarden run h --private --ports 1 -- true")
         .refused(4, "not private");
+
+    let _server = machine.spawn("alice", "python3 -m http.server 20001");
+    machine.wait_for("root", "ss -Hltn sport 20001 | wc -l", "1");
+    job.run.kill();
+    machine.wait_for("alice", "probe 127.0.0.1:20001", "");
+    assert_eq!(machine.sh("bob", "probe 127.0.0.1:20001"), "", "the server outlives its grant");
 
     machine.sh("root", "portwarden unenforce");
     machine.wait_for_status("the rules were removed");

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt as _;
-use portwarden_enforce::{CONTAINER_CGROUPS_MAX, cgroup_root, client};
+use portwarden_enforce::{Action, CONTAINER_CGROUPS_MAX, cgroup_root, client};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_runtime::spawn_blocking;
@@ -89,7 +89,7 @@ impl ContainerLookup {
             let dirs = dirs_of(cgroup_root()?, &container).into_iter().flat_map(fs::metadata);
             let found: Vec<_> = dirs.map(|dir| dir.ino()).take(CONTAINER_CGROUPS_MAX).collect();
             if found != shared {
-                client::share(&held, &found).await?;
+                client::request(&held, Action::Share(found.clone())).await?;
                 (shared, pause) = (found, SHARE_PAUSE_MIN);
             }
             sleep(pause).await;

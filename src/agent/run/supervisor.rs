@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portwarden_client::{StartAttempt, StartError};
-use portwarden_enforce::JobSettings;
 use portwarden_enforce::client::{Call, wait_for_rules};
+use portwarden_enforce::{Action, JobSettings};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use rustix::process::Signal;
@@ -190,7 +190,7 @@ impl<'a> Supervisor<'a> {
     async fn start_as_job(&mut self, hold: &Hold, indexes: Indexes) -> Result<Running, RunError> {
         let stop_within = self.job.stop_delay + self.job.stop_grace;
         let settings = JobSettings { stop_within, has_container: self.job.contained.is_some() };
-        let entry = Arc::new(Call::enter(&hold.held, settings)?);
+        let entry = Arc::new(Call::new(&hold.held, Action::Enter(settings))?);
         match (self.start(hold, indexes, Some(entry.clone())), entry.response()) {
             // The agent may have received a stop mark before this process has.
             (Err(RunError::NotStarted { .. }), Err(refusal)) => {
