@@ -108,7 +108,9 @@ impl Machine {
     pub fn observe(&mut self, seen: Observation) {
         self.has_all_devices = seen.has_all_devices;
         if seen.has_all_devices {
-            self.devices.clear();
+            // An offered GPU may return to the driver, unless another one has its nodes by now.
+            self.devices.retain(|uuid, _| seen.gpus.values().any(|offered| offered == uuid));
+            self.devices.retain(|_, old| seen.devices.values().all(|new| new.nodes != old.nodes));
         }
         self.devices.extend(seen.devices);
         self.gpus = if self.scope.has_gpus() { seen.gpus } else { BTreeMap::new() };
@@ -240,8 +242,11 @@ mod tests {
         let mut machine = Machine::default();
         machine.observe(slices(&["A", "B"]));
         let before = machine.rules();
-        machine.observe(Observation { gpus: slices(&["A", "B"]).gpus, ..Observation::default() });
-        assert_eq!(machine.rules(), before);
+        for has_all_devices in [false, true] {
+            let gpus = slices(&["A", "B"]).gpus;
+            machine.observe(Observation { gpus, has_all_devices, ..Observation::default() });
+            assert_eq!(machine.rules(), before);
+        }
     }
 
     #[test]

@@ -245,10 +245,8 @@ pub fn blind_spot() -> Option<String> {
         );
     }
     // With `hidepid`, processes of other users are missing in /proc.
-    match fs::read_to_string("/proc/1/stat") {
-        Ok(_) => None,
-        Err(error) => Some(format!("/proc hides processes of other users: /proc/1/stat: {error}")),
-    }
+    let error = fs::read("/proc/1/stat").err()?;
+    Some(format!("/proc hides processes of other users: /proc/1/stat: {error}"))
 }
 
 /// Whether this process may be in a time namespace with a boot time other than the host's.
