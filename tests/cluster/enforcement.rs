@@ -241,11 +241,12 @@ fn only_the_owner_connects_to_a_private_port() {
         .try_sh("alice", "portwarden run h --private --ports 1 -- true")
         .refused(4, "not private");
 
-    let _server = machine.spawn("alice", "python3 -m http.server 20001");
+    let mut server = machine.spawn("alice", "python3 -m http.server 20001");
     machine.wait_for("root", "ss -Hltn sport 20001 | wc -l", "1");
     job.run.kill();
     machine.wait_for("alice", "probe 127.0.0.1:20001", "");
     assert_eq!(machine.sh("bob", "probe 127.0.0.1:20001"), "", "the server outlives its grant");
+    server.kill();
 
     machine.sh("root", "portwarden unenforce");
     machine.wait_for_status("the rules were removed");
@@ -453,4 +454,21 @@ fn container_of_a_killed_run_loses_its_right_and_delays_the_next_job() {
     container.assert_running();
     container.kill();
     assert_eq!(machine.sh("bob", &format!("portwarden run --gpu 0 --wait 60s -- {PROBE}")), "gpu1");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn other_user_cannot_imitate_a_container() {
+    let machine = Machine::new(GPUS);
+    let _up = machine.up("--enforce");
+    let mode = "umask 0; portwarden run --gpus 1 -- sh -c 'stat -c %a $(dirname {cidfile})'";
+    assert_eq!(machine.sh("alice", mode), "700");
+    let _job = machine.job("alice", "a", "--gpu 0 --container 0123456789ab");
+    let [imitation, rootless] = ["bob", "alice"].map(|user| {
+        let dir = format!("/sys/fs/cgroup/{user}/job/libpod-0123456789ab.scope");
+        machine.sh("root", &format!("install -d -o {user} /sys/fs/cgroup/{user}; mkdir -p {dir}"));
+        format!("echo $$ >{dir}/cgroup.procs; setpriv --reuid 777 {PROBE}")
+    });
+    machine.wait_for("root", &rootless, "gpu1");
+    assert_eq!(machine.sh("root", &imitation), "");
 }

@@ -12,9 +12,9 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +45,7 @@ const CHECK_PAUSE_MAX: Duration = Duration::from_millis(500);
 const SHARE_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Longest wait for the output of `inspect`, which hangs together with the daemon of its engine.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CIDFILE: &str = "cid";
 /// Container engines that support `inspect --format {{.Id}}`.
 const ENGINES: [&str; 3] = ["docker", "podman", "nerdctl"];
 /// The errors of these engines for a container that does not exist, in lower case.
@@ -67,9 +68,8 @@ struct ContainerLookup {
     how: ContainerSource,
     /// The command line of the container engine.
     engine: OsString,
-    cidfile: PathBuf,
-    /// The directory of `cidfile`. It is removed when the last clone is dropped.
-    _dir: Arc<TempDir>,
+    /// The directory of [`CIDFILE`]. It is removed when the last clone is dropped.
+    dir: Arc<TempDir>,
 }
 
 impl ContainerLookup {
@@ -86,7 +86,8 @@ impl ContainerLookup {
         };
         let (mut shared, mut pause) = (Vec::new(), SHARE_PAUSE_MIN);
         loop {
-            let dirs = dirs_of(cgroup_root()?, &container).into_iter().flat_map(fs::metadata);
+            let dirs = dirs_of(cgroup_root()?, &container).into_iter();
+            let dirs = dirs.filter(|dir| is_trusted(dir)).flat_map(fs::metadata);
             let found: Vec<_> = dirs.map(|dir| dir.ino()).take(CONTAINER_CGROUPS_MAX).collect();
             if found != shared {
                 client::request(&held, Action::Share(found.clone())).await?;
@@ -101,7 +102,7 @@ impl ContainerLookup {
     fn find(&self) -> io::Result<Option<Handle>> {
         match &self.how {
             ContainerSource::Cidfile => {
-                let id = absent_if(&[GONE], fs::read_to_string(&self.cidfile))?;
+                let id = absent_if(&[GONE], fs::read_to_string(self.dir.path().join(CIDFILE)))?;
                 Ok(id.as_deref().and_then(container))
             }
             ContainerSource::Cgroup(path) => Ok(Some(Handle::Cgroup(path.clone()))),
@@ -111,6 +112,14 @@ impl ContainerLookup {
             }),
         }
     }
+}
+
+/// Whether root or this user has named a cgroup. Any user can imitate the name of a container in a delegated subtree. The
+/// owner of its top counts, because the directories below can belong to subordinate ids, or to root.
+fn is_trusted(cgroup: &Path) -> bool {
+    let owners = cgroup.ancestors().skip(1).map(|dir| fs::metadata(dir).map(|it| it.uid()));
+    let top = owners.filter(|owner| !matches!(owner, Ok(0))).last();
+    top.is_none_or(|owner| owner.is_ok_and(|uid| uid == geteuid().as_raw()))
 }
 
 /// Asks an engine for the container with this name. Only the output counts: the supervisor reaps all children of this
@@ -181,21 +190,16 @@ impl Running {
         how: Option<ContainerSource>,
         program: impl FnOnce(Option<&Path>) -> Program,
     ) -> io::Result<Running> {
-        let dir = how.is_some().then(tempfile::tempdir).transpose()?;
-        let cidfile = dir.as_ref().map(|dir| dir.path().join("cid"));
-        let program = program(cidfile.as_deref());
+        // A user who can write the file could make `run` kill any container.
+        let private = fs::Permissions::from_mode(0o700);
+        let create = || tempfile::Builder::new().permissions(private).tempdir().map(Arc::new);
+        let dir = how.is_some().then(create).transpose()?;
+        let program = program(dir.as_ref().map(|dir| dir.path().join(CIDFILE)).as_deref());
         let engine = engine(&program.path);
-        let lookup = match (how, dir, cidfile) {
-            (Some(how), Some(dir), Some(cidfile)) => {
-                Some(ContainerLookup { how, engine, cidfile, _dir: Arc::new(dir) })
-            }
-            _ => None,
-        };
-        let child = start(program)?;
         Ok(Running {
-            child,
+            child: start(program)?,
             host,
-            lookup,
+            lookup: how.zip(dir).map(|(how, dir)| ContainerLookup { how, engine, dir }),
             found: None,
             container_outlives: false,
             termination_signal: None,
