@@ -13,13 +13,8 @@ use crate::rule::{Resource, Rule};
 /// Maximum number of rules. A held port needs up to eight, and the empty map takes 16 MiB in the kernel.
 const RULES_MAX: u32 = 1 << 20;
 
-/// The origin of some rules. They are replaced together.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Source {
-    Machine,
-    PrivatePorts,
-    Allocation(AllocationKey),
-}
+/// The allocation from which rules follow. `None` stands for the machine as a whole.
+type Source = Option<AllocationKey>;
 
 pub struct Filters {
     root: OwnedFd,

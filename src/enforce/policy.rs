@@ -121,17 +121,18 @@ impl Machine {
         self.ports = ports;
     }
 
-    /// Records the ports of a current allocation. The caller repeats this after [`Machine::observe`].
-    pub fn record_ports(&mut self, held: &v1::Allocation) {
+    /// Records the ports of a current allocation, and returns whether that changes [`Machine::rules`]. The caller repeats
+    /// this after [`Machine::observe`].
+    pub fn record_ports(&mut self, held: &v1::Allocation) -> bool {
+        let mut has_changed = false;
         for port in held.ports.iter().map(|port| port.number) {
-            self.open_ports.remove(&port);
-            self.private_ports.remove(&port);
-            self.private_ports.extend(held.is_private().then_some(port));
+            has_changed |= self.open_ports.remove(&port);
+            has_changed |= match held.is_private() {
+                true => self.private_ports.insert(port),
+                false => self.private_ports.remove(&port),
+            };
         }
-    }
-
-    pub fn private_rules(&self) -> BTreeSet<Rule> {
-        self.private_ports.iter().map(|port| Rule::Private(Resource::port(*port))).collect()
+        has_changed
     }
 
     /// The indexes of the worker's GPUs, each with its devices if they are known.
@@ -172,6 +173,7 @@ impl Machine {
             rules.insert(Rule::Managed(node));
             rules.extend(self.exempt.iter().map(|uid| Rule::User(node, *uid)));
         }
+        rules.extend(self.private_ports.iter().map(|port| Rule::Private(Resource::port(*port))));
         rules.extend(self.addresses.iter().copied().map(Rule::Local));
         rules
     }
@@ -292,6 +294,6 @@ mod tests {
         machine.record_ports(&v1::Allocation { ports, labels, ..Default::default() });
         machine.observe(Observation { ports_in_use: [1, 2].into(), ..Observation::default() });
         machine.record_ports(&v1::Allocation { ports: vec![port(2)], ..Default::default() });
-        assert_eq!(machine.private_rules(), [Rule::Private(Resource::port(1))].into());
+        assert_eq!(machine.rules(), [Rule::Private(Resource::port(1))].into());
     }
 }

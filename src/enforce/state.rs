@@ -13,7 +13,7 @@ use tracing::warn;
 use crate::accounts::USER_LABEL;
 use crate::callers::{Caller, JOBS_PER_ACCOUNT_MAX};
 use crate::error::cannot;
-use crate::filters::{Filters, Source};
+use crate::filters::Filters;
 use crate::job::Job;
 use crate::policy::{AllocationKey, Machine, Observation};
 use crate::protocol::{CONTAINER_CGROUPS_MAX, Request, VisibleGpus};
@@ -29,7 +29,7 @@ pub struct Grant {
 pub struct State {
     pub filters: Filters,
     pub machine: Machine,
-    /// The machine as of the last complete update. `None` if an update has failed since.
+    /// The machine as of the last complete update. `None` if the next sample must repeat that.
     applied: Option<Machine>,
     pub grants: BTreeMap<AllocationKey, Grant>,
     /// A job that has ended stays as long as its allocation, whose GPUs would otherwise return to the account.
@@ -83,11 +83,14 @@ impl State {
     pub fn put(&mut self, Grant { held, account }: Grant) -> io::Result<()> {
         let key = AllocationKey::from(&*held);
         let account = account.or_else(|| self.grants.remove(&key)?.account);
-        self.machine.record_ports(&held);
+        let has_changed = self.machine.record_ports(&held);
         let followed = self.jobs.get_mut(&key).map_or(Ok(()), |job| job.follow(&held, false));
         self.grants.insert(key.clone(), Grant { held, account });
         self.update(&key)?;
-        self.set(Source::PrivatePorts, self.machine.private_rules()).and(followed)
+        if has_changed && self.filters.is_attached {
+            self.update_machine()?;
+        }
+        followed
     }
 
     /// Removes an allocation whose end the watch has delivered.
@@ -117,12 +120,14 @@ impl State {
         if let Some(Grant { held, account }) = self.grants.get(key) {
             rules.extend(self.machine.rules_of(held, account.as_ref().map(|it| it.uid), cgroups));
         }
-        self.set(Source::Allocation(key.clone()), rules)
+        let updated = self.filters.set(Some(key.clone()), rules);
+        updated.inspect_err(|_| self.applied = None).map_err(cannot("update the BPF map"))
     }
 
-    fn set(&mut self, source: Source, rules: BTreeSet<Rule>) -> io::Result<()> {
-        let updated = self.filters.set(source, rules);
-        updated.inspect_err(|_| self.applied = None).map_err(cannot("update the BPF map"))
+    fn update_machine(&mut self) -> io::Result<()> {
+        self.applied = None;
+        self.filters.set(None, self.machine.rules()).map_err(cannot("update the BPF map"))?;
+        store::save(store::MACHINE, &self.machine)
     }
 
     /// Applies a sample of the host. The rules of an earlier process stay until the new ones are complete.
@@ -132,17 +137,17 @@ impl State {
         }
         self.is_observed = true;
         self.machine.observe(seen);
-        self.grants.values().for_each(|grant| self.machine.record_ports(&grant.held));
+        for grant in self.grants.values() {
+            self.machine.record_ports(&grant.held);
+        }
         if self.applied.as_ref() == Some(&self.machine) {
             return self.filters.attach();
         }
         // The rights come first, so that a holder is never denied.
         let keys: BTreeSet<_> = self.grants.keys().chain(self.jobs.keys()).cloned().collect();
         keys.iter().try_for_each(|key| self.update(key))?;
-        self.set(Source::Machine, self.machine.rules())?;
-        self.set(Source::PrivatePorts, self.machine.private_rules())?;
+        self.update_machine()?;
         self.filters.attach().map_err(cannot("attach the filters"))?;
-        store::save(store::MACHINE, &self.machine)?;
         store::write(store::NOTICE, &notice(&self.machine))?;
         self.applied = Some(self.machine.clone());
         Ok(())

@@ -301,6 +301,8 @@ fn turning_it_on_takes_nothing_from_running_programs() {
     assert_eq!(job.sh(PROBE), "gpu1 gpu3 20001 20002 20003");
     assert_eq!(machine.sh("bob", PROBE), "gpu2 gpu3 20002 20003");
     machine.wait_for_status("GPU 2 is not enforced, because it drives a display");
+    machine.sh("bob", "portwarden run --port http=20003 --wait 60s -- true");
+    assert_eq!(machine.sh("carol", "probe 20003"), "", "a grant ends the exception");
 }
 
 #[test]
