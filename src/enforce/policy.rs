@@ -75,8 +75,9 @@ pub struct Observation {
     pub ephemeral_overlap: Option<String>,
 }
 
-/// The facts about the machine from which rules follow. They survive a restart of the agent.
+/// The facts about the machine from which rules follow. They survive a restart and an upgrade of the agent.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Machine {
     pub scope: Scope,
     gpus: BTreeMap<u32, String>,
@@ -295,5 +296,10 @@ mod tests {
         machine.observe(Observation { ports_in_use: [1, 2].into(), ..Observation::default() });
         machine.record_ports(&v1::Allocation { ports: vec![port(2)], ..Default::default() });
         assert_eq!(machine.rules(), [Rule::Private(Resource::port(1))].into());
+    }
+
+    #[test]
+    fn file_of_an_earlier_version_can_lack_fields() {
+        assert_eq!(serde_json::from_str::<Machine>("{}").unwrap(), Machine::default());
     }
 }
