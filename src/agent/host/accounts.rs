@@ -5,6 +5,8 @@ use std::{fs, io};
 use nix::unistd::{Uid, User, geteuid};
 use portwarden_identity::user_name;
 
+use super::absence::{GONE, absent_if};
+
 /// Returns the name that a user id has as a caller. The lookup can wait for a directory service.
 ///
 /// A subordinate id, as rootless containers use them, belongs to its user. Those of an administrator are one separate
@@ -13,10 +15,8 @@ pub fn account_of(uid: u32) -> io::Result<String> {
     if let Some(account) = User::from_uid(uid.into())? {
         return Ok(user_name(uid, Some(&account.name)));
     }
-    let ranges = match fs::read_to_string("/etc/subuid") {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        read => read?,
-    };
+    let ranges = absent_if(&[GONE], fs::read_to_string("/etc/subuid"))?;
+    let ranges = ranges.unwrap_or_default();
     let Some((owner, first)) = find_range(&ranges, uid) else { return Ok(user_name(uid, None)) };
     let owner = match owner.parse() {
         Ok(number) => User::from_uid(Uid::from_raw(number))?,

@@ -48,6 +48,8 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CIDFILE: &str = "cid";
 /// Container engines that support `inspect --format {{.Id}}`.
 const ENGINES: [&str; 3] = ["docker", "podman", "nerdctl"];
+/// These engines name the cgroup of a container by its id, after one of these prefixes.
+const CGROUP_PREFIXES: [&str; 4] = ["", "docker-", "libpod-", "nerdctl-"];
 /// The errors of these engines for a container that does not exist, in lower case.
 const NOT_FOUND: [&str; 2] = ["no such container", "no such object"];
 
@@ -87,7 +89,7 @@ impl ContainerLookup {
         let (mut shared, mut pause) = (Vec::new(), SHARE_PAUSE_MIN);
         loop {
             let dirs = dirs_of(cgroup_root()?, &container).into_iter();
-            let dirs = dirs.filter(|dir| is_trusted(dir)).flat_map(fs::metadata);
+            let dirs = dirs.filter(|dir| is_genuine(dir, &container)).flat_map(fs::metadata);
             let found: Vec<_> = dirs.map(|dir| dir.ino()).take(CONTAINER_CGROUPS_MAX).collect();
             if found != shared {
                 client::request(&held, Action::Share(found.clone())).await?;
@@ -114,9 +116,16 @@ impl ContainerLookup {
     }
 }
 
-/// Whether root or this user has named a cgroup. Any user can imitate the name of a container in a delegated subtree. The
-/// owner of its top counts, because the directories below can belong to subordinate ids, or to root.
-fn is_trusted(cgroup: &Path) -> bool {
+/// Whether an engine of root or of this user has named a cgroup of the container. Other users can imitate that:
+///
+/// - They can choose the end of a name that root assigns, as in `jupyter-bob-ID.service`.
+/// - They can choose any name in a delegated subtree. The owner of its top counts, because the directories below can
+///   belong to subordinate ids, or to root.
+fn is_genuine(cgroup: &Path, container: &Handle) -> bool {
+    let has = |prefix, id| cgroup.to_string_lossy().contains(&format!("/{prefix}{id}"));
+    if matches!(container, Handle::Container(id) if !CGROUP_PREFIXES.iter().any(|it| has(it, id))) {
+        return false;
+    }
     let owners = cgroup.ancestors().skip(1).map(|dir| fs::metadata(dir).map(|it| it.uid()));
     let top = owners.filter(|owner| !matches!(owner, Ok(0))).last();
     top.is_none_or(|owner| owner.is_ok_and(|uid| uid == geteuid().as_raw()))
@@ -395,5 +404,12 @@ mod tests {
         {
             assert_eq!(engine(OsStr::new(program)), asked);
         }
+    }
+
+    #[test]
+    fn name_that_only_ends_with_the_id_is_an_imitation() {
+        let names = ["/ab12", "/docker-ab12.scope", "/jupyter-docker-ab12.service"];
+        let genuine = names.map(|it| is_genuine(Path::new(it), &Handle::Container("ab12".into())));
+        assert_eq!(genuine, [true, true, false]);
     }
 }
