@@ -68,15 +68,16 @@ pub struct Observation {
     pub devices: BTreeMap<String, GpuDevices>,
     /// The driver has responded for all of its GPUs.
     pub has_all_devices: bool,
-    /// The ports of the worker's ranges that are not reserved.
+    /// The ports of the worker's ranges that are not reserved, and those of the machine's node.
     pub ports: BTreeSet<u32>,
     pub ports_in_use: BTreeSet<u32>,
     /// Describes the ports that the kernel can assign without a `bind`, which no filter prevents.
     pub ephemeral_overlap: Option<String>,
 }
 
-/// The facts about the machine from which rules follow. They survive a restart of the agent.
+/// The facts about the machine from which rules follow. They survive a restart and an upgrade of the agent.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Machine {
     pub scope: Scope,
     gpus: BTreeMap<u32, String>,
@@ -85,7 +86,9 @@ pub struct Machine {
     has_all_devices: bool,
     ports: BTreeSet<u32>,
     /// These ports were in use when they became managed. Anybody can bind one of them until it is granted.
-    pub open_ports: BTreeSet<u32>,
+    open_ports: BTreeSet<u32>,
+    /// The last grant of these ports was private. A server can outlive its grant, so a port stays here while it is in use.
+    private_ports: BTreeSet<u32>,
     /// The users that can open all GPUs outside of jobs.
     pub exempt: BTreeSet<u32>,
     pub addresses: BTreeSet<Ipv6Addr>,
@@ -97,20 +100,40 @@ pub struct Cgroups {
     pub job: u64,
     /// `None` if the program starts no container.
     pub container: Option<Vec<u64>>,
+    /// The job was due to be killed, and its cgroup is now empty.
+    #[serde(skip)]
+    pub has_ended: bool,
 }
 
 impl Machine {
     pub fn observe(&mut self, seen: Observation) {
         self.has_all_devices = seen.has_all_devices;
         if seen.has_all_devices {
-            self.devices.clear();
+            // An offered GPU may return to the driver, unless another one has its nodes by now.
+            self.devices.retain(|uuid, _| seen.gpus.values().any(|offered| offered == uuid));
+            self.devices.retain(|_, old| seen.devices.values().all(|new| new.nodes != old.nodes));
         }
         self.devices.extend(seen.devices);
         self.gpus = if self.scope.has_gpus() { seen.gpus } else { BTreeMap::new() };
         let ports = if self.scope.has_ports() { seen.ports } else { BTreeSet::new() };
         self.open_ports.extend(seen.ports_in_use.difference(&self.ports));
         self.open_ports.retain(|port| ports.contains(port));
+        self.private_ports.retain(|port| seen.ports_in_use.contains(port));
         self.ports = ports;
+    }
+
+    /// Records the ports of a current allocation, and returns whether that changes [`Machine::rules`]. The caller repeats
+    /// this after [`Machine::observe`].
+    pub fn record_ports(&mut self, held: &v1::Allocation) -> bool {
+        let mut has_changed = false;
+        for port in held.ports.iter().map(|port| port.number) {
+            has_changed |= self.open_ports.remove(&port);
+            has_changed |= match held.is_private() {
+                true => self.private_ports.insert(port),
+                false => self.private_ports.remove(&port),
+            };
+        }
+        has_changed
     }
 
     /// The indexes of the worker's GPUs, each with its devices if they are known.
@@ -151,6 +174,7 @@ impl Machine {
             rules.insert(Rule::Managed(node));
             rules.extend(self.exempt.iter().map(|uid| Rule::User(node, *uid)));
         }
+        rules.extend(self.private_ports.iter().map(|port| Rule::Private(Resource::port(*port))));
         rules.extend(self.addresses.iter().copied().map(Rule::Local));
         rules
     }
@@ -162,24 +186,24 @@ impl Machine {
         uid: Option<u32>,
         cgroups: Option<&Cgroups>,
     ) -> BTreeSet<Rule> {
-        let ids = cgroups.iter().flat_map(|it| it.container.iter().flatten().chain([&it.job]));
+        let container = cgroups.filter(|it| !it.has_ended).and_then(|it| it.container.as_ref());
+        let of_job = |resource| cgroups.map(|it| Rule::Cgroup(resource, it.job));
         let rights = |resource, uid: Option<u32>| {
-            let of_cgroups = ids.clone().map(move |id| Rule::Cgroup(resource, *id));
-            of_cgroups.chain(uid.map(|uid| Rule::User(resource, uid)))
+            let shared = container.into_iter().flatten().map(move |id| Rule::Shared(resource, *id));
+            shared.chain(of_job(resource)).chain(uid.map(|uid| Rule::User(resource, uid)))
         };
         let mut rules = BTreeSet::new();
         for port in held.ports.iter().map(|port| Resource::port(port.number)) {
             rules.insert(Rule::Managed(port));
-            rules.extend(held.is_private().then_some(Rule::Private(port)));
             rules.extend(rights(port, uid));
         }
         // A rootless engine leaves the job, and prepares the GPUs before its container exists.
-        let is_for_account = held.is_hold() || cgroups.is_none_or(|it| it.container.is_some());
+        let is_for_account = held.is_hold() || cgroups.is_none() || container.is_some();
         for node in held.gpus.iter().flat_map(|gpu| self.nodes_of(gpu.index)) {
             match held.request_to_end() {
                 None => rules.extend(rights(*node, uid.filter(|_| is_for_account))),
                 // Only the job keeps its right, because its deadline ends it.
-                Some(_) => rules.extend(cgroups.map(|it| Rule::Cgroup(*node, it.job))),
+                Some(_) => rules.extend(of_job(*node)),
             }
         }
         rules
@@ -221,8 +245,11 @@ mod tests {
         let mut machine = Machine::default();
         machine.observe(slices(&["A", "B"]));
         let before = machine.rules();
-        machine.observe(Observation { gpus: slices(&["A", "B"]).gpus, ..Observation::default() });
-        assert_eq!(machine.rules(), before);
+        for has_all_devices in [false, true] {
+            let gpus = slices(&["A", "B"]).gpus;
+            machine.observe(Observation { gpus, has_all_devices, ..Observation::default() });
+            assert_eq!(machine.rules(), before);
+        }
     }
 
     #[test]
@@ -243,5 +270,36 @@ mod tests {
         };
         assert_eq!(key(1, "old-certificate"), key(2, "new-certificate"));
         assert_ne!(key(1, "unix:alice"), key(1, "unix:bob"));
+    }
+
+    #[test]
+    fn container_and_account_lose_the_gpus_when_the_job_ends() {
+        let mut machine = Machine::default();
+        machine.observe(slices(&["A"]));
+        let held = v1::Allocation { gpus: vec![v1::Gpu::default()], ..Default::default() };
+        for has_ended in [false, true] {
+            let cgroups = Cgroups { job: 7, container: Some(vec![8]), has_ended };
+            let rules = machine.rules_of(&held, Some(1001), Some(&cgroups));
+            for right in [Rule::Shared(node(1), 8), Rule::User(node(1), 1001)] {
+                assert_eq!(rules.contains(&right), !has_ended, "{right:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn port_stays_private_until_it_is_closed_or_granted_again() {
+        let mut machine = Machine::default();
+        let port = |number| v1::Port { number, ..Default::default() };
+        let labels = [(portwarden_proto::PRIVATE_LABEL.into(), "true".into())].into();
+        let ports = [1, 2, 3].map(port).into();
+        machine.record_ports(&v1::Allocation { ports, labels, ..Default::default() });
+        machine.observe(Observation { ports_in_use: [1, 2].into(), ..Observation::default() });
+        machine.record_ports(&v1::Allocation { ports: vec![port(2)], ..Default::default() });
+        assert_eq!(machine.rules(), [Rule::Private(Resource::port(1))].into());
+    }
+
+    #[test]
+    fn file_of_an_earlier_version_can_lack_fields() {
+        assert_eq!(serde_json::from_str::<Machine>("{}").unwrap(), Machine::default());
     }
 }

@@ -15,13 +15,13 @@ use crate::callers::{Caller, JOBS_PER_ACCOUNT_MAX};
 use crate::error::cannot;
 use crate::filters::Filters;
 use crate::job::Job;
-use crate::policy::{AllocationKey, Machine};
+use crate::policy::{AllocationKey, Machine, Observation};
 use crate::protocol::{CONTAINER_CGROUPS_MAX, Request, VisibleGpus};
 use crate::rule::Rule;
 use crate::store;
 
 pub struct Grant {
-    pub held: v1::Allocation,
+    pub held: Arc<v1::Allocation>,
     /// `None` if the account is unknown.
     pub account: Option<Arc<Caller>>,
 }
@@ -29,13 +29,12 @@ pub struct Grant {
 pub struct State {
     pub filters: Filters,
     pub machine: Machine,
-    /// The machine as of the last complete update. `None` if an update has failed since.
+    /// The machine as of the last complete update. `None` if the next sample must repeat that.
     applied: Option<Machine>,
     pub grants: BTreeMap<AllocationKey, Grant>,
     /// A job that has ended stays as long as its allocation, whose GPUs would otherwise return to the account.
     pub jobs: BTreeMap<AllocationKey, Job>,
-    /// The rules are complete only after a listing of the allocations, and a sample of the host.
-    is_listed: bool,
+    /// The rules are complete only after a sample of the host, which follows the first listing of the allocations.
     pub is_observed: bool,
     /// Root has removed the rules.
     is_removed: bool,
@@ -53,7 +52,6 @@ impl State {
             applied: None,
             grants: BTreeMap::new(),
             jobs: jobs.into_iter().map(|job| (job.key.clone(), job)).collect(),
-            is_listed: false,
             is_observed: false,
             is_removed: false,
             kept_descriptors: Vec::new(),
@@ -83,14 +81,16 @@ impl State {
 
     /// Adds or updates an allocation. It keeps its account if a later lookup has failed.
     pub fn put(&mut self, Grant { held, account }: Grant) -> io::Result<()> {
-        let key = AllocationKey::from(&held);
+        let key = AllocationKey::from(&*held);
         let account = account.or_else(|| self.grants.remove(&key)?.account);
-        for port in &held.ports {
-            self.machine.open_ports.remove(&port.number);
-        }
+        let has_changed = self.machine.record_ports(&held);
         let followed = self.jobs.get_mut(&key).map_or(Ok(()), |job| job.follow(&held, false));
         self.grants.insert(key.clone(), Grant { held, account });
-        self.update(&key).and(followed)
+        self.update(&key)?;
+        if has_changed && self.filters.is_attached {
+            self.update_machine()?;
+        }
+        followed
     }
 
     /// Removes an allocation whose end the watch has delivered.
@@ -102,18 +102,16 @@ impl State {
     }
 
     /// Replaces all allocations by a listing. The job of a missing one loses its rights, but gets no deadline.
-    pub fn relist(&mut self, listed: Vec<Grant>) -> io::Result<()> {
+    pub fn relist(&mut self, listed: Vec<Grant>) {
         let mut missing: BTreeSet<_> = self.grants.keys().cloned().collect();
         for grant in listed {
-            missing.remove(&AllocationKey::from(&grant.held));
+            missing.remove(&AllocationKey::from(&*grant.held));
             self.attempt(|state| state.put(grant));
         }
         for key in missing {
             self.grants.remove(&key);
             self.attempt(|state| state.update(&key));
         }
-        self.is_listed = true;
-        self.apply()
     }
 
     fn update(&mut self, key: &AllocationKey) -> io::Result<()> {
@@ -126,23 +124,30 @@ impl State {
         updated.inspect_err(|_| self.applied = None).map_err(cannot("update the BPF map"))
     }
 
-    /// Applies a change of [`State::machine`]. The rules of an earlier process stay until the new ones are complete.
-    pub fn apply(&mut self) -> io::Result<()> {
-        if self.is_removed || !(self.is_listed && self.is_observed) {
+    fn update_machine(&mut self) -> io::Result<()> {
+        self.applied = None;
+        self.filters.set(None, self.machine.rules()).map_err(cannot("update the BPF map"))?;
+        store::save(store::MACHINE, &self.machine)
+    }
+
+    /// Applies a sample of the host. The rules of an earlier process stay until the new ones are complete.
+    pub fn observe(&mut self, seen: Observation) -> io::Result<()> {
+        if self.is_removed {
             return Ok(());
+        }
+        self.is_observed = true;
+        self.machine.observe(seen);
+        for grant in self.grants.values() {
+            self.machine.record_ports(&grant.held);
         }
         if self.applied.as_ref() == Some(&self.machine) {
             return self.filters.attach();
         }
-        for port in self.grants.values().flat_map(|grant| &grant.held.ports) {
-            self.machine.open_ports.remove(&port.number);
-        }
         // The rights come first, so that a holder is never denied.
         let keys: BTreeSet<_> = self.grants.keys().chain(self.jobs.keys()).cloned().collect();
         keys.iter().try_for_each(|key| self.update(key))?;
-        self.filters.set(None, self.machine.rules()).map_err(cannot("update the BPF map"))?;
+        self.update_machine()?;
         self.filters.attach().map_err(cannot("attach the filters"))?;
-        store::save(store::MACHINE, &self.machine)?;
         store::write(store::NOTICE, &notice(&self.machine))?;
         self.applied = Some(self.machine.clone());
         Ok(())
@@ -192,8 +197,10 @@ impl State {
         self.update(&key)
     }
 
+    /// Gives cgroups the rights of a job. Ids grow, so the rule excludes the services and sessions from before the job.
     pub fn share(&mut self, key: &AllocationKey, mut cgroups: Vec<u64>) -> io::Result<()> {
         let Some(job) = self.jobs.get_mut(key) else { return refuse("the allocation has no job") };
+        cgroups.retain(|id| *id > job.cgroups.job);
         cgroups.truncate(CONTAINER_CGROUPS_MAX);
         job.cgroups.container = Some(cgroups);
         job.save()?;
@@ -203,21 +210,20 @@ impl State {
     /// Kills the jobs that are due, and forgets those that have ended with their allocations. Calls `on_end` if a job
     /// has just ended while its allocation remains.
     pub fn review_jobs(&mut self, on_end: impl Fn()) -> io::Result<()> {
-        let (mut result, mut obsolete) = (Ok(()), Vec::new());
+        let (mut result, mut ended) = (Ok(()), Vec::new());
         for (key, job) in &mut self.jobs {
-            let had_ended = job.has_ended;
-            if !had_ended {
+            if !job.cgroups.has_ended || !self.grants.contains_key(key) {
                 result = result.and(job.kill_if_due().map_err(cannot("end a job")));
-            }
-            match self.grants.contains_key(key) {
-                true if job.has_ended && !had_ended => on_end(),
-                false if job.has_ended && self.is_listed => obsolete.push(key.clone()),
-                _ => {}
+                ended.extend(job.cgroups.has_ended.then(|| key.clone()));
             }
         }
-        for key in obsolete {
-            self.jobs.remove(&key).as_ref().map_or(Ok(()), Job::delete)?;
-            self.update(&key)?;
+        for key in ended {
+            if self.grants.contains_key(&key) {
+                on_end();
+            } else if self.is_observed {
+                result = result.and(self.jobs.remove(&key).as_ref().map_or(Ok(()), Job::delete));
+            }
+            result = result.and(self.update(&key));
         }
         result
     }

@@ -21,14 +21,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, UdpSocket};
 use std::ops::RangeInclusive;
 
-use netlink_sys::{Socket as Netlink, SocketAddr, protocols::NETLINK_NETFILTER};
+use netlink_packet_core::{NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_DUMP, NlasIterator};
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 
 use super::absence::{FORBIDDEN, UNSUPPORTED, absent_if};
-use super::sockets::{DATAGRAM_MAX_BYTES, DATAGRAMS_MAX};
+use super::netlink;
 
 /// The rules are read again when they have changed, and also after this many samples, because the addresses of the
 /// host may have changed.
@@ -39,11 +40,6 @@ const SUBSYSTEM: u16 = 10 << 8;
 const GET_RULES: u16 = SUBSYSTEM | 7;
 const GET_SET_ELEMENTS: u16 = SUBSYSTEM | 13;
 const GET_GENERATION: u16 = SUBSYSTEM | 16;
-const REQUEST: u16 = 1;
-const DUMP: u16 = 0x300;
-const DUMP_INTERRUPTED: u16 = 0x10;
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
 const FAMILY_IPV4: u8 = 2;
 const JUMP: i32 = -3;
 const GOTO: i32 = -4;
@@ -123,38 +119,30 @@ enum Next {
     Jump(Chain),
 }
 
+/// The destinations of the packets that enter each chain.
+type Targets<'a> = BTreeMap<&'a Chain, BTreeSet<Option<IpAddr>>>;
+
 /// The ports that these rules publish.
 fn published(effects: &[Effect]) -> Vec<Published> {
-    // The destinations of the packets that enter each chain. A chain can jump to one whose rules come later.
-    let mut targets: BTreeMap<&Chain, BTreeSet<Option<IpAddr>>> = BTreeMap::new();
-    loop {
-        let mut changed = false;
+    // A chain can jump to one whose rules come later.
+    let mut targets = Targets::new();
+    let reached = |next: &Next, targets: &Targets<'_>| match next {
+        Next::Translate(to) => BTreeSet::from([*to]),
+        Next::Jump(chain) => targets.get(chain).cloned().unwrap_or_default(),
+    };
+    let mut has_changed = true;
+    while std::mem::take(&mut has_changed) {
         for Effect { chain, next, .. } in effects {
-            let reached = match next {
-                Next::Translate(to) => BTreeSet::from([*to]),
-                Next::Jump(to) => targets.get(to).cloned().unwrap_or_default(),
-            };
-            if !reached.is_empty() {
-                let known = targets.entry(chain).or_default();
-                let before = known.len();
-                known.extend(reached);
-                changed |= known.len() != before;
+            for to in reached(next, &targets) {
+                has_changed |= targets.entry(chain).or_default().insert(to);
             }
-        }
-        if !changed {
-            break;
         }
     }
     let mut published = Vec::new();
     for Effect { ports, next, .. } in effects {
-        let to = match next {
-            Next::Translate(to) => Some(*to),
-            Next::Jump(chain) => targets.get(chain).map(|all| match all.len() {
-                1 => all.first().copied().flatten(),
-                _ => None,
-            }),
-        };
-        if let (Some(to), Some(ports)) = (to, ports) {
+        let all = reached(next, &targets);
+        if let Some((first, ports)) = all.first().zip(ports.as_ref()) {
+            let to = first.filter(|_| all.len() == 1);
             published.extend(ports.iter().map(|ports| Published { ports: ports.clone(), to }));
         }
     }
@@ -162,8 +150,7 @@ fn published(effects: &[Effect]) -> Vec<Published> {
 }
 
 fn read_effects() -> io::Result<Vec<Effect>> {
-    let mut rules = Vec::new();
-    ask(GET_RULES, 0, &[], |family, rule| rules.push((family, rule.to_vec())))?;
+    let rules = ask(GET_RULES, 0, &[])?;
     let mut sets = BTreeMap::new();
     let effects = effects(&rules, &mut |table, set| {
         let read = || read_elements(table, set);
@@ -439,9 +426,8 @@ fn read_elements(table: &Chain, set: &[u8]) -> io::Result<Vec<Element>> {
         request.extend(value);
         request.resize(request.len().next_multiple_of(4), 0);
     }
-    let mut answers = Vec::new();
-    ask(GET_SET_ELEMENTS, table.family, &request, |_, answer| answers.push(answer.to_vec()))?;
-    Ok(parse_elements(&answers))
+    let answers = ask(GET_SET_ELEMENTS, table.family, &request)?;
+    Ok(parse_elements(&Vec::from_iter(answers.into_iter().map(|(_, answer)| answer))))
 }
 
 fn parse_elements(answers: &[Vec<u8>]) -> Vec<Element> {
@@ -497,11 +483,8 @@ fn register_offset(register: u32) -> usize {
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
-    match bytes.len() {
-        4 => Some(Ipv4Addr::from(<[u8; 4]>::try_from(bytes).ok()?).into()),
-        16 => Some(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).into()),
-        _ => None,
-    }
+    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    ipv4.or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 /// Whether this host has an address, which is found out by binding it. A network prefix has fewer bytes than an
@@ -526,14 +509,9 @@ fn without_nul(text: &[u8]) -> Vec<u8> {
 }
 
 /// The attributes that follow each other in a message: their kinds and their contents.
-fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    std::iter::from_fn(move || {
-        let length = usize::from(u16::from_ne_bytes(bytes.get(..2)?.try_into().ok()?));
-        let kind = u16::from_ne_bytes(bytes.get(2..4)?.try_into().ok()?) & 0x3FFF;
-        let content = bytes.get(4..length)?;
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((kind, content))
-    })
+fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    let all = NlasIterator::new(bytes).map_while(Result::ok);
+    all.map(|it| (it.kind(), &it.into_inner()[NLA_HEADER_SIZE..it.length().into()]))
 }
 
 fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
@@ -542,59 +520,17 @@ fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
 
 /// The generation number of the rules. It changes with every change of them.
 fn generation() -> io::Result<u32> {
-    let mut generation = None;
-    ask(GET_GENERATION, 0, &[], |_, answer| generation = attribute(answer, 1).and_then(be32))?;
+    let generation =
+        ask(GET_GENERATION, 0, &[])?.pop().and_then(|(_, it)| be32(attribute(&it, 1)?));
     generation.ok_or_else(|| io::Error::other("the kernel returned no generation of its rules"))
 }
 
-/// Sends a request to nf_tables. Calls `each` for every message of the response, with its address family and
-/// attributes.
-fn ask(kind: u16, family: u8, request: &[u8], mut each: impl FnMut(u8, &[u8])) -> io::Result<()> {
-    let is_dump = kind != GET_GENERATION;
-    let flags = if is_dump { REQUEST | DUMP } else { REQUEST };
-    let mut message = Vec::with_capacity(20 + request.len());
-    message.extend((20 + request.len() as u32).to_ne_bytes());
-    message.extend(kind.to_ne_bytes());
-    message.extend(flags.to_ne_bytes());
-    message.extend([0; 8]); // the sequence number and port id are not used
-    message.extend([family, 0, 0, 0]);
-    message.extend(request);
-    let mut netlink = Netlink::new(NETLINK_NETFILTER)?;
-    netlink.bind_auto()?;
-    netlink.connect(&SocketAddr::new(0, 0))?;
-    netlink.send(&message, 0)?;
-    for _ in 0..DATAGRAMS_MAX {
-        let mut datagram = Vec::with_capacity(DATAGRAM_MAX_BYTES);
-        netlink.recv(&mut datagram, 0)?;
-        let mut rest = &datagram[..];
-        while let Some(header) = rest.get(..16) {
-            let length = u32::from_ne_bytes([header[0], header[1], header[2], header[3]]) as usize;
-            let kind = u16::from_ne_bytes([header[4], header[5]]);
-            if u16::from_ne_bytes([header[6], header[7]]) & DUMP_INTERRUPTED != 0 {
-                return Err(io::Error::other("the rules have changed while they were read"));
-            }
-            let body = rest.get(16..length).ok_or(io::ErrorKind::UnexpectedEof)?;
-            match kind {
-                ERROR | DONE => {
-                    let code = body.get(..4).and_then(|code| code.try_into().ok());
-                    return match code.map_or(0, i32::from_ne_bytes) {
-                        0 => Ok(()),
-                        code => Err(io::Error::from_raw_os_error(-code)),
-                    };
-                }
-                _ => {
-                    if let Some((family, attributes)) = body.first().zip(body.get(4..)) {
-                        each(*family, attributes);
-                    }
-                }
-            }
-            if !is_dump {
-                return Ok(());
-            }
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        }
-    }
-    Err(io::Error::other("the kernel's response about firewall rules is too long"))
+/// Sends a request to nf_tables. Returns the address family and the attributes of each message of the response.
+fn ask(kind: u16, family: u8, attributes: &[u8]) -> io::Result<Vec<(u8, Vec<u8>)>> {
+    let flags = if kind == GET_GENERATION { NLM_F_ACK } else { NLM_F_DUMP };
+    let request = [&[family, 0, 0, 0], attributes].concat();
+    let response = netlink::request(NETLINK_NETFILTER, kind, flags, &request)?;
+    Ok(response.iter().filter_map(|it| Some((*it.first()?, it.get(4..)?.to_vec()))).collect())
 }
 
 #[cfg(test)]

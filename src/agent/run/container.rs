@@ -12,14 +12,15 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt as _;
-use portwarden_enforce::{CONTAINER_CGROUPS_MAX, client, find_cgroups};
+use portwarden_enforce::{Action, CONTAINER_CGROUPS_MAX, cgroup_root, client};
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 use portwarden_runtime::spawn_blocking;
@@ -30,10 +31,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use crate::host::cgroups::dirs_of;
 use crate::host::child::{Child, ChildEvent, Program, start};
 use crate::host::signals::{Received, TERMINATING};
 use crate::host::{GONE, Host, SampleRequest, absent_if, liveness_of, signal_contained};
-use crate::processes::{Processes, is_below, names_container};
+use crate::processes::Processes;
 use crate::warning::RepeatedWarning;
 
 /// Shortest and longest pause between two checks of a container whose client has ended.
@@ -43,8 +45,11 @@ const CHECK_PAUSE_MAX: Duration = Duration::from_millis(500);
 const SHARE_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Longest wait for the output of `inspect`, which hangs together with the daemon of its engine.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CIDFILE: &str = "cid";
 /// Container engines that support `inspect --format {{.Id}}`.
 const ENGINES: [&str; 3] = ["docker", "podman", "nerdctl"];
+/// These engines name the cgroup of a container by its id, after one of these prefixes.
+const CGROUP_PREFIXES: [&str; 4] = ["", "docker-", "libpod-", "nerdctl-"];
 /// The errors of these engines for a container that does not exist, in lower case.
 const NOT_FOUND: [&str; 2] = ["no such container", "no such object"];
 
@@ -65,9 +70,8 @@ struct ContainerLookup {
     how: ContainerSource,
     /// The command line of the container engine.
     engine: OsString,
-    cidfile: PathBuf,
-    /// The directory of `cidfile`. It is removed when the last clone is dropped.
-    _dir: Arc<TempDir>,
+    /// The directory of [`CIDFILE`]. It is removed when the last clone is dropped.
+    dir: Arc<TempDir>,
 }
 
 impl ContainerLookup {
@@ -84,14 +88,11 @@ impl ContainerLookup {
         };
         let (mut shared, mut pause) = (Vec::new(), SHARE_PAUSE_MIN);
         loop {
-            let mut found = find_cgroups(|cgroup| match &container {
-                Handle::Container(id) => names_container(cgroup, id),
-                Handle::Cgroup(path) => is_below(cgroup, path),
-                Handle::Process(_) => false,
-            })?;
-            found.truncate(CONTAINER_CGROUPS_MAX);
+            let dirs = dirs_of(cgroup_root()?, &container).into_iter();
+            let dirs = dirs.filter(|dir| is_genuine(dir, &container)).flat_map(fs::metadata);
+            let found: Vec<_> = dirs.map(|dir| dir.ino()).take(CONTAINER_CGROUPS_MAX).collect();
             if found != shared {
-                client::share(&held, &found).await?;
+                client::request(&held, Action::Share(found.clone())).await?;
                 (shared, pause) = (found, SHARE_PAUSE_MIN);
             }
             sleep(pause).await;
@@ -103,7 +104,7 @@ impl ContainerLookup {
     fn find(&self) -> io::Result<Option<Handle>> {
         match &self.how {
             ContainerSource::Cidfile => {
-                let id = absent_if(&[GONE], fs::read_to_string(&self.cidfile))?;
+                let id = absent_if(&[GONE], fs::read_to_string(self.dir.path().join(CIDFILE)))?;
                 Ok(id.as_deref().and_then(container))
             }
             ContainerSource::Cgroup(path) => Ok(Some(Handle::Cgroup(path.clone()))),
@@ -113,6 +114,21 @@ impl ContainerLookup {
             }),
         }
     }
+}
+
+/// Whether an engine of root or of this user has named a cgroup of the container. Other users can imitate that:
+///
+/// - They can choose the end of a name that root assigns, as in `jupyter-bob-ID.service`.
+/// - They can choose any name in a delegated subtree. The owner of its top counts, because the directories below can
+///   belong to subordinate ids, or to root.
+fn is_genuine(cgroup: &Path, container: &Handle) -> bool {
+    let has = |prefix, id| cgroup.to_string_lossy().contains(&format!("/{prefix}{id}"));
+    if matches!(container, Handle::Container(id) if !CGROUP_PREFIXES.iter().any(|it| has(it, id))) {
+        return false;
+    }
+    let owners = cgroup.ancestors().skip(1).map(|dir| fs::metadata(dir).map(|it| it.uid()));
+    let top = owners.filter(|owner| !matches!(owner, Ok(0))).last();
+    top.is_none_or(|owner| owner.is_ok_and(|uid| uid == geteuid().as_raw()))
 }
 
 /// Asks an engine for the container with this name. Only the output counts: the supervisor reaps all children of this
@@ -183,21 +199,16 @@ impl Running {
         how: Option<ContainerSource>,
         program: impl FnOnce(Option<&Path>) -> Program,
     ) -> io::Result<Running> {
-        let dir = how.is_some().then(tempfile::tempdir).transpose()?;
-        let cidfile = dir.as_ref().map(|dir| dir.path().join("cid"));
-        let program = program(cidfile.as_deref());
+        // A user who can write the file could make `run` kill any container.
+        let private = fs::Permissions::from_mode(0o700);
+        let create = || tempfile::Builder::new().permissions(private).tempdir().map(Arc::new);
+        let dir = how.is_some().then(create).transpose()?;
+        let program = program(dir.as_ref().map(|dir| dir.path().join(CIDFILE)).as_deref());
         let engine = engine(&program.path);
-        let lookup = match (how, dir, cidfile) {
-            (Some(how), Some(dir), Some(cidfile)) => {
-                Some(ContainerLookup { how, engine, cidfile, _dir: Arc::new(dir) })
-            }
-            _ => None,
-        };
-        let child = start(program)?;
         Ok(Running {
-            child,
+            child: start(program)?,
             host,
-            lookup,
+            lookup: how.zip(dir).map(|(how, dir)| ContainerLookup { how, engine, dir }),
             found: None,
             container_outlives: false,
             termination_signal: None,
@@ -393,5 +404,12 @@ mod tests {
         {
             assert_eq!(engine(OsStr::new(program)), asked);
         }
+    }
+
+    #[test]
+    fn name_that_only_ends_with_the_id_is_an_imitation() {
+        let names = ["/ab12", "/docker-ab12.scope", "/jupyter-docker-ab12.service"];
+        let genuine = names.map(|it| is_genuine(Path::new(it), &Handle::Container("ab12".into())));
+        assert_eq!(genuine, [true, true, false]);
     }
 }
