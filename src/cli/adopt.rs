@@ -4,7 +4,6 @@
 //! leader checks the same for ordinary users, but trusts operators. So only this check catches an operator's typo.
 
 use std::os::unix::fs::MetadataExt as _;
-use std::process::ExitCode;
 
 use clap::ArgGroup;
 use portwarden_agent::host::gpus::NoGpus;
@@ -59,7 +58,7 @@ pub struct Args {
     worker: Option<String>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let pid = args.pid;
     let start_ticks = super::confirm::start_ticks(pid)?;
     check_owner(pid)?;
@@ -83,8 +82,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let client = globals.client()?;
     let held = client.allocate(vec![claim]).await?.allocations.pop().unwrap_or_default();
-    output::print_grant(globals.output, &held)?;
-    Ok(ExitCode::SUCCESS)
+    output::print_grant(globals.output, &held)
 }
 
 /// Returns the number of a port, and the request for it.

@@ -3,7 +3,6 @@
 //! This file turns the flags into an [`Agent`].
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,7 +87,7 @@ pub struct Args {
     config: Option<PathBuf>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let (take_over, gpus_of_driver, no_gpus) = (args.take_over, args.gpus_of_driver, args.no_gpus);
     let driver = Driver::new(args.nvidia_library.map(PathBuf::into_os_string));
     args.logging.start("info")?;
@@ -108,6 +107,5 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let agent = agent.enforcing(args.enforcement.enforce, None).map_err(classify)?;
     let stop = stop_signals(1)?;
     notify_ready();
-    agent.run(stop).await.map_err(classify)?;
-    Ok(ExitCode::SUCCESS)
+    agent.run(stop).await.map_err(classify)
 }

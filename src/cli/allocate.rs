@@ -8,9 +8,8 @@
 //! `explain` uses the same flags and files ([`Source`]), and `run` the same flags ([`ClaimFlags`]).
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::Read as _;
-use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{ArgGroup, ValueEnum};
@@ -29,6 +28,7 @@ use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
 #[command(
+    mut_args(parse::with_negative_numbers),
     mut_group("what", |group| group.arg("file").required(true)),
     mut_group("where", |group| group.arg("file")),
     override_usage = "portwarden allocate [OPTIONS] <NAME|--file <FILE>>",
@@ -38,13 +38,7 @@ pub struct Args {
     #[command(flatten)]
     source: Source,
     /// Lease whose end releases the allocation
-    #[arg(
-        long,
-        value_name = "ID",
-        conflicts_with = "file",
-        allow_negative_numbers = true,
-        value_parser = parse::id()
-    )]
+    #[arg(long, value_name = "ID", conflicts_with = "file", value_parser = parse::id())]
     lease: Option<u64>,
     /// Wait this long in the queue (0s to 365d); then the exit code is 5
     #[arg(
@@ -89,6 +83,7 @@ pub(super) struct Source {
 // The flags that describe one claim: the ports and GPUs, and the worker or the labels to look for.
 #[derive(Debug, clap::Args)]
 #[command(
+    mut_args(parse::with_negative_numbers),
     group(ArgGroup::new("what").args(["ports", "port", "contiguous", "gpus", "gpu"]).multiple(true)),
     group(ArgGroup::new("where").args(["worker", "selector"])),
     group(ArgGroup::new("some-ports").args(["ports", "port", "contiguous"]).multiple(true)),
@@ -108,23 +103,16 @@ pub(super) struct ClaimFlags {
     #[arg(
         long,
         value_name = "N",
-        allow_negative_numbers = true,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::PORTS_PER_CLAIM_MAX))
     )]
     ports: Option<u32>,
     /// A specific port, or a named one (http=any); may be repeated
-    #[arg(
-        long,
-        value_name = "[NAME=]PORT",
-        allow_negative_numbers = true,
-        value_parser = parse::named_port
-    )]
+    #[arg(long, value_name = "[NAME=]PORT", value_parser = parse::named_port)]
     port: Vec<parse::NamedPort>,
     /// Number of contiguous ports, which can have a name (rpc=10)
     #[arg(
         long,
         value_name = "[NAME=]N",
-        allow_negative_numbers = true,
         value_parser = parse::named_count,
         help_heading = "Advanced"
     )]
@@ -143,7 +131,6 @@ pub(super) struct ClaimFlags {
         long,
         value_name = "N",
         conflicts_with = "gpu",
-        allow_negative_numbers = true,
         value_parser = clap::value_parser!(u32).range(1..=limits::GPUS_PER_CLAIM_MAX as i64)
     )]
     gpus: Option<u32>,
@@ -152,8 +139,7 @@ pub(super) struct ClaimFlags {
         long,
         value_name = "INDEX",
         value_delimiter = ',',
-        allow_negative_numbers = true,
-        value_parser = clap::value_parser!(u32).range(0..=i64::from(limits::GPU_INDEX_MAX)),
+        value_parser = parse::gpu_index,
         help_heading = "Advanced"
     )]
     gpu: Vec<u32>,
@@ -264,7 +250,7 @@ impl Policy {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let (uid, known) = match &args.source.uid {
         Some(uid) => (uid.clone(), args.source.known_revision.unwrap_or(0)),
@@ -308,7 +294,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         [only] if !gang => output::print(globals.output, only, table)?,
         all => output::print(globals.output, &all, table)?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Whether a request that was refused with this error may be granted later.
@@ -323,7 +309,7 @@ impl Source {
     pub fn claims(self) -> Result<Vec<v1::Claim>, CliError> {
         let uid = self.uid.unwrap_or_default();
         let mut claims = match &self.file {
-            Some(file) => read_claims(file)?,
+            Some(file) => read(file, parse_claims)?,
             None => vec![v1::Claim {
                 bound: self.bound,
                 ..self.flags.claim(self.name.unwrap_or_default())?
@@ -352,7 +338,7 @@ impl ClaimFlags {
     /// Builds the claim. The caller adds the uid and the lease.
     pub fn claim(self, name: String) -> Result<v1::Claim, CliError> {
         let has_gpus = self.gpus.is_some() || !self.gpu.is_empty();
-        check_policy(self.worker.as_ref(), self.policy, has_gpus)
+        let policy = gpu_policy(self.worker.is_some(), self.policy, has_gpus)
             .map_err(|why| CliError::Usage(format!("--{why}")))?;
         let range = self.range.unwrap_or_default();
         let request = |name: String, ports| v1::PortRequest {
@@ -371,7 +357,7 @@ impl ClaimFlags {
             count: self.gpus.unwrap_or(0),
             indexes: self.gpu,
             share: Some(gpu_share(self.gpu_memory)),
-            policy: gpu_policy(self.worker.as_ref(), self.policy),
+            policy,
             memory_by_index: BTreeMap::new(),
             models: self.gpu_model,
             min_memory_bytes: self.gpu_min_memory.unwrap_or_default(),
@@ -395,21 +381,14 @@ pub(super) fn gpu_share(memory_bytes: Option<u64>) -> Share {
     memory_bytes.map_or(Share::Exclusive(true), Share::MemoryBytes)
 }
 
-/// Returns the policy for choosing GPUs on a given worker. With a selector, the policy is part of the
-/// placement, and applies to the workers and to their GPUs.
-fn gpu_policy(worker: Option<&String>, policy: Option<Policy>) -> Option<i32> {
-    worker.and(policy).map(Policy::proto)
-}
-
-/// Refuses a policy that would have no effect: the claim names its worker, and requests no GPUs.
-fn check_policy(
-    worker: Option<&String>,
-    policy: Option<Policy>,
-    has_gpus: bool,
-) -> Result<(), String> {
-    match worker.is_some() && policy.is_some() && !has_gpus {
-        true => Err("policy: there is nothing to choose from on a worker without gpus".into()),
-        false => Ok(()),
+/// Returns the policy for choosing GPUs on a given worker. With a selector, the policy is part of the placement, and
+/// applies to the workers and to their GPUs. It is an error if the policy would have no effect.
+fn gpu_policy(is_placed: bool, policy: Option<Policy>, gpus: bool) -> Result<Option<i32>, String> {
+    match policy.filter(|_| is_placed) {
+        Some(_) if !gpus => {
+            Err("policy: there is nothing to choose from on a worker without gpus".into())
+        }
+        policy => Ok(policy.map(Policy::proto)),
     }
 }
 
@@ -474,28 +453,21 @@ struct GpusInFile {
     linked: bool,
 }
 
-fn read_claims(file: &str) -> Result<Vec<v1::Claim>, CliError> {
-    let text = read(file)?;
-    parse_claims(&text).map_err(|why| CliError::Usage(format!("{file}: {why}")))
-}
-
-/// Reads a text file, or stdin if `file` is `-`.
-pub(super) fn read(file: &str) -> Result<String, CliError> {
+/// Reads and parses a text file, or stdin if `file` is `-`. An error names the file.
+pub(super) fn read<T>(file: &str, parse: fn(&str) -> Result<T, String>) -> Result<T, CliError> {
     /// More than the largest request that a node accepts.
     const FILE_MAX_BYTES: u64 = 8 << 20;
     let mut text = String::new();
     let read = match file {
         "-" => std::io::stdin().take(FILE_MAX_BYTES + 1).read_to_string(&mut text),
-        path => std::fs::File::open(Path::new(path))
-            .and_then(|file| file.take(FILE_MAX_BYTES + 1).read_to_string(&mut text)),
+        _ => File::open(file).and_then(|it| it.take(FILE_MAX_BYTES + 1).read_to_string(&mut text)),
     };
-    match read {
-        Ok(bytes) if bytes as u64 > FILE_MAX_BYTES => {
-            Err(CliError::Usage(format!("{file}: the file is larger than {FILE_MAX_BYTES} bytes")))
-        }
-        Ok(_) => Ok(text),
-        Err(error) => Err(CliError::Usage(format!("{file}: {error}"))),
-    }
+    let parsed = match read {
+        Ok(bytes) if bytes as u64 <= FILE_MAX_BYTES => parse(&text),
+        Ok(_) => Err(format!("the file is larger than {FILE_MAX_BYTES} bytes")),
+        Err(error) => Err(error.to_string()),
+    };
+    parsed.map_err(|why| CliError::Usage(format!("{file}: {why}")))
 }
 
 pub(super) fn parse_claims(text: &str) -> Result<Vec<v1::Claim>, String> {
@@ -504,11 +476,7 @@ pub(super) fn parse_claims(text: &str) -> Result<Vec<v1::Claim>, String> {
         let (count, max) = (claims.len(), limits::CLAIMS_MAX);
         return Err(format!("claims: the file has {count} claims; 1 to {max} are allowed"));
     }
-    let parsed = claims
-        .into_iter()
-        .enumerate()
-        .map(|(i, claim)| claim_from_file(claim).map_err(|why| format!("claims[{i}].{why}")));
-    parsed.collect()
+    parse::each("claims", claims, |claim| claim_from_file(claim).map_err(|why| format!(".{why}")))
 }
 
 /// Parses a YAML or JSON list that is the whole document, or stands under `key`. Errors name the line and column.
@@ -531,21 +499,15 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
     if claim.worker.is_some() && claim.selector.is_some() {
         return Err("selector: cannot be combined with worker".into());
     }
-    check_policy(claim.worker.as_ref(), claim.policy, claim.gpus.is_some())?;
+    let policy = gpu_policy(claim.worker.is_some(), claim.policy, claim.gpus.is_some())?;
     let confirm_within =
         parse::field("confirm_within", claim.confirm_within.as_deref(), parse::duration)?;
-    let policy = gpu_policy(claim.worker.as_ref(), claim.policy);
     let gpus = claim.gpus.map(gpus_from_file).transpose()?;
-    let ports = claim
-        .ports
-        .into_iter()
-        .enumerate()
-        .map(|(i, ports)| ports_from_file(ports).map_err(|why| format!("ports[{i}]: {why}")));
     Ok(v1::Claim {
         name: claim.name,
         uid: claim.uid,
         placement: placement(claim.worker, claim.selector, claim.policy.unwrap_or_default()),
-        ports: ports.collect::<Result<_, _>>()?,
+        ports: parse::each("ports", claim.ports, ports_from_file)?,
         gpus: gpus.map(|gpus| v1::GpuRequest { policy, ..gpus }),
         memory_bytes: parse::field("memory", claim.memory.as_deref(), parse::host_memory)?,
         lease: claim.lease,
@@ -561,7 +523,7 @@ fn ports_from_file(ports: PortsInFile) -> Result<v1::PortRequest, String> {
         (Some(n), None, None) => Ports::Count(n),
         (None, Some(n), None) => Ports::Specific(n),
         (None, None, Some(n)) => Ports::Contiguous(n),
-        _ => return Err("must have exactly one of count, specific, contiguous".into()),
+        _ => return Err(": must have exactly one of count, specific, contiguous".into()),
     };
     let PortsInFile { name, range, first, .. } = ports;
     Ok(v1::PortRequest { name, range, ports: Some(wanted), first })

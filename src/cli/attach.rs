@@ -1,7 +1,5 @@
 //! `portwarden attach`: moves an allocation to another lease, or detaches it from its lease.
 
-use std::process::ExitCode;
-
 use clap::ArgGroup;
 
 use super::error::CliError;
@@ -30,13 +28,12 @@ pub struct Args {
     detach: bool,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let Args { holder: parse::Holder { name, token, version }, lease, detach: _ } = args;
     let response = globals
         .client()?
         .attach(&name, token, version, lease.unwrap_or(0))
         .await
         .map_err(CliError::repeat_with(format!("--token {token}")))?;
-    output::print_grant(globals.output, &response.allocation.unwrap_or_default())?;
-    Ok(ExitCode::SUCCESS)
+    output::print_grant(globals.output, &response.allocation.unwrap_or_default())
 }

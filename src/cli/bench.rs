@@ -9,22 +9,22 @@
 //!
 //! The latency is that of a call of the client library, including its retries.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use portwarden_bench::load::{self, Report};
 pub use portwarden_bench::workload::Args;
 use portwarden_bench::workload::{Bench, leader_first};
 use portwarden_machine::service::stop_signals;
 use tokio::time::sleep;
 
+use super::error::exit_with;
 use super::globals::Globals;
 use super::output;
 
 const WARM_UP: Duration = Duration::from_secs(1);
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let globals = globals.with_config()?;
     let client = globals.client()?;
     let run: String = client.new_uid().chars().take(8).collect();
@@ -35,13 +35,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         on: Vec::new(),
     };
     let stopped = stop_signals(1)?.shared();
-    let make = async {
-        bench.register(&args).await?;
-        bench.callers(&args).await
-    };
     let report = async {
         let callers = tokio::select! {
-            callers = make => callers?,
+            callers = bench.register(&args).and_then(|()| bench.callers(&args)) => callers?,
             () = stopped.clone() => anyhow::bail!("stopped before anything was measured"),
         };
         let over = wait(args.seconds, stopped.clone());
@@ -56,7 +52,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let report = report?;
     output::print(globals.output, &report, || text(&report))?;
     cleaned?;
-    Ok(if report.operations > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    exit_with((report.operations == 0).into())
 }
 
 /// Waits until the time is over, or until `stopped` resolves. Shows a progress bar if stderr is a terminal.
@@ -78,18 +74,11 @@ fn text(report: &Report) -> String {
         let [p50, p90, p99, max] = [of.p50_ms, of.p90_ms, of.p99_ms, of.max_ms].map(ms);
         vec![kind.clone(), of.calls.to_string(), p50, p90, p99, max]
     });
-    let Report {
-        workload,
-        clients,
-        seconds,
-        operations,
-        operations_per_second,
-        ports_per_second,
-        errors,
-        ..
-    } = report;
+    let Report { workload, clients, seconds, operations, errors, .. } = report;
     let mut text = format!(
-        "{workload}: {clients} clients, {seconds:.1} s\n{operations} operations, {operations_per_second:.0}/s, {ports_per_second:.0} ports/s granted, {errors} errors\n\n{}",
+        "{workload}: {clients} clients, {seconds:.1} s\n{operations} operations, {:.0}/s, {:.0} ports/s granted, {errors} errors\n\n{}",
+        report.operations_per_second,
+        report.ports_per_second,
         output::table(&["CALL", "CALLS", "P50 MS", "P90 MS", "P99 MS", "MAX MS"], rows)
     );
     if let Some(example) = &report.example_error {

@@ -7,7 +7,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -29,7 +28,6 @@ use super::{output, parse};
 
 /// Maximum of `--days`.
 const DAYS_MAX: u32 = 36_500;
-const DAY: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -161,16 +159,15 @@ impl ScopeFlags {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     match args.command {
-        Command::Create(command) => create(command, &globals)?,
+        Command::Create(command) => create(command, &globals),
         Command::List => {
             let certificates = globals.client()?.certificates().await?;
-            output::print(globals.output, &certificates, || table(&certificates, globals.output))?;
+            output::print(globals.output, &certificates, || table(&certificates, globals.output))
         }
-        Command::Revoke { name } => revoke(&name, &globals).await?,
+        Command::Revoke { name } => revoke(&name, &globals).await,
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 pub(super) fn table(certificates: &[v1::Certificate], format: Format) -> String {
@@ -288,7 +285,7 @@ fn write_pair(
     }
 
     let now = Duration::from_millis(wall_clock_ms());
-    let lifetime = files.days.map_or(lifetime, |days| DAY * days);
+    let lifetime = files.days.map_or(lifetime, |days| parse::DAY * days);
     let (cert, key) = create(now, lifetime).map_err(|error| usage(error.to_string()))?;
     write(&key_path, &key, 0o600, files.force)?;
     write(&cert_path, &cert, 0o644, files.force)?;

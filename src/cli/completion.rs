@@ -1,10 +1,10 @@
 //! `portwarden completion`: prints a completion script for a shell.
 
-use std::process::ExitCode;
-
+use clap::CommandFactory as _;
 use clap_complete::Shell;
 
-use super::output;
+use super::globals::Globals;
+use super::{Cli, output};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -16,9 +16,8 @@ pub struct Args {
     shell: Shell,
 }
 
-pub fn run(args: Args, mut program: clap::Command) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, _: Globals) -> anyhow::Result<()> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut program, "portwarden", &mut script);
-    output::emit(&String::from_utf8_lossy(&script))?;
-    Ok(ExitCode::SUCCESS)
+    clap_complete::generate(args.shell, &mut Cli::command(), "portwarden", &mut script);
+    output::emit(&String::from_utf8_lossy(&script))
 }

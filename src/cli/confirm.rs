@@ -3,8 +3,6 @@
 //! A confirmation can contain a liveness handle: a process, a cgroup or a container. The agent of the worker then
 //! detects the end of the instance by this handle, and not by its ports.
 
-use std::process::ExitCode;
-
 use clap::ArgGroup;
 use portwarden_agent::host;
 use portwarden_proto::v1;
@@ -53,7 +51,7 @@ pub struct Args {
     boot_id: Option<String>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let liveness = args.liveness()?;
     let parse::Holder { name, token, version } = args.holder;
     let lease = args.lease.unwrap_or(0);
@@ -62,8 +60,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         .confirm_with(v1::ConfirmRequest { name, token, version, lease, liveness })
         .await
         .map_err(CliError::repeat_with(format!("--token {token}")))?;
-    output::print_grant(globals.output, &response.allocation.unwrap_or_default())?;
-    Ok(ExitCode::SUCCESS)
+    output::print_grant(globals.output, &response.allocation.unwrap_or_default())
 }
 
 /// Reads the start time of the process of `--pid`.

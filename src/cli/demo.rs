@@ -12,13 +12,13 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::builder::RangedU64ValueParser;
 use futures::future::{join, join_all, try_join_all};
 use itertools::Itertools as _;
+use portwarden_bench::workload;
 use portwarden_client::{Client, Options};
 use portwarden_machine::Settings;
 use portwarden_machine::dev::Cluster;
@@ -81,7 +81,7 @@ struct Outcome {
     nodes: BTreeMap<String, u64>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     // The demo causes elections and broken connections on purpose: logs about them would only confuse.
     log_to_stderr("off", LogFormat::Text)?;
     let naive = naive(&args).await;
@@ -132,41 +132,19 @@ async fn schedule(clients: &[Client], instances: Range<usize>) -> anyhow::Result
 }
 
 fn worker() -> v1::WorkerSpec {
-    v1::WorkerSpec {
-        address: "127.0.0.1".into(),
-        ranges: vec![v1::PortRange {
-            name: "service".into(),
-            first: FIRST_PORT,
-            last: FIRST_PORT + PORTS - 1,
-        }],
-        gpus: vec![v1::GpuSpec {
-            index: 0,
-            uuid: String::new(),
-            model: "RTX4090".into(),
-            memory_bytes: GPU_BYTES,
-            vendor: "nvidia".into(),
-        }],
-        ..v1::WorkerSpec::default()
-    }
+    let gpu =
+        v1::GpuSpec { memory_bytes: GPU_BYTES, vendor: "nvidia".into(), ..Default::default() };
+    let mut spec = workload::spec(FIRST_PORT, FIRST_PORT + PORTS - 1);
+    spec.ranges[0].name = "service".into();
+    v1::WorkerSpec { gpus: vec![gpu], ..spec }
 }
 
 fn claim(instance: usize) -> v1::Claim {
-    v1::Claim {
-        name: format!("qwen2.5-{:05x}", (instance + 1) * 0x9e37 % 0xf_ffff),
-        uid: uuid::Uuid::new_v4().to_string(),
-        placement: Some(v1::claim::Placement::Worker(WORKER.into())),
-        ports: vec![v1::PortRequest {
-            ports: Some(v1::port_request::Ports::Count(1)),
-            ..v1::PortRequest::default()
-        }],
-        gpus: Some(v1::GpuRequest {
-            count: 1,
-            share: Some(v1::gpu_request::Share::MemoryBytes(REPLICA_BYTES)),
-            ..v1::GpuRequest::default()
-        }),
-        labels: BTreeMap::from([("model".to_string(), MODEL.to_string())]),
-        ..v1::Claim::default()
-    }
+    let name = format!("qwen2.5-{:05x}", (instance + 1) * 0x9e37 % 0xf_ffff);
+    let share = Some(v1::gpu_request::Share::MemoryBytes(REPLICA_BYTES));
+    let gpus = Some(v1::GpuRequest { count: 1, share, ..Default::default() });
+    let labels = BTreeMap::from([("model".to_string(), MODEL.to_string())]);
+    v1::Claim { gpus, labels, bound: false, ..workload::claim(&name, WORKER, 1) }
 }
 
 /// Places the instances without portwarden. Each scheduler reads the list of used ports, picks the first free port
@@ -199,7 +177,7 @@ fn report(
     globals: Globals,
     Outcome { placed, table: stored, killed, nodes }: Outcome,
     naive: BTreeMap<u32, Vec<usize>>,
-) -> anyhow::Result<ExitCode> {
+) -> anyhow::Result<()> {
     // The responses must contain no port twice, and must match the state of the cluster.
     let granted = placed.iter().map(|placed| &placed.allocation);
     let unique = granted.clone().map(port).unique().count();
@@ -246,5 +224,5 @@ fn report(
         conflicts == 0,
         "{conflicts} conflicts, {unique} unique ports for {replicas} instances"
     );
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

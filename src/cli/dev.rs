@@ -1,7 +1,5 @@
 //! `portwarden dev`: runs a cluster in one process, for development and first experiments.
 
-use std::process::ExitCode;
-
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use portwarden_client::{Client, Options};
 use portwarden_machine::dev::Cluster;
@@ -9,6 +7,7 @@ use portwarden_machine::sample::{self, Sample};
 use portwarden_machine::service::stop_signals;
 use portwarden_machine::{Settings, paths};
 
+use super::globals::Globals;
 use super::output;
 use super::settings::{refused_by, with_variable};
 use super::ui::Console;
@@ -45,7 +44,7 @@ pub struct Args {
     settings: Settings,
 }
 
-pub async fn run(Args { nodes, sample, mut settings }: Args) -> anyhow::Result<ExitCode> {
+pub async fn run(Args { nodes, sample, mut settings }: Args, _: Globals) -> anyhow::Result<()> {
     // The nodes stop one at a time, and openraft logs errors for each. If Raft fails, the command still ends with an error.
     settings.logging.start("warn,openraft=off")?;
     let cluster = if sample {
@@ -61,8 +60,7 @@ pub async fn run(Args { nodes, sample, mut settings }: Args) -> anyhow::Result<E
         announce(&cluster).await?;
         cluster
     };
-    cluster.until_stopped().await?;
-    Ok(ExitCode::SUCCESS)
+    cluster.until_stopped().await
 }
 
 /// Returns the shell command after which other commands use this cluster.

@@ -1,7 +1,6 @@
 //! `portwarden down`: stops the process of `portwarden up`, and waits until it has ended.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use portwarden_machine::{down, paths};
 use serde_json::json;
@@ -25,7 +24,7 @@ pub struct Args {
     data_dir: Option<PathBuf>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let has_default_dir = args.data_dir.is_none();
     let data_dir = args.data_dir.map_or_else(paths::data_dir, Ok)?;
     let holder = down::stop(&data_dir).await?;
@@ -45,6 +44,5 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             format!("stopped portwarden (process {pid}); the data is in {}", data_dir.display())
         }
         None => format!("portwarden does not run with the data in {}", data_dir.display()),
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }

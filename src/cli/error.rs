@@ -68,6 +68,16 @@ impl From<ClientError> for CliError {
 #[error("{0}")]
 struct Hint(&'static str);
 
+/// The exit code of a command that has nothing more to print, such as that of the program of `run`.
+#[derive(Debug, thiserror::Error)]
+#[error("exit code {0}")]
+struct Exit(u8);
+
+/// Ends a command with this exit code, and without a message.
+pub fn exit_with(code: u8) -> anyhow::Result<()> {
+    if code == 0 { Ok(()) } else { Err(Exit(code).into()) }
+}
+
 impl CliError {
     pub fn with_hint(self, hint: &'static str) -> anyhow::Error {
         anyhow::Error::new(Hint(hint)).context(self)
@@ -124,6 +134,9 @@ fn client_exit_code(error: &ClientError) -> u8 {
 
 /// Prints an error on stderr, and returns its exit code.
 pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode {
+    if let Some(&Exit(code)) = error.downcast_ref() {
+        return code.into();
+    }
     let text =
         if format == Format::Json { to_json(error).to_string() } else { describe(error, verbose) };
     // If stderr is closed, the exit code still reports the failure.

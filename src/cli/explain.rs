@@ -1,7 +1,5 @@
 //! `portwarden explain`: shows on which workers a claim fits, and why it does not fit on the others.
 
-use std::process::ExitCode;
-
 use itertools::Itertools as _;
 use portwarden_proto::v1;
 
@@ -50,15 +48,14 @@ json_objects! {
     Verdict(v: v1::WorkerVerdict) { worker, fits, lack: non_empty(&v.lack) }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let read = Some(v1::ReadOptions { stale: args.stale, min_revision: 0 });
     let mut answer = globals.client()?.explain(args.source.claims()?, read).await?;
     for allocation in &mut answer.allocations {
         // The allocation was not made, so another one may get this token and version.
         (allocation.token, allocation.version) = (0, 0);
     }
-    output::print(globals.output, &Explanation(&answer), || text(&answer, globals.output))?;
-    Ok(ExitCode::SUCCESS)
+    output::print(globals.output, &Explanation(&answer), || text(&answer, globals.output))
 }
 
 fn text(answer: &v1::ExplainResponse, format: Format) -> String {

@@ -1,7 +1,5 @@
 //! `portwarden get`: shows one allocation with all its details.
 
-use std::process::ExitCode;
-
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 
@@ -26,7 +24,7 @@ pub struct Args {
     name: String,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let name = account::resolve(&client, &args.name).await?;
     let allocation = match queue::look_up(&client, &name).await? {
@@ -34,8 +32,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Named::Waiting(request) => return Err(CliError::NotFound(request.to_string()).into()),
     };
     let has_uid = globals.verbose || globals.output == Format::Wide;
-    output::print(globals.output, &output::Allocation(&allocation), || text(&allocation, has_uid))?;
-    Ok(ExitCode::SUCCESS)
+    output::print(globals.output, &output::Allocation(&allocation), || text(&allocation, has_uid))
 }
 
 /// Shows the columns of `list -o wide` and further details, each on a line. The uid is optional, because that of

@@ -162,13 +162,16 @@ impl Globals {
 
     /// Creates a client for a command that ends after a few requests. It connects when it sends its first request.
     pub fn client(&self) -> anyhow::Result<Client> {
-        let client = self.patient_client()?;
+        let client = self.client_for(self.config()?)?;
         Ok(if self.timeout.is_some() { client } else { client.failing_fast() })
     }
 
-    /// Creates a client for a command that runs for long, and so also waits for nodes that are not up yet.
+    /// Creates a client for a command that runs for long, and so also waits for nodes that are not up yet. It
+    /// follows the changes of `client.toml`.
     pub fn patient_client(&self) -> anyhow::Result<Client> {
-        self.client_for(self.config()?)
+        let client = self.client_for(self.config()?)?;
+        tokio::spawn(self.clone().follow_config(client.clone()));
+        Ok(client)
     }
 
     /// Waits until a flag, `client.toml` or a socket names a cluster, or a node responds at the default endpoint.

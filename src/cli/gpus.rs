@@ -5,7 +5,6 @@
 mod text;
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use console::Term;
@@ -135,7 +134,7 @@ fn serialize_requests<S: Serializer>(
     serializer.collect_seq(requests.iter().map(queue::Request))
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let is_own = !args.all && args.worker.is_none();
     let worker = if is_own { Some(own_worker(&globals)?) } else { args.worker };
     let client = globals.client()?;
@@ -157,7 +156,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     } else {
         output::print(globals.output, &overview, || format(&overview, globals.output))?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// The rows and columns of the terminal, if the result is laid out for one.

@@ -1,7 +1,6 @@
 //! `portwarden history`: shows who held ports and GPUs in the past, as records or as sums.
 
 use std::num::NonZero;
-use std::process::ExitCode;
 
 use clap::ValueEnum;
 use itertools::Itertools as _;
@@ -113,7 +112,7 @@ json_objects! {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     // The period ends with the last millisecond of its second. The table shows whole seconds, and `--at 03:00:07` must
     // find an allocation that was granted at 03:00:07.4.
     let until_ms = args.at.or(args.until).map(|ms| ms - ms % 1000 + 999);
@@ -175,7 +174,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         (true, true) => output::note(&format!("no allocation matched {period}")),
         (false, true) => {}
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn gap_text(gap: &v1::HistoryGap) -> String {

@@ -2,7 +2,6 @@
 //!
 //! A hold is a `BOUND` allocation without a lease, whose program is [`HOLD_PROGRAM`]. No process has to keep it alive.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -52,7 +51,7 @@ pub struct Args {
     rank: RankFlags,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     globals.wait_for_up(args.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
     let client = globals.client()?;
     let random = uuid::Uuid::new_v4().as_fields().0;
@@ -84,5 +83,5 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let time = held.remaining_ms.map(|ms| format!(", for {}", output::duration(ms)));
     let (summary, time) = (run::summary(&held), time.unwrap_or_default());
     output::note(&format!("holding {summary}{time}; `portwarden stop {name}` ends it"));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

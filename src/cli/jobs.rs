@@ -4,7 +4,6 @@ mod internal;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -67,7 +66,7 @@ struct Job {
 /// The names that the cluster has, each with the reason to show if its job waits.
 type Reasons = BTreeMap<String, String>;
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     if let [role, file] = &args.internal[..] {
         return internal::run(role, file, globals).await;
     }
@@ -107,8 +106,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             false => jobs.iter().flat_map(|jobs| jobs.chunks(1)).collect(),
         };
         table(&rows).render(globals.output)
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 fn retry(submission: &mut Submission, here: &str) -> anyhow::Result<()> {

@@ -1,7 +1,6 @@
 //! `portwarden join-token`: lets further machines join the cluster that `portwarden up` has bootstrapped.
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use portwarden_agent::host::wall_clock_ms;
@@ -66,7 +65,7 @@ enum MachineRole {
     Worker,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let Command::Create(Create { role, take_over, ttl, file }) = args.command;
     if take_over.is_some() && matches!(role, MachineRole::Node) {
         return Err(usage("--take-over needs --role worker"));
@@ -94,5 +93,5 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
          portwarden up --address ITS_ADDRESS --join {host} --join-token-file {shown}",
         humantime::format_duration(ttl)
     ));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

@@ -3,7 +3,6 @@
 //! A lease has a time to live (TTL). Its owner must renew it within the TTL, or the lease expires, and with it
 //! the allocations that are attached to it. A scheduler uses leases so that its allocations do not outlive it.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, TryStreamExt as _};
@@ -96,23 +95,22 @@ struct KeepAlive {
     once: bool,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     match args.command {
         Command::Grant(Grant { ttl }) => {
             let granted = client.lease_grant(ttl).await?;
             let lease = granted.lease.unwrap_or_default();
-            output::print(globals.output, &lease, || table([&lease], globals.output))?;
+            output::print(globals.output, &lease, || table([&lease], globals.output))
         }
-        Command::Get(Named { id }) => get(&client, id, globals.output).await?,
-        Command::KeepAlive(args) => return keep_alive(client, args, &globals).await,
-        Command::Revoke(Named { id }) => revoke(&client, id, globals.output).await?,
+        Command::Get(Named { id }) => get(&client, id, globals.output).await,
+        Command::KeepAlive(args) => keep_alive(client, args, &globals).await,
+        Command::Revoke(Named { id }) => revoke(&client, id, globals.output).await,
         Command::List => {
             let leases = client.lease_list(v1::ListLeasesRequest::default()).await?.items;
-            output::print(globals.output, &leases, || table(&leases, globals.output))?;
+            output::print(globals.output, &leases, || table(&leases, globals.output))
         }
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 fn table<'a>(leases: impl IntoIterator<Item = &'a v1::Lease>, format: Format) -> String {
@@ -147,11 +145,7 @@ async fn revoke(client: &Client, id: u64, format: Format) -> anyhow::Result<()> 
     })
 }
 
-async fn keep_alive(
-    client: Client,
-    args: KeepAlive,
-    globals: &Globals,
-) -> anyhow::Result<ExitCode> {
+async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyhow::Result<()> {
     let (format, timeout) = (globals.output, globals.timeout());
     let mut leases = Vec::new();
     for id in args.ids.into_iter().unique() {
@@ -171,7 +165,7 @@ async fn keep_alive(
         }
         () = stop => {}
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Prints a line for each renewal of a lease. Returns after the first one with `once`, or if the reader has closed

@@ -1,7 +1,7 @@
 //! The command line interface of the `portwarden` binary.
 //!
 //! Each subcommand has its own file with two items: a struct `Args`, whose doc comments are the help texts of
-//! the flags, and a function `run`, which executes the subcommand and returns its exit code. Most subcommands
+//! the flags, and a function `run`, which executes the subcommand. Most subcommands
 //! are thin: they parse flags into a request, send it with [`portwarden_client::Client`], and print the response.
 //!
 //! - Results go to stdout, as a table (`layout.rs`) or as JSON (`output.rs`). Logs, notes and errors go to stderr.
@@ -125,20 +125,129 @@ Examples:
   portwarden list
   portwarden down";
 
-/// The subcommands, in the groups in which the help and the man page list them.
+/// Defines the subcommands, in the groups in which the help and the man page list them. Each one names its module.
 ///
 /// With `defer`, clap builds only the flags of the chosen subcommand. A doc comment on a struct of flags would then
 /// replace the description of the subcommand, so these structs have plain comments.
-#[derive(Debug, Subcommand)]
-pub enum Command {
-    #[command(flatten)]
-    Everyday(Everyday),
-    #[command(flatten)]
-    Scheduler(Scheduler),
-    #[command(flatten)]
-    Operator(Operator),
-    #[command(flatten)]
-    Trial(Trial),
+macro_rules! commands {
+    ($($group:ident $title:literal { $(#[$about:meta] $name:ident: $module:ident,)* })*) => {
+        #[derive(Debug, Subcommand)]
+        pub enum Command {
+            $(#[command(flatten)] $group($group),)*
+        }
+
+        $(#[derive(Debug, Subcommand)]
+        #[command(defer = true)]
+        pub enum $group {
+            $(#[$about] $name(Box<$module::Args>),)*
+        })*
+
+        fn groups() -> Vec<Group> {
+            vec![$(Group::of::<$group>($title)),*]
+        }
+
+        async fn dispatch(command: Command, globals: Globals) -> anyhow::Result<()> {
+            match command {
+                $($(Command::$group($group::$name(args)) => $module::run(*args, globals).await,)*)*
+            }
+        }
+    };
+}
+
+// `-h` describes only the first ones, so the most important commands come first.
+commands! {
+    Everyday "Every day" {
+        /// Start portwarden on this machine: a node and an agent
+        Up: up,
+        /// Run a program on ports and GPUs of its own
+        Run: run,
+        /// Queue a job or an array that runs without you
+        Submit: submit,
+        /// List your submitted jobs
+        Jobs: jobs,
+        /// Print the output of a submitted job
+        Logs: logs,
+        /// Ask a program to end, and wait until it has
+        Stop: stop,
+        /// List allocations
+        List: list,
+        /// Show who holds each GPU, and how much of it is used
+        Gpus: gpus,
+        /// List the requests that wait, and why
+        Queue: queue,
+        /// Show who held ports and GPUs in the past
+        History: history,
+        /// Print the host and port of instances, or fill a template
+        Resolve: resolve,
+        /// Show the health of the cluster and its nodes
+        Status: status,
+        /// Serve the web console, and print its link
+        Ui: ui,
+        /// Stop what `up` has started; programs keep running
+        Down: down,
+        /// Hold GPUs without a program, and print their variables
+        Hold: hold,
+        /// Change the time limit or the priority of a job
+        Update: update,
+        /// Show one allocation
+        Get: get,
+        /// Show and limit what each user can hold
+        Quota: quota,
+        /// Allocate the ports and GPUs that a running process uses
+        Adopt: adopt,
+        /// Remove the rules of --enforce from this machine
+        Unenforce: unenforce,
+        /// Print the completion script of a shell
+        Completion: completion,
+        /// Write the man pages to a directory
+        Man: man,
+    }
+    Scheduler "For schedulers" {
+        /// Allocate ports and GPUs to an instance, or to a gang
+        Allocate: allocate,
+        /// Confirm that an instance is running (RESERVED to BOUND)
+        Confirm: confirm,
+        /// Release the ports and GPUs of an instance
+        Release: release,
+        /// Replace an allocated port that another program uses
+        ReportConflict: report_conflict,
+        /// Manage leases, which release allocations when they expire
+        Lease: lease,
+        /// Move an allocation to another lease
+        Attach: attach,
+        /// Stream the changes of allocations, workers and leases
+        Watch: watch,
+        /// Show which workers a claim fits on, and what others lack
+        Explain: explain,
+    }
+    Operator "For operators" {
+        /// Run one node of a cluster
+        Serve: serve,
+        /// Run the agent that reports a worker's ports and GPUs
+        Agent: agent,
+        /// Manage workers: the machines that run the instances
+        Worker: worker,
+        /// Show and change the nodes of the cluster
+        Member: member,
+        /// Add machines to the cluster that `up` has started
+        JoinToken: join_token,
+        /// Create and revoke certificates
+        Certs: certs,
+        /// Manage access tokens, for clients without a certificate
+        Token: token,
+        /// Save, inspect and restore backups
+        Snapshot: snapshot,
+        /// Rebuild a cluster from one node after the quorum is lost
+        Recover: recover,
+    }
+    Trial "To try it out" {
+        /// Show that concurrent schedulers never get the same port
+        Demo: demo,
+        /// Run a whole cluster in one process
+        Dev: dev,
+        /// Measure the throughput and latency of a cluster
+        Bench: bench,
+    }
 }
 
 impl Command {
@@ -151,120 +260,6 @@ impl Command {
                 | Command::Trial(_)
         )
     }
-}
-
-fn groups() -> [Group; 4] {
-    [
-        Group::of::<Everyday>("Every day"),
-        Group::of::<Scheduler>("For schedulers"),
-        Group::of::<Operator>("For operators"),
-        Group::of::<Trial>("To try it out"),
-    ]
-}
-
-// `-h` describes only the first ones, so the most important commands come first.
-#[derive(Debug, Subcommand)]
-#[command(defer = true)]
-pub enum Everyday {
-    /// Start portwarden on this machine: a node and an agent
-    Up(Box<up::Args>),
-    /// Run a program on ports and GPUs of its own
-    Run(Box<run::Args>),
-    /// Queue a job or an array that runs without you
-    Submit(Box<submit::Args>),
-    /// List your submitted jobs
-    Jobs(jobs::Args),
-    /// Print the output of a submitted job
-    Logs(logs::Args),
-    /// Ask a program to end, and wait until it has
-    Stop(stop::Args),
-    /// List allocations
-    List(list::Args),
-    /// Show who holds each GPU, and how much of it is used
-    Gpus(gpus::Args),
-    /// List the requests that wait, and why
-    Queue(queue::Args),
-    /// Show who held ports and GPUs in the past
-    History(history::Args),
-    /// Print the host and port of instances, or fill a template
-    Resolve(resolve::Args),
-    /// Show the health of the cluster and its nodes
-    Status(status::Args),
-    /// Serve the web console, and print its link
-    Ui(ui::Args),
-    /// Stop what `up` has started; programs keep running
-    Down(down::Args),
-    /// Hold GPUs without a program, and print their variables
-    Hold(hold::Args),
-    /// Change the time limit or the priority of a job
-    Update(update::Args),
-    /// Show one allocation
-    Get(get::Args),
-    /// Show and limit what each user can hold
-    Quota(quota::Args),
-    /// Allocate the ports and GPUs that a running process uses
-    Adopt(adopt::Args),
-    /// Remove the rules of --enforce from this machine
-    Unenforce(unenforce::Args),
-    /// Print the completion script of a shell
-    Completion(completion::Args),
-    /// Write the man pages to a directory
-    Man(man::Args),
-}
-
-#[derive(Debug, Subcommand)]
-#[command(defer = true)]
-pub enum Scheduler {
-    /// Allocate ports and GPUs to an instance, or to a gang
-    Allocate(allocate::Args),
-    /// Confirm that an instance is running (RESERVED to BOUND)
-    Confirm(confirm::Args),
-    /// Release the ports and GPUs of an instance
-    Release(release::Args),
-    /// Replace an allocated port that another program uses
-    ReportConflict(report_conflict::Args),
-    /// Manage leases, which release allocations when they expire
-    Lease(lease::Args),
-    /// Move an allocation to another lease
-    Attach(attach::Args),
-    /// Stream the changes of allocations, workers and leases
-    Watch(watch::Args),
-    /// Show which workers a claim fits on, and what others lack
-    Explain(explain::Args),
-}
-
-#[derive(Debug, Subcommand)]
-#[command(defer = true)]
-pub enum Operator {
-    /// Run one node of a cluster
-    Serve(Box<serve::Args>),
-    /// Run the agent that reports a worker's ports and GPUs
-    Agent(agent::Args),
-    /// Manage workers: the machines that run the instances
-    Worker(worker::Args),
-    /// Show and change the nodes of the cluster
-    Member(member::Args),
-    /// Add machines to the cluster that `up` has started
-    JoinToken(join_token::Args),
-    /// Create and revoke certificates
-    Certs(certs::Args),
-    /// Manage access tokens, for clients without a certificate
-    Token(token::Args),
-    /// Save, inspect and restore backups
-    Snapshot(snapshot::Args),
-    /// Rebuild a cluster from one node after the quorum is lost
-    Recover(recover::Args),
-}
-
-#[derive(Debug, Subcommand)]
-#[command(defer = true)]
-pub enum Trial {
-    /// Show that concurrent schedulers never get the same port
-    Demo(demo::Args),
-    /// Run a whole cluster in one process
-    Dev(Box<dev::Args>),
-    /// Measure the throughput and latency of a cluster
-    Bench(bench::Args),
 }
 
 /// Builds the tokio runtime of a client. Its one worker thread renews leases even while the main thread blocks, for
@@ -339,57 +334,6 @@ async fn run(cli: Cli) -> ExitCode {
         let error = usage("--output: only `history` prints csv; use table, wide or json");
         return report(&error, format, verbose);
     }
-    let result = match command {
-        Command::Everyday(command) => match command {
-            Everyday::Up(args) => up::run(*args, globals).await,
-            Everyday::Run(args) => run::run(*args, globals).await,
-            Everyday::Submit(args) => submit::run(*args, globals).await,
-            Everyday::Jobs(args) => jobs::run(args, globals).await,
-            Everyday::Logs(args) => logs::run(args, globals).await,
-            Everyday::Hold(args) => hold::run(args, globals).await,
-            Everyday::Update(args) => update::run(args, globals).await,
-            Everyday::Stop(args) => stop::run(args, globals).await,
-            Everyday::Adopt(args) => adopt::run(args, globals).await,
-            Everyday::List(args) => list::run(args, globals).await,
-            Everyday::Gpus(args) => gpus::run(args, globals).await,
-            Everyday::Resolve(args) => resolve::run(args, globals).await,
-            Everyday::Queue(args) => queue::run(args, globals).await,
-            Everyday::History(args) => history::run(args, globals).await,
-            Everyday::Quota(args) => quota::run(args, globals).await,
-            Everyday::Get(args) => get::run(args, globals).await,
-            Everyday::Status(args) => status::run(args, globals).await,
-            Everyday::Ui(args) => ui::run(args, globals).await,
-            Everyday::Unenforce(_) => unenforce::run(&globals),
-            Everyday::Down(args) => down::run(args, globals).await,
-            Everyday::Completion(args) => completion::run(args, Cli::command()),
-            Everyday::Man(args) => man::run(args, Cli::command(), &groups()),
-        },
-        Command::Scheduler(command) => match command {
-            Scheduler::Allocate(args) => allocate::run(args, globals).await,
-            Scheduler::Confirm(args) => confirm::run(args, globals).await,
-            Scheduler::Release(args) => release::run(args, globals).await,
-            Scheduler::ReportConflict(args) => report_conflict::run(args, globals).await,
-            Scheduler::Lease(args) => lease::run(args, globals).await,
-            Scheduler::Attach(args) => attach::run(args, globals).await,
-            Scheduler::Watch(args) => watch::run(args, globals).await,
-            Scheduler::Explain(args) => explain::run(args, globals).await,
-        },
-        Command::Operator(command) => match command {
-            Operator::Serve(args) => serve::run(*args, globals).await,
-            Operator::Agent(args) => agent::run(args, globals).await,
-            Operator::Worker(args) => worker::run(args, globals).await,
-            Operator::Member(args) => member::run(args, globals).await,
-            Operator::JoinToken(args) => join_token::run(args, globals).await,
-            Operator::Certs(args) => certs::run(args, globals).await,
-            Operator::Token(args) => token::run(args, globals).await,
-            Operator::Snapshot(args) => snapshot::run(args, globals).await,
-            Operator::Recover(args) => recover::run(args, globals).await,
-        },
-        Command::Trial(command) => match command {
-            Trial::Demo(args) => demo::run(args, globals).await,
-            Trial::Dev(args) => dev::run(*args).await,
-            Trial::Bench(args) => bench::run(args, globals).await,
-        },
-    };
-    result.unwrap_or_else(|error| report(&error, format, verbose))
+    let result = dispatch(command, globals).await;
+    result.map_or_else(|error| report(&error, format, verbose), |()| ExitCode::SUCCESS)
 }

@@ -1,7 +1,5 @@
 //! `portwarden list`: lists allocations. `release`, `stop` and `update` use the same selection.
 
-use std::process::ExitCode;
-
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
@@ -147,11 +145,10 @@ impl Selection {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let read = v1::ReadOptions { stale: args.stale, min_revision: args.min_revision };
     let found = args.selection.list(&globals.client()?, read, args.mine).await?;
-    print(globals.output, &found)?;
-    Ok(ExitCode::SUCCESS)
+    print(globals.output, &found)
 }
 
 pub(super) fn print(format: Format, allocations: &[v1::Allocation]) -> anyhow::Result<()> {

@@ -2,13 +2,13 @@
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use portwarden_jobs::{Record, State, Submission};
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_machine::terminal::printable;
 
+use super::error::exit_with;
 use super::globals::Globals;
 use super::run::{STOPPED, own_worker};
 use super::{account, output, submit};
@@ -34,7 +34,7 @@ pub struct Args {
     follow: bool,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     log_to_stderr("warn", LogFormat::Plain)?;
     let (mut submission, indexes) = account::find_jobs(&args.name)?;
     if args.follow && submission.is_active() {
@@ -53,7 +53,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             code = exit_code(&submission.jobs[&index]);
         }
     }
-    Ok(ExitCode::from(code))
+    exit_with(code)
 }
 
 async fn print(submission: &mut Submission, index: u32, follow: bool) -> io::Result<()> {

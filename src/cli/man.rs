@@ -3,12 +3,13 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use anyhow::Context as _;
+use clap::CommandFactory as _;
 use clap_mangen::Man;
 
-use super::help::Group;
+use super::globals::Globals;
+use super::{Cli, groups};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -18,13 +19,12 @@ pub struct Args {
     dir: PathBuf,
 }
 
-pub fn run(args: Args, program: clap::Command, groups: &[Group]) -> anyhow::Result<ExitCode> {
-    let written = write_pages(program, groups, &args.dir);
-    written.with_context(|| format!("cannot write the man pages to {}", args.dir.display()))?;
-    Ok(ExitCode::SUCCESS)
+pub async fn run(args: Args, _: Globals) -> anyhow::Result<()> {
+    let written = write_pages(Cli::command(), &args.dir);
+    written.with_context(|| format!("cannot write the man pages to {}", args.dir.display()))
 }
 
-fn write_pages(program: clap::Command, groups: &[Group], dir: &Path) -> io::Result<()> {
+fn write_pages(program: clap::Command, dir: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     clap_mangen::generate_to(with_globals_last(program.clone()), dir)?;
     // The page of the program is written again, with a section for each group of commands.
@@ -34,7 +34,7 @@ fn write_pages(program: clap::Command, groups: &[Group], dir: &Path) -> io::Resu
     page.render_name_section(&mut file)?;
     page.render_synopsis_section(&mut file)?;
     page.render_description_section(&mut file)?;
-    for group in groups {
+    for group in groups() {
         Man::new(group.alone(&program)).render_subcommands_section(&mut file)?;
     }
     page.render_options_section(&mut file)?;

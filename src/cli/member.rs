@@ -6,7 +6,6 @@
 //!
 //! A member also has a name: that of its machine under `portwarden up`, and otherwise the name in its certificate.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use portwarden_client::{Client, ClientError};
@@ -165,18 +164,17 @@ impl Target {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let members = match args.command {
         Command::List => {
             let v1::ListMembersResponse { members, sizing, .. } =
                 client.members_and_sizing().await?;
-            output::print(globals.output, &members, || {
+            return output::print(globals.output, &members, || {
                 let size = sizing.map(|sizing| output::sizing_text(Some(&sizing)));
                 let size = size.map_or(String::new(), |size| format!("\n\nsize: {size}"));
                 output::members_table(&members, globals.output) + &size
-            })?;
-            return Ok(ExitCode::SUCCESS);
+            });
         }
         Command::Size { voters, replace_after } => {
             let sizing = match (voters, replace_after) {
@@ -185,8 +183,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
                     client.set_sizing(voters, replace_after).await.map_err(CliError::repeatable)?,
                 ),
             };
-            output::print(globals.output, &sizing, || output::sizing_text(sizing.as_ref()))?;
-            return Ok(ExitCode::SUCCESS);
+            return output::print(globals.output, &sizing, || output::sizing_text(sizing.as_ref()));
         }
         Command::Add { id, peer, client: endpoint } => {
             client.member_add(id, &peer, &endpoint).await.map_err(CliError::repeatable)?
@@ -203,15 +200,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         Command::SetFeatureLevel { level } => {
             let level = client.set_feature_level(level).await.map_err(CliError::repeatable)?;
             let json = serde_json::json!({ "feature_level": level });
-            output::print(globals.output, &json, || format!("feature level {level}"))?;
-            return Ok(ExitCode::SUCCESS);
+            return output::print(globals.output, &json, || format!("feature level {level}"));
         }
         Command::TransferLeader(Id { member }) => {
             client.transfer_leader(member.id(&client).await?).await.map_err(CliError::repeatable)?
         }
     };
-    output::print(globals.output, &members, || output::members_table(&members, globals.output))?;
-    Ok(ExitCode::SUCCESS)
+    output::print(globals.output, &members, || output::members_table(&members, globals.output))
 }
 
 /// Removes a machine. Waits until `deadline` for its allocations to end.

@@ -409,10 +409,6 @@ pub fn workers<'a>(workers: impl IntoIterator<Item = &'a v1::Worker>) -> Table<'
         .column(Wide, "AGENT ON", |w| spec(w).identity.as_ref().map_or("", |it| &it.machine_id))
 }
 
-pub fn workers_table<'a>(list: impl IntoIterator<Item = &'a v1::Worker>) -> String {
-    workers(list).render(Format::Table)
-}
-
 /// Formats `3 of 8`, or nothing if the whole is 0.
 pub fn part_of<N: Default + PartialEq + std::fmt::Display>(part: N, whole: N) -> String {
     if whole == N::default() { String::new() } else { format!("{part} of {whole}") }

@@ -37,6 +37,16 @@ pub fn field<T: Default>(
     })
 }
 
+/// Converts the items of a list in an input file. An error begins with the path of its item, such as `ports[2]`.
+pub fn each<I, T>(
+    name: &str,
+    items: Vec<I>,
+    convert: impl Fn(I) -> Result<T, String>,
+) -> Result<Vec<T>, String> {
+    let convert = |(at, item)| convert(item).map_err(|why| format!("{name}[{at}]{why}"));
+    items.into_iter().enumerate().map(convert).collect()
+}
+
 pub fn selector(text: &str) -> Result<String, String> {
     Selector::parse(text).map(|_| text.to_string()).map_err(limit)
 }
@@ -213,6 +223,17 @@ impl TypedValueParser for FencingToken {
     }
 }
 
+/// Makes `--ports -1` an invalid value of its flag. By default, clap reports the unknown flag `-1`.
+pub fn with_negative_numbers(flag: clap::Arg) -> clap::Arg {
+    let has_value = flag.get_action().takes_values();
+    flag.allow_negative_numbers(has_value)
+}
+
+pub fn gpu_index(text: &str) -> Result<u32, String> {
+    let index = text.parse().ok().filter(|index| *index <= limits::GPU_INDEX_MAX);
+    index.ok_or_else(|| format!("must be 0 to {}", limits::GPU_INDEX_MAX))
+}
+
 /// Parses the id of a lease or a member. 0 is not a valid id.
 pub fn id() -> RangedU64ValueParser<u64> {
     clap::value_parser!(u64).range(1..)
@@ -275,11 +296,7 @@ pub fn gpu(text: &str) -> Result<GpuFlag, String> {
             "model" => flag.model = value.into(),
             "uuid" => flag.uuid = value.into(),
             "vendor" => flag.vendor = value.into(),
-            "index" => {
-                let index = value.parse().ok().filter(|i| *i <= limits::GPU_INDEX_MAX);
-                let wanted = format!("index must be 0 to {}", limits::GPU_INDEX_MAX);
-                flag.index = Some(index.ok_or(wanted)?);
-            }
+            "index" => flag.index = Some(gpu_index(value).map_err(|e| format!("index {e}"))?),
             _ => return Err(format!("{key:?} must be one of memory, model, uuid, index, vendor")),
         }
     }
@@ -302,9 +319,7 @@ pub fn linked_gpus(text: &str) -> Result<LinkedGpus, String> {
         )
     };
     let (link, spans) = text.split_once('=').ok_or_else(form)?;
-    let index = |text: &str| {
-        text.parse::<u32>().ok().filter(|i| *i <= limits::GPU_INDEX_MAX).ok_or_else(form)
-    };
+    let index = |text| gpu_index(text).map_err(|_| form());
     let mut gpus = BTreeSet::new();
     for span in spans.split(',') {
         let (first, last) = span.split_once('-').unwrap_or((span, span));

@@ -1,7 +1,6 @@
 //! `portwarden queue`: lists the waiting requests. The file also has what other commands need for the queue.
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use portwarden_agent::run::PlaceReport;
@@ -85,7 +84,7 @@ json_objects! {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let request = v1::ListQueueRequest {
         worker: args.worker.unwrap_or_default(),
         selector: args.selector.unwrap_or_default(),
@@ -94,8 +93,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let requests = globals.client()?.queue(request).await?.items;
     let json: Vec<_> = requests.iter().map(Request).collect();
     let rows = if globals.output == Format::Wide { requests.clone() } else { rows(&requests) };
-    output::print(globals.output, &json, || table(&rows).render(globals.output))?;
-    Ok(ExitCode::SUCCESS)
+    output::print(globals.output, &json, || table(&rows).render(globals.output))
 }
 
 /// Merges the requests of each array into its first one, which then has all their names.

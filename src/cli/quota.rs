@@ -1,12 +1,12 @@
 //! `portwarden quota`: limits what each owner can hold, and groups owners into teams.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
 use nix::unistd::User;
 use portwarden_client::Client;
 use portwarden_proto::v1;
+use prost::Message as _;
 use serde::Serialize;
 
 use super::globals::Globals;
@@ -129,7 +129,7 @@ struct Limits {
     max_grace: Option<Duration>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let is_change = matches!(args.command, Command::Set(_) | Command::Team { .. });
     let shown = match args.command {
@@ -167,7 +167,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         let all = rows(&client, None).await?;
         notes(changed, &all, has_account).iter().for_each(|text| output::note(text));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Explains why a change may not have the effect that the operator expects.
@@ -189,17 +189,9 @@ fn notes(changed: &Row, all: &[Row], has_account: impl Fn(&str) -> bool) -> Vec<
 }
 
 /// Returns the limits of `first`, and those of `second` where it has none.
-fn or(first: v1::Quota, second: v1::Quota) -> v1::Quota {
-    v1::Quota {
-        gpus: first.gpus.or(second.gpus),
-        gpu_memory_bytes: first.gpu_memory_bytes.or(second.gpu_memory_bytes),
-        ports: first.ports.or(second.ports),
-        max_priority: first.max_priority.or(second.max_priority),
-        max_waiting: first.max_waiting.or(second.max_waiting),
-        max_time_ms: first.max_time_ms.or(second.max_time_ms),
-        max_idle_ms: first.max_idle_ms.or(second.max_idle_ms),
-        max_grace_ms: first.max_grace_ms.or(second.max_grace_ms),
-    }
+fn or(first: v1::Quota, mut second: v1::Quota) -> v1::Quota {
+    second.merge(&*first.encode_to_vec()).expect("an encoded message is valid");
+    second
 }
 
 /// A row of the output. In the row of the default quota, `owner` and `used` are `None`.

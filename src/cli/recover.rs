@@ -7,7 +7,6 @@
 //! tries to connect to each of them, and refuses in this case unless `--force` is given.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use portwarden_machine::restore::{NewCluster, Survivor};
 
@@ -49,7 +48,7 @@ pub struct Args {
     force: bool,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let survivor = Survivor::read(args.from)?;
     if !args.force {
         survivor.check_quorum_is_lost().await?;

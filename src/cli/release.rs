@@ -7,8 +7,6 @@
 //! The command cannot know whether an instance has ended, unless the user sets `--now`. So its GPUs and host memory
 //! stay allocated until the worker's agent has evidence.
 
-use std::process::ExitCode;
-
 use clap::ArgGroup;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use portwarden_client::{Client, ClientError};
@@ -95,29 +93,23 @@ json_objects! {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let Some(name) = args.name.clone() else {
         return release_selected(&client, args, globals.output).await;
     };
     // A token belongs to exactly the name with which it was granted.
     let name = if args.token.is_some() { name } else { account::resolve(&client, &name).await? };
-    let response = match args.token {
-        Some(token) => client
-            .release_with(request(&name, Authority::Token(token), args.now))
-            .await
-            .map_err(CliError::repeat_with(format!("--token {token}")))?,
-        None => {
-            let force = Authority::Force(v1::Force { reason: args.reason });
-            client.release_with(request(&name, force, args.now)).await?
-        }
-    };
+    let force = Authority::Force(v1::Force { reason: args.reason });
+    let request = request(&name, args.token.map_or(force, Authority::Token), args.now);
+    let repeat = args.token.map(|token| format!("--token {token}"));
+    let response =
+        client.release_with(request).await.map_err(|error| CliError::Call { error, repeat })?;
     output::print(globals.output, &Released(&response), || match response.released {
         true if response.lingering => format!("released {name}; {LINGERS}"),
         true => format!("released {name}"),
         false => format!("{name} has no allocation: it was released before, or never allocated"),
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 fn request(name: &str, authority: Authority, now: bool) -> v1::ReleaseRequest {
@@ -139,11 +131,10 @@ async fn release_selected(
     client: &Client,
     Args { selection, dry_run, yes, now, .. }: Args,
     format: Format,
-) -> anyhow::Result<ExitCode> {
+) -> anyhow::Result<()> {
     let found = selection.changeable(client, false).await?;
     if dry_run {
-        list::print(format, &found)?;
-        return Ok(ExitCode::SUCCESS);
+        return list::print(format, &found);
     }
     if !yes && !found.is_empty() {
         let table = output::allocations(&found).render(format);
@@ -174,8 +165,7 @@ async fn release_selected(
             text.push_str(&format!("\nkept, because they were granted again since: {kept}"));
         }
         text
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// Releases an allocation with the token from the list. Returns `None` if it was granted again since, and is kept.

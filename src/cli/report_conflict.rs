@@ -1,7 +1,5 @@
 //! `portwarden report-conflict`: reports that another program uses an allocated port, and gets another port.
 
-use std::process::ExitCode;
-
 use portwarden_proto::v1;
 
 use super::error::CliError;
@@ -36,7 +34,7 @@ json_objects! {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let Args { holder: parse::Holder { name, token, version }, port } = args;
     let response = globals
         .client()?
@@ -54,5 +52,5 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         );
         return Err(CliError::NothingFits(text).into());
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

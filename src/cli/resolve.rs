@@ -8,7 +8,6 @@ mod template;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -171,7 +170,7 @@ impl Query {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let Args { name, selector, owner, port, wait, template, to, command } = args;
     // A job of the caller has precedence, even before it is in the queue.
     let is_job = |name: &str| account::find_jobs(name).is_ok_and(|(jobs, _)| jobs.is_active());
@@ -186,14 +185,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     globals.wait_for_up(limit).await?;
     let client = globals.patient_client()?;
-    tokio::spawn(globals.clone().follow_config(client.clone()));
     let (publisher, mut current) = watch::channel(None);
     let consume = async {
         let first = wait_for_first(&mut current, wait, started, limit).await?;
         let Some(template) = template else { return print(&first, &globals) };
         tokio::select! {
             error = template.keep_current(current) => Err(error),
-            () = stop_signals(1)? => Ok(ExitCode::SUCCESS),
+            () = stop_signals(1)? => Ok(()),
         }
     };
     tokio::select! {
@@ -202,10 +200,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn print(instances: &[Instance], globals: &Globals) -> anyhow::Result<ExitCode> {
+fn print(instances: &[Instance], globals: &Globals) -> anyhow::Result<()> {
     let lines = || instances.iter().map(|instance| &instance.endpoint).join("\n");
-    output::print(globals.output, &instances, lines)?;
-    Ok(ExitCode::SUCCESS)
+    output::print(globals.output, &instances, lines)
 }
 
 /// Returns the current instances. It is an error if there is none.

@@ -5,7 +5,6 @@
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::http::uri::PathAndQuery;
@@ -22,7 +21,7 @@ use tracing::info;
 
 use super::allocate::ClaimFlags;
 use super::anywhere::{self, Plan};
-use super::error::{CliError, usage};
+use super::error::{CliError, exit_with, usage};
 use super::globals::Globals;
 use super::queue::RankFlags;
 use super::{output, parse};
@@ -240,12 +239,12 @@ enum Listens {
     None,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let (anywhere, has_placement) = (args.anywhere, args.claim.has_placement());
     start_log(&args, &globals)?;
     let mut job = to_job(args, &globals)?;
     if let Err(error) = run::check_executable(&job.command[0]) {
-        return to_exit_code(error).map(ExitCode::from);
+        return to_exit_code(error).and_then(exit_with);
     }
     globals.wait_for_up(job.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
     // `client.toml` may have appeared during the wait.
@@ -254,12 +253,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         job.claim.placement = Some(Placement::Worker(here.clone()));
     }
     let client = globals.patient_client()?;
-    tokio::spawn(globals.clone().follow_config(client.clone()));
     if job.claim.placement != Some(Placement::Worker(here.clone())) {
         match Plan::new(&client.failing_fast(), &globals, &job, here, anywhere).await {
             Ok(plan) if anywhere || !plan.remote.is_empty() => {
                 let ended = Box::pin(anywhere::run(&client, &job, plan)).await;
-                return ended.or_else(|error| to_exit_code(error.downcast()?)).map(ExitCode::from);
+                return ended.or_else(|error| to_exit_code(error.downcast()?)).and_then(exit_with);
             }
             Err(error) if anywhere => return Err(error),
             // A local `run` retries after transient errors, and refuses a worker on another machine.
@@ -268,7 +266,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     }
     tokio::spawn(mention_other_machines(client.clone(), job.claim.clone()));
     let code = run::run(client, anywhere::host(), job).await.or_else(to_exit_code)?;
-    Ok(ExitCode::from(code))
+    exit_with(code)
 }
 
 async fn mention_other_machines(client: Client, claim: v1::Claim) {
@@ -360,19 +358,14 @@ pub(super) fn with_tip(
     words: &[OsString],
 ) -> clap::Error {
     let subcommand = words.iter().skip(1).find_map(|word| program.find_subcommand(word));
-    if let Some(ContextValue::String(unknown)) = error.get(ContextKind::InvalidSubcommand)
-        && let Some(tip) =
-            equivalent_of(unknown).filter(|_| words.get(1).is_some_and(|it| it == &**unknown))
-    {
-        error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-        return error;
-    }
     let is_run = subcommand.is_some_and(|command| ["run", "submit"].contains(&command.get_name()));
-    if is_run && !words.iter().any(|word| word == "--") {
-        let tip = "put `--` before the program, as in `--gpus 1 -- python3 train.py`";
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
+    let tip = match words.get(1).and_then(|word| equivalent_of(word.to_str()?)) {
+        Some(tip) => tip,
+        None if !is_run || words.iter().any(|word| word == "--") => return error,
+        None => "put `--` before the program, as in `--gpus 1 -- python3 train.py`",
+    };
+    error.remove(ContextKind::SuggestedSubcommand);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     error
 }
 

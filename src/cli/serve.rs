@@ -1,7 +1,5 @@
 //! `portwarden serve`: runs one node of a cluster until it is stopped.
 
-use std::process::ExitCode;
-
 use portwarden_machine::{Settings, serve};
 use portwarden_net::tls::TlsFiles;
 
@@ -47,12 +45,11 @@ pub struct Args {
     settings: Settings,
 }
 
-pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     args.options.tls = match (globals.ca, globals.cert, globals.key) {
         (None, None, None) => None,
         (Some(ca), Some(cert), Some(key)) => Some(TlsFiles { ca, cert, key }),
         _ => return Err(usage("--ca, --cert and --key: a node needs all three, or none of them")),
     };
-    serve::run(args.settings, args.options).await?;
-    Ok(ExitCode::SUCCESS)
+    serve::run(args.settings, args.options).await
 }

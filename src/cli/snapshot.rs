@@ -7,7 +7,6 @@ use std::fs::File;
 use std::io::BufWriter;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use itertools::Itertools as _;
 use portwarden_client::{BackupError, BackupSummary};
@@ -94,13 +93,12 @@ Stop the old cluster first. Its nodes cannot join the new one.
 
 For a cluster of `portwarden up`, use `portwarden up --restore FILE` instead.";
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     match args.command {
         Command::Save { file, history } => save(&file, history, globals).await,
         Command::Inspect { file } => {
             let summary = Summary::read(&file)?;
-            output::print(globals.output, &summary, || text(&summary))?;
-            Ok(ExitCode::SUCCESS)
+            output::print(globals.output, &summary, || text(&summary))
         }
         Command::Restore { file, cluster } => {
             print_created(&cluster, &cluster.restore(&file)?, globals)
@@ -111,7 +109,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
 /// Downloads a backup into a temporary file next to `file`, checks it, and renames it.
 ///
 /// If the connection breaks, the client starts again with another node and a new temporary file.
-async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<ExitCode> {
+async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()> {
     let dir = paths::parent(file);
     let cannot = |error: std::io::Error| usage(format!("{}: {error}", file.display()));
     if file.is_dir() {
@@ -136,8 +134,7 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<Ex
     File::open(dir)?.sync_all()?;
     output::print(globals.output, &summary, || {
         format!("saved {} at revision {}\n\n{}", file.display(), summary.revision, text(&summary))
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// Prints a new cluster, and the commands for the next steps.
@@ -145,7 +142,7 @@ pub(super) fn print_created(
     cluster: &NewCluster,
     created: &Created,
     globals: Globals,
-) -> anyhow::Result<ExitCode> {
+) -> anyhow::Result<()> {
     output::print(globals.output, created, || {
         let NewCluster { data_dir, id, initial_cluster } = cluster;
         let Created { cluster_id, workers, allocations, .. } = created;
@@ -169,8 +166,7 @@ pub(super) fn print_created(
              allocations\n\nNext:\n  portwarden {start}\n  portwarden worker verify --all    # not needed \
              for workers with an agent\n\nWorkers accept no new allocations until they are verified."
         )
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 fn text(summary: &Summary) -> String {

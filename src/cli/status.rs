@@ -1,9 +1,8 @@
 //! `portwarden status`: shows the free GPUs, the length of the queue, the nodes, and a list of problems.
 
-use std::process::ExitCode;
-
 use portwarden_proto::v1;
 
+use super::error::exit_with;
 use super::globals::Globals;
 use super::layout::Kind::{Fixed, Wide};
 use super::layout::Table;
@@ -31,13 +30,13 @@ pub struct Args {
     members: bool,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let mut status = globals.client()?.status().await?;
     status.notes.extend(portwarden_enforce::notices());
     output::print(globals.output, &output::Status(&status), || text(&status, globals.output))?;
     let counts = |problem: &String| !args.members || !status.table_problems.contains(problem);
     let failed = args.check && status.problems.iter().any(counts);
-    Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    exit_with(failed.into())
 }
 
 fn text(status: &v1::StatusResponse, format: Format) -> String {

@@ -5,7 +5,6 @@
 //! releases the allocation. So the command works from any machine, and never sends a signal itself.
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -72,7 +71,7 @@ struct Stopped {
 /// Allocations that were asked to end, by name.
 type Marked = BTreeMap<String, v1::Allocation>;
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let Found { waiting, held: mut found, mut submitted } =
         args.targets.find(&client, "Stop them?", globals.output).await?;
@@ -105,8 +104,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             summarize(&done.stopping, &submitted).map(|name| format!("asked {name} to stop"));
         let lines = stopped.chain(stopping).join("\n");
         if lines.is_empty() { "no allocation is selected".into() } else { lines }
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// Records the stop of each job, and adds those that wait or have no allocation to `stopped`. Returns the allocations of

@@ -1,6 +1,5 @@
 //! `portwarden submit`: stores a job or an array, and starts the user's scheduler.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::builder::Resettable;
@@ -16,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::anywhere::{Plan, free_elsewhere};
-use super::error::{CliError, usage};
+use super::error::{CliError, exit_with, usage};
 use super::globals::Globals;
 use super::run::{own_worker, start_log, to_exit_code, to_job};
 use super::{account, output, queue};
@@ -72,7 +71,7 @@ pub struct Args {
     after: Vec<String>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let anywhere = args.run.anywhere;
     start_log(&args.run, &globals)?;
     let mut job = to_job(args.run, &globals)?;
@@ -90,7 +89,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         && let Err(error) = check_executable(&job.command[0])
     {
         output::note("for a script in this directory, write `-- bash job.sh` or `-- ./job.sh`");
-        return to_exit_code(error).map(ExitCode::from);
+        return to_exit_code(error).and_then(exit_with);
     }
     let (client, store, here) = (globals.client()?, account::store()?, own_worker(&globals)?);
     let mut plan = Plan::new(&client, &globals, &job, here.clone(), anywhere).await?;
@@ -119,7 +118,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         let claim = spec.request(index).claims.remove(0);
         free_elsewhere(&client, claim).await.iter().for_each(|hint| output::note(hint));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Starts the schedulers of those submissions that belong to this machine, and deletes its old ones.

@@ -8,7 +8,6 @@
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
@@ -124,17 +123,16 @@ struct Bootstrap {
     file: Option<PathBuf>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     match args.command {
-        Command::Create(args) => create(args, globals).await?,
+        Command::Create(args) => create(args, globals).await,
         Command::List => {
             let tokens = globals.client()?.tokens().await?;
-            output::print(globals.output, &tokens, || table(&tokens, globals.output))?;
+            output::print(globals.output, &tokens, || table(&tokens, globals.output))
         }
-        Command::Revoke { name } => revoke(&globals.client()?, &name, globals.output).await?,
-        Command::Bootstrap(args) => bootstrap(args, globals).await?,
+        Command::Revoke { name } => revoke(&globals.client()?, &name, globals.output).await,
+        Command::Bootstrap(args) => bootstrap(args, globals).await,
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 pub(super) fn table(tokens: &[v1::AccessToken], format: Format) -> String {

@@ -9,7 +9,6 @@ mod gateway;
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
-use std::process::ExitCode;
 
 use anyhow::Context as _;
 use axum::Router;
@@ -62,11 +61,10 @@ pub struct Args {
     port: Option<u16>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     // Wrong endpoints or credentials are easier to correct in the terminal than in the browser.
     globals.client()?.status().await?;
-    let client = globals.patient_client()?;
-    let console = Console::bind(client.clone(), args.port).await?;
+    let console = Console::bind(globals.patient_client()?, args.port).await?;
     let stopped = stop_signals(1)?;
     let Console { link, port, .. } = &console;
     output::print(globals.output, &json!({ "url": link }), || link.clone())?;
@@ -74,12 +72,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         "open the link in a browser, and keep it secret; Ctrl-C ends the console\n\
          note: from another computer, first run `ssh -L {port}:127.0.0.1:{port} THIS_HOST`"
     ));
-    tokio::spawn(globals.follow_config(client));
     tokio::select! {
         served = console.serve() => served?,
         () = stopped => {}
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// A console that listens, and does not serve requests yet.

@@ -1,7 +1,5 @@
 //! `portwarden unenforce`: removes the rules of `--enforce` from the kernel.
 
-use std::process::ExitCode;
-
 use anyhow::Context as _;
 
 use super::globals::Globals;
@@ -14,10 +12,9 @@ use super::output;
 It needs neither the agent nor the cluster, and ends no program.")]
 pub struct Args {}
 
-pub fn run(globals: &Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(_: Args, globals: Globals) -> anyhow::Result<()> {
     let removed =
         portwarden_enforce::remove().context("cannot remove the rules, which needs root")?;
     let text = if removed { "removed the rules" } else { "this machine has no rules" };
-    output::print(globals.output, &serde_json::json!({ "removed": removed }), || text.into())?;
-    Ok(ExitCode::SUCCESS)
+    output::print(globals.output, &serde_json::json!({ "removed": removed }), || text.into())
 }

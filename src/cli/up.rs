@@ -1,7 +1,5 @@
 //! `portwarden up`: runs portwarden on one machine, or on several that form a cluster.
 
-use std::process::ExitCode;
-
 use portwarden_machine::Settings;
 use portwarden_machine::up::{self, Event, Ready};
 use serde_json::json;
@@ -56,10 +54,9 @@ pub struct Args {
     settings: Settings,
 }
 
-pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(mut args: Args, globals: Globals) -> anyhow::Result<()> {
     args.options.client_config = globals.client_config;
-    up::run(&args.settings, &args.options, &|event| print(event, globals.output)).await?;
-    Ok(ExitCode::SUCCESS)
+    up::run(&args.settings, &args.options, &|event| print(event, globals.output)).await
 }
 
 fn print(event: Event<'_>, format: Format) -> anyhow::Result<()> {
@@ -130,6 +127,6 @@ fn next_steps(Ready { worker, host, has_node, data_dir, config, .. }: Ready<'_>)
          Ctrl-C or `portwarden down` stops portwarden. Programs continue, and keep their ports.",
         data_dir.display(),
         config.socket.clone().unwrap_or_default().display(),
-        output::workers_table([worker]),
+        output::workers([worker]).render(Format::Table),
     )
 }

@@ -1,6 +1,5 @@
 //! `portwarden update`: changes the time limit or the priority of waiting requests and allocations.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::ArgGroup;
@@ -41,7 +40,7 @@ pub struct Args {
     targets: Targets,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let found = args.targets.find(&client, "Update them?", globals.output).await?;
     let mut results = Vec::new();
@@ -71,7 +70,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     errors.iter().for_each(|error| output::note(&error.to_string()));
     match (last, &found.unqueued()[..]) {
         (Some(error), _) => Err(error.into()),
-        (None, []) => Ok(ExitCode::SUCCESS),
+        (None, []) => Ok(()),
         (None, all @ [first, ..]) => {
             let text = format!(
                 "jobs that are not in the queue yet are unchanged: {}, from {first} on",

@@ -4,10 +4,9 @@
 //! output has no gaps and no duplicates. The command only fails if it cannot start, or if no node has the next
 //! changes in memory any more.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
-use portwarden_client::{ClientError, Watch, WatchUpdate};
+use portwarden_client::ClientError;
 use portwarden_machine::service::stop_signals;
 use portwarden_proto::v1;
 use portwarden_table::WorkerName;
@@ -79,18 +78,7 @@ struct Event<'a> {
 
 impl<'a> From<&'a v1::WatchEvent> for Event<'a> {
     fn from(event: &'a v1::WatchEvent) -> Self {
-        let v1::WatchEvent {
-            r#type,
-            revision,
-            allocation,
-            reason,
-            worker,
-            lease,
-            by,
-            at_ms,
-            waiting,
-            clock_ms: _,
-        } = event;
+        let v1::WatchEvent { r#type, allocation, reason, worker, lease, by, waiting, .. } = event;
         let name = match (allocation, worker, lease) {
             (Some(allocation), ..) => allocation.name.clone(),
             (_, Some(worker), _) => worker.name.clone(),
@@ -100,10 +88,10 @@ impl<'a> From<&'a v1::WatchEvent> for Event<'a> {
         // The event for a removed worker only contains its name.
         let worker = worker.as_ref().filter(|worker| worker.spec.is_some());
         Event {
-            revision: *revision,
+            revision: event.revision,
             r#type,
             name,
-            at_ms: *at_ms,
+            at_ms: event.at_ms,
             by,
             reason,
             allocation: allocation.as_ref().map(output::Allocation),
@@ -152,7 +140,7 @@ fn columns(revision: &str, time: &str, kind: &str, name: &str, detail: &str) -> 
     format!("{revision:<12} {time:<20} {kind:<14} {name:<24} {detail}")
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let mut watch = globals.client()?.watch(v1::WatchRequest {
         from_revision: args.from_revision,
         worker: args.worker.unwrap_or_default(),
@@ -166,40 +154,28 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     loop {
         let update = tokio::select! {
             update = watch.next() => update,
-            () = &mut stop => return Ok(ExitCode::SUCCESS),
+            () = &mut stop => return Ok(()),
         };
-        let lines = match update {
-            Ok(update) => lines(update, &globals.output, !std::mem::replace(&mut started, true))?,
+        let events = match update {
             // After a successful start, the watch waits until the cluster is reachable again.
             Err(ClientError::Unavailable { why, .. }) if started => {
-                note_interruption(&watch, &why);
+                let seen = watch.seen().unwrap_or(0);
+                output::note(&format!("no connection since revision {seen}: {why}; trying again"));
                 continue;
             }
-            Err(error) => return Err(error.into()),
+            update => update?.events,
         };
+        let mut lines = String::new();
+        if !std::mem::replace(&mut started, true) && globals.output != Format::Json {
+            lines = columns("REVISION", "TIME", "TYPE", "NAME", "DETAIL") + "\n";
+        }
+        for event in &events {
+            lines += &(Event::from(event).line(globals.output)? + "\n");
+        }
         if !output::try_emit(&lines)? {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
     }
-}
-
-fn note_interruption(watch: &Watch, why: &str) {
-    let seen = watch.seen().unwrap_or(0);
-    output::note(&format!("no connection since revision {seen}: {why}; trying again"));
-}
-
-/// Formats the events of an update. The first update also gets the header of the table.
-fn lines(update: WatchUpdate, format: &Format, first: bool) -> anyhow::Result<String> {
-    let mut lines = String::new();
-    if first && *format != Format::Json {
-        lines.push_str(&columns("REVISION", "TIME", "TYPE", "NAME", "DETAIL"));
-        lines.push('\n');
-    }
-    for event in &update.events {
-        lines.push_str(&Event::from(event).line(*format)?);
-        lines.push('\n');
-    }
-    Ok(lines)
 }
 
 #[cfg(test)]

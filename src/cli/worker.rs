@@ -5,7 +5,6 @@
 //! worker stay in both cases.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
 
 use clap::ArgGroup;
 use itertools::Itertools as _;
@@ -138,6 +137,7 @@ struct Remove {
 
 // The flags that describe a worker, for `worker register`, `worker apply` and `agent`.
 #[derive(Debug, clap::Args)]
+#[command(mut_args(parse::with_negative_numbers))]
 pub(super) struct SpecFlags {
     /// Host name or IP address of the worker
     #[arg(long)]
@@ -152,7 +152,6 @@ pub(super) struct SpecFlags {
     #[arg(
         long,
         value_name = "PORT[-PORT]",
-        allow_negative_numbers = true,
         value_parser = parse::port_span,
         help_heading = "Advanced"
     )]
@@ -169,7 +168,6 @@ pub(super) struct SpecFlags {
     #[arg(
         long,
         value_name = "PERCENT",
-        allow_negative_numbers = true,
         value_parser = clap::value_parser!(u32).range(100..=i64::from(limits::GPU_OVERCOMMIT_MAX_PERCENT)),
         help_heading = "Advanced"
     )]
@@ -353,22 +351,17 @@ struct Lift {
 
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
+#[command(mut_args(parse::with_negative_numbers))]
 struct PortsOrGpus {
     /// A port or contiguous ports; may be repeated
-    #[arg(long, value_name = "PORT[-PORT]", allow_negative_numbers = true, value_parser = parse::port_span)]
+    #[arg(long, value_name = "PORT[-PORT]", value_parser = parse::port_span)]
     port: Vec<parse::PortSpan>,
     /// A GPU, by its index; may be repeated
-    #[arg(
-        long,
-        value_name = "INDEX",
-        value_delimiter = ',',
-        allow_negative_numbers = true,
-        value_parser = clap::value_parser!(u32).range(0..=i64::from(limits::GPU_INDEX_MAX))
-    )]
+    #[arg(long, value_name = "INDEX", value_delimiter = ',', value_parser = parse::gpu_index)]
     gpu: Vec<u32>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let response = match args.command {
         Command::Register(Register { name, spec }) => {
@@ -411,23 +404,21 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let worker = response.map_err(CliError::repeatable)?.worker.unwrap_or_default();
     let text = || output::worker_text(&worker, globals.output);
-    output::print(globals.output, &output::Worker(&worker), text)?;
-    Ok(ExitCode::SUCCESS)
+    output::print(globals.output, &output::Worker(&worker), text)
 }
 
-async fn run_list(client: &Client, args: List, format: Format) -> anyhow::Result<ExitCode> {
+async fn run_list(client: &Client, args: List, format: Format) -> anyhow::Result<()> {
     let read = Some(v1::ReadOptions { stale: args.stale, min_revision: 0 });
     let request = v1::ListWorkersRequest { selector: args.selector, read, ..Default::default() };
     print_all(&client.worker_list(request).await?.items, format)
 }
 
-fn print_all(workers: &[v1::Worker], format: Format) -> anyhow::Result<ExitCode> {
+fn print_all(workers: &[v1::Worker], format: Format) -> anyhow::Result<()> {
     let table = || output::workers(workers).render(format);
-    output::print(format, &workers.iter().map(output::Worker).collect_vec(), table)?;
-    Ok(ExitCode::SUCCESS)
+    output::print(format, &workers.iter().map(output::Worker).collect_vec(), table)
 }
 
-async fn verify_all(client: &Client, format: Format) -> anyhow::Result<ExitCode> {
+async fn verify_all(client: &Client, format: Format) -> anyhow::Result<()> {
     let mut workers = Vec::new();
     for worker in client.worker_list(v1::ListWorkersRequest::default()).await?.items {
         if worker.phase() == Unverified {
@@ -450,7 +441,7 @@ json_objects! {
     }
 }
 
-async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result<ExitCode> {
+async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result<()> {
     let Remove { name, force, reason, yes } = args;
     let mut held = Vec::new();
     let response = match force {
@@ -472,11 +463,10 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
             format!("removed worker {name}, and released its {count} allocations: {names}")
         }
         (false, _) => format!("worker {name} does not exist"),
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
-async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Result<ExitCode> {
+async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Result<()> {
     let Drain { name, wait } = args;
     let deadline = Instant::now() + globals.timeout();
     client.worker_set_phase(&name, Draining).await.map_err(CliError::repeatable)?;
@@ -504,7 +494,7 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
     if wait && !left.is_empty() {
         return Err(still_held(&name, &left));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// The error if a draining worker has allocations left after the timeout.
@@ -597,9 +587,8 @@ struct GpuInFile {
 }
 
 /// Registers the workers of a file, one after the other. An invalid file is rejected before the first of them.
-async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Result<ExitCode> {
-    let text = read(file)?;
-    let specs = parse_workers(&text).map_err(|why| CliError::Usage(format!("{file}: {why}")))?;
+async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Result<()> {
+    let specs = read(file, parse_workers)?;
     if specs.is_empty() {
         return Err(CliError::Usage(format!("{file}: the file contains no workers")).into());
     }
@@ -619,37 +608,27 @@ async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Resu
 }
 
 pub(super) fn parse_workers(text: &str) -> Result<Vec<(String, v1::WorkerSpec)>, String> {
-    let workers: Vec<WorkerInFile> = list_or_key(text, "workers")?;
-    let parsed = workers
-        .into_iter()
-        .enumerate()
-        .map(|(i, worker)| worker_from_file(worker).map_err(|why| format!("workers[{i}]{why}")));
-    parsed.collect()
+    parse::each("workers", list_or_key(text, "workers")?, worker_from_file)
 }
 
 fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), String> {
-    let gpus = worker.gpus.into_iter().enumerate().map(|(i, gpu)| {
-        let memory_bytes = match (gpu.memory, gpu.memory_bytes) {
-            (Some(text), None) => {
-                parse::field(&format!(".gpus[{i}].memory"), Some(&text), parse::memory)?
-            }
+    let gpu = |GpuInFile { index, model, uuid, vendor, memory, memory_bytes }| {
+        let memory_bytes = match (memory, memory_bytes) {
+            (Some(text), None) => parse::field(".memory", Some(&text), parse::memory)?,
             (None, Some(bytes)) => bytes,
-            _ => return Err(format!(".gpus[{i}]: must have memory or memory_bytes")),
+            _ => return Err(": must have memory or memory_bytes".into()),
         };
-        let GpuInFile { index, model, uuid, vendor, .. } = gpu;
         Ok(parse::GpuFlag { index, uuid, model, memory_bytes, vendor })
-    });
-    let links = worker.gpu_links.iter().enumerate().map(|(i, text)| {
-        parse::linked_gpus(text).map_err(|why| format!(".gpu_links[{i}]: {text:?} {why}"))
-    });
+    };
+    let link = |text: String| parse::linked_gpus(&text).map_err(|why| format!(": {text:?} {why}"));
     let range = |r: RangeInFile| v1::PortRange { name: r.name, first: r.first, last: r.last };
     let spec = v1::WorkerSpec {
         address: worker.address,
         labels: worker.labels,
         ranges: worker.ranges.into_iter().map(range).collect(),
         reserved: worker.reserved,
-        gpus: number_gpus(gpus.collect::<Result<_, String>>()?),
-        gpu_links: parse::gpu_links(&links.collect::<Result<Vec<_>, _>>()?),
+        gpus: number_gpus(parse::each(".gpus", worker.gpus, gpu)?),
+        gpu_links: parse::gpu_links(&parse::each(".gpu_links", worker.gpu_links, link)?),
         memory_bytes: parse::field(".memory", worker.memory.as_deref(), parse::host_memory)?,
         advertise_address: worker.advertise,
         gpu_overcommit_percent: worker.gpu_overcommit,

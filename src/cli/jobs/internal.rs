@@ -4,14 +4,12 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Parser;
 use portwarden_agent::host::signals::Signals;
 use portwarden_agent::run::{Grant, Job, RunError, check_executable, check_host, run_in};
-use portwarden_client::Client;
 use portwarden_jobs::{Action, Order, Record, Service, Start, State, Submission, accept, schedule};
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1;
@@ -44,30 +42,24 @@ enum StoredCommand {
     Submit(submit::Args),
 }
 
-pub async fn run(role: &Path, file: &Path, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(role: &Path, file: &Path, globals: Globals) -> anyhow::Result<()> {
     match role.to_str() {
         Some("schedule") => {
             log_to_stderr("warn", LogFormat::Text)?;
             globals.wait_for_up(Duration::MAX).await?;
-            schedule(Service::at(file), connect(&globals)?, account::prefix()).await?;
+            schedule(Service::at(file), globals.patient_client()?, account::prefix()).await?;
         }
         Some("receive") => Order::receive(file, account::name())?,
         // The sender shows the last line, so the error must have no hint.
         Some("execute") => execute(file, globals).await.map_err(|error| anyhow!("{error:#}"))?,
         _ => return Err(usage("--internal: the role must be schedule, receive or execute")),
     }
-    Ok(ExitCode::SUCCESS)
-}
-
-fn connect(globals: &Globals) -> anyhow::Result<Client> {
-    let client = globals.patient_client()?;
-    tokio::spawn(globals.clone().follow_config(client.clone()));
-    Ok(client)
+    Ok(())
 }
 
 async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
     let (order, mut submission) = Order::read(file)?;
-    let client = connect(&globals)?;
+    let client = globals.patient_client()?;
     let check_host = async || check_host(&client.failing_fast(), &*host(), &order.worker).await;
     match &order.action {
         Action::Probe => {
