@@ -9,7 +9,7 @@ use portwarden_jobs::{Store, Submission};
 use portwarden_machine::paths;
 use portwarden_table::Owner;
 
-use super::error::{CliError, usage};
+use super::error::usage;
 
 static NAME: LazyLock<Option<String>> =
     LazyLock::new(|| Some(User::from_uid(geteuid()).ok()??.name));
@@ -49,10 +49,7 @@ pub fn store() -> anyhow::Result<Store> {
     Ok(Store { dir })
 }
 
-/// Returns the submission with a job or an array of this name, and the indexes of these jobs.
-pub fn find_jobs(name: &str) -> anyhow::Result<(Submission, Vec<u32>)> {
-    store()?.find(&qualify(name))?.ok_or_else(|| {
-        CliError::NotFound(format!("you have submitted no job {name}"))
-            .with_hint("`portwarden jobs` shows your jobs")
-    })
+/// Returns the job or the array with this name.
+pub fn find_jobs(name: &str) -> anyhow::Result<Submission> {
+    Ok(store()?.find(&qualify(name))?)
 }

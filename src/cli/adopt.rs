@@ -69,7 +69,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let share = Some(gpu_share(args.gpu_memory));
     let indexes = args.gpu.into_iter().map(u32::from).collect();
     let gpus = v1::GpuRequest { indexes, share, ..Default::default() };
-    let worker = args.worker.map_or_else(|| super::run::own_worker(&globals), Ok)?;
+    let worker = args.worker.map_or_else(|| globals.own_worker(), Ok)?;
     let claim = v1::Claim {
         name: args.name,
         placement: Some(v1::claim::Placement::Worker(worker)),

@@ -12,8 +12,8 @@
 //! With `-o json`, an error is one line of JSON instead, in the form that nodes use over HTTP (`docs/http.md`).
 //!
 //! Errors of the cluster arrive as [`ClientError`]. Their exit code follows from the gRPC status code and the
-//! reason in its details ([`Reason`]). All other errors that need a specific exit code are a [`CliError`]
-//! or a [`MachineError`].
+//! reason in its details ([`Reason`]). All other errors that need a specific exit code are a [`CliError`],
+//! a [`JobError`] or a [`MachineError`].
 
 use std::collections::HashMap;
 use std::io::Write as _;
@@ -22,6 +22,7 @@ use std::process::ExitCode;
 use itertools::Itertools as _;
 use portwarden_client::{ClientError, Refused};
 use portwarden_grpc::error_json;
+use portwarden_jobs::JobError;
 use portwarden_machine::MachineError;
 use portwarden_machine::terminal::Escaping;
 pub use portwarden_machine::usage;
@@ -146,28 +147,24 @@ pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode 
 
 /// Returns the failed request behind an error, and the flags with which the command can be retried safely.
 fn failed_call(error: &anyhow::Error) -> Option<(&ClientError, Option<&str>)> {
-    match error.downcast_ref::<CliError>() {
-        Some(CliError::Call { error, repeat }) => Some((error, repeat.as_deref())),
+    match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(CliError::Call { error, repeat }), _) => Some((error, repeat.as_deref())),
+        (_, Some(JobError::Cluster(error))) => Some((error, None)),
         _ => Some((error.downcast_ref::<ClientError>()?, None)),
     }
 }
 
 pub(super) fn exit_code(error: &anyhow::Error) -> u8 {
-    match error.downcast_ref::<CliError>() {
-        Some(CliError::Usage(_)) => USAGE,
-        Some(CliError::NotFound(_)) => NOT_FOUND,
-        Some(CliError::Conflict(_)) => CONFLICT,
-        Some(CliError::NothingFits(_)) => NOTHING_FITS,
-        Some(CliError::TimedOut(_)) => UNAVAILABLE,
-        Some(CliError::Program { code, .. }) => *code,
-        Some(CliError::Call { error, .. }) => client_exit_code(error),
-        None => match error.downcast_ref() {
-            Some(MachineError::Usage(_)) => USAGE,
-            Some(MachineError::NotFound(_)) => NOT_FOUND,
-            Some(MachineError::Conflict(_)) => CONFLICT,
-            Some(MachineError::TimedOut(_)) => UNAVAILABLE,
-            None => error.downcast_ref::<ClientError>().map_or(FAILURE, client_exit_code),
-        },
+    match (error.downcast_ref(), error.downcast_ref(), error.downcast_ref()) {
+        (Some(CliError::Usage(_)), ..) | (_, Some(MachineError::Usage(_)), _) => USAGE,
+        (Some(CliError::NotFound(_)), ..) | (_, Some(MachineError::NotFound(_)), _) => NOT_FOUND,
+        (Some(CliError::Conflict(_)), ..) | (_, Some(MachineError::Conflict(_)), _) => CONFLICT,
+        (Some(CliError::TimedOut(_)), ..) | (_, Some(MachineError::TimedOut(_)), _) => UNAVAILABLE,
+        (Some(CliError::NothingFits(_)), ..) => NOTHING_FITS,
+        (Some(CliError::Program { code, .. }), ..) => *code,
+        (.., Some(JobError::NotFound(_))) => NOT_FOUND,
+        (.., Some(JobError::Conflict(_))) => CONFLICT,
+        _ => failed_call(error).map_or(FAILURE, |(error, _)| client_exit_code(error)),
     }
 }
 

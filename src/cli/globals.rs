@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use clap::Args;
 use portwarden_client::{Client, ClientTls, Options, TokenFile, UNIX_SCHEME};
+use portwarden_machine::agent::worker_of_host;
 use portwarden_machine::client_config::ClientConfig;
 use portwarden_machine::paths;
 use portwarden_net::host_of;
+use portwarden_table::WorkerName;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -17,6 +19,7 @@ use super::{output, parse};
 
 pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7601";
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(3);
 const CONFIG_CHECK_EVERY: Duration = Duration::from_secs(2);
 const UP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A command that waits for `portwarden up` shows its errors after this time.
@@ -82,6 +85,11 @@ pub struct Globals {
 impl Globals {
     pub fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT)
+    }
+
+    /// The timeout of a step without which the command can continue.
+    pub fn optional_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(OPTIONAL_TIMEOUT)
     }
 
     /// Reads `client.toml`, and takes each option from it that is not set yet.
@@ -259,6 +267,17 @@ impl Globals {
     fn connect(&self, members_dir: Option<PathBuf>) -> anyhow::Result<Client> {
         let options = Options { members_dir, ..self.client_options()? };
         Ok(Client::connect(self.named_endpoints(), options)?)
+    }
+
+    /// The worker of this host. `run` sets `PORTWARDEN_WORKER` for its programs, so a program can call `run` too.
+    pub fn own_worker(&self) -> anyhow::Result<String> {
+        if let Some(worker) =
+            std::env::var("PORTWARDEN_WORKER").ok().filter(|name| !name.is_empty())
+        {
+            return parse::name::<WorkerName>(&worker)
+                .map_err(|why| usage(format!("PORTWARDEN_WORKER: {worker:?} {why}")));
+        }
+        Ok(self.config()?.worker.unwrap_or_else(worker_of_host))
     }
 
     /// The flags with which another process reaches the same cluster, from any directory.

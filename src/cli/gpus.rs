@@ -22,7 +22,6 @@ use super::error::CliError;
 use super::globals::Globals;
 use super::layout::WIDTH;
 use super::output::{self, Format};
-use super::run::own_worker;
 use super::{parse, queue};
 
 /// Pause between two updates of `--watch`.
@@ -136,7 +135,7 @@ fn serialize_requests<S: Serializer>(
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let is_own = !args.all && args.worker.is_none();
-    let worker = if is_own { Some(own_worker(&globals)?) } else { args.worker };
+    let worker = if is_own { Some(globals.own_worker()?) } else { args.worker };
     let client = globals.client()?;
     let overview = match (fetch(&client, worker.as_deref()).await, &worker) {
         (Err(error), Some(worker)) if is_own && error.code() == Some(Code::NotFound) => {

@@ -14,7 +14,7 @@ use super::allocate::ClaimFlags;
 use super::error::CliError;
 use super::globals::Globals;
 use super::queue::{self, RankFlags};
-use super::run::{generated_name, own_worker};
+use super::run::generated_name;
 use super::{output, parse};
 
 #[derive(Debug, clap::Args)]
@@ -56,7 +56,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let random = uuid::Uuid::new_v4().as_fields().0;
     let name = args.name.unwrap_or_else(|| generated_name(HOLD_PROGRAM.as_ref(), random));
-    let claim = args.claim.or_worker(|| own_worker(&globals))?.claim(name.clone())?;
+    let claim = args.claim.or_worker(|| globals.own_worker())?.claim(name.clone())?;
     let mut claim = v1::Claim { program: HOLD_PROGRAM.into(), ..claim };
     // The caller may have a token in place of a Unix account, and a hold has no process that shows its user.
     if matches!(&claim.placement, Some(v1::claim::Placement::Worker(it)) if is_enforced(it)?) {

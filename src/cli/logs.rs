@@ -1,17 +1,15 @@
 //! `portwarden logs`: prints the output of submitted jobs.
 
-use std::fs::File;
-use std::io::{self, Seek as _, Write as _};
+use std::io::{self, Write as _};
 use std::time::Duration;
 
-use portwarden_jobs::{Record, State, Submission};
+use portwarden_jobs::{Record, State, Submission, resume};
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
-use portwarden_machine::terminal::printable;
 
 use super::error::exit_with;
 use super::globals::Globals;
-use super::run::{STOPPED, own_worker};
-use super::{account, output, submit};
+use super::run::STOPPED;
+use super::{account, output};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -36,13 +34,14 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     log_to_stderr("warn", LogFormat::Plain)?;
-    let (mut submission, indexes) = account::find_jobs(&args.name)?;
+    let mut submission = account::find_jobs(&args.name)?;
     if args.follow && submission.is_active() {
-        submit::resume(&account::store()?, [&submission.spec], &own_worker(&globals)?);
+        let (store, here) = (account::store()?, globals.own_worker()?);
+        resume(&store, std::slice::from_ref(&submission), &here, account::name());
     }
     let mut code = 0;
-    for &index in &indexes {
-        if indexes.len() > 1 {
+    for index in submission.indexes() {
+        if submission.jobs.len() > 1 {
             output::emit(&format!("==> {} <==\n", submission.spec.name_of(index)))?;
         }
         match print(&mut submission, index, args.follow).await {
@@ -59,29 +58,20 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 async fn print(submission: &mut Submission, index: u32, follow: bool) -> io::Result<()> {
     let (mut offset, mut reported) = (0, None);
     loop {
-        // An NFS client sees new files after it has opened their directory, and new data after it has opened the file.
-        submission.dir.read_dir()?;
-        match File::open(submission.log_file(index)) {
-            Ok(mut file) => {
-                file.seek(io::SeekFrom::Start(offset))?;
-                offset += io::copy(&mut file, &mut io::stdout())?;
-                io::stdout().flush()?;
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
-        }
+        offset += submission.copy_log(index, offset, &mut io::stdout())?;
+        io::stdout().flush()?;
         // The record is older than the output, so the output of an ended job is complete.
         let Record { state, reason, .. } = &submission.jobs[&index];
         if offset == 0 && *state != State::Running && reported.replace(*state) != Some(*state) {
             let text =
                 format!("{} has no output: {state}; {reason}", submission.spec.name_of(index));
-            output::note(&printable(text.trim_end_matches("; ")));
+            output::note(text.trim_end_matches("; "));
         }
         if !follow || !state.is_active() {
             return Ok(());
         }
         tokio::time::sleep(FOLLOW_INTERVAL).await;
-        submission.refresh()?;
+        submission.refresh_jobs(&submission.indexes())?;
     }
 }
 

@@ -173,7 +173,7 @@ impl Query {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let Args { name, selector, owner, port, wait, template, to, command } = args;
     // A job of the caller has precedence, even before it is in the queue.
-    let is_job = |name: &str| account::find_jobs(name).is_ok_and(|(jobs, _)| jobs.is_active());
+    let is_job = |name: &str| account::find_jobs(name).is_ok_and(|jobs| jobs.is_active());
     let name = name.map(|name| if is_job(&name) { account::qualify(&name) } else { name });
     let query = Query { name, selector: selector.unwrap_or_default(), owner, port };
     let template = template.zip(to).map(|(from, to)| Template::load(&from, to, command));

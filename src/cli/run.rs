@@ -12,19 +12,18 @@ use clap::ValueEnum;
 use clap::error::{ContextKind, ContextValue};
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
 use portwarden_client::Client;
-use portwarden_machine::agent::worker_of_host;
+use portwarden_jobs::free_elsewhere;
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{HOLD_PROGRAM, PRIVATE_LABEL, v1};
-use portwarden_table::{InstanceName, WorkerName, limits};
+use portwarden_table::{InstanceName, limits};
 use tracing::info;
 
 use super::allocate::ClaimFlags;
-use super::anywhere::{self, Plan};
 use super::error::{CliError, exit_with, usage};
 use super::globals::Globals;
-use super::queue::RankFlags;
-use super::{output, parse};
+use super::queue::{self, Named, RankFlags};
+use super::{anywhere, output, parse};
 
 /// Time for a confirmation after `--start-timeout`, when `--confirm-within` is not given.
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
@@ -248,14 +247,16 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     }
     globals.wait_for_up(job.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
     // `client.toml` may have appeared during the wait.
-    let here = own_worker(&globals)?;
+    let here = globals.own_worker()?;
     if !anywhere && !has_placement {
         job.claim.placement = Some(Placement::Worker(here.clone()));
     }
     let client = globals.patient_client()?;
-    if job.claim.placement != Some(Placement::Worker(here.clone())) {
-        match Plan::new(&client.failing_fast(), &globals, &job, here, anywhere).await {
-            Ok(plan) if anywhere || !plan.remote.is_empty() => {
+    if job.claim.placement != Some(Placement::Worker(here)) {
+        match anywhere::plan(&globals, &job, anywhere).await {
+            Ok(mut plan) if anywhere || !plan.remote.is_empty() => {
+                plan.spec.is_attached = true;
+                anywhere::check(&client, &globals, &mut plan).await?;
                 let ended = Box::pin(anywhere::run(&client, &job, plan)).await;
                 return ended.or_else(|error| to_exit_code(error.downcast()?)).and_then(exit_with);
             }
@@ -271,7 +272,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 
 async fn mention_other_machines(client: Client, claim: v1::Claim) {
     tokio::time::sleep(HINT_DELAY).await;
-    if let Some(hint) = anywhere::free_elsewhere(&client, claim).await {
+    if let Ok(Named::Waiting(_)) = queue::look_up(&client, &claim.name).await
+        && let Some(hint) = free_elsewhere(&client, &claim).await
+    {
         info!(target: run::SUMMARY_TARGET, "{hint}");
     }
 }
@@ -281,7 +284,7 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
     let random = uuid::Uuid::new_v4().as_fields().0;
     let name = args.name.unwrap_or_else(|| generated_name(&args.command[0], random));
     let flags =
-        if args.anywhere { args.claim } else { args.claim.or_worker(|| own_worker(globals))? };
+        if args.anywhere { args.claim } else { args.claim.or_worker(|| globals.own_worker())? };
     let mut claim = flags.claim(name)?;
     claim.program = program_name(&args.command[0]);
     claim.labels.extend(args.private.then(|| (PRIVATE_LABEL.into(), "true".into())));
@@ -408,15 +411,6 @@ pub(super) fn start_log(args: &Args, globals: &Globals) -> anyhow::Result<()> {
         (None, LogFormat::Text) => log_to_stderr(&quiet, LogFormat::Plain),
         _ => log_to_stderr(filter.unwrap_or(&quiet), format),
     }
-}
-
-/// The worker of this host. `run` sets `PORTWARDEN_WORKER` for its programs, so a program can call `run` too.
-pub(super) fn own_worker(globals: &Globals) -> anyhow::Result<String> {
-    if let Some(worker) = std::env::var("PORTWARDEN_WORKER").ok().filter(|name| !name.is_empty()) {
-        return parse::name::<WorkerName>(&worker)
-            .map_err(|why| usage(format!("PORTWARDEN_WORKER: {worker:?} {why}")));
-    }
-    Ok(globals.config()?.worker.unwrap_or_else(worker_of_host))
 }
 
 /// Chooses the exit code of a job that has failed or was interrupted. A requested stop is not reported as an error.

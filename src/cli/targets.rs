@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use itertools::Itertools as _;
 use portwarden_client::Client;
-use portwarden_jobs::{Submission, array_of};
+use portwarden_jobs::{State, Submission, array_of};
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 
@@ -61,19 +61,11 @@ impl Targets {
         }
         names.extend(found.names_in_cluster());
         // An account without a readable home directory has no jobs.
-        let store = account::store().ok().filter(|store| store.dir.exists());
-        for mut submission in store.map_or(Ok(Vec::new()), |store| store.list())? {
-            let spec = &submission.spec;
-            let mut indexes = spec.indexes();
-            indexes.retain(|index| {
-                let name = spec.name_of(*index);
-                names.contains(&name)
-                    || names.contains(&spec.claim.name)
-                    || self.names.is_empty() && self.selection.matches(&name, &spec.claim)
-            });
-            submission.refresh_jobs(&indexes)?;
-            submission.jobs.retain(|_, job| job.state.is_active());
-            found.submitted.extend(Some(submission).filter(Submission::is_active));
+        if let Some(store) = account::store().ok().filter(|store| store.dir.exists()) {
+            found.submitted = store.active(|name, claim| {
+                let is_selected = self.names.is_empty() && self.selection.matches(name, claim);
+                is_selected || names.contains(name) || names.contains(&claim.name)
+            })?;
         }
         if self.names.is_empty() && !self.yes {
             found.ask(question, format)?;
@@ -95,7 +87,7 @@ impl Found {
             let held = selection.list(client, v1::ReadOptions::default(), false).await?;
             self.held.extend(held.into_iter().filter(|it| is_named(&it.name, &it.uid)));
             if before != (self.waiting.len(), self.held.len())
-                || jobs.iter().any(|(it, _)| it.is_active())
+                || jobs.iter().any(Submission::is_active)
             {
                 return Ok(own);
             }
@@ -122,7 +114,7 @@ impl Found {
         let jobs = self
             .submitted
             .iter()
-            .flat_map(|it| it.jobs.keys().map(|index| it.spec.name_of(*index)));
+            .flat_map(|it| it.names_in(State::Waiting).chain(it.names_in(State::Running)));
         jobs.filter(|name| !known.contains(name)).collect()
     }
 

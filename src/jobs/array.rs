@@ -1,13 +1,17 @@
 //! The indexes of an array, in the syntax of Slurm's `--array`.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::num::NonZero;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 /// Most jobs in one array. They wait on one lease, which holds 4096 requests.
 const ARRAY_JOBS_MAX: usize = 4000;
+/// The placeholder for the index of a job in its array.
+pub const INDEX: &str = "{i}";
 /// The uids of the jobs of an array begin with this.
 pub(crate) const ARRAY_UID: &str = "array:";
 
@@ -52,6 +56,19 @@ pub fn array_of<'a>(name: &'a str, uid: &str) -> Option<&'a str> {
     name.rsplit_once('-').filter(|_| uid.starts_with(ARRAY_UID)).map(|(array, _)| array)
 }
 
+/// Replaces the placeholder for the index, except in a shell's `${i}`.
+pub fn with_index(word: &OsString, index: u32) -> OsString {
+    let mut filled = Vec::new();
+    for &byte in word.as_bytes() {
+        filled.push(byte);
+        if let Some(before) = filled.strip_suffix(INDEX.as_bytes()).filter(|it| !it.ends_with(b"$"))
+        {
+            filled.splice(before.len().., index.to_string().into_bytes());
+        }
+    }
+    OsString::from_vec(filled)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -64,5 +81,10 @@ mod tests {
         for invalid in ["", "2-1", "1-", "1-2:0", "1%0", "0-4000", "0-4294967295"] {
             invalid.parse::<Array>().expect_err(invalid);
         }
+    }
+
+    #[test]
+    fn index_is_replaced_except_in_a_shell_variable() {
+        assert_eq!(with_index(&"{i}/{port}-{i} ${i}".into(), 12), "12/{port}-12 ${i}");
     }
 }

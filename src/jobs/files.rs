@@ -37,3 +37,7 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 pub fn now_ms() -> u64 {
     portwarden_proto::ms(UNIX_EPOCH.elapsed().unwrap_or_default())
 }
+
+pub fn host_name() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/hostname")?.trim().into())
+}

@@ -13,25 +13,31 @@
 //! - The crate uses the cluster like any other client, and sends it neither arguments nor environments.
 
 mod array;
+mod error;
 mod files;
 mod line;
 mod logout;
 mod order;
 mod outages;
+mod plan;
 mod program;
 mod record;
 mod scheduler;
 mod service;
+mod status;
 mod store;
 mod submission;
+mod transitions;
 
-pub use self::array::{Array, array_of};
+pub use self::array::{Array, INDEX, array_of, with_index};
+pub use self::error::JobError;
 pub use self::logout::{LOGOUT_KILLS, logout_kills};
 pub use self::order::{Action, Order, Sender, accept};
-pub use self::outages::excluding;
-pub use self::program::{ORIGIN_VARIABLE, Program};
-pub use self::record::{Record, Start, State};
+pub use self::plan::{Plan, free_elsewhere};
+pub use self::program::ORIGIN_VARIABLE;
+pub use self::record::{Record, State};
 pub use self::scheduler::schedule;
-pub use self::service::Service;
+pub use self::service::{Service, resume};
+pub use self::status::{Status, View, read_held, read_queue};
 pub use self::store::Store;
 pub use self::submission::{Dependency, Spec, Submission};

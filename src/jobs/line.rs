@@ -14,8 +14,9 @@ use portwarden_proto::v1::await_response::State::Ended;
 use portwarden_proto::v1::claim::Placement;
 use tokio::time::Instant;
 
-use crate::array::ARRAY_UID;
+use crate::error::Result;
 use crate::record::{Record, State};
+use crate::status::Queue;
 use crate::submission::Submission;
 
 const LEASE_TTL: Duration = Duration::from_secs(30);
@@ -23,18 +24,6 @@ const LEASE_TTL: Duration = Duration::from_secs(30);
 const REFUSAL_DELAY: Duration = Duration::from_secs(5);
 /// The exit code of `run` at the end of `--wait`.
 const NOT_GRANTED: u8 = 5;
-
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StepError {
-    #[error(transparent)]
-    Cluster(#[from] ClientError),
-    #[error(transparent)]
-    Store(#[from] std::io::Error),
-}
-
-pub(crate) type Step<T = ()> = Result<T, StepError>;
-/// The user's waiting requests by name.
-pub(crate) type Queue = BTreeMap<String, v1::WaitingRequest>;
 
 #[derive(Default)]
 pub(crate) struct Line {
@@ -48,7 +37,6 @@ pub(crate) struct Line {
     /// The submissions of `--after`, once they were read.
     pub dependencies: Vec<Submission>,
     lease: Option<Holding>,
-    uid_prefix: String,
 }
 
 pub(crate) struct Queued {
@@ -60,13 +48,14 @@ pub(crate) struct Queued {
 
 impl Line {
     pub fn new(submission: Submission) -> Line {
-        let kind = if submission.spec.array.is_some() { ARRAY_UID } else { "job:" };
-        let uid_prefix = format!("{kind}{}:", submission.id());
-        Line { submission, uid_prefix, ..Line::default() }
+        Line { submission, ..Line::default() }
     }
 
-    pub fn owns(&self, uid: &str) -> bool {
-        uid.starts_with(&self.uid_prefix)
+    /// Reads the records, and forgets the requests that a retry has replaced.
+    pub fn refresh(&mut self) -> Result {
+        self.submission.refresh()?;
+        self.queued.retain(|index, it| self.submission.jobs[index].is_current(&it.id.uid));
+        Ok(self.submission.reap(&self.submission.spec.local.clone())?)
     }
 
     pub fn has_lost_lease(&self) -> bool {
@@ -74,7 +63,7 @@ impl Line {
     }
 
     /// Takes all requests out of the queue. Their grants stay.
-    pub async fn withdraw(&mut self, client: &Client) -> Step {
+    pub async fn withdraw(&mut self, client: &Client) -> Result {
         if let Some(lease) = &self.lease {
             client.lease_revoke(lease.id()).await?;
         }
@@ -83,7 +72,7 @@ impl Line {
     }
 
     /// Whether all dependencies have succeeded. If one has ended in another way, the waiting jobs fail.
-    pub fn is_ready(&mut self) -> Step<bool> {
+    pub fn is_ready(&mut self) -> Result<bool> {
         let Line { submission, dependencies, .. } = self;
         for unread in &submission.spec.after[dependencies.len()..] {
             dependencies.push(Submission::open(&submission.dir.with_file_name(&unread.id))?);
@@ -110,7 +99,7 @@ impl Line {
         client: &Client,
         keeper: &Keeper,
         index: u32,
-    ) -> Step<Option<String>> {
+    ) -> Result<Option<String>> {
         let wait_lease = match &self.lease {
             Some(lease) => lease.id(),
             None => self.lease.insert(keeper.grant(LEASE_TTL).await?).id(),
@@ -118,8 +107,8 @@ impl Line {
         let mut request = v1::AllocateRequest { wait_lease, ..self.submission.spec.request(index) };
         (request.priority, request.time_ms) = self.terms(index);
         let claim = &mut request.claims[0];
-        claim.uid =
-            format!("{}{wait_lease}:{}", self.uid_prefix, self.submission.jobs[&index].version);
+        let version = self.submission.jobs[&index].version;
+        claim.uid = format!("{}{wait_lease}:{version}", self.submission.uid_prefix());
         claim.known_revision = client.known_revision().await?;
         claim.placement.clone_from(&self.placement);
         let queued =
@@ -141,10 +130,11 @@ impl Line {
 
     /// Compares the jobs with a listing of the queue, to find the effects of `stop`, `update` and `--wait`. It also removes
     /// the requests of an earlier scheduler.
-    pub async fn audit(&mut self, client: &Client, queue: &Queue) -> Step {
+    pub async fn audit(&mut self, client: &Client, queue: &Queue) -> Result {
         let mut leases = Vec::new();
         for index in self.submission.in_state(State::Waiting) {
-            match queue.get(&self.submission.spec.name_of(index)).filter(|it| self.owns(&it.uid)) {
+            let name = self.submission.spec.name_of(index);
+            match queue.get(&name).filter(|it| self.submission.owns(&it.uid)) {
                 Some(request) => {
                     leases.push(request.lease);
                     self.observe(index, request)?;
@@ -159,7 +149,7 @@ impl Line {
         Ok(())
     }
 
-    fn observe(&mut self, index: u32, request: &v1::WaitingRequest) -> Step {
+    fn observe(&mut self, index: u32, request: &v1::WaitingRequest) -> Result {
         let (record, terms) = (&self.submission.jobs[&index], (request.priority, request.time_ms));
         let waited = self.queued.get_mut(&index).map(|queued| {
             queued.waited_at = Instant::now();
@@ -179,7 +169,7 @@ impl Line {
     }
 
     /// Handles a request that has left the queue. It was stopped if neither its lease nor an unused grant can have expired.
-    async fn explain_absence(&mut self, client: &Client, index: u32) -> Step {
+    async fn explain_absence(&mut self, client: &Client, index: u32) -> Result {
         let Some((queued, lease)) = self.queued.get(&index).zip(self.lease.as_ref()) else {
             return Ok(());
         };

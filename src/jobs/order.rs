@@ -5,6 +5,7 @@
 //! 3. That process starts `portwarden jobs --internal execute FILE` with the environment of the job.
 //! 4. This one calls [`accept`], or prints an error. The sender reads until the output is closed.
 
+use std::env;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -21,7 +22,7 @@ use tempfile::TempPath;
 use tokio::process::{Child, Command};
 
 use crate::files;
-use crate::logout::{LOGOUT_KILLS, kills_sessions, logout_kills};
+use crate::logout::{LOGOUT_KILLS, kills_sessions, lingers};
 use crate::program::{ORIGIN_VARIABLE, portable_variables, spawn_detached};
 use crate::submission::Submission;
 
@@ -101,7 +102,10 @@ impl Sender {
                 None => return Err(io::Error::other(why.trim_start_matches("error: "))),
             }
         }
-        Err(io::Error::other(format!("{}; {SSH_ADVICE}", errors.join("; "))))
+        let is_refused =
+            errors.iter().any(|why| why.contains("Host key") || why.contains("denied"));
+        errors.extend(is_refused.then(|| SSH_ADVICE.into()));
+        Err(io::Error::other(errors.join("; ")))
     }
 
     /// Sends an order with the input and the output of this process. The returned files must outlive the start.
@@ -187,13 +191,14 @@ impl Order {
                 "it does not share {dir} (cannot remove a test file: {why}); use a shared directory"
             )));
         }
-        let mut command = std::process::Command::new(std::env::current_exe()?);
-        if order.is_remote && !spec.is_attached && kills_sessions(account) {
-            if logout_kills(account) {
-                return Err(io::Error::other(LOGOUT_KILLS));
-            }
+        let mut command = std::process::Command::new(env::current_exe()?);
+        let has_systemd = lingers(account) && env::var_os("DBUS_SESSION_BUS_ADDRESS").is_some();
+        if has_systemd && !spec.is_attached {
+            // In a scope of its own, the job outlives the session and the scheduler, and gets SIGTERM at a shutdown.
             command = std::process::Command::new("systemd-run");
-            command.args(["--user", "--scope", "--quiet"]).arg(std::env::current_exe()?);
+            command.args(["--user", "--scope", "--quiet"]).arg(env::current_exe()?);
+        } else if order.is_remote && !spec.is_attached && kills_sessions(account) {
+            return Err(io::Error::other(LOGOUT_KILLS));
         }
         // Each machine has its own client.toml.
         let applies = |flag: &&String| !(order.is_remote && flag.starts_with("--client-config"));
@@ -216,7 +221,7 @@ impl Order {
 
 /// The path of this program. The kernel marks it once an upgrade has replaced the file.
 fn executable() -> io::Result<PathBuf> {
-    Ok(std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").into())
+    Ok(env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").into())
 }
 
 /// Reports success to the sender. With a log, all further output goes there, which ends the connection.

@@ -19,7 +19,7 @@ const LOCAL_VARIABLES: &str = "SSH_ XDG_SESSION_ XDG_RUNTIME_DIR XDG_SEAT XDG_VT
     INVOCATION_ID JOURNAL_STREAM NOTIFY_SOCKET PORTWARDEN_ CUDA_VISIBLE_DEVICES \
     NVIDIA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES HIP_VISIBLE_DEVICES AMD_VISIBLE_DEVICES";
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Program {
     /// The whole command line of `portwarden submit` or `portwarden run`.
     pub words: Vec<OsString>,

@@ -6,24 +6,14 @@ use portwarden_proto::v1;
 use procfs::ProcError;
 use procfs::process::Process;
 use procfs::sys::kernel::random::boot_id;
+use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::files::now_ms;
+use crate::files::{host_name, now_ms};
 
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    strum::Display,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[derive(strum::Display, strum::EnumString)]
 #[strum(serialize_all = "lowercase")]
 pub enum State {
     #[default]
@@ -56,6 +46,8 @@ pub struct Record {
     pub start: Option<Start>,
     /// The running job was asked to stop. Its allocation can end before its `run` has seen the mark.
     pub is_stopping: bool,
+    /// The version in which the user has last submitted the job again.
+    pub retried_in: u32,
     /// The priority and the time limit in milliseconds, if `portwarden update` has changed them.
     pub terms: Option<(i32, u64)>,
 }
@@ -74,6 +66,23 @@ impl Record {
         Record { is_stopping: true, ..self.clone() }.next(self.state, "")
     }
 
+    /// Returns the next version after `jobs --retry`.
+    pub fn retried(&self) -> Record {
+        let reset = Record { is_stopping: false, retried_in: self.version + 1, ..self.clone() };
+        reset.next(State::Waiting, "")
+    }
+
+    /// Whether the request with this uid was sent since the last retry. The stop of an older one does not stop the job again.
+    pub fn is_current(&self, uid: &str) -> bool {
+        uid.rsplit(':').next().and_then(|version| version.parse().ok()) >= Some(self.retried_in)
+    }
+
+    /// Returns the start of a running job, unless the allocation with its name shows that its `run` is alive.
+    pub fn unconfirmed(&self, held: Option<&v1::Allocation>) -> Option<&Start> {
+        let live = held.filter(|held| held.phase() != v1::Phase::Lingering);
+        self.running().filter(|_| !live.is_some_and(|held| self.has_started_in(held)))
+    }
+
     pub fn running(&self) -> Option<&Start> {
         self.start.as_ref().filter(|_| self.state == State::Running)
     }
@@ -88,8 +97,9 @@ impl Record {
 pub struct Start {
     pub worker: String,
     pub at_ms: u64,
-    pub pid: i32,
+    pid: i32,
     start_ticks: u64,
+    host: String,
     boot_id: String,
     uid: String,
 }
@@ -102,20 +112,30 @@ impl Start {
             at_ms: now_ms(),
             pid: stat.pid,
             start_ticks: stat.starttime,
+            host: host_name()?,
             boot_id: boot_id().map_err(io::Error::other)?,
             uid: held.uid.clone(),
         })
     }
 
-    /// Whether the process still exists. The caller must be on the machine of [`Start::worker`].
-    pub fn is_alive(&self) -> io::Result<bool> {
-        if boot_id().map_err(io::Error::other)? != self.boot_id {
-            return Ok(false);
-        }
+    /// Whether the process still exists. That is unknown on another host, or in a container, even if a shared `client.toml`
+    /// names the same worker there.
+    pub fn is_alive(&self) -> io::Result<Option<bool>> {
+        let is_same_boot = boot_id().map_err(io::Error::other)? == self.boot_id;
         match Process::new(self.pid).and_then(|process| process.stat()) {
-            Ok(stat) => Ok(stat.starttime == self.start_ticks && stat.state != 'Z'),
-            Err(ProcError::NotFound(_)) => Ok(false),
+            _ if host_name()? != self.host => Ok(None),
+            _ if !is_same_boot => Ok(Some(false)),
+            Ok(stat) => Ok(Some(stat.starttime == self.start_ticks && stat.state != 'Z')),
+            Err(ProcError::NotFound(_)) => Ok(Some(false)),
             Err(error) => Err(io::Error::other(error)),
+        }
+    }
+
+    /// Sends a signal to the process, unless it has ended.
+    pub fn signal(&self, number: i32) -> io::Result<()> {
+        match (self.is_alive()?, Pid::from_raw(self.pid), Signal::from_named_raw(number)) {
+            (Some(true), Some(pid), Some(signal)) => Ok(kill_process(pid, signal)?),
+            _ => Ok(()),
         }
     }
 }
@@ -134,8 +154,23 @@ mod tests {
     #[test]
     fn reused_pid_is_not_the_process_of_the_job() {
         let start = Start::by_this_process(&v1::Allocation::default()).unwrap();
-        assert!(start.is_alive().unwrap());
-        assert!(!Start { start_ticks: 0, ..start.clone() }.is_alive().unwrap());
-        assert!(!Start { boot_id: "earlier".into(), ..start }.is_alive().unwrap());
+        assert_eq!(start.is_alive().unwrap(), Some(true));
+        assert_eq!(Start { start_ticks: 0, ..start.clone() }.is_alive().unwrap(), Some(false));
+        assert_eq!(Start { boot_id: "earlier".into(), ..start }.is_alive().unwrap(), Some(false));
+    }
+
+    #[test]
+    fn boot_id_of_another_host_is_no_proof_of_a_reboot() {
+        let start = Start::by_this_process(&v1::Allocation::default()).unwrap();
+        let start = Start { host: "other host".into(), boot_id: "other".into(), ..start };
+        assert_eq!(start.is_alive().unwrap(), None);
+    }
+
+    #[test]
+    fn retry_overrides_only_earlier_stops() {
+        assert!(Record::default().is_current("job:id:7:0"));
+        let retried = Record::default().stopping().retried();
+        assert_eq!(retried.state, State::Waiting);
+        assert!(!retried.is_current("job:id:7:0") && retried.is_current("job:id:7:2"));
     }
 }

@@ -20,17 +20,18 @@ use futures::FutureExt as _;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Filter, Keeper};
 use portwarden_proto::v1;
-use portwarden_proto::v1::Phase::{Lingering, Reserved};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use crate::error::{JobError, Result};
 use crate::files::now_ms;
-use crate::line::{Line, Queue, Step, StepError};
+use crate::line::Line;
 use crate::order::{Action, Sender};
 use crate::outages::{Outages, excluding};
-use crate::record::{Record, State};
+use crate::record::State;
 use crate::service::Service;
+use crate::status::{Held, Queue, read_held, read_queue};
 use crate::submission::Submission;
 
 const NOTIFICATION_INTERVAL: Duration = Duration::from_millis(100);
@@ -85,7 +86,7 @@ struct Scheduler {
     busy: BTreeSet<String>,
     audit_at: Instant,
     /// The user's allocations by name, at the start of the round.
-    held: BTreeMap<String, v1::Allocation>,
+    held: Held,
     /// The number of requests that this round can still send. At 0, the next round follows at once.
     requests_left: usize,
 }
@@ -163,29 +164,22 @@ impl Scheduler {
         Ok(())
     }
 
-    async fn round(&mut self, lines: &mut Lines) -> Step {
-        let request =
-            v1::ListRequest { name_prefix: self.prefix.clone(), mine: true, ..Default::default() };
-        let listing = self.client.list(request).await?;
-        self.client.record_revision(listing.revision);
-        self.held = listing.items.into_iter().map(|held| (held.name.clone(), held)).collect();
+    async fn round(&mut self, lines: &mut Lines) -> Result {
+        self.held = read_held(&self.client, &self.prefix).await?;
         self.requests_left = REQUESTS_PER_ROUND;
         let mut queue = None;
         if self.audit_at <= Instant::now() {
-            let request =
-                v1::ListQueueRequest { name_prefix: self.prefix.clone(), ..Default::default() };
-            let requests = self.client.queue(request).await?.items;
-            queue = Some(requests.into_iter().map(|it| (it.name().to_string(), it)).collect());
+            queue = Some(read_queue(&self.client, &self.prefix).await?);
             self.audit_at = Instant::now() + AUDIT_INTERVAL;
         }
         let mut result = Ok(());
         for line in lines.values_mut() {
             let has_work = line.submission.is_active()
                 || line.placement.is_some()
-                || self.held.values().any(|held| line.owns(&held.uid));
+                || self.held.values().any(|held| line.submission.owns(&held.uid));
             if has_work {
                 match self.step(line, queue.as_ref()).await {
-                    Err(error @ StepError::Cluster(ClientError::Unavailable { .. })) => {
+                    Err(error @ JobError::Cluster(ClientError::Unavailable { .. })) => {
                         return Err(error);
                     }
                     stepped => result = result.and(stepped),
@@ -196,12 +190,16 @@ impl Scheduler {
     }
 
     /// Acts on one submission. A round with an audit passes its listing of the queue.
-    async fn step(&mut self, line: &mut Line, queue: Option<&Queue>) -> Step {
-        line.submission.refresh()?;
-        line.submission.reap(&line.submission.spec.local.clone())?;
+    async fn step(&mut self, line: &mut Line, queue: Option<&Queue>) -> Result {
+        line.refresh()?;
         if let Some(queue) = queue {
             line.audit(&self.client, queue).await?;
-            self.check_running(&mut line.submission).await?;
+            for (index, job) in &line.submission.jobs {
+                let held = self.held.get(&line.submission.spec.name_of(*index));
+                if let Some(start) = job.unconfirmed(held) {
+                    self.send(&line.submission, &start.worker, Action::Reap).await?;
+                }
+            }
         }
         let spec = &line.submission.spec;
         let waits = !line.submission.in_state(State::Waiting).is_empty();
@@ -219,7 +217,7 @@ impl Scheduler {
             line.withdraw(&self.client).await?;
             line.placement = placement;
         }
-        let grants = self.held.values().filter(|held| line.owns(&held.uid)).cloned();
+        let grants = self.held.values().filter(|held| line.submission.owns(&held.uid)).cloned();
         let grants = grants.sorted_by_key(|held| held.token).collect_vec();
         for held in &grants {
             self.use_grant(line, held).await?;
@@ -237,58 +235,37 @@ impl Scheduler {
     }
 
     /// Starts a job in its grant, or gives the grant back.
-    async fn use_grant(&mut self, line: &mut Line, held: &v1::Allocation) -> Step {
+    async fn use_grant(&mut self, line: &mut Line, held: &v1::Allocation) -> Result {
         let submission = &mut line.submission;
         let [index] = submission.spec.select(&held.name)[..] else { return Ok(()) };
         line.queued.remove(&index);
         let record = &submission.jobs[&index];
         let is_stopped = held.stop.iter().any(|stop| stop.cause() == v1::stop::Cause::Requested);
-        if is_stopped && record.state.is_active() && !record.is_stopping {
+        let can_stop = record.state.is_active() && !record.is_stopping;
+        if is_stopped && can_stop && record.is_current(&held.uid) {
             submission.advance(index, record.stopping())?;
         }
         let record = &submission.jobs[&index];
         if record.has_started_in(held) || self.busy.contains(&held.worker) {
             return Ok(());
         }
-        let is_usable = held.phase() == Reserved
+        let is_usable = held.phase() == v1::Phase::Reserved
             && held.lease == 0
             && !self.outages.of(&submission.spec).contains_key(&held.worker);
         if is_usable && held.stop.is_none() && record.state == State::Waiting {
             let start = Action::Start { index, version: record.version, held: held.clone().into() };
             return self.send(submission, &held.worker, start).await;
         }
-        if submission.advance(index, Record { version: record.version + 1, ..record.clone() })? {
-            let id = v1::ClaimId { name: held.name.clone(), uid: held.uid.clone() };
-            self.client.cancel(&[id]).await?;
-            // The job gets its next request before the later ones do.
-            self.requests_left = 0;
-        }
-        Ok(())
-    }
-
-    /// Checks the processes of the running jobs that lack their allocations, on their machines.
-    async fn check_running(&mut self, submission: &mut Submission) -> Step {
-        for index in submission.in_state(State::Running) {
-            let (name, record) = (submission.spec.name_of(index), &submission.jobs[&index]);
-            let is_held =
-                |held: &v1::Allocation| record.has_started_in(held) && held.phase() != Lingering;
-            let mut reason = String::new();
-            if let Some(start) = record.running()
-                && !self.held.get(&name).is_some_and(is_held)
-            {
-                reason = format!("outcome unknown: no contact with the job on {}", start.worker);
-                self.send(submission, &start.worker, Action::Reap).await?;
-            }
-            explain(submission, index, &reason)?;
-        }
+        submission.give_back(&self.client, index, held).await?;
+        // The job gets its next request before the later ones do.
+        self.requests_left = 0;
         Ok(())
     }
 
     /// Sends the missing requests. A job whose name is still allocated follows later.
-    async fn enqueue(&mut self, line: &mut Line, granted: usize) -> Step {
+    async fn enqueue(&mut self, line: &mut Line, granted: usize) -> Result {
         let spec = &line.submission.spec;
-        let throttle =
-            spec.array.as_ref().and_then(|array| array.throttle).map_or(usize::MAX, usize::from);
+        let throttle = spec.throttle().unwrap_or(usize::MAX);
         let mut missing = line.submission.in_state(State::Waiting);
         missing.retain(|it| {
             !line.queued.contains_key(it) && !self.held.contains_key(&spec.name_of(*it))
@@ -306,14 +283,17 @@ impl Scheduler {
             if line.placement.is_none() || refusal.is_some() {
                 let outages = self.outages.of(&line.submission.spec).values().map(|it| &it.why);
                 let reason = outages.chain(&refusal).join("; ");
-                return Ok(explain(&mut line.submission, index, &reason)?);
+                if line.submission.jobs[&index].reason != reason {
+                    line.submission.set(index, State::Waiting, &reason)?;
+                }
+                break;
             }
         }
         Ok(())
     }
 
     /// Sends an order in the background, unless its worker is busy.
-    async fn send(&mut self, submission: &Submission, worker: &str, action: Action) -> Step {
+    async fn send(&mut self, submission: &Submission, worker: &str, action: Action) -> Result {
         if self.busy.contains(worker) {
             return Ok(());
         }
@@ -330,7 +310,7 @@ impl Scheduler {
         Ok(())
     }
 
-    fn complete(&mut self, lines: &mut Lines, Sent { id, worker, action, error }: Sent) -> Step {
+    fn complete(&mut self, lines: &mut Lines, Sent { id, worker, action, error }: Sent) -> Result {
         self.busy.remove(&worker);
         let Some(Line { submission, .. }) = lines.get_mut(&id) else { return Ok(()) };
         match (action, error) {
@@ -354,13 +334,4 @@ impl Scheduler {
         }
         Ok(())
     }
-}
-
-/// Changes the reason of an active job.
-fn explain(submission: &mut Submission, index: u32, reason: &str) -> io::Result<()> {
-    let record = &submission.jobs[&index];
-    if record.reason != reason {
-        submission.set(index, record.state, reason)?;
-    }
-    Ok(())
 }

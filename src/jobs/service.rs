@@ -2,7 +2,7 @@
 //!
 //! The scheduler holds a lock on a file that no other machine opens.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +14,18 @@ use crate::files;
 use crate::logout::lingers;
 use crate::program::{portable_variables, spawn_detached};
 use crate::store::Store;
-use crate::submission::Spec;
+use crate::submission::{Spec, Submission};
+
+/// Starts the schedulers of those submissions that belong to the worker `here`, and deletes its old ones.
+pub fn resume(store: &Store, submissions: &[Submission], here: &str, account: &str) {
+    let active = submissions.iter().filter(|it| it.is_active()).map(|it| &it.spec);
+    for spec in active.filter(|it| it.origin == here).unique_by(|it| &it.connection) {
+        if let Err(error) = Service::of(store, spec).start(account, &spec.connection) {
+            warn!("your jobs wait until you run `portwarden jobs` in a new login here: {error}");
+        }
+    }
+    store.expire(here).unwrap_or_else(|error| warn!("cannot delete old jobs: {error}"));
+}
 
 pub struct Service {
     pub(crate) store: Store,
@@ -23,7 +34,7 @@ pub struct Service {
 
 impl Service {
     /// Returns the service that starts the jobs of a submission.
-    pub fn of(store: &Store, spec: &Spec) -> Service {
+    fn of(store: &Store, spec: &Spec) -> Service {
         let key = format!("{} {} {}", store.dir.display(), spec.origin, spec.connection.join(" "));
         let name = format!("portwarden-jobs-{:08x}", crc32fast::hash(key.as_bytes()));
         Service { store: store.clone(), name }
@@ -50,7 +61,7 @@ impl Service {
     }
 
     /// Starts the scheduler unless it runs. `connection` is that of its submissions.
-    pub fn start(&self, account: &str, connection: &[String]) -> io::Result<()> {
+    fn start(&self, account: &str, connection: &[String]) -> io::Result<()> {
         if self.lock()?.is_none() {
             return Ok(());
         }
@@ -77,8 +88,8 @@ impl Service {
         let words = [command.get_program()].into_iter().chain(command.get_args());
         let line =
             words.map(|word| format!("{word:?}").replace('%', "%%").replace('$', "$$")).join(" ");
-        let host = fs::read_to_string("/proc/sys/kernel/hostname")?;
-        let unit = format!(include_str!("scheduler.service"), host = host.trim(), line = line);
+        let host = files::host_name()?;
+        let unit = format!(include_str!("scheduler.service"), host = host, line = line);
         let file = self.path().with_extension("service");
         portwarden_runtime::write_file(&file, &unit, 0o644, true)?;
         // `start` would do nothing while a scheduler without its lock is still exiting.

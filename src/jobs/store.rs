@@ -9,11 +9,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_proto::v1;
 use tempfile::TempDir;
 use tracing::warn;
 
+use crate::error::{JobError, Result};
 use crate::files;
-use crate::program::Program;
 use crate::record::State;
 use crate::submission::{RECORDS, Spec, Submission};
 
@@ -31,33 +32,49 @@ pub struct Store {
 
 impl Store {
     /// Creates a submission that is deleted with the returned directory, for probes and for `run --anywhere`.
-    pub fn draft(&self, spec: &Spec, program: &Program) -> io::Result<(TempDir, Submission)> {
-        let dir = self.private_dir(tempfile::Builder::new().prefix(DRAFT))?;
-        let mut submission = Submission::create(dir.path(), spec, program)?;
+    pub fn draft(&self, spec: &Spec) -> io::Result<(TempDir, Submission)> {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+        created.map_err(files::at(&self.dir))?;
+        let mode = Permissions::from_mode(0o700);
+        let dir = tempfile::Builder::new().prefix(DRAFT).permissions(mode).tempdir_in(&self.dir)?;
+        let mut submission = Submission::create(dir.path(), spec)?;
         submission.refresh()?;
         Ok((dir, submission))
     }
 
-    /// Fails with `AlreadyExists` while another command has the result for the same name. So only one of several
-    /// simultaneous submissions finds that name unused.
-    pub fn reserve(&self, name: &str) -> io::Result<TempDir> {
-        let prefix = format!("name-{:08x}", crc32fast::hash(name.as_bytes()));
-        self.private_dir(tempfile::Builder::new().prefix(&prefix).rand_bytes(0))
-    }
-
-    fn private_dir(&self, name: &mut tempfile::Builder) -> io::Result<TempDir> {
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
-        created.map_err(files::at(&self.dir))?;
-        name.permissions(Permissions::from_mode(0o700)).tempdir_in(&self.dir)
-    }
-
     /// Adds a submission durably. Its id begins with the time, so ids have the order of the submissions.
-    pub fn add(&self, spec: &Spec, program: &Program) -> io::Result<Submission> {
-        let (_guard, draft) = self.draft(spec, program)?;
+    pub fn add(&self, spec: &Spec) -> Result<Submission> {
+        let (_guard, draft) = self.draft(spec)?;
+        // Only one of several simultaneous commands on this machine finds the name unused.
+        let lock = fs::File::create(self.dir.join(format!("lock-{}", files::host_name()?)))?;
+        lock.lock()?;
+        self.check_name(spec)?;
         let dir = self.dir.join(draft.id().replace(DRAFT, &format!("{}-", spec.submitted_at_ms)));
         fs::rename(&draft.dir, &dir)?;
         files::sync_parent(&dir)?;
         Ok(Submission { dir, ..draft })
+    }
+
+    /// Refuses a name that also stands for an active job.
+    ///
+    /// A name means only its latest submission. So that one must repeat the failed jobs of the previous array, or `--after`
+    /// would overlook them.
+    pub fn check_name(&self, new: &Spec) -> Result {
+        let refuse = |why| Err(JobError::Conflict(format!("{why}, or choose another name")));
+        let (name, is_new) = (&new.claim.name, |name: &str| !new.select(name).is_empty());
+        if let Some(old) = self.active(|job, old| is_new(job) || is_new(&old.name))?.pop() {
+            return refuse(format!("{} still waits or runs; stop it", old.spec.claim.name));
+        }
+        let old = match self.find(name) {
+            Err(JobError::NotFound(_)) => return Ok(()),
+            found => found?,
+        };
+        let mut failed = old.names_in(State::Failed).chain(old.names_in(State::Interrupted));
+        failed.find(|job| !is_new(job)).map_or(Ok(()), |job| {
+            refuse(format!(
+                "the new jobs would hide that {job} has failed; use `jobs {name} --retry`"
+            ))
+        })
     }
 
     pub(crate) fn ids(&self) -> io::Result<Vec<String>> {
@@ -77,16 +94,27 @@ impl Store {
         Ok(self.ids()?.iter().filter_map(|id| self.open(id)).collect())
     }
 
-    /// Returns the latest submission that has this name or a job with it, and the indexes of these jobs.
-    pub fn find(&self, name: &str) -> io::Result<Option<(Submission, Vec<u32>)>> {
-        for mut submission in self.ids()?.iter().rev().filter_map(|id| self.open(id)) {
-            let indexes = submission.spec.select(name);
+    /// Returns the latest submission that has this name or a job with it, with only the named jobs.
+    pub fn find(&self, name: &str) -> Result<Submission> {
+        let mut all = self.ids()?.into_iter().filter_map(|id| self.open(&id));
+        let found = all.rfind(|it| !it.spec.select(name).is_empty());
+        let mut found = found.ok_or_else(|| JobError::NotFound(name.into()))?;
+        found.refresh_jobs(&found.spec.select(name))?;
+        Ok(found)
+    }
+
+    /// Returns the active jobs that a filter selects, by their name and the claim of their submission.
+    pub fn active(&self, selects: impl Fn(&str, &v1::Claim) -> bool) -> Result<Vec<Submission>> {
+        let mut all = self.list()?;
+        for found in &mut all {
+            let mut indexes = found.spec.indexes();
+            indexes.retain(|index| selects(&found.spec.name_of(*index), &found.spec.claim));
             if !indexes.is_empty() {
-                submission.refresh_jobs(&indexes)?;
-                return Ok(Some((submission, indexes)));
+                found.refresh_jobs(&indexes)?;
+                found.jobs.retain(|_, job| job.state.is_active());
             }
         }
-        Ok(None)
+        Ok(all.into_iter().filter(Submission::is_active).collect())
     }
 
     /// Deletes the old submissions of one machine, and the drafts that its killed commands have left.
@@ -138,8 +166,9 @@ mod tests {
     fn only_old_ended_and_unneeded_submissions_of_this_machine_expire() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store { dir: dir.path().into() };
-        let add = |spec: Spec, state, age_hours| {
-            let mut added = store.add(&spec, &Program::default()).unwrap();
+        let add = |mut spec: Spec, state, age_hours| {
+            spec.claim.name = store.ids().unwrap().len().to_string();
+            let mut added = store.add(&spec).unwrap();
             added.set(0, state, "").unwrap();
             let records = fs::File::open(added.dir.join(RECORDS)).unwrap();
             let now = records.metadata().unwrap().modified().unwrap();
@@ -157,6 +186,27 @@ mod tests {
         ];
         kept.sort();
         store.expire("").unwrap();
-        assert_eq!(store.names().unwrap().into_iter().sorted().collect_vec(), kept);
+        let names = store.names().unwrap().into_iter().filter(|it| !it.starts_with("lock-"));
+        assert_eq!(names.sorted().collect_vec(), kept);
+    }
+
+    #[test]
+    fn reused_name_hides_neither_active_nor_failed_jobs() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store { dir: dir.path().into() };
+        let add = |name: &str, array: &str| {
+            let claim = v1::Claim { name: name.into(), ..Default::default() };
+            store.add(&Spec { claim, array: array.parse().ok(), ..Spec::default() })
+        };
+        let refusal = |name, array| add(name, array).err().unwrap().to_string();
+        let mut first = add("s", "1-3").unwrap();
+        assert!(
+            refusal("s", "4").contains("still waits") && refusal("s-2", "").contains("still waits")
+        );
+        for (index, state) in (1..).zip([State::Succeeded, State::Failed, State::Interrupted]) {
+            first.set(index, state, "").unwrap();
+        }
+        assert!(refusal("s", "2").contains("s-3") && refusal("s", "").contains("s-2"));
+        add("s", "2-3").unwrap();
     }
 }

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Seek as _, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use itertools::Itertools as _;
 use portwarden_proto::v1;
 use serde::{Deserialize, Serialize};
 
-use crate::array::Array;
+use crate::array::{ARRAY_UID, Array};
 use crate::files;
 use crate::program::Program;
 use crate::record::{Record, State};
@@ -79,15 +79,10 @@ impl Spec {
 
     /// The jobs that a name stands for: all, one or none.
     pub fn select(&self, name: &str) -> Vec<u32> {
-        match name.strip_prefix(&self.claim.name) {
-            Some("") => self.indexes(),
-            Some(suffix) => {
-                let index = suffix.strip_prefix('-').and_then(|index| index.parse().ok());
-                let exists = |index: &u32| self.array.iter().any(|it| it.indexes.contains(index));
-                Vec::from_iter(index.filter(|index| exists(index) && self.name_of(*index) == name))
-            }
-            None => Vec::new(),
-        }
+        let index = name.rsplit('-').next().and_then(|index| index.parse().ok());
+        let exists = |index: &u32| self.array.iter().any(|it| it.indexes.contains(index));
+        let job = index.filter(|index| exists(index) && self.name_of(*index) == name);
+        if name == self.claim.name { self.indexes() } else { Vec::from_iter(job) }
     }
 
     pub fn request(&self, index: u32) -> v1::AllocateRequest {
@@ -96,8 +91,9 @@ impl Spec {
         v1::AllocateRequest { claims, priority, preemptible, time_ms, ..Default::default() }
     }
 
-    pub fn last_index(&self) -> u32 {
-        self.indexes().pop().unwrap_or_default()
+    /// The number of jobs that may run at the same time.
+    pub fn throttle(&self) -> Option<usize> {
+        self.array.as_ref()?.throttle.map(usize::from)
     }
 
     pub fn state_after_interruption(&self) -> State {
@@ -114,24 +110,39 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// Fills an empty directory.
-    pub fn create(dir: &Path, spec: &Spec, program: &Program) -> io::Result<Submission> {
+    /// Fills an empty directory. The jobs get the command line and the environment of this process.
+    pub fn create(dir: &Path, spec: &Spec) -> io::Result<Submission> {
         fs::create_dir(dir.join(RECORDS))?;
-        files::create(&dir.join(PROGRAM), program)?;
+        files::create(&dir.join(PROGRAM), &Program::of_this_process()?)?;
         files::create(&dir.join(SPEC), spec)?;
         Submission::open(dir)
     }
 
     pub fn open(dir: &Path) -> io::Result<Submission> {
-        Ok(Submission {
-            dir: dir.into(),
-            spec: files::read(&dir.join(SPEC))?,
-            jobs: BTreeMap::new(),
-        })
+        let spec = files::read(&dir.join(SPEC))?;
+        Ok(Submission { dir: dir.into(), spec, jobs: BTreeMap::new() })
     }
 
     pub fn id(&self) -> String {
         self.dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    /// The uids of all requests of this submission begin with this text.
+    pub(crate) fn uid_prefix(&self) -> String {
+        format!("{}{}:", if self.spec.array.is_some() { ARRAY_UID } else { "job:" }, self.id())
+    }
+
+    pub(crate) fn owns(&self, uid: &str) -> bool {
+        uid.starts_with(&self.uid_prefix())
+    }
+
+    /// The indexes of the jobs that were read.
+    pub fn indexes(&self) -> Vec<u32> {
+        self.jobs.keys().copied().collect()
+    }
+
+    pub fn names_in(&self, state: State) -> impl Iterator<Item = String> {
+        self.in_state(state).into_iter().map(|index| self.spec.name_of(index))
     }
 
     pub fn program(&self) -> io::Result<Program> {
@@ -191,7 +202,7 @@ impl Submission {
         for index in self.in_state(State::Running) {
             if let Some(start) = self.jobs[&index].running()
                 && workers.contains(&start.worker)
-                && !start.is_alive()?
+                && start.is_alive()? == Some(false)
             {
                 let why = format!("{} has rebooted, or the job's `run` was killed", start.worker);
                 if self.set(index, self.spec.state_after_interruption(), &why)? {
@@ -209,6 +220,18 @@ impl Submission {
     pub fn open_log(&self, index: u32) -> io::Result<File> {
         let file = self.log_file(index);
         File::options().append(true).create(true).mode(0o600).open(&file).map_err(files::at(&file))
+    }
+
+    /// Copies the output of a job from an offset on, and returns the number of bytes.
+    pub fn copy_log(&self, index: u32, offset: u64, to: &mut impl Write) -> io::Result<u64> {
+        // An NFS client sees new files after it has opened their directory, and new data after it has opened the file.
+        self.dir.read_dir()?;
+        let mut file = match File::open(self.log_file(index)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+            opened => opened?,
+        };
+        file.seek(io::SeekFrom::Start(offset))?;
+        io::copy(&mut file, to)
     }
 
     /// Appends a message to the output of a job that does not run.
@@ -230,8 +253,7 @@ mod tests {
         for [first, second] in [[State::Running, State::Waiting], [State::Waiting, State::Running]]
         {
             let dir = tempfile::tempdir().unwrap();
-            let mut winner =
-                Submission::create(dir.path(), &Spec::default(), &Program::default()).unwrap();
+            let mut winner = Submission::create(dir.path(), &Spec::default()).unwrap();
             let mut loser = Submission::open(dir.path()).unwrap();
             winner.refresh().unwrap();
             loser.refresh().unwrap();

@@ -180,7 +180,8 @@ fn each_job_runs_once_despite_a_cut_connection_a_killed_leader_and_a_reboot() {
         [ $n = 3 ] && kill -9 $(ps -o ppid= -p $(ps -o sid= -p $$)) && echo yes >cut";
     first.sh("alice", &format!("echo '{cut}' >.ssh/rc")).ok();
     for user in USERS {
-        let submit = format!("submit sweep --gpus 1 --array 1-{count} --anywhere -- {JOB}");
+        let submit =
+            format!("submit sweep --gpus 1 --array 1-{count} --anywhere --timeout 3m -- {JOB}");
         assert_eq!(first.cli(user, &submit).stdout(), format!("{user}/sweep\n"));
     }
     let starts = |machine: &Machine| USERS.map(|user| machine.lines(user, "starts"));
@@ -257,11 +258,15 @@ fn jobs_and_their_names_belong_to_their_user() {
     machine.sh("alice", "touch go").ok();
     machine.wait_for_states("sweep eval", "stopped stopped succeeded stopped failed");
     machine.sh("alice", "test ! -e evaluated").ok();
+    alice("jobs sweep --retry").ok();
+    machine.wait_for_states("sweep", "stopped stopped succeeded stopped");
+    alice("jobs sweep eval --retry=stopped,failed").ok();
+    machine.wait_for_states("sweep eval", &["succeeded"; 5].join(" "));
 
     alice(
         "submit again --requeue --gpus 1 -- sh -c '[ -e pid ] && exit 7; echo $PPID >pid; sleep 300'").ok();
     let run = wait_for("the first start", || machine.lines("alice", "pid").pop());
-    machine.sh("alice", &format!("kill {run}")).ok();
+    machine.sh("alice", &format!("kill -HUP {run}")).ok();
     machine.wait_for_states("again", "failed");
     let logs = alice("logs again --follow");
     assert_eq!((logs.code(), logs.stdout().matches("alice/again on").count()), (7, 2));
@@ -285,14 +290,31 @@ fn program_on_another_machine_has_its_environment_pipes_signals_and_exit_code() 
     assert_eq!(run.ended(), 9, "{}", run.stderr());
 
     second.cli("alice", "submit --anywhere --gpus 1 -- true").refused(1, "joined as a worker");
+    let denied = first.cli("alice", "submit --anywhere --priority 9 --gpus 1 -- true").stderr();
+    assert!(denied.contains("--max-priority") && !denied.contains("joined"), "{denied}");
     first.sh("alice", &format!("cd /tmp; portwarden {RUN} true")).refused(4, "does not share /tmp");
     first.sh("bob", &format!("rm .ssh/known_hosts; portwarden {RUN} true")).refused(4, "Host key");
 
     // The jobs avoid a machine that would kill them, until that has changed.
     second.sh("root", "echo KillUserProcesses=yes >/etc/systemd/logind.conf").ok();
-    let submit = first.cli("alice", &format!("submit --anywhere --gpus 2 --array 1-2 -- {JOB}"));
+    let submit = first
+        .cli("alice", &format!("submit --timeout 3m --anywhere --gpus 2 --array 1-2 -- {JOB}"));
     assert!(submit.stderr().contains("cannot use w2: a logout kills"), "{}", submit.stderr());
     first.wait_for_states("", "running waiting");
     second.sh("root", "rm /etc/systemd/logind.conf").ok();
     first.wait_for_states("", "running running");
+}
+
+#[test]
+#[ignore = "needs root, ip and sshd"]
+fn submit_and_stop_wait_for_neither_a_hanging_machine_nor_the_scheduler() {
+    let (_switch, [first, _second]) = Machine::cluster(&["worker"]);
+    first.sh("alice", "echo 'sleep 600' >.ssh/rc").ok();
+    let submit = first.cli("alice", "submit job --worker w2 --gpus 1 -- true");
+    assert!(submit.stderr().contains("w2 may be unusable"), "{}", submit.stderr());
+    wait_for("the grant", || (first.cli("alice", "get job").code() == 0).then_some(()));
+    // The scheduler is the only orphan of this user on the machine.
+    first.sh("alice", "kill -9 $(ps -o pid= --ppid 1 -o user= | sed -n s/alice//p)").ok();
+    assert_eq!(first.cli("alice", "stop job --wait 0s").stdout(), "stopped alice/job\n");
+    assert_eq!(first.cli("alice", "get alice/job").code(), 3);
 }

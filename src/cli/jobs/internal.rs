@@ -1,31 +1,25 @@
 //! The processes that submitted jobs consist of: the scheduler, and the receiver and the executor of an order.
 
-use std::ffi::OsString;
-use std::io;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow};
 use clap::Parser;
 use portwarden_agent::host::signals::Signals;
 use portwarden_agent::run::{Grant, Job, RunError, check_executable, check_host, run_in};
-use portwarden_jobs::{Action, Order, Record, Service, Start, State, Submission, accept, schedule};
+use portwarden_jobs::{
+    Action, INDEX, Order, Service, State, Submission, accept, schedule, with_index,
+};
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1;
-use rustix::process::{Pid, Signal, kill_process};
 use tracing::warn;
 
-use crate::account;
 use crate::anywhere::host;
 use crate::error::{self, usage};
 use crate::globals::Globals;
 use crate::output::Format;
 use crate::run::{start_log, to_exit_code, to_job};
-use crate::submit::{self, INDEX};
-
-/// The delay between two attempts to record the end of a job, for example on a full disk.
-const RECORD_DELAY: Duration = Duration::from_secs(10);
+use crate::{account, submit};
 
 // The stored command line of a job.
 #[derive(Parser)]
@@ -73,13 +67,7 @@ async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
         }
         Action::Signal(number) => {
             submission.refresh()?;
-            if let Some(start) = submission.jobs[&0].running()
-                && let Some((pid, signal)) =
-                    Pid::from_raw(start.pid).zip(Signal::from_named_raw(*number))
-                && start.is_alive()?
-            {
-                kill_process(pid, signal)?;
-            }
+            submission.jobs[&0].running().map_or(Ok(()), |start| start.signal(*number))?;
         }
         &Action::Start { index, version, ref held } => {
             let mut job = load_job(&submission, &order, &globals)?;
@@ -92,15 +80,15 @@ async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
                 (!submission.spec.is_attached).then(|| submission.open_log(index)).transpose()?;
             let grant = Grant::take_over(&client, held, check_host().await?, job.lease_ttl).await?;
             let mut signals = Signals::listen()?;
-            record_start(&mut submission, index, version, held)?;
+            submission.start(index, version, held)?;
             log.iter().try_for_each(|log| accept(Some(log)))?;
             let ended = run_in(client.clone(), host(), &job, &mut signals, grant).await;
-            let signal = signals.last_termination().map(|received| received.signal);
-            let is_terminated = log.is_some() && signal == Some(Signal::TERM);
-            let end = describe_end(&submission, ended, is_terminated);
+            // At the end of a session, systemd sends SIGHUP after SIGTERM.
+            let is_terminated = log.is_some() && signals.last_termination().is_some();
+            let (state, reason, code) = describe_end(&submission, ended, is_terminated);
             // On NFS, this lets `logs` see all output before the end. The end is also recorded after an error.
             let _ = log.map(|log| log.sync_data());
-            return record_end(&mut submission, index, held, end).await;
+            return Ok(submission.end(index, state, &reason, code).await?);
         }
     }
     Ok(accept(None)?)
@@ -123,21 +111,6 @@ fn load_job(submission: &Submission, order: &Order, globals: &Globals) -> anyhow
     Ok(job)
 }
 
-fn record_start(
-    submission: &mut Submission,
-    index: u32,
-    version: u32,
-    held: &v1::Allocation,
-) -> anyhow::Result<()> {
-    submission.refresh_jobs(&[index])?;
-    let record = &submission.jobs[&index];
-    let start = Some(Start::by_this_process(held)?);
-    let next = Record { start, ..record.next(State::Running, "") };
-    let is_stored = record.version == version && submission.advance(index, next)?;
-    ensure!(is_stored, "the start was withdrawn");
-    Ok(())
-}
-
 /// Prints the error of `run`, if there is one. Returns the state of the job, the reason, and the exit code of `run`.
 fn describe_end(
     submission: &Submission,
@@ -148,7 +121,7 @@ fn describe_end(
     let (state, reason) = match &ended {
         Err(RunError::Requested(why) | RunError::Gone(why)) => (State::Stopped, why.clone()),
         Err(RunError::Preempted(why)) => (interrupted, why.clone()),
-        _ if is_terminated => (interrupted, "SIGTERM, for example from a shutdown".into()),
+        _ if is_terminated => (interrupted, "a signal, for example from a shutdown".into()),
         Ok(0) => (State::Succeeded, String::new()),
         Ok(_) => (State::Failed, String::new()),
         Err(error) => (State::Failed, error.to_string()),
@@ -158,54 +131,8 @@ fn describe_end(
         error::exit_code(&error)
     });
     if state != State::Succeeded && !submission.spec.is_attached {
-        let cause = if is_terminated { " after SIGTERM" } else { "" };
+        let cause = if is_terminated { " after a signal" } else { "" };
         warn!("the job has ended with exit code {code}{cause}");
     }
     (state, reason, code)
-}
-
-/// Records the end of a job. `stop` may have recorded it first, without the exit code.
-async fn record_end(
-    submission: &mut Submission,
-    index: u32,
-    held: &v1::Allocation,
-    (state, reason, code): (State, String, u8),
-) -> anyhow::Result<()> {
-    loop {
-        let record = &submission.jobs[&index];
-        if !record.has_started_in(held) || record.state == State::Waiting {
-            return Ok(());
-        }
-        let next = Record { exit_code: Some(code), ..record.next(state, &reason) };
-        match submission.advance(index, next) {
-            Ok(true) => return Ok(()),
-            Ok(false) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(error.into()),
-            Err(error) => {
-                warn!("cannot record the end of the job yet: {error}");
-                tokio::time::sleep(RECORD_DELAY).await;
-            }
-        }
-    }
-}
-
-/// Replaces the placeholder for the index, except in a shell's `${i}`.
-fn with_index(word: &OsString, index: u32) -> OsString {
-    let mut filled = Vec::new();
-    for &byte in word.as_bytes() {
-        filled.push(byte);
-        if let Some(before) = filled.strip_suffix(INDEX.as_bytes()).filter(|it| !it.ends_with(b"$"))
-        {
-            filled.splice(before.len().., index.to_string().into_bytes());
-        }
-    }
-    OsString::from_vec(filled)
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn index_is_replaced_except_in_a_shell_variable() {
-        assert_eq!(super::with_index(&"{i}/{port}-{i} ${i}".into(), 12), "12/{port}-12 ${i}");
-    }
 }

@@ -1,0 +1,163 @@
+//! Compares the records of jobs with the cluster.
+//!
+//! A record is only the last state that a process has written, and the machine of that process may be down. So a job
+//! certainly runs only while the cluster has its allocation, and has a live scheduler only while it is in the queue.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use itertools::Itertools as _;
+use portwarden_client::Client;
+use portwarden_proto::v1;
+use serde::Serialize;
+
+use crate::error::Result;
+use crate::files::now_ms;
+use crate::record::{Record, State};
+use crate::submission::{Spec, Submission};
+
+/// The user's allocations by name.
+pub type Held = BTreeMap<String, v1::Allocation>;
+/// The user's waiting requests by name.
+pub type Queue = BTreeMap<String, v1::WaitingRequest>;
+
+pub async fn read_held(client: &Client, prefix: &str) -> Result<Held> {
+    let request = v1::ListRequest { name_prefix: prefix.into(), mine: true, ..Default::default() };
+    let listing = client.list(request).await?;
+    client.record_revision(listing.revision);
+    Ok(listing.items.into_iter().map(|held| (held.name.clone(), held)).collect())
+}
+
+pub async fn read_queue(client: &Client, prefix: &str) -> Result<Queue> {
+    let request = v1::ListQueueRequest { name_prefix: prefix.into(), ..Default::default() };
+    Ok(client.queue(request).await?.items.into_iter().map(|it| (it.name().into(), it)).collect())
+}
+
+/// One job, and its JSON in `portwarden jobs`.
+#[derive(Serialize)]
+pub struct Status {
+    pub name: String,
+    pub state: State,
+    /// The job was running, and may have ended since.
+    pub stale: bool,
+    pub worker: Option<String>,
+    pub exit_code: Option<u8>,
+    pub reason: Option<String>,
+    pub array: Option<String>,
+    pub submitted_on: String,
+    pub submitted_at_ms: u64,
+    started_at_ms: Option<u64>,
+    /// The time at which the end was recorded. After a reboot, that is later than the end.
+    ended_at_ms: Option<u64>,
+    /// The run time, if it is known.
+    pub elapsed_ms: Option<u64>,
+    pub log: PathBuf,
+}
+
+/// The cluster, as a command has read it. Both listings are empty if the cluster is unreachable.
+#[derive(Default)]
+pub struct View {
+    /// The worker of the command's machine.
+    pub here: String,
+    pub queue: Queue,
+    pub held: Held,
+}
+
+impl View {
+    pub fn status(&self, submission: &Submission, index: u32) -> Status {
+        let (spec, record) = (&submission.spec, &submission.jobs[&index]);
+        let (name, waits) = (spec.name_of(index), record.state == State::Waiting);
+        let unconfirmed = record.unconfirmed(self.held.get(&name));
+        let reason = match unconfirmed {
+            Some(start) => format!("outcome unknown: no contact with the job on {}", start.worker),
+            None if waits => self.explain_wait(&name, spec, record),
+            None => record.reason.clone(),
+        };
+        let start = record.start.as_ref().filter(|_| !waits);
+        // Only the job's own `run` records an exit code, and with it the true time of the end.
+        let until_ms = match record.state {
+            State::Running => unconfirmed.is_none().then(now_ms),
+            _ => record.exit_code.map(|_| record.at_ms),
+        };
+        Status {
+            name,
+            state: record.state,
+            stale: unconfirmed.is_some(),
+            worker: start.map(|start| start.worker.clone()),
+            exit_code: record.exit_code.filter(|_| !waits),
+            reason: Some(reason).filter(|reason| !reason.is_empty()),
+            array: spec.array.as_ref().map(|_| spec.claim.name.clone()),
+            submitted_on: spec.origin.clone(),
+            submitted_at_ms: spec.submitted_at_ms,
+            started_at_ms: start.map(|start| start.at_ms),
+            ended_at_ms: (!record.state.is_active()).then_some(record.at_ms),
+            elapsed_ms: start.zip(until_ms).map(|(start, ms)| ms.saturating_sub(start.at_ms)),
+            log: submission.log_file(index),
+        }
+    }
+
+    fn explain_wait(&self, name: &str, spec: &Spec, record: &Record) -> String {
+        let after = spec.after.iter().map(|it| &it.name).join(", ");
+        let why = match (self.queue.get(name), self.held.get(name), spec.throttle()) {
+            (Some(request), ..) => return request.reason.clone(),
+            (_, Some(it), _) if record.has_started_in(it) => "its last allocation is ending".into(),
+            (_, Some(held), _) => format!("granted on {}", held.worker),
+            _ if !record.reason.is_empty() => record.reason.clone(),
+            _ if !after.is_empty() => format!("starts after {after}"),
+            (.., Some(throttle)) => format!("{throttle} may run at a time"),
+            _ => "not seen in the queue".into(),
+        };
+        match &spec.origin {
+            origin if *origin == self.here => why,
+            origin => format!("{why}; after a reboot of {origin}, run `portwarden jobs` there"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::Start;
+
+    fn status(record: &Record, held: Option<(v1::Phase, &str)>) -> Status {
+        let held = held.map(|(phase, uid)| {
+            (
+                String::new(),
+                v1::Allocation { phase: phase.into(), uid: uid.into(), ..Default::default() },
+            )
+        });
+        let view = View { here: "other".into(), held: Held::from_iter(held), ..View::default() };
+        view.status(&Submission { jobs: [(0, record.clone())].into(), ..Default::default() }, 0)
+    }
+
+    fn running() -> Record {
+        let start = Start::by_this_process(&v1::Allocation::default()).ok();
+        Record { start, ..Record::default().next(State::Running, "") }
+    }
+
+    #[test]
+    fn running_job_is_stale_without_its_live_allocation() {
+        for (held, stale) in [
+            (Some((v1::Phase::Bound, "")), false),
+            (Some((v1::Phase::Bound, "other uid")), true),
+            (Some((v1::Phase::Lingering, "")), true),
+            (None, true),
+        ] {
+            let status = status(&running(), held);
+            assert_eq!((status.stale, status.elapsed_ms.is_none()), (stale, stale), "{held:?}");
+        }
+    }
+
+    #[test]
+    fn run_time_is_unknown_if_another_process_has_recorded_the_end() {
+        let ended = running().next(State::Interrupted, "");
+        assert_eq!(status(&ended, None).elapsed_ms, None);
+        assert!(status(&Record { exit_code: Some(143), ..ended }, None).elapsed_ms.is_some());
+    }
+
+    #[test]
+    fn grant_does_not_prove_that_the_scheduler_runs() {
+        let status = status(&Record::default(), Some((v1::Phase::Reserved, "")));
+        assert!(status.reason.unwrap().contains("after a reboot"));
+    }
+}
