@@ -50,10 +50,9 @@ pub async fn plan(globals: &Globals, job: &Job, anywhere: bool) -> anyhow::Resul
 
 /// Checks that the caller may use the other machines, and that the job can start.
 pub async fn check(client: &Client, globals: &Globals, plan: &mut Plan) -> anyhow::Result<()> {
-    // This request has no priority, time limit or name of the user, for which the cluster could also deny it.
-    let trial = v1::Claim { name: client.new_uid(), ..plan.spec.claim.clone() };
+    // This request has neither a priority nor a time limit, for which the cluster could also deny it.
     if !plan.remote.is_empty()
-        && let Err(error) = client.allocate_dry_run(vec![trial]).await
+        && let Err(error) = client.allocate_dry_run(vec![plan.spec.claim.clone()]).await
         && error.code() == Some(Code::PermissionDenied)
     {
         anyhow::bail!("{error}; a machine that has joined as a worker cannot use others");

@@ -6,7 +6,7 @@
 //! A cluster can also use certificates from elsewhere. `src/net/tls/principal.rs` describes their fields.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -29,19 +29,13 @@ use super::{output, parse};
 /// Maximum of `--days`.
 const DAYS_MAX: u32 = 36_500;
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden certs init
   portwarden certs node node1 10.0.0.1 node1.example.com
   portwarden certs client alice --role admin
   portwarden certs revoke alice")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     #[command(flatten)]
     Create(Create),
     /// List the certificates of machines, and the revoked names
@@ -65,7 +59,7 @@ remove` removes a whole machine.")]
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Create {
+pub enum Create {
     /// Create the certificate authority (CA), which signs all other certificates
     #[command(after_long_help = "Examples:
   portwarden certs init
@@ -99,7 +93,7 @@ report only its own worker, which has the name of the certificate unless you set
 }
 
 #[derive(Debug, clap::Args)]
-struct Files {
+pub struct Files {
     /// Directory of the certificates and keys
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
@@ -112,7 +106,7 @@ struct Files {
 }
 
 #[derive(Debug, clap::Args)]
-struct Node {
+pub struct Node {
     /// Name of the node, which is also the name of its files
     #[arg(value_parser = parse::certificate_name)]
     name: String,
@@ -124,7 +118,7 @@ struct Node {
 }
 
 #[derive(Debug, clap::Args)]
-struct Client {
+pub struct Client {
     /// Name of the client, which is also the name of its files
     #[arg(value_parser = parse::certificate_name)]
     name: String,
@@ -160,13 +154,13 @@ impl ScopeFlags {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    match args.command {
-        Command::Create(command) => create(command, &globals),
-        Command::List => {
+    match args {
+        Args::Create(command) => create(command, &globals),
+        Args::List => {
             let certificates = globals.client()?.certificates().await?;
             output::print(globals.output, &certificates, || table(&certificates, globals.output))
         }
-        Command::Revoke { name } => revoke(&name, &globals).await,
+        Args::Revoke { name } => revoke(&name, &globals).await,
     }
 }
 
@@ -287,8 +281,10 @@ fn write_pair(
     let now = Duration::from_millis(wall_clock_ms());
     let lifetime = files.days.map_or(lifetime, |days| parse::DAY * days);
     let (cert, key) = create(now, lifetime).map_err(|error| usage(error.to_string()))?;
-    write(&key_path, &key, 0o600, files.force)?;
-    write(&cert_path, &cert, 0o644, files.force)?;
+    for (path, text, mode) in [(&key_path, key, 0o600), (&cert_path, cert, 0o644)] {
+        let written = write_file(path, &text, mode, files.force);
+        written.with_context(|| format!("cannot write {}", path.display()))?;
+    }
     Ok(Written {
         name: name.into(),
         ca: files.dir.join("ca.crt"),
@@ -296,10 +292,4 @@ fn write_pair(
         key: key_path,
         expires_at_ms: parse::ms(now + lifetime),
     })
-}
-
-/// Writes a file, see [`write_file`].
-fn write(path: &Path, text: &str, mode: u32, replace: bool) -> anyhow::Result<()> {
-    let written = write_file(path, text, mode, replace);
-    written.with_context(|| format!("cannot write {}", path.display()))
 }

@@ -1,6 +1,5 @@
 //! `portwarden dev`: runs a cluster in one process, for development and first experiments.
 
-use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use portwarden_client::{Client, Options};
 use portwarden_machine::dev::Cluster;
 use portwarden_machine::sample::{self, Sample};
@@ -8,9 +7,9 @@ use portwarden_machine::service::stop_signals;
 use portwarden_machine::{Settings, paths};
 
 use super::globals::Globals;
-use super::output;
 use super::settings::{refused_by, with_variable};
 use super::ui::Console;
+use super::{output, parse};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -33,8 +32,7 @@ at each start with the same data."
 )]
 pub struct Args {
     /// Number of nodes
-    #[arg(long, default_value = "3")]
-    #[arg(value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|n| n.parse::<u16>()))]
+    #[arg(long, default_value = "3", value_parser = parse::choice(["1", "3", "5"], [1_u16, 3, 5]))]
     nodes: u16,
     /// Serve the web console of a busy, invented fleet; uses free ports, and a temporary directory in place of
     /// --data-dir

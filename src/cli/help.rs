@@ -73,8 +73,7 @@ fn root_pages(program: &Command, groups: &[Group]) -> (String, String) {
         }
         if !named.is_empty() {
             let names = named.iter().map(Command::get_name).join(", ");
-            let also = if described.is_empty() { "" } else { "and also " };
-            let _ = writeln!(text, "  {also}{literal}{names}{literal:#}");
+            let _ = writeln!(text, "  {literal}{names}{literal:#}");
         }
         text
     };

@@ -2,7 +2,6 @@
 
 use std::num::NonZero;
 
-use clap::ValueEnum;
 use itertools::Itertools as _;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Timestamp, civil};
@@ -68,8 +67,9 @@ pub struct Args {
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
     /// Show GPU hours and waiting times; one row for each owner, worker or program
-    #[arg(long, value_enum, value_name = "BY", hide_possible_values = true)]
-    sum: Option<By>,
+    #[arg(long, value_name = "BY", hide_possible_values = true)]
+    #[arg(value_parser = parse::choice(["owner", "worker", "program"], [Group::Owner, Group::Worker, Group::Program]))]
+    sum: Option<Group>,
     /// Show at most this many allocations
     #[arg(
         long,
@@ -80,13 +80,6 @@ pub struct Args {
         help_heading = "Advanced"
     )]
     limit: u32,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum By {
-    Owner,
-    Worker,
-    Program,
 }
 
 json_objects! {
@@ -146,14 +139,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         }
     }
     let (is_empty, gaps) = match args.sum {
-        Some(by) => {
-            let (group, title) = match by {
-                By::Owner => (Group::Owner, "OWNER"),
-                By::Worker => (Group::Worker, "WORKER"),
-                By::Program => (Group::Program, "PROGRAM"),
-            };
+        Some(group) => {
             let found = client.history_sums(filter, group).await?;
-            print_sums(format, title, &found.items)?;
+            print_sums(format, group.as_str_name(), &found.items)?;
             (found.items.is_empty(), found.gaps)
         }
         None => {

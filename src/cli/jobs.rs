@@ -4,7 +4,6 @@ mod internal;
 
 use std::path::PathBuf;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use itertools::Itertools as _;
 use portwarden_jobs::{
     State, Status, Submission, View, free_elsewhere, read_held, read_queue, resume,
@@ -14,7 +13,7 @@ use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name, Optional, Remark, Wide};
 use super::layout::Table;
-use super::{account, output};
+use super::{account, output, parse};
 
 /// The states from which a job can be submitted again. The first two are the default.
 const RETRIED: [&str; 3] = ["failed", "interrupted", "stopped"];
@@ -39,7 +38,7 @@ pub struct Args {
     /// Submit the failed and interrupted ones again; or those in these states, as with --retry=stopped
     #[arg(long, value_name = "STATE", requires = "names", value_delimiter = ',')]
     #[arg(num_args = 0.., require_equals = true, default_missing_values = &RETRIED[..2])]
-    #[arg(value_parser = PossibleValuesParser::new(RETRIED).try_map(|it| it.parse::<State>()))]
+    #[arg(value_parser = parse::choice(RETRIED, [State::Failed, State::Interrupted, State::Stopped]))]
     retry: Vec<State>,
     /// Run a background process of the jobs; only portwarden itself passes this flag
     #[arg(long, num_args = 2, value_names = ["ROLE", "FILE"], help_heading = "Advanced")]

@@ -14,17 +14,11 @@ use super::globals::Globals;
 use super::token::Secret;
 use super::{output, parse};
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden join-token create
   portwarden join-token create --ttl 10m --file join.token")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// Create a token with which other machines can join
     Create(Create),
 }
@@ -41,7 +35,7 @@ Any machine of the cluster can create the token, and --join can name any of
 them. Until a token with the role node expires, everybody who has it can become
 an admin of the cluster. `portwarden token revoke` ends it earlier. Machines that
 have joined by then stay.")]
-struct Create {
+pub struct Create {
     /// Role of the machines that join
     #[arg(long, value_enum, default_value_t)]
     role: MachineRole,
@@ -66,7 +60,7 @@ enum MachineRole {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let Command::Create(Create { role, take_over, ttl, file }) = args.command;
+    let Args::Create(Create { role, take_over, ttl, file }) = args;
     if take_over.is_some() && matches!(role, MachineRole::Node) {
         return Err(usage("--take-over needs --role worker"));
     }

@@ -21,7 +21,7 @@ use super::layout::Table;
 use super::output::Format;
 use super::{output, parse};
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden lease grant --ttl 30s
   portwarden lease keep-alive 7
@@ -29,13 +29,7 @@ use super::{output, parse};
 
 When a lease ends, its allocations are released. On a worker with an agent they
 first become LINGERING, until the agent reports that the instances have ended.")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// Create a lease
     Grant(Grant),
     /// Show a lease and the allocations on it
@@ -65,14 +59,14 @@ The command also succeeds if the lease has ended already.")]
 
 The lease ends when it has not been renewed for this time. Renew it with
 `portwarden lease keep-alive`.")]
-struct Grant {
+pub struct Grant {
     /// Time to live: the lease ends if it is not renewed for this long (1s to 24h)
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     ttl: Duration,
 }
 
 #[derive(Debug, clap::Args)]
-struct Named {
+pub struct Named {
     /// Id of the lease
     #[arg(value_parser = parse::id())]
     id: u64,
@@ -86,7 +80,7 @@ struct Named {
 
 SIGTERM or Ctrl-C stops the command with exit code 0. The leases then end after
 their TTL. Exit code 3: one of the leases has ended.")]
-struct KeepAlive {
+pub struct KeepAlive {
     /// Ids of the leases
     #[arg(required = true, value_parser = parse::id())]
     ids: Vec<u64>,
@@ -97,16 +91,16 @@ struct KeepAlive {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    match args.command {
-        Command::Grant(Grant { ttl }) => {
+    match args {
+        Args::Grant(Grant { ttl }) => {
             let granted = client.lease_grant(ttl).await?;
             let lease = granted.lease.unwrap_or_default();
             output::print(globals.output, &lease, || table([&lease], globals.output))
         }
-        Command::Get(Named { id }) => get(&client, id, globals.output).await,
-        Command::KeepAlive(args) => keep_alive(client, args, &globals).await,
-        Command::Revoke(Named { id }) => revoke(&client, id, globals.output).await,
-        Command::List => {
+        Args::Get(Named { id }) => get(&client, id, globals.output).await,
+        Args::KeepAlive(args) => keep_alive(client, args, &globals).await,
+        Args::Revoke(Named { id }) => revoke(&client, id, globals.output).await,
+        Args::List => {
             let leases = client.lease_list(v1::ListLeasesRequest::default()).await?.items;
             output::print(globals.output, &leases, || table(&leases, globals.output))
         }

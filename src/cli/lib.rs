@@ -1,6 +1,6 @@
 //! The command line interface of the `portwarden` binary.
 //!
-//! Each subcommand has its own file with two items: a struct `Args`, whose doc comments are the help texts of
+//! Each subcommand has its own file with two items: a type `Args`, whose doc comments are the help texts of
 //! the flags, and a function `run`, which executes the subcommand. Most subcommands
 //! are thin: they parse flags into a request, send it with [`portwarden_client::Client`], and print the response.
 //!
@@ -130,7 +130,7 @@ Examples:
 /// With `defer`, clap builds only the flags of the chosen subcommand. A doc comment on a struct of flags would then
 /// replace the description of the subcommand, so these structs have plain comments.
 macro_rules! commands {
-    ($($group:ident $title:literal { $(#[$about:meta] $name:ident: $module:ident,)* })*) => {
+    ($($group:ident $title:literal { $($(#[$about:meta])+ $name:ident: $module:ident,)* })*) => {
         #[derive(Debug, Subcommand)]
         pub enum Command {
             $(#[command(flatten)] $group($group),)*
@@ -139,7 +139,7 @@ macro_rules! commands {
         $(#[derive(Debug, Subcommand)]
         #[command(defer = true)]
         pub enum $group {
-            $(#[$about] $name(Box<$module::Args>),)*
+            $($(#[$about])+ $name(Box<$module::Args>),)*
         })*
 
         fn groups() -> Vec<Group> {
@@ -192,6 +192,7 @@ commands! {
         /// Show one allocation
         Get: get,
         /// Show and limit what each user can hold
+        #[command(subcommand)]
         Quota: quota,
         /// Allocate the ports and GPUs that a running process uses
         Adopt: adopt,
@@ -212,6 +213,7 @@ commands! {
         /// Replace an allocated port that another program uses
         ReportConflict: report_conflict,
         /// Manage leases, which release allocations when they expire
+        #[command(subcommand)]
         Lease: lease,
         /// Move an allocation to another lease
         Attach: attach,
@@ -226,16 +228,22 @@ commands! {
         /// Run the agent that reports a worker's ports and GPUs
         Agent: agent,
         /// Manage workers: the machines that run the instances
+        #[command(subcommand)]
         Worker: worker,
         /// Show and change the nodes of the cluster
+        #[command(subcommand)]
         Member: member,
         /// Add machines to the cluster that `up` has started
+        #[command(subcommand)]
         JoinToken: join_token,
         /// Create and revoke certificates
+        #[command(subcommand)]
         Certs: certs,
         /// Manage access tokens, for clients without a certificate
+        #[command(subcommand)]
         Token: token,
         /// Save, inspect and restore backups
+        #[command(subcommand)]
         Snapshot: snapshot,
         /// Rebuild a cluster from one node after the quorum is lost
         Recover: recover,

@@ -1,8 +1,8 @@
 //! `portwarden list`: lists allocations. `release`, `stop` and `update` use the same selection.
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
+use portwarden_proto::v1::Phase::{Bound, Lingering, Reserved};
 use portwarden_table::{Selector, WorkerName};
 
 use super::globals::Globals;
@@ -53,7 +53,8 @@ pub(super) struct Selection {
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
     /// Only allocations in this phase
-    #[arg(long, value_parser = phase(), ignore_case = true)]
+    #[arg(long, ignore_case = true)]
+    #[arg(value_parser = parse::choice(["RESERVED", "BOUND", "LINGERING"], [Reserved, Bound, Lingering]))]
     phase: Option<v1::Phase>,
     /// Only allocations whose names have this prefix
     #[arg(long)]
@@ -65,11 +66,6 @@ pub(super) struct Selection {
 
 /// The names of the flags of [`Selection`], for clap's rules on conflicting flags.
 pub(super) const SELECTION: [&str; 5] = ["worker", "selector", "phase", "prefix", "port"];
-
-fn phase() -> impl TypedValueParser<Value = v1::Phase> {
-    let names = PossibleValuesParser::new(["RESERVED", "BOUND", "LINGERING"]);
-    names.map(|name| v1::Phase::from_str_name(&name.to_uppercase()).unwrap_or_default())
-}
 
 impl Selection {
     /// Returns the selected requests that the caller can change, by position. They have neither a phase nor ports yet.
@@ -111,11 +107,9 @@ impl Selection {
         let labels =
             claim.labels.iter().filter_map(|(key, value)| key.parse().ok().zip(value.parse().ok()));
         let selector = Selector::parse(self.selector.as_deref().unwrap_or_default());
+        let worker = self.worker.clone().map(v1::claim::Placement::Worker);
         (self.phase, self.port) == (None, None)
-            && self
-                .worker
-                .clone()
-                .is_none_or(|it| claim.placement == Some(v1::claim::Placement::Worker(it)))
+            && (worker.is_none() || worker == claim.placement)
             && name.starts_with(self.prefix.as_deref().unwrap_or_default())
             && selector.is_ok_and(|selector| selector.matches(&labels.collect()))
     }

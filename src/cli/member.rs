@@ -18,7 +18,7 @@ use super::globals::Globals;
 use super::worker::{still_held, wait_until_empty};
 use super::{output, parse};
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden member list
   portwarden member add 4 --peer 10.0.0.4:7701 --client 10.0.0.4:7601
@@ -31,13 +31,7 @@ To add a node, start it with `portwarden serve --id 4 --join HOST:PORT`. It
 joins as a learner, and votes after `member promote`. `member add` is optional:
 it lists the node as pending until it joins. The id of a removed node cannot be
 used again.")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// List the nodes of the cluster
     #[command(after_long_help = "Examples:
   portwarden member list
@@ -128,7 +122,7 @@ never removed.")]
 }
 
 #[derive(Debug, clap::Args)]
-struct Id {
+pub struct Id {
     /// Name or id of the member
     #[arg(value_parser = target)]
     member: Target,
@@ -136,7 +130,7 @@ struct Id {
 
 /// A member on the command line. A number is always an id.
 #[derive(Debug, Clone)]
-enum Target {
+pub enum Target {
     Id(u64),
     Name(String),
 }
@@ -166,8 +160,8 @@ impl Target {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let members = match args.command {
-        Command::List => {
+    let members = match args {
+        Args::List => {
             let v1::ListMembersResponse { members, sizing, .. } =
                 client.members_and_sizing().await?;
             return output::print(globals.output, &members, || {
@@ -176,7 +170,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
                 output::members_table(&members, globals.output) + &size
             });
         }
-        Command::Size { voters, replace_after } => {
+        Args::Size { voters, replace_after } => {
             let sizing = match (voters, replace_after) {
                 (None, None) => client.members_and_sizing().await?.sizing,
                 _ => Some(
@@ -185,24 +179,24 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             };
             return output::print(globals.output, &sizing, || output::sizing_text(sizing.as_ref()));
         }
-        Command::Add { id, peer, client: endpoint } => {
+        Args::Add { id, peer, client: endpoint } => {
             client.member_add(id, &peer, &endpoint).await.map_err(CliError::repeatable)?
         }
-        Command::Promote(Id { member }) => {
+        Args::Promote(Id { member }) => {
             promote(&client, member.id(&client).await?).await.map_err(CliError::repeatable)?
         }
-        Command::Remove { member: Target::Id(id), force } => {
+        Args::Remove { member: Target::Id(id), force } => {
             client.member_remove(id, force).await.map_err(CliError::repeatable)?
         }
-        Command::Remove { member: Target::Name(name), force } => {
+        Args::Remove { member: Target::Name(name), force } => {
             remove_machine(&client, name, force, Instant::now() + globals.timeout()).await?
         }
-        Command::SetFeatureLevel { level } => {
+        Args::SetFeatureLevel { level } => {
             let level = client.set_feature_level(level).await.map_err(CliError::repeatable)?;
             let json = serde_json::json!({ "feature_level": level });
             return output::print(globals.output, &json, || format!("feature level {level}"));
         }
-        Command::TransferLeader(Id { member }) => {
+        Args::TransferLeader(Id { member }) => {
             client.transfer_leader(member.id(&client).await?).await.map_err(CliError::repeatable)?
         }
     };

@@ -9,7 +9,7 @@ use std::ffi::OsStr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use clap::builder::{RangedU64ValueParser, TypedValueParser};
+use clap::builder::{PossibleValuesParser, RangedU64ValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use itertools::Itertools as _;
 use portwarden_client::TOKEN_PREFIX;
@@ -221,6 +221,17 @@ impl TypedValueParser for FencingToken {
         }
         RangedU64ValueParser::<u64>::new().parse_ref(command, arg, value)
     }
+}
+
+/// Parses a keyword into the value at the same position, for a type that is no `ValueEnum`.
+pub fn choice<T: Clone + Send + Sync + 'static, const N: usize>(
+    names: [&'static str; N],
+    values: [T; N],
+) -> impl TypedValueParser<Value = T> {
+    PossibleValuesParser::new(names).map(move |given| {
+        let at = names.iter().position(|name| name.eq_ignore_ascii_case(&given));
+        values[at.expect("clap has checked the keyword")].clone()
+    })
 }
 
 /// Makes `--ports -1` an invalid value of its flag. By default, clap reports the unknown flag `-1`.

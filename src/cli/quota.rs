@@ -18,7 +18,7 @@ use super::parse;
 /// The owner in the row of the default quota.
 const DEFAULT: &str = "(default)";
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden quota list
   portwarden quota set alice --gpus 4 --ports 100
@@ -30,13 +30,7 @@ one with this name, and else a Unix user.
 
 A request above the quota waits. Lowering a quota ends nothing. Preemptible
 allocations do not count; the list shows them in a column of their own.")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// List the quotas, and how much each owner holds
     #[command(after_long_help = "Examples:
   portwarden quota list
@@ -71,7 +65,7 @@ Existing allocations and waiting requests keep their owner.")]
 
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-struct Target {
+pub struct Target {
     /// User, token, certificate or team
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     owner: Option<String>,
@@ -93,7 +87,7 @@ Limits that you do not give stay as they are. An owner without a limit of its
 own has that of the default quota. `quota remove` removes all limits. The
 default quota applies --max-time and --max-idle only to Unix users."
 )]
-struct Set {
+pub struct Set {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
@@ -102,7 +96,7 @@ struct Set {
 
 #[derive(Debug, clap::Args)]
 #[group(required = true)]
-struct Limits {
+pub struct Limits {
     /// Number of GPUs; a shared one counts once, as a whole
     #[arg(long, value_name = "N")]
     gpus: Option<u64>,
@@ -131,10 +125,10 @@ struct Limits {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let is_change = matches!(args.command, Command::Set(_) | Command::Team { .. });
-    let shown = match args.command {
-        Command::List { owner } => owner,
-        Command::Set(Set { target, limits }) => {
+    let is_change = matches!(args, Args::Set(_) | Args::Team { .. });
+    let shown = match args {
+        Args::List { owner } => owner,
+        Args::Set(Set { target, limits }) => {
             let owner = target.owner.unwrap_or_default();
             let given = v1::Quota {
                 gpus: limits.gpus,
@@ -150,12 +144,12 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             client.quota_set(&owner, or(given, old.unwrap_or_default())).await?;
             Some(owner)
         }
-        Command::Remove(target) => {
+        Args::Remove(target) => {
             let owner = target.owner.unwrap_or_default();
             client.quota_set(&owner, v1::Quota::default()).await?;
             Some(owner)
         }
-        Command::Team { team, members } => {
+        Args::Team { team, members } => {
             client.team_set(&team, members).await?;
             Some(team)
         }

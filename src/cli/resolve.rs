@@ -61,22 +61,8 @@ The template has the syntax of Jinja. Its variable `instances` is the list that
 Exit code 3: there is no such instance. Exit code 6: --timeout is over."
 )]
 pub struct Args {
-    /// Name of the instance
-    #[arg(
-        value_parser = parse::name::<InstanceName>,
-        required_unless_present = "selector",
-        conflicts_with = "selector"
-    )]
-    name: Option<String>,
-    /// All instances with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
-    #[arg(long, value_parser = parse::selector)]
-    selector: Option<String>,
-    /// Only instances of this owner, exactly as `list -o wide` shows it: unix:alice, @ml, or the name of a token
-    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    owner: Option<String>,
-    /// Name of the port; instances without it are left out [default: the first port]
-    #[arg(long, value_name = "NAME", value_parser = parse::name::<PortName>)]
-    port: Option<String>,
+    #[command(flatten)]
+    query: Query,
     /// Wait for the first instance; only --timeout limits the time
     #[arg(long)]
     wait: bool,
@@ -106,11 +92,24 @@ struct Instance {
     gpus: Vec<u32>,
 }
 
-/// The instances and the port that the flags select.
+// The flags that select the instances and their port.
+#[derive(Debug, clap::Args)]
 struct Query {
+    /// Name of the instance
+    #[arg(
+        value_parser = parse::name::<InstanceName>,
+        required_unless_present = "selector",
+        conflicts_with = "selector"
+    )]
     name: Option<String>,
+    /// All instances with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
+    #[arg(long, value_parser = parse::selector, default_value = "", hide_default_value = true)]
     selector: String,
+    /// Only instances of this owner, exactly as `list -o wide` shows it: unix:alice, @ml, or the name of a token
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     owner: Option<String>,
+    /// Name of the port; instances without it are left out [default: the first port]
+    #[arg(long, value_name = "NAME", value_parser = parse::name::<PortName>)]
     port: Option<String>,
 }
 
@@ -171,11 +170,10 @@ impl Query {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let Args { name, selector, owner, port, wait, template, to, command } = args;
+    let Args { mut query, wait, template, to, command } = args;
     // A job of the caller has precedence, even before it is in the queue.
     let is_job = |name: &str| account::find_jobs(name).is_ok_and(|jobs| jobs.is_active());
-    let name = name.map(|name| if is_job(&name) { account::qualify(&name) } else { name });
-    let query = Query { name, selector: selector.unwrap_or_default(), owner, port };
+    query.name = query.name.map(|it| if is_job(&it) { account::qualify(&it) } else { it });
     let template = template.zip(to).map(|(from, to)| Template::load(&from, to, command));
     let template = template.transpose()?;
     if template.is_none() && !wait {

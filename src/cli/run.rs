@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use axum::http::uri::PathAndQuery;
-use clap::ValueEnum;
 use clap::error::{ContextKind, ContextValue};
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
 use portwarden_client::Client;
@@ -159,8 +158,9 @@ pub struct Args {
     lease_ttl: Duration,
     /// Keep or stop the program if the lease cannot be renewed. Without an agent, its ports are granted again when
     /// the lease expires [default: keep if the worker has an agent, else stop]
-    #[arg(long, value_enum, value_name = "ACTION", help_heading = "Lease")]
-    on_lease_lost: Option<LeaseLost>,
+    #[arg(long, value_name = "ACTION", help_heading = "Lease")]
+    #[arg(value_parser = parse::choice(["keep", "stop"], [OnLeaseLost::Keep, OnLeaseLost::Stop]))]
+    on_lease_lost: Option<OnLeaseLost>,
     /// Timeout for the program to listen on its ports, and to pass --ready (1s to 24h)
     #[arg(
         long,
@@ -186,8 +186,9 @@ pub struct Args {
     #[arg(long, value_name = "PATH", help_heading = "Containers")]
     cgroup: Option<String>,
     /// Ports on which the program must listen before the allocation is confirmed
-    #[arg(long, value_enum, default_value_t = Listens::All, help_heading = "Startup")]
-    listens: Listens,
+    #[arg(long, default_value = "all", help_heading = "Startup")]
+    #[arg(value_parser = parse::choice(["all", "any", "none"], [Ready::All, Ready::Any, Ready::Started]))]
+    listens: Ready,
     /// Confirm the allocation only after an HTTP GET of this path, at the first port, has returned a status of 2xx
     #[arg(long, value_name = "PATH", value_parser = http_path, requires = "some-ports", help_heading = "Startup")]
     ready: Option<PathAndQuery>,
@@ -223,19 +224,6 @@ pub struct Args {
     /// The program and its arguments, in which {port} is replaced
     #[arg(last = true, required = true, value_name = "CMD")]
     command: Vec<OsString>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum LeaseLost {
-    Keep,
-    Stop,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Listens {
-    All,
-    Any,
-    None,
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
@@ -332,16 +320,9 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
         requeue: args.requeue,
         retries: args.retries,
         lease_ttl: args.lease_ttl,
-        on_lease_lost: args.on_lease_lost.map(|on| match on {
-            LeaseLost::Keep => OnLeaseLost::Keep,
-            LeaseLost::Stop => OnLeaseLost::Stop,
-        }),
+        on_lease_lost: args.on_lease_lost,
         start_timeout: args.start_timeout,
-        ready: match args.listens {
-            Listens::All => Ready::All,
-            Listens::Any => Ready::Any,
-            Listens::None => Ready::Started,
-        },
+        ready: args.listens,
         ready_path: args.ready,
         stop_delay: args.stop_delay,
         stop_grace: args.stop_timeout,

@@ -19,19 +19,13 @@ use super::error::{CliError, usage};
 use super::globals::Globals;
 use super::output;
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden snapshot save backup.snap
   portwarden snapshot inspect backup.snap
   portwarden snapshot restore backup.snap --data-dir ./n1 --id 1 \\
     --initial-cluster 1=10.0.0.1:7701")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// Save a backup of the running cluster to a file
     #[command(after_long_help = "Examples:
   portwarden snapshot save backup.snap
@@ -94,13 +88,13 @@ Stop the old cluster first. Its nodes cannot join the new one.
 For a cluster of `portwarden up`, use `portwarden up --restore FILE` instead.";
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    match args.command {
-        Command::Save { file, history } => save(&file, history, globals).await,
-        Command::Inspect { file } => {
+    match args {
+        Args::Save { file, history } => save(&file, history, globals).await,
+        Args::Inspect { file } => {
             let summary = Summary::read(&file)?;
             output::print(globals.output, &summary, || text(&summary))
         }
-        Command::Restore { file, cluster } => {
+        Args::Restore { file, cluster } => {
             print_created(&cluster, &cluster.restore(&file)?, globals)
         }
     }

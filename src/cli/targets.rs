@@ -119,13 +119,9 @@ impl Found {
     }
 
     fn ask(&self, question: &str, format: Format) -> anyhow::Result<()> {
-        let unqueued = self.unqueued();
+        let (unqueued, rows) = (self.unqueued(), queue::rows(&self.waiting));
         let mut parts = vec![
-            (
-                self.waiting.len(),
-                "waiting requests",
-                queue::table(&queue::rows(&self.waiting)).render(format),
-            ),
+            (self.waiting.len(), "waiting requests", queue::table(&rows).render(format)),
             (self.held.len(), "allocations", output::allocations(&self.held).render(format)),
             (unqueued.len(), "jobs outside the queue", unqueued.join(" ")),
         ];

@@ -35,7 +35,7 @@ use super::{output, parse};
 /// The name of the token that `token bootstrap` creates.
 const FIRST_TOKEN: &str = "admin";
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden token create team-a --role scheduler --names team-a- --file a.token
   portwarden token list
@@ -46,13 +46,7 @@ token in a file, and the certificate of the CA:
   portwarden list --ca ca.crt --token-file a.token
 
 `token bootstrap` creates the first token of a cluster.")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// Create a token, and print it or write it to a file
     Create(Create),
     /// List all tokens, without their secrets
@@ -87,7 +81,7 @@ only its own worker, which has the name of the token unless you set --worker.
 
 If the outcome is unknown (exit code 6), the command still prints or writes the
 token. `portwarden token list` shows whether it exists.")]
-struct Create {
+pub struct Create {
     /// Name of the client in logs and events; no other token can have it
     name: String,
     /// Role of the client: reader, scheduler, agent, operator or admin
@@ -114,7 +108,7 @@ The token has the name and the role admin, so it can create all other tokens.
 This works once in the life of a cluster. The command reads a secret from the
 data directory of a running node. Each node has another secret, so --endpoints
 must be the address of that node alone.")]
-struct Bootstrap {
+pub struct Bootstrap {
     /// Data directory of the node at --endpoints
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
@@ -124,14 +118,14 @@ struct Bootstrap {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    match args.command {
-        Command::Create(args) => create(args, globals).await,
-        Command::List => {
+    match args {
+        Args::Create(args) => create(args, globals).await,
+        Args::List => {
             let tokens = globals.client()?.tokens().await?;
             output::print(globals.output, &tokens, || table(&tokens, globals.output))
         }
-        Command::Revoke { name } => revoke(&globals.client()?, &name, globals.output).await,
-        Command::Bootstrap(args) => bootstrap(args, globals).await,
+        Args::Revoke { name } => revoke(&globals.client()?, &name, globals.output).await,
+        Args::Bootstrap(args) => bootstrap(args, globals).await,
     }
 }
 

@@ -23,18 +23,12 @@ use super::output::{Format, json_objects};
 use super::queue;
 use super::{output, parse, question};
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden worker register w1 --address 10.0.0.1 --range service=40000-40063
   portwarden worker apply -f workers.yaml
   portwarden worker list")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// Add a worker, or replace its spec; its allocations stay
     Register(Register),
     /// Register the workers of a file, or change one worker
@@ -78,7 +72,7 @@ Before you verify a worker, check which ports are in use on it. Quarantine those
 that `portwarden list --worker` does not show. On a worker with an agent you
 need not do this: the agent reports the ports, and the cluster does the rest."
 )]
-struct Verify {
+pub struct Verify {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: Option<String>,
@@ -88,7 +82,7 @@ struct Verify {
 }
 
 #[derive(Debug, clap::Args)]
-struct Named {
+pub struct Named {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -102,7 +96,7 @@ struct Named {
 Allocations stay until their owners release them. With --wait, the exit code is
 6 if any are left after --timeout; the worker stays in the phase DRAINING.
 `portwarden worker uncordon` ends it.")]
-struct Drain {
+pub struct Drain {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -120,7 +114,7 @@ The command succeeds if the worker does not exist any more. A worker that still
 holds allocations is not removed (exit code 4). With --force these allocations
 are released too, although their programs may still run. The command asks before
 it does that; scripts must give --yes.")]
-struct Remove {
+pub struct Remove {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -244,7 +238,7 @@ fn number_gpus(gpus: Vec<parse::GpuFlag>) -> Vec<v1::GpuSpec> {
     --range service=40000-40063 --reserve 40010-40012 --label zone=a \\
     --gpu memory=24GiB,model=RTX4090 --gpu memory=24GiB,model=RTX4090"
 )]
-struct Register {
+pub struct Register {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -274,7 +268,7 @@ A file contains a list of workers, either directly or under the key `workers`:
     advertise: gpu1.example    # optional
     gpu_overcommit: 150        # optional"
 )]
-struct Apply {
+pub struct Apply {
     /// Name of the worker to change
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: Option<String>,
@@ -305,7 +299,7 @@ struct Cleared {
 #[command(after_long_help = "Examples:
   portwarden worker list -o wide    # also addresses, labels, free GPU memory
   portwarden worker list --selector zone=a -o json")]
-struct List {
+pub struct List {
     /// Only workers with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector, default_value = "")]
     selector: String,
@@ -326,7 +320,7 @@ An instance on a quarantined GPU keeps it. These quarantines last until `worker
 lift`. The cluster also quarantines GPUs that fail or that other programs use,
 as the agent reports them, until they can be used again."
 )]
-struct Quarantine {
+pub struct Quarantine {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -341,7 +335,7 @@ struct Quarantine {
 #[command(after_long_help = "Examples:
   portwarden worker lift w1 --port 40010
   portwarden worker lift w1 --gpu 2")]
-struct Lift {
+pub struct Lift {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -352,7 +346,7 @@ struct Lift {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 #[command(mut_args(parse::with_negative_numbers))]
-struct PortsOrGpus {
+pub struct PortsOrGpus {
     /// A port or contiguous ports; may be repeated
     #[arg(long, value_name = "PORT[-PORT]", value_parser = parse::port_span)]
     port: Vec<parse::PortSpan>,
@@ -363,11 +357,11 @@ struct PortsOrGpus {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let response = match args.command {
-        Command::Register(Register { name, spec }) => {
+    let response = match args {
+        Args::Register(Register { name, spec }) => {
             client.worker_register(&name, spec.spec()?).await
         }
-        Command::Apply(Apply { name: Some(name), spec, cleared, .. }) => {
+        Args::Apply(Apply { name: Some(name), spec, cleared, .. }) => {
             let Cleared { no_labels, no_reserve, no_gpus } = cleared;
             let given = [("labels", no_labels), ("reserved", no_reserve), ("gpus", no_gpus)];
             let cleared = given.into_iter().filter(|(_, given)| *given);
@@ -378,25 +372,25 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             }
             client.worker_update(&name, spec.spec()?, fields).await
         }
-        Command::Apply(Apply { file, .. }) => {
+        Args::Apply(Apply { file, .. }) => {
             return apply_file(&client, &file.unwrap_or_default(), globals.output).await;
         }
-        Command::Verify(Verify { name: None, .. }) => {
+        Args::Verify(Verify { name: None, .. }) => {
             return verify_all(&client, globals.output).await;
         }
-        Command::Verify(Verify { name: Some(name), .. }) => client.worker_verify(&name).await,
-        Command::List(list) => return run_list(&client, list, globals.output).await,
-        Command::Remove(args) => return remove(&client, args, globals.output).await,
-        Command::Drain(args) => return drain(&client, args, &globals).await,
-        Command::Get(Named { name }) => client.worker_get(&name, None).await,
-        Command::Cordon(Named { name }) => client.worker_set_phase(&name, Cordoned).await,
-        Command::Uncordon(Named { name }) => client.worker_set_phase(&name, Ready).await,
-        Command::Quarantine(Quarantine { name: worker, resources, reason }) => {
+        Args::Verify(Verify { name: Some(name), .. }) => client.worker_verify(&name).await,
+        Args::List(list) => return run_list(&client, list, globals.output).await,
+        Args::Remove(args) => return remove(&client, args, globals.output).await,
+        Args::Drain(args) => return drain(&client, args, &globals).await,
+        Args::Get(Named { name }) => client.worker_get(&name, None).await,
+        Args::Cordon(Named { name }) => client.worker_set_phase(&name, Cordoned).await,
+        Args::Uncordon(Named { name }) => client.worker_set_phase(&name, Ready).await,
+        Args::Quarantine(Quarantine { name: worker, resources, reason }) => {
             let (ports, gpus) = (parse::expand(&resources.port), resources.gpu);
             let request = v1::QuarantineRequest { worker, ports, reason, gpus };
             client.worker_quarantine(request).await
         }
-        Command::Lift(Lift { name: worker, resources }) => {
+        Args::Lift(Lift { name: worker, resources }) => {
             let (ports, gpus) = (parse::expand(&resources.port), resources.gpu);
             let request = v1::LiftQuarantineRequest { worker, ports, gpus };
             client.worker_lift_quarantine(request).await

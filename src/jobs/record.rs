@@ -13,7 +13,7 @@ use crate::files::{host_name, now_ms};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[derive(strum::Display, strum::EnumString)]
+#[derive(strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum State {
     #[default]
