@@ -42,7 +42,7 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 /// The scheduler relies on the probes of `submit` for this long.
 const PROBE_TTL_MS: u64 = 60_000;
 /// A round sends only this many requests, so that a large array does not delay the starts.
-const REQUESTS_PER_ROUND: usize = 100;
+const REQUESTS_PER_ROUND: usize = 25;
 
 /// Starts the jobs of a service until none is active. Their names begin with `prefix`. Returns at once if another process
 /// does that already.
@@ -108,8 +108,9 @@ impl Scheduler {
         loop {
             let notification = Some(store.last_notification());
             let round = async {
-                if let Some(sent) = sent.take() {
-                    self.complete(lines, sent)?;
+                // Rounds can follow each other without a pause, and must not leave a worker busy meanwhile.
+                while let Some(sent) = sent.take().or_else(|| self.orders.try_join_next()) {
+                    self.complete(lines, sent.expect("an order does not panic"))?;
                 }
                 if loaded != notification || self.audit_at <= Instant::now() {
                     self.load(lines)?;
@@ -135,7 +136,7 @@ impl Scheduler {
                 }
             };
             tokio::select! {
-                Some(done) = self.orders.join_next() => sent = Some(done.expect("an order does not panic")),
+                Some(done) = self.orders.join_next() => sent = Some(done),
                 Ok(_) = events.next() => while let Some(Ok(_)) = events.next().now_or_never() {},
                 () = notified => {}
                 () = sleep(ROUND_INTERVAL) => {}
