@@ -1,17 +1,15 @@
 //! `portwarden dev`: runs a cluster in one process, for development and first experiments.
 
-use std::process::ExitCode;
-
-use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use portwarden_client::{Client, Options};
 use portwarden_machine::dev::Cluster;
 use portwarden_machine::sample::{self, Sample};
 use portwarden_machine::service::stop_signals;
 use portwarden_machine::{Settings, paths};
 
-use super::output;
+use super::globals::Globals;
 use super::settings::{refused_by, with_variable};
 use super::ui::Console;
+use super::{output, parse};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -34,8 +32,7 @@ at each start with the same data."
 )]
 pub struct Args {
     /// Number of nodes
-    #[arg(long, default_value = "3")]
-    #[arg(value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|n| n.parse::<u16>()))]
+    #[arg(long, default_value = "3", value_parser = parse::choice(["1", "3", "5"], [1_u16, 3, 5]))]
     nodes: u16,
     /// Serve the web console of a busy, invented fleet; uses free ports, and a temporary directory in place of
     /// --data-dir
@@ -45,7 +42,7 @@ pub struct Args {
     settings: Settings,
 }
 
-pub async fn run(Args { nodes, sample, mut settings }: Args) -> anyhow::Result<ExitCode> {
+pub async fn run(Args { nodes, sample, mut settings }: Args, _: Globals) -> anyhow::Result<()> {
     // The nodes stop one at a time, and openraft logs errors for each. If Raft fails, the command still ends with an error.
     settings.logging.start("warn,openraft=off")?;
     let cluster = if sample {
@@ -61,8 +58,7 @@ pub async fn run(Args { nodes, sample, mut settings }: Args) -> anyhow::Result<E
         announce(&cluster).await?;
         cluster
     };
-    cluster.until_stopped().await?;
-    Ok(ExitCode::SUCCESS)
+    cluster.until_stopped().await
 }
 
 /// Returns the shell command after which other commands use this cluster.

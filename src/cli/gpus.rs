@@ -5,7 +5,6 @@
 mod text;
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use console::Term;
@@ -23,7 +22,6 @@ use super::error::CliError;
 use super::globals::Globals;
 use super::layout::WIDTH;
 use super::output::{self, Format};
-use super::run::own_worker;
 use super::{parse, queue};
 
 /// Pause between two updates of `--watch`.
@@ -135,9 +133,9 @@ fn serialize_requests<S: Serializer>(
     serializer.collect_seq(requests.iter().map(queue::Request))
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let is_own = !args.all && args.worker.is_none();
-    let worker = if is_own { Some(own_worker(&globals)?) } else { args.worker };
+    let worker = if is_own { Some(globals.own_worker()?) } else { args.worker };
     let client = globals.client()?;
     let overview = match (fetch(&client, worker.as_deref()).await, &worker) {
         (Err(error), Some(worker)) if is_own && error.code() == Some(Code::NotFound) => {
@@ -157,7 +155,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     } else {
         output::print(globals.output, &overview, || format(&overview, globals.output))?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// The rows and columns of the terminal, if the result is laid out for one.

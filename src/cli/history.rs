@@ -1,9 +1,7 @@
 //! `portwarden history`: shows who held ports and GPUs in the past, as records or as sums.
 
 use std::num::NonZero;
-use std::process::ExitCode;
 
-use clap::ValueEnum;
 use itertools::Itertools as _;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Timestamp, civil};
@@ -69,8 +67,9 @@ pub struct Args {
     #[arg(long, value_parser = parse::selector)]
     selector: Option<String>,
     /// Show GPU hours and waiting times; one row for each owner, worker or program
-    #[arg(long, value_enum, value_name = "BY", hide_possible_values = true)]
-    sum: Option<By>,
+    #[arg(long, value_name = "BY", hide_possible_values = true)]
+    #[arg(value_parser = parse::choice(["owner", "worker", "program"], [Group::Owner, Group::Worker, Group::Program]))]
+    sum: Option<Group>,
     /// Show at most this many allocations
     #[arg(
         long,
@@ -81,13 +80,6 @@ pub struct Args {
         help_heading = "Advanced"
     )]
     limit: u32,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum By {
-    Owner,
-    Worker,
-    Program,
 }
 
 json_objects! {
@@ -113,7 +105,7 @@ json_objects! {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     // The period ends with the last millisecond of its second. The table shows whole seconds, and `--at 03:00:07` must
     // find an allocation that was granted at 03:00:07.4.
     let until_ms = args.at.or(args.until).map(|ms| ms - ms % 1000 + 999);
@@ -147,14 +139,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         }
     }
     let (is_empty, gaps) = match args.sum {
-        Some(by) => {
-            let (group, title) = match by {
-                By::Owner => (Group::Owner, "OWNER"),
-                By::Worker => (Group::Worker, "WORKER"),
-                By::Program => (Group::Program, "PROGRAM"),
-            };
+        Some(group) => {
             let found = client.history_sums(filter, group).await?;
-            print_sums(format, title, &found.items)?;
+            print_sums(format, group.as_str_name(), &found.items)?;
             (found.items.is_empty(), found.gaps)
         }
         None => {
@@ -175,7 +162,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         (true, true) => output::note(&format!("no allocation matched {period}")),
         (false, true) => {}
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn gap_text(gap: &v1::HistoryGap) -> String {

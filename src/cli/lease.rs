@@ -3,7 +3,6 @@
 //! A lease has a time to live (TTL). Its owner must renew it within the TTL, or the lease expires, and with it
 //! the allocations that are attached to it. A scheduler uses leases so that its allocations do not outlive it.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, TryStreamExt as _};
@@ -22,7 +21,7 @@ use super::layout::Table;
 use super::output::Format;
 use super::{output, parse};
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden lease grant --ttl 30s
   portwarden lease keep-alive 7
@@ -30,13 +29,7 @@ use super::{output, parse};
 
 When a lease ends, its allocations are released. On a worker with an agent they
 first become LINGERING, until the agent reports that the instances have ended.")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// Create a lease
     Grant(Grant),
     /// Show a lease and the allocations on it
@@ -66,14 +59,14 @@ The command also succeeds if the lease has ended already.")]
 
 The lease ends when it has not been renewed for this time. Renew it with
 `portwarden lease keep-alive`.")]
-struct Grant {
+pub struct Grant {
     /// Time to live: the lease ends if it is not renewed for this long (1s to 24h)
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     ttl: Duration,
 }
 
 #[derive(Debug, clap::Args)]
-struct Named {
+pub struct Named {
     /// Id of the lease
     #[arg(value_parser = parse::id())]
     id: u64,
@@ -87,7 +80,7 @@ struct Named {
 
 SIGTERM or Ctrl-C stops the command with exit code 0. The leases then end after
 their TTL. Exit code 3: one of the leases has ended.")]
-struct KeepAlive {
+pub struct KeepAlive {
     /// Ids of the leases
     #[arg(required = true, value_parser = parse::id())]
     ids: Vec<u64>,
@@ -96,23 +89,22 @@ struct KeepAlive {
     once: bool,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    match args.command {
-        Command::Grant(Grant { ttl }) => {
+    match args {
+        Args::Grant(Grant { ttl }) => {
             let granted = client.lease_grant(ttl).await?;
             let lease = granted.lease.unwrap_or_default();
-            output::print(globals.output, &lease, || table([&lease], globals.output))?;
+            output::print(globals.output, &lease, || table([&lease], globals.output))
         }
-        Command::Get(Named { id }) => get(&client, id, globals.output).await?,
-        Command::KeepAlive(args) => return keep_alive(client, args, &globals).await,
-        Command::Revoke(Named { id }) => revoke(&client, id, globals.output).await?,
-        Command::List => {
+        Args::Get(Named { id }) => get(&client, id, globals.output).await,
+        Args::KeepAlive(args) => keep_alive(client, args, &globals).await,
+        Args::Revoke(Named { id }) => revoke(&client, id, globals.output).await,
+        Args::List => {
             let leases = client.lease_list(v1::ListLeasesRequest::default()).await?.items;
-            output::print(globals.output, &leases, || table(&leases, globals.output))?;
+            output::print(globals.output, &leases, || table(&leases, globals.output))
         }
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 fn table<'a>(leases: impl IntoIterator<Item = &'a v1::Lease>, format: Format) -> String {
@@ -147,11 +139,7 @@ async fn revoke(client: &Client, id: u64, format: Format) -> anyhow::Result<()> 
     })
 }
 
-async fn keep_alive(
-    client: Client,
-    args: KeepAlive,
-    globals: &Globals,
-) -> anyhow::Result<ExitCode> {
+async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyhow::Result<()> {
     let (format, timeout) = (globals.output, globals.timeout());
     let mut leases = Vec::new();
     for id in args.ids.into_iter().unique() {
@@ -171,7 +159,7 @@ async fn keep_alive(
         }
         () = stop => {}
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Prints a line for each renewal of a lease. Returns after the first one with `once`, or if the reader has closed

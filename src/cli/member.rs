@@ -6,7 +6,6 @@
 //!
 //! A member also has a name: that of its machine under `portwarden up`, and otherwise the name in its certificate.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use portwarden_client::{Client, ClientError};
@@ -19,7 +18,7 @@ use super::globals::Globals;
 use super::worker::{still_held, wait_until_empty};
 use super::{output, parse};
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden member list
   portwarden member add 4 --peer 10.0.0.4:7701 --client 10.0.0.4:7601
@@ -32,13 +31,7 @@ To add a node, start it with `portwarden serve --id 4 --join HOST:PORT`. It
 joins as a learner, and votes after `member promote`. `member add` is optional:
 it lists the node as pending until it joins. The id of a removed node cannot be
 used again.")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// List the nodes of the cluster
     #[command(after_long_help = "Examples:
   portwarden member list
@@ -129,7 +122,7 @@ never removed.")]
 }
 
 #[derive(Debug, clap::Args)]
-struct Id {
+pub struct Id {
     /// Name or id of the member
     #[arg(value_parser = target)]
     member: Target,
@@ -137,7 +130,7 @@ struct Id {
 
 /// A member on the command line. A number is always an id.
 #[derive(Debug, Clone)]
-enum Target {
+pub enum Target {
     Id(u64),
     Name(String),
 }
@@ -165,53 +158,49 @@ impl Target {
     }
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let members = match args.command {
-        Command::List => {
+    let members = match args {
+        Args::List => {
             let v1::ListMembersResponse { members, sizing, .. } =
                 client.members_and_sizing().await?;
-            output::print(globals.output, &members, || {
+            return output::print(globals.output, &members, || {
                 let size = sizing.map(|sizing| output::sizing_text(Some(&sizing)));
                 let size = size.map_or(String::new(), |size| format!("\n\nsize: {size}"));
                 output::members_table(&members, globals.output) + &size
-            })?;
-            return Ok(ExitCode::SUCCESS);
+            });
         }
-        Command::Size { voters, replace_after } => {
+        Args::Size { voters, replace_after } => {
             let sizing = match (voters, replace_after) {
                 (None, None) => client.members_and_sizing().await?.sizing,
                 _ => Some(
                     client.set_sizing(voters, replace_after).await.map_err(CliError::repeatable)?,
                 ),
             };
-            output::print(globals.output, &sizing, || output::sizing_text(sizing.as_ref()))?;
-            return Ok(ExitCode::SUCCESS);
+            return output::print(globals.output, &sizing, || output::sizing_text(sizing.as_ref()));
         }
-        Command::Add { id, peer, client: endpoint } => {
+        Args::Add { id, peer, client: endpoint } => {
             client.member_add(id, &peer, &endpoint).await.map_err(CliError::repeatable)?
         }
-        Command::Promote(Id { member }) => {
+        Args::Promote(Id { member }) => {
             promote(&client, member.id(&client).await?).await.map_err(CliError::repeatable)?
         }
-        Command::Remove { member: Target::Id(id), force } => {
+        Args::Remove { member: Target::Id(id), force } => {
             client.member_remove(id, force).await.map_err(CliError::repeatable)?
         }
-        Command::Remove { member: Target::Name(name), force } => {
+        Args::Remove { member: Target::Name(name), force } => {
             remove_machine(&client, name, force, Instant::now() + globals.timeout()).await?
         }
-        Command::SetFeatureLevel { level } => {
+        Args::SetFeatureLevel { level } => {
             let level = client.set_feature_level(level).await.map_err(CliError::repeatable)?;
             let json = serde_json::json!({ "feature_level": level });
-            output::print(globals.output, &json, || format!("feature level {level}"))?;
-            return Ok(ExitCode::SUCCESS);
+            return output::print(globals.output, &json, || format!("feature level {level}"));
         }
-        Command::TransferLeader(Id { member }) => {
+        Args::TransferLeader(Id { member }) => {
             client.transfer_leader(member.id(&client).await?).await.map_err(CliError::repeatable)?
         }
     };
-    output::print(globals.output, &members, || output::members_table(&members, globals.output))?;
-    Ok(ExitCode::SUCCESS)
+    output::print(globals.output, &members, || output::members_table(&members, globals.output))
 }
 
 /// Removes a machine. Waits until `deadline` for its allocations to end.

@@ -1,12 +1,12 @@
 //! `portwarden quota`: limits what each owner can hold, and groups owners into teams.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
 use nix::unistd::User;
 use portwarden_client::Client;
 use portwarden_proto::v1;
+use prost::Message as _;
 use serde::Serialize;
 
 use super::globals::Globals;
@@ -18,7 +18,7 @@ use super::parse;
 /// The owner in the row of the default quota.
 const DEFAULT: &str = "(default)";
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden quota list
   portwarden quota set alice --gpus 4 --ports 100
@@ -30,13 +30,7 @@ one with this name, and else a Unix user.
 
 A request above the quota waits. Lowering a quota ends nothing. Preemptible
 allocations do not count; the list shows them in a column of their own.")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// List the quotas, and how much each owner holds
     #[command(after_long_help = "Examples:
   portwarden quota list
@@ -71,7 +65,7 @@ Existing allocations and waiting requests keep their owner.")]
 
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-struct Target {
+pub struct Target {
     /// User, token, certificate or team
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     owner: Option<String>,
@@ -93,7 +87,7 @@ Limits that you do not give stay as they are. An owner without a limit of its
 own has that of the default quota. `quota remove` removes all limits. The
 default quota applies --max-time and --max-idle only to Unix users."
 )]
-struct Set {
+pub struct Set {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
@@ -102,7 +96,7 @@ struct Set {
 
 #[derive(Debug, clap::Args)]
 #[group(required = true)]
-struct Limits {
+pub struct Limits {
     /// Number of GPUs; a shared one counts once, as a whole
     #[arg(long, value_name = "N")]
     gpus: Option<u64>,
@@ -129,12 +123,12 @@ struct Limits {
     max_grace: Option<Duration>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let is_change = matches!(args.command, Command::Set(_) | Command::Team { .. });
-    let shown = match args.command {
-        Command::List { owner } => owner,
-        Command::Set(Set { target, limits }) => {
+    let is_change = matches!(args, Args::Set(_) | Args::Team { .. });
+    let shown = match args {
+        Args::List { owner } => owner,
+        Args::Set(Set { target, limits }) => {
             let owner = target.owner.unwrap_or_default();
             let given = v1::Quota {
                 gpus: limits.gpus,
@@ -150,12 +144,12 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             client.quota_set(&owner, or(given, old.unwrap_or_default())).await?;
             Some(owner)
         }
-        Command::Remove(target) => {
+        Args::Remove(target) => {
             let owner = target.owner.unwrap_or_default();
             client.quota_set(&owner, v1::Quota::default()).await?;
             Some(owner)
         }
-        Command::Team { team, members } => {
+        Args::Team { team, members } => {
             client.team_set(&team, members).await?;
             Some(team)
         }
@@ -167,7 +161,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         let all = rows(&client, None).await?;
         notes(changed, &all, has_account).iter().for_each(|text| output::note(text));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Explains why a change may not have the effect that the operator expects.
@@ -189,17 +183,9 @@ fn notes(changed: &Row, all: &[Row], has_account: impl Fn(&str) -> bool) -> Vec<
 }
 
 /// Returns the limits of `first`, and those of `second` where it has none.
-fn or(first: v1::Quota, second: v1::Quota) -> v1::Quota {
-    v1::Quota {
-        gpus: first.gpus.or(second.gpus),
-        gpu_memory_bytes: first.gpu_memory_bytes.or(second.gpu_memory_bytes),
-        ports: first.ports.or(second.ports),
-        max_priority: first.max_priority.or(second.max_priority),
-        max_waiting: first.max_waiting.or(second.max_waiting),
-        max_time_ms: first.max_time_ms.or(second.max_time_ms),
-        max_idle_ms: first.max_idle_ms.or(second.max_idle_ms),
-        max_grace_ms: first.max_grace_ms.or(second.max_grace_ms),
-    }
+fn or(first: v1::Quota, mut second: v1::Quota) -> v1::Quota {
+    second.merge(&*first.encode_to_vec()).expect("an encoded message is valid");
+    second
 }
 
 /// A row of the output. In the row of the default quota, `owner` and `used` are `None`.

@@ -5,27 +5,24 @@
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::http::uri::PathAndQuery;
-use clap::ValueEnum;
 use clap::error::{ContextKind, ContextValue};
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
 use portwarden_client::Client;
-use portwarden_machine::agent::worker_of_host;
+use portwarden_jobs::free_elsewhere;
 use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{HOLD_PROGRAM, PRIVATE_LABEL, v1};
-use portwarden_table::{InstanceName, WorkerName, limits};
+use portwarden_table::{InstanceName, limits};
 use tracing::info;
 
 use super::allocate::ClaimFlags;
-use super::anywhere::{self, Plan};
-use super::error::{CliError, usage};
+use super::error::{CliError, exit_with, usage};
 use super::globals::Globals;
-use super::queue::RankFlags;
-use super::{output, parse};
+use super::queue::{self, Named, RankFlags};
+use super::{anywhere, output, parse};
 
 /// Time for a confirmation after `--start-timeout`, when `--confirm-within` is not given.
 const CONFIRM_MARGIN: Duration = Duration::from_secs(60);
@@ -161,8 +158,9 @@ pub struct Args {
     lease_ttl: Duration,
     /// Keep or stop the program if the lease cannot be renewed. Without an agent, its ports are granted again when
     /// the lease expires [default: keep if the worker has an agent, else stop]
-    #[arg(long, value_enum, value_name = "ACTION", help_heading = "Lease")]
-    on_lease_lost: Option<LeaseLost>,
+    #[arg(long, value_name = "ACTION", help_heading = "Lease")]
+    #[arg(value_parser = parse::choice(["keep", "stop"], [OnLeaseLost::Keep, OnLeaseLost::Stop]))]
+    on_lease_lost: Option<OnLeaseLost>,
     /// Timeout for the program to listen on its ports, and to pass --ready (1s to 24h)
     #[arg(
         long,
@@ -188,8 +186,9 @@ pub struct Args {
     #[arg(long, value_name = "PATH", help_heading = "Containers")]
     cgroup: Option<String>,
     /// Ports on which the program must listen before the allocation is confirmed
-    #[arg(long, value_enum, default_value_t = Listens::All, help_heading = "Startup")]
-    listens: Listens,
+    #[arg(long, default_value = "all", help_heading = "Startup")]
+    #[arg(value_parser = parse::choice(["all", "any", "none"], [Ready::All, Ready::Any, Ready::Started]))]
+    listens: Ready,
     /// Confirm the allocation only after an HTTP GET of this path, at the first port, has returned a status of 2xx
     #[arg(long, value_name = "PATH", value_parser = http_path, requires = "some-ports", help_heading = "Startup")]
     ready: Option<PathAndQuery>,
@@ -227,39 +226,27 @@ pub struct Args {
     command: Vec<OsString>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum LeaseLost {
-    Keep,
-    Stop,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Listens {
-    All,
-    Any,
-    None,
-}
-
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let (anywhere, has_placement) = (args.anywhere, args.claim.has_placement());
     start_log(&args, &globals)?;
     let mut job = to_job(args, &globals)?;
     if let Err(error) = run::check_executable(&job.command[0]) {
-        return to_exit_code(error).map(ExitCode::from);
+        return to_exit_code(error).and_then(exit_with);
     }
     globals.wait_for_up(job.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
     // `client.toml` may have appeared during the wait.
-    let here = own_worker(&globals)?;
+    let here = globals.own_worker()?;
     if !anywhere && !has_placement {
         job.claim.placement = Some(Placement::Worker(here.clone()));
     }
     let client = globals.patient_client()?;
-    tokio::spawn(globals.clone().follow_config(client.clone()));
-    if job.claim.placement != Some(Placement::Worker(here.clone())) {
-        match Plan::new(&client.failing_fast(), &globals, &job, here, anywhere).await {
-            Ok(plan) if anywhere || !plan.remote.is_empty() => {
+    if job.claim.placement != Some(Placement::Worker(here)) {
+        match anywhere::plan(&globals, &job, anywhere).await {
+            Ok(mut plan) if anywhere || !plan.remote.is_empty() => {
+                plan.spec.is_attached = true;
+                anywhere::check(&client, &globals, &mut plan).await?;
                 let ended = Box::pin(anywhere::run(&client, &job, plan)).await;
-                return ended.or_else(|error| to_exit_code(error.downcast()?)).map(ExitCode::from);
+                return ended.or_else(|error| to_exit_code(error.downcast()?)).and_then(exit_with);
             }
             Err(error) if anywhere => return Err(error),
             // A local `run` retries after transient errors, and refuses a worker on another machine.
@@ -268,12 +255,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     }
     tokio::spawn(mention_other_machines(client.clone(), job.claim.clone()));
     let code = run::run(client, anywhere::host(), job).await.or_else(to_exit_code)?;
-    Ok(ExitCode::from(code))
+    exit_with(code)
 }
 
 async fn mention_other_machines(client: Client, claim: v1::Claim) {
     tokio::time::sleep(HINT_DELAY).await;
-    if let Some(hint) = anywhere::free_elsewhere(&client, claim).await {
+    if let Ok(Named::Waiting(_)) = queue::look_up(&client, &claim.name).await
+        && let Some(hint) = free_elsewhere(&client, &claim).await
+    {
         info!(target: run::SUMMARY_TARGET, "{hint}");
     }
 }
@@ -283,7 +272,7 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
     let random = uuid::Uuid::new_v4().as_fields().0;
     let name = args.name.unwrap_or_else(|| generated_name(&args.command[0], random));
     let flags =
-        if args.anywhere { args.claim } else { args.claim.or_worker(|| own_worker(globals))? };
+        if args.anywhere { args.claim } else { args.claim.or_worker(|| globals.own_worker())? };
     let mut claim = flags.claim(name)?;
     claim.program = program_name(&args.command[0]);
     claim.labels.extend(args.private.then(|| (PRIVATE_LABEL.into(), "true".into())));
@@ -331,16 +320,9 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
         requeue: args.requeue,
         retries: args.retries,
         lease_ttl: args.lease_ttl,
-        on_lease_lost: args.on_lease_lost.map(|on| match on {
-            LeaseLost::Keep => OnLeaseLost::Keep,
-            LeaseLost::Stop => OnLeaseLost::Stop,
-        }),
+        on_lease_lost: args.on_lease_lost,
         start_timeout: args.start_timeout,
-        ready: match args.listens {
-            Listens::All => Ready::All,
-            Listens::Any => Ready::Any,
-            Listens::None => Ready::Started,
-        },
+        ready: args.listens,
         ready_path: args.ready,
         stop_delay: args.stop_delay,
         stop_grace: args.stop_timeout,
@@ -360,19 +342,14 @@ pub(super) fn with_tip(
     words: &[OsString],
 ) -> clap::Error {
     let subcommand = words.iter().skip(1).find_map(|word| program.find_subcommand(word));
-    if let Some(ContextValue::String(unknown)) = error.get(ContextKind::InvalidSubcommand)
-        && let Some(tip) =
-            equivalent_of(unknown).filter(|_| words.get(1).is_some_and(|it| it == &**unknown))
-    {
-        error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-        return error;
-    }
     let is_run = subcommand.is_some_and(|command| ["run", "submit"].contains(&command.get_name()));
-    if is_run && !words.iter().any(|word| word == "--") {
-        let tip = "put `--` before the program, as in `--gpus 1 -- python3 train.py`";
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
+    let tip = match words.get(1).and_then(|word| equivalent_of(word.to_str()?)) {
+        Some(tip) => tip,
+        None if !is_run || words.iter().any(|word| word == "--") => return error,
+        None => "put `--` before the program, as in `--gpus 1 -- python3 train.py`",
+    };
+    error.remove(ContextKind::SuggestedSubcommand);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     error
 }
 
@@ -415,15 +392,6 @@ pub(super) fn start_log(args: &Args, globals: &Globals) -> anyhow::Result<()> {
         (None, LogFormat::Text) => log_to_stderr(&quiet, LogFormat::Plain),
         _ => log_to_stderr(filter.unwrap_or(&quiet), format),
     }
-}
-
-/// The worker of this host. `run` sets `PORTWARDEN_WORKER` for its programs, so a program can call `run` too.
-pub(super) fn own_worker(globals: &Globals) -> anyhow::Result<String> {
-    if let Some(worker) = std::env::var("PORTWARDEN_WORKER").ok().filter(|name| !name.is_empty()) {
-        return parse::name::<WorkerName>(&worker)
-            .map_err(|why| usage(format!("PORTWARDEN_WORKER: {worker:?} {why}")));
-    }
-    Ok(globals.config()?.worker.unwrap_or_else(worker_of_host))
 }
 
 /// Chooses the exit code of a job that has failed or was interrupted. A requested stop is not reported as an error.

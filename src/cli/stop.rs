@@ -5,7 +5,6 @@
 //! releases the allocation. So the command works from any machine, and never sends a signal itself.
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -72,14 +71,17 @@ struct Stopped {
 /// Allocations that were asked to end, by name.
 type Marked = BTreeMap<String, v1::Allocation>;
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     let Found { waiting, held: mut found, mut submitted } =
         args.targets.find(&client, "Stop them?", globals.output).await?;
-    let mut jobs = Vec::new();
-    found.extend(stop_jobs(&client, &mut submitted, &mut jobs).await?);
+    // Later submissions go first, so that they do not fail because of a stopped dependency.
+    submitted.iter_mut().rev().try_for_each(Submission::stop)?;
     // The waiting requests leave first, so that they do not get what the others release.
     let (dequeued, granted) = queue::remove(&client, &waiting, &args.reason).await?;
+    for submission in &mut submitted {
+        found.extend(submission.settle(&client).await?);
+    }
     let found = found.into_iter().chain(granted).unique_by(|held| held.name.clone()).collect_vec();
     let mut left = mark(&client, &found, &args.reason).await?;
     if args.wait != Some(Duration::ZERO) {
@@ -94,7 +96,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
         }
     }
     // A job whose `run` was killed has now lost its allocation.
-    stop_jobs(&client, &mut submitted, &mut jobs).await?;
+    for submission in &mut submitted {
+        submission.settle(&client).await?;
+    }
+    let jobs = submitted.iter().flat_map(|it| it.names_in(State::Stopped)).collect();
     let (stopping, stopped) =
         found.into_iter().map(|held| held.name).partition(|name| left.contains_key(name));
     let stopped = [jobs, dequeued, stopped].concat().into_iter().unique().collect();
@@ -105,49 +110,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             summarize(&done.stopping, &submitted).map(|name| format!("asked {name} to stop"));
         let lines = stopped.chain(stopping).join("\n");
         if lines.is_empty() { "no allocation is selected".into() } else { lines }
-    })?;
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Records the stop of each job, and adds those that wait or have no allocation to `stopped`. Returns the allocations of
-/// the others, which may have started since they were selected.
-async fn stop_jobs(
-    client: &Client,
-    submitted: &mut [Submission],
-    stopped: &mut Vec<String>,
-) -> anyhow::Result<Vec<v1::Allocation>> {
-    let mut running = Vec::new();
-    // Later submissions go first, so that they do not fail because of a stopped dependency.
-    for submission in submitted.iter_mut().rev() {
-        for index in submission.jobs.keys().copied().collect_vec() {
-            while let job = &submission.jobs[&index]
-                && job.state.is_active()
-                && !job.is_stopping
-            {
-                submission.advance(index, job.stopping())?;
-            }
-            let name = submission.spec.name_of(index);
-            while let job = &submission.jobs[&index]
-                && job.state == State::Running
-            {
-                let held = match client.get(&name, None).await {
-                    Err(error) if error.code() == Some(Code::NotFound) => None,
-                    found => found?.allocation.filter(|held| job.has_started_in(held)),
-                };
-                if let Some(held) = held {
-                    running.push(held);
-                    break;
-                }
-                submission.set(
-                    index,
-                    State::Stopped,
-                    "outcome unknown: its allocation has ended",
-                )?;
-            }
-            stopped.extend((submission.jobs[&index].state == State::Stopped).then_some(name));
-        }
-    }
-    Ok(running)
+    })
 }
 
 /// Replaces several jobs of an array with their number.

@@ -5,7 +5,6 @@
 //! worker stay in both cases.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
 
 use clap::ArgGroup;
 use itertools::Itertools as _;
@@ -24,18 +23,12 @@ use super::output::{Format, json_objects};
 use super::queue;
 use super::{output, parse, question};
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_long_help = "Examples:
   portwarden worker register w1 --address 10.0.0.1 --range service=40000-40063
   portwarden worker apply -f workers.yaml
   portwarden worker list")]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Args {
     /// Add a worker, or replace its spec; its allocations stay
     Register(Register),
     /// Register the workers of a file, or change one worker
@@ -79,7 +72,7 @@ Before you verify a worker, check which ports are in use on it. Quarantine those
 that `portwarden list --worker` does not show. On a worker with an agent you
 need not do this: the agent reports the ports, and the cluster does the rest."
 )]
-struct Verify {
+pub struct Verify {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: Option<String>,
@@ -89,7 +82,7 @@ struct Verify {
 }
 
 #[derive(Debug, clap::Args)]
-struct Named {
+pub struct Named {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -103,7 +96,7 @@ struct Named {
 Allocations stay until their owners release them. With --wait, the exit code is
 6 if any are left after --timeout; the worker stays in the phase DRAINING.
 `portwarden worker uncordon` ends it.")]
-struct Drain {
+pub struct Drain {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -121,7 +114,7 @@ The command succeeds if the worker does not exist any more. A worker that still
 holds allocations is not removed (exit code 4). With --force these allocations
 are released too, although their programs may still run. The command asks before
 it does that; scripts must give --yes.")]
-struct Remove {
+pub struct Remove {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -138,6 +131,7 @@ struct Remove {
 
 // The flags that describe a worker, for `worker register`, `worker apply` and `agent`.
 #[derive(Debug, clap::Args)]
+#[command(mut_args(parse::with_negative_numbers))]
 pub(super) struct SpecFlags {
     /// Host name or IP address of the worker
     #[arg(long)]
@@ -152,7 +146,6 @@ pub(super) struct SpecFlags {
     #[arg(
         long,
         value_name = "PORT[-PORT]",
-        allow_negative_numbers = true,
         value_parser = parse::port_span,
         help_heading = "Advanced"
     )]
@@ -169,7 +162,6 @@ pub(super) struct SpecFlags {
     #[arg(
         long,
         value_name = "PERCENT",
-        allow_negative_numbers = true,
         value_parser = clap::value_parser!(u32).range(100..=i64::from(limits::GPU_OVERCOMMIT_MAX_PERCENT)),
         help_heading = "Advanced"
     )]
@@ -246,7 +238,7 @@ fn number_gpus(gpus: Vec<parse::GpuFlag>) -> Vec<v1::GpuSpec> {
     --range service=40000-40063 --reserve 40010-40012 --label zone=a \\
     --gpu memory=24GiB,model=RTX4090 --gpu memory=24GiB,model=RTX4090"
 )]
-struct Register {
+pub struct Register {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -276,7 +268,7 @@ A file contains a list of workers, either directly or under the key `workers`:
     advertise: gpu1.example    # optional
     gpu_overcommit: 150        # optional"
 )]
-struct Apply {
+pub struct Apply {
     /// Name of the worker to change
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: Option<String>,
@@ -307,7 +299,7 @@ struct Cleared {
 #[command(after_long_help = "Examples:
   portwarden worker list -o wide    # also addresses, labels, free GPU memory
   portwarden worker list --selector zone=a -o json")]
-struct List {
+pub struct List {
     /// Only workers with these labels; the forms are k=v, k!=v, k in (a,b), k notin (a,b), k, !k
     #[arg(long, value_parser = parse::selector, default_value = "")]
     selector: String,
@@ -328,7 +320,7 @@ An instance on a quarantined GPU keeps it. These quarantines last until `worker
 lift`. The cluster also quarantines GPUs that fail or that other programs use,
 as the agent reports them, until they can be used again."
 )]
-struct Quarantine {
+pub struct Quarantine {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -343,7 +335,7 @@ struct Quarantine {
 #[command(after_long_help = "Examples:
   portwarden worker lift w1 --port 40010
   portwarden worker lift w1 --gpu 2")]
-struct Lift {
+pub struct Lift {
     /// Name of the worker
     #[arg(value_parser = parse::name::<WorkerName>)]
     name: String,
@@ -353,28 +345,23 @@ struct Lift {
 
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-struct PortsOrGpus {
+#[command(mut_args(parse::with_negative_numbers))]
+pub struct PortsOrGpus {
     /// A port or contiguous ports; may be repeated
-    #[arg(long, value_name = "PORT[-PORT]", allow_negative_numbers = true, value_parser = parse::port_span)]
+    #[arg(long, value_name = "PORT[-PORT]", value_parser = parse::port_span)]
     port: Vec<parse::PortSpan>,
     /// A GPU, by its index; may be repeated
-    #[arg(
-        long,
-        value_name = "INDEX",
-        value_delimiter = ',',
-        allow_negative_numbers = true,
-        value_parser = clap::value_parser!(u32).range(0..=i64::from(limits::GPU_INDEX_MAX))
-    )]
+    #[arg(long, value_name = "INDEX", value_delimiter = ',', value_parser = parse::gpu_index)]
     gpu: Vec<u32>,
 }
 
-pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
+pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let response = match args.command {
-        Command::Register(Register { name, spec }) => {
+    let response = match args {
+        Args::Register(Register { name, spec }) => {
             client.worker_register(&name, spec.spec()?).await
         }
-        Command::Apply(Apply { name: Some(name), spec, cleared, .. }) => {
+        Args::Apply(Apply { name: Some(name), spec, cleared, .. }) => {
             let Cleared { no_labels, no_reserve, no_gpus } = cleared;
             let given = [("labels", no_labels), ("reserved", no_reserve), ("gpus", no_gpus)];
             let cleared = given.into_iter().filter(|(_, given)| *given);
@@ -385,25 +372,25 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
             }
             client.worker_update(&name, spec.spec()?, fields).await
         }
-        Command::Apply(Apply { file, .. }) => {
+        Args::Apply(Apply { file, .. }) => {
             return apply_file(&client, &file.unwrap_or_default(), globals.output).await;
         }
-        Command::Verify(Verify { name: None, .. }) => {
+        Args::Verify(Verify { name: None, .. }) => {
             return verify_all(&client, globals.output).await;
         }
-        Command::Verify(Verify { name: Some(name), .. }) => client.worker_verify(&name).await,
-        Command::List(list) => return run_list(&client, list, globals.output).await,
-        Command::Remove(args) => return remove(&client, args, globals.output).await,
-        Command::Drain(args) => return drain(&client, args, &globals).await,
-        Command::Get(Named { name }) => client.worker_get(&name, None).await,
-        Command::Cordon(Named { name }) => client.worker_set_phase(&name, Cordoned).await,
-        Command::Uncordon(Named { name }) => client.worker_set_phase(&name, Ready).await,
-        Command::Quarantine(Quarantine { name: worker, resources, reason }) => {
+        Args::Verify(Verify { name: Some(name), .. }) => client.worker_verify(&name).await,
+        Args::List(list) => return run_list(&client, list, globals.output).await,
+        Args::Remove(args) => return remove(&client, args, globals.output).await,
+        Args::Drain(args) => return drain(&client, args, &globals).await,
+        Args::Get(Named { name }) => client.worker_get(&name, None).await,
+        Args::Cordon(Named { name }) => client.worker_set_phase(&name, Cordoned).await,
+        Args::Uncordon(Named { name }) => client.worker_set_phase(&name, Ready).await,
+        Args::Quarantine(Quarantine { name: worker, resources, reason }) => {
             let (ports, gpus) = (parse::expand(&resources.port), resources.gpu);
             let request = v1::QuarantineRequest { worker, ports, reason, gpus };
             client.worker_quarantine(request).await
         }
-        Command::Lift(Lift { name: worker, resources }) => {
+        Args::Lift(Lift { name: worker, resources }) => {
             let (ports, gpus) = (parse::expand(&resources.port), resources.gpu);
             let request = v1::LiftQuarantineRequest { worker, ports, gpus };
             client.worker_lift_quarantine(request).await
@@ -411,23 +398,21 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<ExitCode> {
     };
     let worker = response.map_err(CliError::repeatable)?.worker.unwrap_or_default();
     let text = || output::worker_text(&worker, globals.output);
-    output::print(globals.output, &output::Worker(&worker), text)?;
-    Ok(ExitCode::SUCCESS)
+    output::print(globals.output, &output::Worker(&worker), text)
 }
 
-async fn run_list(client: &Client, args: List, format: Format) -> anyhow::Result<ExitCode> {
+async fn run_list(client: &Client, args: List, format: Format) -> anyhow::Result<()> {
     let read = Some(v1::ReadOptions { stale: args.stale, min_revision: 0 });
     let request = v1::ListWorkersRequest { selector: args.selector, read, ..Default::default() };
     print_all(&client.worker_list(request).await?.items, format)
 }
 
-fn print_all(workers: &[v1::Worker], format: Format) -> anyhow::Result<ExitCode> {
+fn print_all(workers: &[v1::Worker], format: Format) -> anyhow::Result<()> {
     let table = || output::workers(workers).render(format);
-    output::print(format, &workers.iter().map(output::Worker).collect_vec(), table)?;
-    Ok(ExitCode::SUCCESS)
+    output::print(format, &workers.iter().map(output::Worker).collect_vec(), table)
 }
 
-async fn verify_all(client: &Client, format: Format) -> anyhow::Result<ExitCode> {
+async fn verify_all(client: &Client, format: Format) -> anyhow::Result<()> {
     let mut workers = Vec::new();
     for worker in client.worker_list(v1::ListWorkersRequest::default()).await?.items {
         if worker.phase() == Unverified {
@@ -450,7 +435,7 @@ json_objects! {
     }
 }
 
-async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result<ExitCode> {
+async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result<()> {
     let Remove { name, force, reason, yes } = args;
     let mut held = Vec::new();
     let response = match force {
@@ -472,11 +457,10 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
             format!("removed worker {name}, and released its {count} allocations: {names}")
         }
         (false, _) => format!("worker {name} does not exist"),
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
-async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Result<ExitCode> {
+async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Result<()> {
     let Drain { name, wait } = args;
     let deadline = Instant::now() + globals.timeout();
     client.worker_set_phase(&name, Draining).await.map_err(CliError::repeatable)?;
@@ -504,7 +488,7 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
     if wait && !left.is_empty() {
         return Err(still_held(&name, &left));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// The error if a draining worker has allocations left after the timeout.
@@ -597,9 +581,8 @@ struct GpuInFile {
 }
 
 /// Registers the workers of a file, one after the other. An invalid file is rejected before the first of them.
-async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Result<ExitCode> {
-    let text = read(file)?;
-    let specs = parse_workers(&text).map_err(|why| CliError::Usage(format!("{file}: {why}")))?;
+async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Result<()> {
+    let specs = read(file, parse_workers)?;
     if specs.is_empty() {
         return Err(CliError::Usage(format!("{file}: the file contains no workers")).into());
     }
@@ -619,37 +602,27 @@ async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Resu
 }
 
 pub(super) fn parse_workers(text: &str) -> Result<Vec<(String, v1::WorkerSpec)>, String> {
-    let workers: Vec<WorkerInFile> = list_or_key(text, "workers")?;
-    let parsed = workers
-        .into_iter()
-        .enumerate()
-        .map(|(i, worker)| worker_from_file(worker).map_err(|why| format!("workers[{i}]{why}")));
-    parsed.collect()
+    parse::each("workers", list_or_key(text, "workers")?, worker_from_file)
 }
 
 fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), String> {
-    let gpus = worker.gpus.into_iter().enumerate().map(|(i, gpu)| {
-        let memory_bytes = match (gpu.memory, gpu.memory_bytes) {
-            (Some(text), None) => {
-                parse::field(&format!(".gpus[{i}].memory"), Some(&text), parse::memory)?
-            }
+    let gpu = |GpuInFile { index, model, uuid, vendor, memory, memory_bytes }| {
+        let memory_bytes = match (memory, memory_bytes) {
+            (Some(text), None) => parse::field(".memory", Some(&text), parse::memory)?,
             (None, Some(bytes)) => bytes,
-            _ => return Err(format!(".gpus[{i}]: must have memory or memory_bytes")),
+            _ => return Err(": must have memory or memory_bytes".into()),
         };
-        let GpuInFile { index, model, uuid, vendor, .. } = gpu;
         Ok(parse::GpuFlag { index, uuid, model, memory_bytes, vendor })
-    });
-    let links = worker.gpu_links.iter().enumerate().map(|(i, text)| {
-        parse::linked_gpus(text).map_err(|why| format!(".gpu_links[{i}]: {text:?} {why}"))
-    });
+    };
+    let link = |text: String| parse::linked_gpus(&text).map_err(|why| format!(": {text:?} {why}"));
     let range = |r: RangeInFile| v1::PortRange { name: r.name, first: r.first, last: r.last };
     let spec = v1::WorkerSpec {
         address: worker.address,
         labels: worker.labels,
         ranges: worker.ranges.into_iter().map(range).collect(),
         reserved: worker.reserved,
-        gpus: number_gpus(gpus.collect::<Result<_, String>>()?),
-        gpu_links: parse::gpu_links(&links.collect::<Result<Vec<_>, _>>()?),
+        gpus: number_gpus(parse::each(".gpus", worker.gpus, gpu)?),
+        gpu_links: parse::gpu_links(&parse::each(".gpu_links", worker.gpu_links, link)?),
         memory_bytes: parse::field(".memory", worker.memory.as_deref(), parse::host_memory)?,
         advertise_address: worker.advertise,
         gpu_overcommit_percent: worker.gpu_overcommit,
