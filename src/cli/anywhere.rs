@@ -74,7 +74,11 @@ pub async fn run(client: &Client, job: &Job, mut plan: Plan) -> anyhow::Result<u
             let has_agent = run::check_host(client, &*host(), &held.worker).await?;
             let grant = Grant::take_over(client, &held, has_agent, job.lease_ttl).await?;
             match run::run_in(client.clone(), host(), job, &mut signals, grant).await {
-                Err(RunError::Preempted(why)) if job.requeue => warn!("{why}; waiting again"),
+                Err(RunError::Preempted(why))
+                    if job.requeue && signals.last_termination().is_none() =>
+                {
+                    warn!("{why}; waiting again")
+                }
                 ended => break ended?,
             }
             continue;
