@@ -35,4 +35,5 @@ pub use self::enforcer::Enforcer;
 pub use self::policy::{GpuDevices, Observation, Scope};
 pub use self::protocol::{Action, CONTAINER_CGROUPS_MAX, JobSettings, VisibleGpus};
 pub use self::rule::Resource;
+pub use self::socket::listen_for_all_users;
 pub use self::store::{Owner, is_enforced, is_pending, notices, remove};

@@ -3,7 +3,9 @@
 use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -28,8 +30,20 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub fn bind() -> io::Result<UnixListener> {
     store::delete(store::SOCKET)?;
-    let listener = UnixListener::bind(store::path(store::SOCKET))?;
-    fs::set_permissions(store::path(store::SOCKET), Permissions::from_mode(0o666))?;
+    listen_for_all_users(&store::path(store::SOCKET))
+}
+
+/// Creates a Unix socket to which all users can connect, and which accepts no descriptors from them.
+///
+/// The kernel closes an unwanted descriptor in the thread of its receiver. A sender can make that block, for example with
+/// `SO_LINGER`. Linux can refuse descriptors only from version 6.16 on, so a failure of that option is ignored.
+pub fn listen_for_all_users(path: &Path) -> io::Result<UnixListener> {
+    const SO_PASSRIGHTS: libc::c_int = 83;
+    let (listener, off) = (UnixListener::bind(path)?, libc::c_int::from(false));
+    let (value, size) = ((&raw const off).cast(), size_of_val(&off) as libc::socklen_t);
+    // SAFETY: the descriptor is open, and `value` points to `size` bytes.
+    unsafe { libc::setsockopt(listener.as_raw_fd(), libc::SOL_SOCKET, SO_PASSRIGHTS, value, size) };
+    fs::set_permissions(path, Permissions::from_mode(0o666))?;
     Ok(listener)
 }
 

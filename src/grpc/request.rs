@@ -39,6 +39,9 @@ use super::json::{self, WebAccess};
 use super::limits::{BATCH_RESPONSE_MAX_BYTES, REQUEST_MAX_BYTES, RESPONSE_MAX_BYTES};
 use super::services::{self, Services, cluster, queue, watch};
 
+/// This many headers take about as much memory as a request, although HPACK needs only one byte for each.
+const HEADERS_PER_REQUEST: usize = 16;
+
 /// Passes each request of the client listener to its method.
 pub(super) struct Router {
     pub services: Services,
@@ -98,7 +101,8 @@ impl Router {
         connection.set_proven(&client.caller);
         let budget = connection.budget();
         let share = budget.account_share().expect("the caller is an account");
-        let Ok(_request) = share.requests.try_acquire() else {
+        let weight = 1 + request.headers().len() / HEADERS_PER_REQUEST;
+        let Ok(_request) = share.requests.try_acquire_many(weight as u32) else {
             budget.close();
             return errors::overloaded(RETRY_AFTER).into_http();
         };
@@ -174,7 +178,8 @@ impl Router {
         // every batch as urgent. The limit of the node applies after parsing, and can still refuse it.
         let is_urgent = handler.method.is_urgent() || is_batch;
         let _permit = if held.is_some() { None } else { budget.start_call(is_urgent)? };
-        if handler.is_large || protocol == Protocol::Json && json::is_large(path, request.body()) {
+        let is_large = handler.is_large || is_batch && call.identity.caller.is_account();
+        if is_large || protocol == Protocol::Json && json::is_large(path, request.body()) {
             call.large_response = budget.large_response();
         }
 

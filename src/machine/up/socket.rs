@@ -10,10 +10,10 @@
 //! When its node no longer qualifies, the socket closes the connection, and the client connects again.
 
 use std::convert::Infallible;
-use std::fs::{self, Permissions};
+use std::fs;
 use std::future::pending;
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,9 +79,7 @@ impl LocalSocket {
                 std::os::unix::fs::symlink(worker, link)?;
             }
             let _ = fs::remove_file(path); // if this fails, so does the next step
-            let listener = UnixListener::bind(path)?;
-            fs::set_permissions(path, Permissions::from_mode(0o666))?;
-            Ok(LocalSocket(listener))
+            Ok(LocalSocket(portwarden_enforce::listen_for_all_users(path)?))
         };
         bind().with_context(|| {
             format!("cannot listen on {}; --client-config moves the socket", path.display())

@@ -91,7 +91,11 @@ impl<'a> QueueSearch<'a> {
     /// The worker as this request sees it: the ports that are kept for it are free, and the resources that earlier
     /// heads have reserved are marked as held.
     pub fn view<'w>(self, worker: &'w Worker, budget: &mut Budget) -> Cow<'w, Worker> {
-        let mut view = worker.with_kept_ports(self.claims, self.owner);
+        // A preemptible request may use reserved ports. If it also had kept ones, it could starve every head.
+        let mut view = match self.rank.preemptible {
+            true => Cow::Borrowed(worker),
+            false => worker.with_kept_ports(self.claims, self.owner),
+        };
         for head in self.ahead_on(&worker.name) {
             for (claim, place) in head.reserved_on(&worker.name) {
                 budget.spend(COPY_STEPS + place.ports.len() as u64);
