@@ -157,6 +157,7 @@ async fn connect_unix(path: PathBuf) -> io::Result<UnixStream> {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             let (done, connected) = tokio::sync::oneshot::channel();
             let connect = move || done.send(std::os::unix::net::UnixStream::connect(path));
+            #[allow(clippy::disallowed_types)] // the simulation has no Unix sockets
             std::thread::Builder::new().spawn(connect)?;
             let stream = connected.await.map_err(io::Error::other)??;
             stream.set_nonblocking(true)?;
