@@ -165,6 +165,7 @@ impl Adoption {
     }
 
     /// Applies a claim to a copy of the table.
+    #[expect(clippy::result_large_err, reason = "adoptions are rare")]
     fn apply_to(&self, view: &State, claim: Claim) -> Result<Outcome, Refusal> {
         let command = Command::allocate([claim], self.confirm_within);
         let origin = Origin { caller: Some(self.caller.clone()), ..Origin::default() };
