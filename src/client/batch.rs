@@ -10,8 +10,8 @@
 //!
 //! A batch replaces one attempt, and not a call. So the retries, deadlines and errors are those of [`super::call`].
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use portwarden_proto::batch::{BATCH_COMMANDS_MAX, Size};
@@ -19,19 +19,19 @@ use portwarden_proto::{methods, v1};
 use portwarden_runtime::guard;
 use prost::Message;
 use prost::bytes::{Buf as _, Bytes};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 pub(super) use v1::batch_command::Command;
 use v1::batch_result::Answer;
 
+use super::batch_state::{Batches, Member, OpenBatch};
 use super::call::send_unary;
 use super::endpoints::NamedChannel;
 use super::error::{AttemptError, classify};
 
-/// While this many batches are in flight, the next one collects commands until it is full, or for [`COLLECT_TIMEOUT`].
-const PARTIAL_BATCHES_MAX: usize = 2;
+/// The longest time for which a batch collects commands while others are in flight.
 const COLLECT_TIMEOUT: Duration = Duration::from_millis(10);
 /// An attempt with less time than this is sent alone, because it cannot afford to wait for others.
 const SHORTEST_SHARED_TIMEOUT: Duration = Duration::from_millis(100);
@@ -76,50 +76,6 @@ fn first_field(mut item: Bytes) -> Option<Bytes> {
     item.try_get_u8().ok()?;
     let length = prost::decode_length_delimiter(&mut item).ok()?;
     (length <= item.len()).then(|| item.split_to(length))
-}
-
-/// The state that the attempts at one endpoint share.
-#[derive(Debug)]
-pub(super) struct Batches {
-    /// Each attempt in flight holds a clone.
-    attempts: Arc<()>,
-    open: Mutex<Option<OpenBatch>>,
-    in_flight: Semaphore,
-    /// The endpoint has denied a batch, for example because the caller may only read.
-    is_denied: AtomicBool,
-}
-
-impl Default for Batches {
-    fn default() -> Batches {
-        let (attempts, open, is_denied) = Default::default();
-        Batches { attempts, open, in_flight: Semaphore::new(PARTIAL_BATCHES_MAX), is_denied }
-    }
-}
-
-/// The batch that new commands join. Its task sends it at the latest when this value is dropped.
-#[derive(Debug)]
-struct OpenBatch {
-    members: mpsc::UnboundedSender<Member>,
-    size: Size,
-    /// The time limit of its first command.
-    time_limit: Duration,
-    _is_open: oneshot::Sender<()>,
-}
-
-impl OpenBatch {
-    /// A batch ends at the earliest deadline of its commands, so their time limits must be similar.
-    fn accepts(&self, size: Size, time_limit: Duration) -> bool {
-        self.size.plus(size).exceeded_limit().is_none()
-            && self.time_limit.abs_diff(time_limit) <= self.time_limit / 8
-    }
-}
-
-/// A command in a batch.
-struct Member {
-    command: Bytes,
-    deadline: Instant,
-    /// Receives the encoded `BatchResult`, or the error of the whole batch.
-    done: oneshot::Sender<Result<Bytes, AttemptError>>,
 }
 
 /// Makes one attempt, in a batch if other attempts are in flight. Returns the encoded response of the unary method.

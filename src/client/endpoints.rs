@@ -20,7 +20,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::batch::Batches;
+use super::batch_state::Batches;
 use super::saved_members::{Members, SavedMembers};
 use super::{ClientError, TokenFile, UNIX_SCHEME};
 

@@ -82,6 +82,7 @@
 
 mod backup;
 mod batch;
+mod batch_state;
 mod call;
 mod conflicts;
 mod discovery;
