@@ -167,7 +167,13 @@ pub fn response_without_times(response: &Response) -> Response {
             allocations.iter_mut().for_each(clear_times);
             waiting.iter_mut().for_each(clear_request_times);
         }
-        Response::ListQueue(r) => r.requests.iter_mut().for_each(clear_request_times),
+        Response::ListQueue(r) => {
+            for request in &mut r.requests {
+                clear_request_times(request);
+                // These describe the reader, and the reads of the model have no caller.
+                (request.mine, request.foreign) = (false, false);
+            }
+        }
         Response::Confirm(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Attach(r) => r.allocation.iter_mut().for_each(clear_times),
         Response::Release(r) => r.allocation.iter_mut().for_each(clear_times),
