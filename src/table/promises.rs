@@ -57,7 +57,7 @@ pub fn check_settled(state: &State) -> Checked {
     for head in heads(state) {
         let name = head.name();
         if is_surely_within_quota(state, head) {
-            ensure!(!fits(available_to(state, head), &head.claims), "{name} waits, but fits");
+            ensure!(!head_fits(state, head), "{name} waits, but fits");
             ensure!(
                 !lacks_reservation(state, head) || defers(state, head),
                 "{name} is first, but has no reservation"
@@ -206,8 +206,8 @@ impl Step<'_> {
             ensure!(!is_skipped, "{name} is granted before {} of its own line", other.name());
         }
         for head in heads(self.before).filter(|head| order(head) < order(granted)) {
-            let is_skipped = is_surely_within_quota(self.before, head)
-                && fits(available_to(self.before, head), &head.claims);
+            let is_skipped =
+                is_surely_within_quota(self.before, head) && head_fits(self.before, head);
             ensure!(!is_skipped, "{name} is granted before {}, which fits too", head.name());
         }
         let first =
@@ -638,4 +638,12 @@ fn keep_ready(table: &mut State, keeps: impl Fn(&WorkerName) -> bool) {
 
 fn fits(mut table: State, claims: &[Arc<Claim>]) -> bool {
     apply(&mut table, &ORIGIN, &Command::allocate(claims.to_vec(), Millis(1000))).0.outcome.is_ok()
+}
+
+/// Whether a head fits with its own terms. They matter, because a preemptible claim gets no kept ports.
+fn head_fits(state: &State, head: &Request) -> bool {
+    let terms = crate::Terms { preemptible: head.preemptible, ..Default::default() };
+    let claims = Vec::from_iter(head.claims.iter().map(|claim| Claim::clone(claim)));
+    let trial = crate::make::submit(&claims, terms);
+    apply(&mut available_to(state, head), &ORIGIN, &trial).0.outcome.is_ok()
 }
