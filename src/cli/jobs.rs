@@ -27,7 +27,7 @@ const RETRIED: [&str; 3] = ["failed", "interrupted", "stopped"];
 
 A job is waiting, running, succeeded, failed, stopped, or interrupted by a
 reboot or a preemption. `running?` means that its machine has lost contact. TIME
-is the longest known run time in a row. Jobs and their output are kept for 30
+of an array is that of its longest job. Jobs and their output are kept for 30
 days after their end. `portwarden queue` and `list` show the jobs of all users.
 
 On the machine of `submit`, the command also resumes the jobs after a reboot.")]
