@@ -12,13 +12,20 @@ use super::StoreError;
 /// it, the file is unlocked, and then `released` closes.
 #[derive(Debug)]
 pub(super) struct DirLock {
-    _file: File,
+    file: File,
     pub released: watch::Sender<()>,
 }
 
 impl DirLock {
     pub fn new(file: File) -> DirLock {
-        DirLock { _file: file, released: watch::channel(()).0 }
+        DirLock { file, released: watch::channel(()).0 }
+    }
+}
+
+impl Drop for DirLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process shares the lock from `fork` until `exec`.
+        let _ = self.file.unlock();
     }
 }
 
@@ -31,4 +38,20 @@ pub(super) fn open_or_create(path: &Path) -> io::Result<File> {
 pub(super) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
     let sync = || File::open(dir)?.sync_all();
     sync().map_err(StoreError::io(dir, "cannot be synced"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_ends_although_a_child_process_has_inherited_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || open_or_create(&dir.path().join("LOCK")).unwrap();
+        let file = open();
+        file.try_lock().unwrap();
+        let _inherited = file.try_clone().unwrap();
+        drop(DirLock::new(file));
+        open().try_lock().unwrap();
+    }
 }
