@@ -612,6 +612,25 @@ impl Supervisor {
         if !self.kernel.runs(pid) {
             return; // the machine has rebooted
         }
+        // The last requests can take longer than the lease lasts.
+        let (kernel, needed_lease) =
+            (self.kernel.clone(), holding.as_mut().filter(|_| !self.has_agent));
+        let end_with_lease = async {
+            if let Some(lease) = needed_lease {
+                lease.lost().await;
+                kernel.end(pid);
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = end_with_lease => {}
+            () = self.finish(held, pid) => {}
+        }
+    }
+
+    /// Ends the supervision in one of several ways.
+    async fn finish(&mut self, held: &v1::Allocation, pid: u32) {
         if self.rng.random_bool(0.2) {
             let (name, token) = (held.name.clone(), held.token);
             let unlist = v1::StopRequest { name, token, reason: "SIGTERM".into() };
@@ -648,7 +667,6 @@ impl Supervisor {
                 self.release(held).await;
             }
         }
-        drop(holding);
     }
 
     /// After the loss of its lease, an instance on a site with an agent continues under a new lease.
