@@ -24,6 +24,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use metrics::histogram;
+use nix::time::ClockId;
 use openraft::entry::RaftPayload as _;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -32,7 +33,6 @@ use portwarden_planted::{self as planted, Bug};
 use portwarden_runtime::{BackgroundDrop, blocking};
 use portwarden_storage::{SnapshotFile, SnapshotStore, StoreError, fatal};
 use portwarden_table::{self as table, Applied, Checkpoint, Command, Event, Leader, Origin, Specs};
-use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -282,9 +282,9 @@ fn check_feature_level(batch: &Batch) -> Result<(), StoreError> {
     }
 }
 
-/// The processor time that the current thread has used.
+/// The processor time that the current thread has used. The clocks of `rustix` would crash under valgrind 3.19.
 fn processor_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+    ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default()
 }
 
 /// Reads the table from a snapshot file, and checks it.
