@@ -54,7 +54,7 @@ mod tests {
             let held =
                 v1::Allocation { token, gpus: vec![Default::default()], ..Default::default() };
             let allocations = [("a".to_string(), held.into())].into();
-            let view = WorkerView { revision: second + 1, worker: None, allocations };
+            let view = WorkerView { revision: second + 1, allocations, ..Default::default() };
             let mut gpus = [v1::GpuInUse { utilization_percent, ..Default::default() }];
             periods.count(&mut gpus, &view, start + Duration::from_secs(second));
             assert_eq!(gpus[0].idle_ms, idle * 1000, "after {second} s");

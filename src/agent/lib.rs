@@ -50,7 +50,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join};
+use futures::future::{FutureExt as _, OptionFuture, join};
 use portwarden_client::{Client, ClientError};
 use portwarden_enforce::{Enforcer, Scope};
 use portwarden_proto::{Precondition, Reason, v1};
@@ -82,6 +82,8 @@ const REPORTS_BEFORE_LOST: u32 = 3;
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// The pause before an early report is this many times as long as the last report, because users can end jobs at will.
 const EARLY_REPORT_FACTOR: u32 = 10;
+/// The leader needs this many reports to free the GPUs of a released allocation, so all of them are sent early.
+const REPORTS_AFTER_RELEASE: u32 = 3;
 /// Number of consecutive samples with an unknown after which the agent reports and logs it. A single one is normal: a
 /// process that is just exiting can be unreadable for a moment.
 const UNKNOWN_SAMPLES_MAX: u32 = 3;
@@ -243,18 +245,25 @@ impl Agent {
         mut view: watch::Receiver<WorkerView>,
     ) -> Result<(), AgentError> {
         let _ = view.changed().await; // the follower never ends
+        let (mut last_release, mut reports_owed) = (0, 0_u32);
         loop {
             let started = Instant::now();
             let known = Arc::new(view.borrow().snapshot());
+            if std::mem::replace(&mut last_release, known.last_release) < known.last_release {
+                reports_owed = REPORTS_AFTER_RELEASE;
+            }
             self.report_once(&known).await?;
-            // The next holder of an ended job's GPUs waits for a report.
+            reports_owed = reports_owed.saturating_sub(1);
+            // After a release or the end of a job, the next holder of the GPUs waits for reports.
             let pause = REPORT_INTERVAL_MIN.max(started.elapsed() * EARLY_REPORT_FACTOR);
+            let released = view.wait_for(|it| reports_owed > 0 || it.last_release > last_release);
             let job_ended =
                 self.enforcer.as_ref().map(|it| join(it.job_ended.notified(), sleep(pause)));
             match self.inquiries.is_empty() {
                 true => tokio::select! {
                     biased;
                     () = sleep_until(started + self.interval) => {}
+                    _ = join(released.map(drop), sleep(pause)) => {}
                     Some(_) = OptionFuture::from(job_ended) => {}
                 },
                 // A caller's adoption waits for the findings, so the next report follows as soon as possible.

@@ -403,7 +403,7 @@ mod tests {
         let worker = v1::Worker { ranges: vec![range(20000, 20009)], ..Default::default() };
         let worker = Some(worker);
         let allocations = allocations.into_iter().map(|(name, held)| (name, held.into())).collect();
-        WorkerView { revision: 41, worker, allocations }
+        WorkerView { revision: 41, worker, allocations, last_release: 0 }
     }
 
     fn tcp(port: u16, state: SocketState, pids: &[u32]) -> (Socket, BTreeSet<u32>) {

@@ -16,6 +16,7 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Listing};
 use portwarden_enforce::{Enforcer, USER_LABEL};
+use portwarden_proto::v1::stop::Cause;
 use portwarden_proto::{PRIVATE_LABEL, v1};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -34,6 +35,8 @@ pub struct WorkerView {
     pub worker: Option<v1::Worker>,
     /// The allocations on the worker, by name.
     pub allocations: BTreeMap<String, Arc<v1::Allocation>>,
+    /// The revision of the last release in the watch after which an allocation lingers; 0 if there was none.
+    pub last_release: u64,
 }
 
 impl WorkerView {
@@ -79,6 +82,10 @@ impl WorkerView {
         let changed = event.allocation.take();
         apply_event(&mut self.worker, event);
         let (name, held) = entry(changed?);
+        let cause = held.stop.as_ref().map(v1::Stop::cause);
+        if !has_ended && matches!(cause, Some(Cause::Released | Cause::Forced)) {
+            self.last_release = held.version;
+        }
         match has_ended {
             true => self.allocations.remove(&name),
             false => self.allocations.insert(name, held.clone()),
@@ -124,7 +131,8 @@ async fn follow_from_listing(
     if let Some(enforcer) = enforcer {
         enforcer.relist(items.iter().map(|(_, held)| held.clone()).collect()).await;
     }
-    shown.send_replace(WorkerView { revision, worker, allocations: items.into_iter().collect() });
+    let allocations = items.into_iter().collect();
+    shown.send_replace(WorkerView { revision, worker, allocations, last_release: 0 });
     let (from_revision, worker) = (revision + 1, name.into());
     let mut watch = client.watch(v1::WatchRequest { from_revision, worker, ..Default::default() });
     let mut watch_failure = RepeatedWarning::default();

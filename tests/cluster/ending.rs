@@ -51,6 +51,22 @@ fn gpu_is_granted_again_only_after_its_holder_has_ended() {
     assert_eq!(cli(&cluster, "release c --force --now -o json").ok()["lingering"], false);
 }
 
+#[test]
+fn unused_gpu_is_freed_after_its_release_without_waiting_for_the_report_interval() {
+    let cluster = Cluster::start_with(1, &["--worker-lost-after=1d"]);
+    let flags = ["--worker=w", "--address=127.0.0.1", "--interval=1h", "--gpu=memory=8GiB"];
+    let agent = Spawned::cli(&cluster, &[&["agent"], &flags[..]].concat());
+    agent.wait_for_stderr("listed the worker's allocations");
+    for name in ["a", "b"] {
+        cli(&cluster, &format!("allocate {name} --gpus 1 --bound")).ok();
+        assert_eq!(
+            cli(&cluster, &format!("release {name} --force -o json")).ok()["lingering"],
+            true
+        );
+        wait_for("the end of the allocation", || get(&cluster, name).is_none().then_some(()));
+    }
+}
+
 /// A server closes its port at once, and needs much longer to free its GPU.
 #[test]
 fn release_frees_the_gpu_of_a_handle_only_after_its_end() {
