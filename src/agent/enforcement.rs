@@ -13,7 +13,7 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 
 use crate::gpu_record;
-use crate::host::{Seen, pid_namespace, start_ticks};
+use crate::host::{Host, SampleRequest, Seen, pid_namespace, start_ticks};
 use crate::ranges::LocalPorts;
 use crate::run::{graces, requester_handle};
 
@@ -40,7 +40,7 @@ pub fn open(
 }
 
 /// Runs the enforcer, and reads the quotas when it needs them. They are no part of the worker's watch.
-pub async fn run(enforcer: Arc<Enforcer>, client: Client) -> Infallible {
+pub async fn run(enforcer: Arc<Enforcer>, client: Client, host: Arc<dyn Host>) -> Infallible {
     let limit_deadlines = async {
         loop {
             tokio::time::sleep(GRACE_INTERVAL).await;
@@ -52,9 +52,27 @@ pub async fn run(enforcer: Arc<Enforcer>, client: Client) -> Infallible {
         }
     };
     tokio::select! {
-        never = enforcer.clone().run() => never,
+        never = enforcer.clone().run(Arc::new(move |held| check_driver(&*host, held))) => never,
         never = limit_deadlines => never,
     }
+}
+
+/// Fails unless the driver shows no compute process on the GPUs that only this allocation holds.
+fn check_driver(host: &dyn Host, held: &v1::Allocation) -> io::Result<()> {
+    let seen = host.look(&SampleRequest::default())?;
+    let look = seen.gpus.unwrap_or_default();
+    for v1::Gpu { index, uuid, .. } in held.gpus.iter().filter(|gpu| gpu.exclusive) {
+        let why = match gpu_record::find(&look, *index, uuid) {
+            Some(gpu) => match gpu.processes.keys().find(|pid| !gpu.graphics_only.contains(pid)) {
+                Some(pid) => format!("process {pid} still uses GPU {index}"),
+                None => continue,
+            },
+            None if seen.gpu_error.is_none() && look.pending.is_empty() => continue,
+            None => format!("the driver has not responded for GPU {index}"),
+        };
+        return Err(io::Error::other(why));
+    }
+    Ok(())
 }
 
 /// The user of the allocation's `run`, or else of the process in its handle.

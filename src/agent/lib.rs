@@ -185,7 +185,9 @@ impl Agent {
 
     /// Runs until `stop` resolves, or until the worker is removed or taken over by another agent.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), AgentError> {
-        let enforcer = self.enforcer.clone().map(|it| enforcement::run(it, self.client.clone()));
+        let enforcer = self.enforcer.clone();
+        let enforcer =
+            enforcer.map(|it| enforcement::run(it, self.client.clone(), self.host.clone()));
         tokio::select! {
             ended = self.serve() => ended,
             Some(never) = OptionFuture::from(enforcer) => match never {},

@@ -60,6 +60,14 @@ impl Call {
         let line = line.ok_or_else(|| io::Error::other("the enforcing agent does not respond"))?;
         serde_json::from_str::<Response>(&line)?.map_err(io::Error::other)
     }
+
+    async fn run(self) -> io::Result<VisibleGpus> {
+        let called = spawn_blocking(move || {
+            let _ = self.send(); // the response has the better error
+            self.response()
+        });
+        called.await?
+    }
 }
 
 /// Waits until the kernel has the rules of an allocation. Returns `None` if its worker is not enforced on this machine.
@@ -67,17 +75,23 @@ pub async fn wait_for_rules(held: &v1::Allocation) -> io::Result<Option<VisibleG
     request(held, Action::Check).await
 }
 
+/// Fails if the worker is enforced, and its agent does not confirm that the whole GPUs of a job are unused. There is no
+/// retry, because the agent frees them later in any case.
+pub async fn finish(held: &v1::Allocation) -> io::Result<()> {
+    if held.gpus.iter().any(|gpu| gpu.exclusive) && store::is_enforced(&held.worker)? {
+        // The agent may not have received the confirmation of a short program yet.
+        let held = v1::Allocation { version: 0, ..held.clone() };
+        Call::new(&held, Action::Finish)?.run().await?;
+    }
+    Ok(())
+}
+
 /// Sends a request until the agent accepts it, or the enforcement ends.
 pub async fn request(held: &v1::Allocation, action: Action) -> io::Result<Option<VisibleGpus>> {
     let started = Instant::now();
     let mut warn_at = Some(started + 3 * RETRY_DELAY_MAX);
     while store::is_enforced(&held.worker)? {
-        let call = Call::new(held, action.clone())?;
-        let called = spawn_blocking(move || {
-            let _ = call.send(); // the response has the better error
-            call.response()
-        });
-        let error = match called.await? {
+        let error = match Call::new(held, action.clone())?.run().await {
             Ok(visible) => return Ok(Some(visible)),
             Err(error) => cannot(format!("get access to the grant of {}", held.name))(error),
         };

@@ -25,7 +25,7 @@ use crate::error::cannot;
 use crate::filters::Filters;
 use crate::job::Job;
 use crate::policy::{Machine, Observation, Scope};
-use crate::socket;
+use crate::socket::{self, DriverCheck};
 use crate::state::{Grant, State};
 use crate::store::{self, Owner};
 
@@ -90,12 +90,14 @@ impl Enforcer {
     }
 
     /// Runs until it is dropped. The rules stay in the kernel afterwards.
-    pub async fn run(self: Arc<Self>) -> Infallible {
+    pub async fn run(self: Arc<Self>, check_driver: DriverCheck) -> Infallible {
         let mut tasks = JoinSet::new();
         tasks.spawn(self.clone().repeat(REVIEW_INTERVAL, 1, Enforcer::review_jobs));
         tasks.spawn(self.clone().repeat(REFRESH_INTERVAL, 1, Enforcer::refresh_accounts));
         tasks.spawn(self.clone().repeat(REFRESH_INTERVAL, SCAN_PAUSE_FACTOR, Enforcer::scan));
-        tasks.spawn(async move { socket::serve(&self.listener, &self.callers, &self.state).await });
+        tasks.spawn(async move {
+            socket::serve(&self.listener, &self.callers, &self.state, check_driver).await
+        });
         let ended = tasks.join_next().await;
         panic!("a task of the enforcement has ended: {ended:?}")
     }

@@ -42,6 +42,9 @@ pub struct Job {
     pub needs_grace_of: Option<String>,
     #[serde(skip)]
     was_killed: bool,
+    /// Whether `run` has asked for the check before its release.
+    #[serde(skip)]
+    pub is_finished: bool,
 }
 
 impl Job {
@@ -70,6 +73,7 @@ impl Job {
             kill_at: None,
             needs_grace_of: None,
             was_killed: false,
+            is_finished: false,
         })
     }
 

@@ -25,6 +25,8 @@ pub enum Action {
     Enter(JobSettings),
     /// Gives the cgroups with these ids the rights of the allocation's job.
     Share(Vec<u64>),
+    /// Checks that the job is empty and that its GPUs are unused, so that `run` can release them.
+    Finish,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

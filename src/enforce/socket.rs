@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use portwarden_proto::v1;
 use portwarden_runtime::{guard, spawn_blocking};
 use rustix::net::SendFlags;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
@@ -27,6 +28,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const TURN_DELAY: Duration = Duration::from_millis(1);
 /// The pause after a failure to accept a connection. The usual reason is a lack of descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Fails if the GPU driver shows a process on the GPUs of an allocation, or does not respond.
+pub type DriverCheck = Arc<dyn Fn(&v1::Allocation) -> io::Result<()> + Send + Sync>;
 
 pub fn bind() -> io::Result<UnixListener> {
     store::delete(store::SOCKET)?;
@@ -51,6 +55,7 @@ pub async fn serve(
     listener: &UnixListener,
     callers: &Callers,
     state: &Arc<Mutex<State>>,
+    check_driver: DriverCheck,
 ) -> Infallible {
     let _root = callers.admit(0);
     loop {
@@ -65,11 +70,11 @@ pub async fn serve(
             })?;
             Ok((caller, slot))
         });
-        let state = state.clone();
+        let (state, check_driver) = (state.clone(), check_driver.clone());
         match admitted {
             Err(error) => respond(&stream, Err(error)),
             Ok((caller, slot)) => drop(tokio::spawn(async move {
-                if let Err(error) = answer(&mut stream, &caller, state).await {
+                if let Err(error) = answer(&mut stream, &caller, state, check_driver).await {
                     respond(&stream, Err(error));
                 }
                 drop(slot);
@@ -82,19 +87,27 @@ async fn answer(
     stream: &mut UnixStream,
     caller: &Caller,
     state: Arc<Mutex<State>>,
+    check_driver: DriverCheck,
 ) -> io::Result<()> {
     let (pid, uid) = (stream.peer_cred()?.pid().unwrap_or(0), caller.uid);
     let mut line = String::new();
     let mut reader = BufReader::new(stream.take(REQUEST_MAX_BYTES as u64));
     timeout(REQUEST_TIMEOUT, reader.read_line(&mut line)).await??;
     let _turn = caller.turn.lock().await;
-    let handled = spawn_blocking(move || handle(&state, serde_json::from_str(&line)?, pid, uid));
+    let request = serde_json::from_str(&line)?;
+    let handled = spawn_blocking(move || handle(&state, &check_driver, request, pid, uid));
     respond(stream, handled.await?);
     sleep(TURN_DELAY).await;
     Ok(())
 }
 
-fn handle(state: &Mutex<State>, request: Request, pid: i32, uid: u32) -> io::Result<VisibleGpus> {
+fn handle(
+    state: &Mutex<State>,
+    check_driver: &DriverCheck,
+    request: Request,
+    pid: i32,
+    uid: u32,
+) -> io::Result<VisibleGpus> {
     let visible = guard(state).authorize(&request, uid)?;
     match request.action {
         Action::Check => {}
@@ -104,6 +117,11 @@ fn handle(state: &Mutex<State>, request: Request, pid: i32, uid: u32) -> io::Res
             // The kernel takes milliseconds to move a process, so the state is not locked meanwhile.
             let job = Job::create(request.key, pid, uid, settings)?;
             guard(state).add_job(job)?;
+        }
+        Action::Finish => {
+            // The driver can take seconds, too.
+            let held = guard(state).finish_job(&request.key)?;
+            held.map_or(Ok(()), |held| check_driver(&held))?;
         }
     }
     Ok(visible)

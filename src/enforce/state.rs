@@ -207,6 +207,16 @@ impl State {
         self.update(key)
     }
 
+    /// Checks that a job is empty, and returns its allocation; `None` if there is no job. Each job has one such check, so a
+    /// user cannot keep the GPU driver busy.
+    pub fn finish_job(&mut self, key: &AllocationKey) -> io::Result<Option<Arc<v1::Allocation>>> {
+        let Some(job) = self.jobs.get_mut(key) else { return Ok(None) };
+        if std::mem::replace(&mut job.is_finished, true) || job.remove_if_empty()?.is_some() {
+            return refuse("the job may still have processes");
+        }
+        Ok(self.grants.get(key).map(|grant| grant.held.clone()))
+    }
+
     /// Kills the jobs that are due, and forgets those that have ended with their allocations. Calls `on_end` if a job
     /// has just ended while its allocation remains.
     pub fn review_jobs(&mut self, on_end: impl Fn()) -> io::Result<()> {

@@ -281,6 +281,28 @@ fn agent_ends_a_job_that_its_run_does_not_end() {
 
 #[test]
 #[ignore = "needs root"]
+fn run_hands_its_gpu_over_only_if_the_driver_shows_no_process() {
+    let machine = Machine::new(GPUS);
+    let _up = machine.up("--enforce");
+    machine.sh("alice", "portwarden run first --gpu 0 -- true");
+    machine.try_sh("alice", "portwarden get first").refused(3, "");
+
+    let Shell { mut run, input } = machine.job("alice", "a", "--gpu 0");
+    // This process stands for one that has opened the GPU, and has then left the job.
+    let mut escaped = machine.spawn("alice", "sleep 600");
+    machine.driver.shows(&GPUS.replacen(" 0\n", &format!(" 100 {} 100\n", escaped.pid()), 1));
+    drop(input);
+    assert_eq!(run.ended(), 0);
+    run.wait_for_stderr(&format!("process {} still uses GPU 0", escaped.pid()));
+    assert_eq!(machine.try_sh("bob", "portwarden get a -o json").ok()["phase"], "LINGERING");
+
+    escaped.kill();
+    machine.driver.shows(GPUS);
+    assert_eq!(machine.sh("bob", &format!("portwarden run --gpu 0 --wait 60s -- {PROBE}")), "gpu1");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn turning_it_on_takes_nothing_from_running_programs() {
     let machine = Machine::new("gpu GPU-a 1000 0\ngpu GPU-b 1000 0\ndesktop GPU-c 1000 0\n");
     machine.sh("root", "sysctl net.ipv4.ip_local_port_range='23000 60000'");

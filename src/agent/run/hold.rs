@@ -289,8 +289,19 @@ impl Hold {
 
     /// Releases the allocation and its lease. The caller ensures that the program has ended. Returns the stop mark that
     /// the allocation had at its end.
+    ///
+    /// If an enforcing agent objects, only the lease ends. The allocation then lingers, as after a killed `run`.
     pub async fn release(self, exit_code: Option<u8>) -> Option<RunError> {
-        let last = release_with_lease(&self.client, &self.lease, &self.held, exit_code).await?;
+        let Hold { client, lease, held, .. } = &self;
+        let last = match portwarden_enforce::client::finish(held).await {
+            Ok(()) => release_with_lease(client, lease, held, exit_code).await?,
+            Err(why) => {
+                warn!("{why}; {} keeps its GPUs until the agent sees them unused", held.name);
+                let found = find_again(client, held).await;
+                revoke(client, lease.id()).await;
+                found.ok()??
+            }
+        };
         stop_reason(&last, &last)
     }
 }
