@@ -12,6 +12,7 @@ import pty
 import re
 import signal
 import subprocess
+import tempfile
 import termios
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -21,7 +22,7 @@ from pathlib import Path
 from nodes import BINARY
 
 TIMEOUT = 60
-CLONE_FS, CLONE_NEWNS, CLONE_NEWNET = 0x200, 0x20000, 0x40000000
+CLONE_FS, CLONE_NEWNS, CLONE_NEWCGROUP, CLONE_NEWNET = 0x200, 0x20000, 0x2000000, 0x40000000
 HOMES = Path("/run/home")
 # Every user can read this directory, unlike the clone.
 PROGRAMS = Path("/run/bin")
@@ -141,7 +142,7 @@ class Machine(ExitStack):
 
         - The prompt is `alice$`, or `$` for root.
         - A command continues if it ends with `&`, or if its comment says that it stays in the
-          foreground. Any other one must fail if its output begins with `error:`, and else succeed.
+          foreground. Any other one must fail if the block shows an error, and else succeed.
         - Each line below a command must appear, as its output or as that of a command which
           continues. `…` matches any text. Text that matches one of the regular expressions in
           `varying` may differ, as long as it still matches.
@@ -164,7 +165,7 @@ class Machine(ExitStack):
             if not command.endswith("&") and "stays in the foreground" not in command:
                 # The command blocks if nobody reads its terminal.
                 wait_for(lambda: (output(), process.poll())[1] is not None, "the command ends")
-                assert (process.returncode != 0) == shown.startswith("error:")
+                assert (process.returncode != 0) == bool(re.search(r"(?m)^(error|OSError):", shown))
             for line in shown.splitlines():
                 wait_for(lambda line=line: pattern(line, varying).search(output()), line)
         finally:
@@ -188,6 +189,34 @@ def kill_others_in_network() -> None:
         with suppress(OSError):
             if int(process.name) != os.getpid() and os.readlink(process / "ns/net") == network:
                 os.kill(int(process.name), signal.SIGKILL)
+
+
+@contextmanager
+def own_root_cgroup() -> Iterator[None]:
+    """Makes a new cgroup the root cgroup of this machine, so that `--enforce` filters only it."""
+    mounts = map(Path, ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"])
+    mount = next(path for path in mounts if (path / "cgroup.controllers").exists())
+    previous = mount / Path("/proc/self/cgroup").read_text().split("0::/")[-1].strip()
+    libc = ctypes.CDLL(None)
+
+    def remove(cgroup: Path) -> None:
+        (cgroup / "cgroup.kill").write_text("1")
+        wait_for(lambda: "populated 0" in (cgroup / "cgroup.events").read_text(), "it is empty")
+        subprocess.run(["find", cgroup, "-type", "d", "-delete"], check=True)
+
+    with ExitStack() as stack:
+        cgroup = Path(tempfile.mkdtemp(prefix="portwarden-test", dir=mount))
+        stack.callback(remove, cgroup)
+        cgroup.chmod(0o755)
+        (cgroup / "cgroup.procs").write_text("0")
+        stack.callback((previous / "cgroup.procs").write_text, "0")
+        original = stack.enter_context(open("/proc/thread-self/ns/cgroup"))
+        stack.callback(libc.setns, original.fileno(), 0)
+        assert libc.unshare(CLONE_NEWCGROUP) == 0
+        for kind in ("tmpfs", "cgroup2"):
+            subprocess.run(["mount", "-t", kind, kind, "/sys/fs/cgroup"], check=True)
+            stack.callback(subprocess.run, ["umount", "--lazy", "/sys/fs/cgroup"], check=True)
+        yield
 
 
 @contextmanager

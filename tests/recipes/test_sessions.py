@@ -6,7 +6,7 @@ import re
 import shlex
 import sys
 
-from machine import HOMES, PROGRAMS, Machine
+from machine import HOMES, PROGRAMS, Machine, own_root_cgroup
 from pages import ROOT, blocks
 
 # The binary of the tests takes the place of the build. The tests of Rust and the demo run anyway.
@@ -30,6 +30,7 @@ def sessions(page: str) -> str:
 def test_readme(machine: Machine) -> None:
     readme = (ROOT / "README.md").read_text()
     [build], [scheduler] = blocks(readme, "sh"), blocks(readme, "python")
+    machine.enter_context(own_root_cgroup())
     machine.stand_in("cargo", CARGO)
     machine.run(build)
     machine.replay(
@@ -46,7 +47,7 @@ def test_readme(machine: Machine) -> None:
     output = (HOMES / "root/jobs").read_text()
     jobs = re.findall(r"^job-(\d): GPU [01]$", output, re.MULTILINE)
     assert sorted(jobs) == list("012345"), output
-    machine.run("sudo portwarden down")
+    machine.run("sudo portwarden down && sudo portwarden unenforce")
 
 
 def test_page_for_users(machine: Machine) -> None:
