@@ -112,7 +112,7 @@ fn field_failures_page_names_existing_tests() {
     for row in listed {
         let mut source = None;
         let mut tests = 0;
-        for word in row[3].split('`').filter(|word| !word.trim_matches([',', ' ']).is_empty()) {
+        for word in row[2].split('`').filter(|word| !word.trim_matches([',', ' ']).is_empty()) {
             if word.contains("/scripts/") {
                 assert!(read(word).contains(&format!("# {}:", row[0])), "{word} lacks {}", row[0]);
                 tests += 1;
