@@ -148,21 +148,21 @@ pub fn snapshot_files(bytes: &[u8]) {
 /// Parses configuration files and gang files.
 pub fn config(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
-        portwarden_cli::edge::config(text);
-        portwarden_cli::edge::gang(text);
+        portwarden_cli::fuzz::config(text);
+        portwarden_cli::fuzz::gang(text);
     }
 }
 
 /// Parses the arguments of the command line.
 pub fn command_lines(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
-        portwarden_cli::edge::command_line(text);
+        portwarden_cli::fuzz::command_line(text);
     }
 }
 
 /// Parses the values of flags.
 pub fn values(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
-        portwarden_cli::edge::value(text);
+        portwarden_cli::fuzz::value(text);
     }
 }

@@ -41,10 +41,10 @@ mod confirm;
 pub mod demo;
 pub mod dev;
 mod down;
-#[doc(hidden)]
-pub mod edge;
 mod error;
 mod explain;
+#[doc(hidden)]
+pub mod fuzz;
 mod get;
 mod globals;
 mod gpus;

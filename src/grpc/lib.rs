@@ -33,8 +33,6 @@ mod handler;
 mod json;
 mod large_responses;
 mod limits;
-#[cfg(any(test, feature = "testing"))]
-pub mod replay;
 mod request;
 mod revision;
 mod server;
@@ -52,3 +50,5 @@ pub use json::{
 };
 pub use limits::REQUEST_MAX_BYTES;
 pub use services::convert::worker_spec;
+#[cfg(any(test, feature = "testing"))]
+pub use testing::replay;

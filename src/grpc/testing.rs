@@ -1,5 +1,7 @@
 //! A cluster of one real node with its log in memory, and messages for tests.
 
+pub mod replay;
+
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;

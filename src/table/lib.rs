@@ -77,15 +77,11 @@ mod kept;
 mod levels;
 pub mod limits;
 mod links;
-#[cfg(any(test, feature = "testing"))]
-pub mod make;
 mod name;
 mod outcome;
 mod owner;
 mod place;
 mod ports;
-#[cfg(any(test, feature = "testing"))]
-pub mod promises;
 mod queue;
 mod refusal;
 mod restore;
@@ -95,6 +91,8 @@ mod shortage;
 mod sizing;
 mod slots;
 mod state;
+#[cfg(any(test, feature = "testing"))]
+mod testing;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -135,5 +133,7 @@ pub use shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
 pub use sizing::Sizing;
 pub use slots::Kept;
 pub use state::State;
+#[cfg(any(test, feature = "testing"))]
+pub use testing::{make, promises};
 pub use time::{Clock, TimeLimit};
 pub use worker::*;

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::api::Context;
-use super::errors;
-use super::services::method::{Listing as _, Method as _, Read as _, Write as _, validated};
-use super::services::queue_order::Order;
-use super::services::{allocator, leases, queue, quotas, watch, workers};
+use crate::api::Context;
+use crate::errors;
+use crate::services::method::{Listing as _, Method as _, Read as _, Write as _, validated};
+use crate::services::queue_order::Order;
+use crate::services::{allocator, leases, queue, quotas, watch, workers};
 
-/// Defines [`Request`] and [`Response`]. The methods in `writes` name their [`Write`](super::services::method::Write).
+/// Defines [`Request`] and [`Response`]. The methods in `writes` name their [`Write`](crate::services::method::Write).
 macro_rules! calls {
     (
         writes { $($write:ident: $request:ident => $response:ident, $method:ty;)* }

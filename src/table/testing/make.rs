@@ -2,7 +2,7 @@
 
 use portwarden_identity::{Principal, Role, Scope};
 
-use super::*;
+use crate::*;
 
 pub const GIB: u64 = 1 << 30;
 
@@ -532,7 +532,7 @@ pub struct PoolPart {
     pub freed: Vec<(u64, u16)>,
     pub quarantines: Vec<(u16, Quarantine)>,
     pub closing: Vec<(u16, Revision)>,
-    pub kept: Vec<(u16, crate::Kept)>,
+    pub kept: Vec<(u16, Kept)>,
 }
 
 impl Parts {

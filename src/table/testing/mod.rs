@@ -1,0 +1,4 @@
+//! Support for the tests of this crate and of others. The program uses none of it.
+
+pub mod make;
+pub mod promises;
