@@ -14,7 +14,7 @@ use portwarden_proto::v1::liveness::Handle;
 use portwarden_table::{InstanceName, WorkerName};
 
 use super::allocate::gpu_share;
-use super::error::{CliError, usage};
+use super::error::{CONFLICT, conflict, usage, with_hint};
 use super::globals::Globals;
 use super::{output, parse};
 
@@ -102,9 +102,9 @@ fn check_owner(pid: u32) -> anyhow::Result<()> {
     let owner = std::fs::metadata(format!("/proc/{pid}"))?.uid();
     let own = rustix::process::geteuid();
     if !own.is_root() && own.as_raw() != owner {
-        let text =
-            format!("process {pid} belongs to user {owner}: only this user or root can adopt it");
-        return Err(CliError::Conflict(text).into());
+        return Err(conflict(format!(
+            "process {pid} belongs to user {owner}: only this user or root can adopt it"
+        )));
     }
     Ok(())
 }
@@ -122,7 +122,7 @@ fn check_listeners(ports: &[u16], pid: u32, handle: &Handle) -> anyhow::Result<(
             let text = format!("{user} listens on port {}, and not process {pid}", socket.port);
             let hint =
                 "correct --pid or --port; `ss -ltnp` shows which process listens on each port";
-            return Err(CliError::Conflict(text).with_hint(hint));
+            return Err(with_hint(CONFLICT, text, hint));
         }
     }
     Ok(())

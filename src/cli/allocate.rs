@@ -21,7 +21,7 @@ use portwarden_table::{InstanceName, RangeName, Uid, WorkerName, limits};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::error::CliError;
+use super::error::{repeat_with, usage};
 use super::globals::Globals;
 use super::queue::{self, RankFlags};
 use super::{output, parse};
@@ -281,8 +281,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             queue::wait_for_grant(&client, request, Some(args.wait)).await?
         }
         Err(error) => {
-            let again = CliError::repeat_with(format!("--uid {uid} --known-revision {known}"));
-            return Err(again(error).into());
+            return Err(repeat_with(error, format!("--uid {uid} --known-revision {known}")));
         }
     };
     let allocations: Vec<_> = granted.iter().map(output::Allocation).collect();
@@ -306,7 +305,7 @@ fn can_wait_after(error: &ClientError) -> bool {
 
 impl Source {
     /// Returns the claims. Each claim without a uid gets that of `--uid`, or an empty one if the flag is not given.
-    pub fn claims(self) -> Result<Vec<v1::Claim>, CliError> {
+    pub fn claims(self) -> anyhow::Result<Vec<v1::Claim>> {
         let uid = self.uid.unwrap_or_default();
         let mut claims = match &self.file {
             Some(file) => read(file, parse_claims)?,
@@ -336,10 +335,10 @@ impl ClaimFlags {
     }
 
     /// Builds the claim. The caller adds the uid and the lease.
-    pub fn claim(self, name: String) -> Result<v1::Claim, CliError> {
+    pub fn claim(self, name: String) -> anyhow::Result<v1::Claim> {
         let has_gpus = self.gpus.is_some() || !self.gpu.is_empty();
         let policy = gpu_policy(self.worker.is_some(), self.policy, has_gpus)
-            .map_err(|why| CliError::Usage(format!("--{why}")))?;
+            .map_err(|why| usage(format!("--{why}")))?;
         let range = self.range.unwrap_or_default();
         let request = |name: String, ports| v1::PortRequest {
             name,
@@ -454,7 +453,7 @@ struct GpusInFile {
 }
 
 /// Reads and parses a text file, or stdin if `file` is `-`. An error names the file.
-pub(super) fn read<T>(file: &str, parse: fn(&str) -> Result<T, String>) -> Result<T, CliError> {
+pub(super) fn read<T>(file: &str, parse: fn(&str) -> Result<T, String>) -> anyhow::Result<T> {
     /// More than the largest request that a node accepts.
     const FILE_MAX_BYTES: u64 = 8 << 20;
     let mut text = String::new();
@@ -467,7 +466,7 @@ pub(super) fn read<T>(file: &str, parse: fn(&str) -> Result<T, String>) -> Resul
         Ok(_) => Err(format!("the file is larger than {FILE_MAX_BYTES} bytes")),
         Err(error) => Err(error.to_string()),
     };
-    parsed.map_err(|why| CliError::Usage(format!("{file}: {why}")))
+    parsed.map_err(|why| usage(format!("{file}: {why}")))
 }
 
 pub(super) fn parse_claims(text: &str) -> Result<Vec<v1::Claim>, String> {

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tonic::Code;
 use tracing::{info, warn};
 
-use super::error::CliError;
+use super::error::timed_out;
 use super::globals::Globals;
 use super::{account, parse};
 
@@ -100,7 +100,7 @@ pub async fn run(client: &Client, job: &Job, mut plan: Plan) -> anyhow::Result<u
         match record.exit_code {
             Some(_) if record.state == State::Waiting => warn!("waiting again"),
             Some(code) => break code,
-            None => Err(CliError::TimedOut(format!(
+            None => Err(timed_out(format!(
                 "outcome unknown: the connection to {worker} has ended before the program; \
                  `portwarden history --name {name}` shows whether it still runs"
             )))?,

@@ -2,7 +2,7 @@
 
 use clap::ArgGroup;
 
-use super::error::CliError;
+use super::error::fenced_by;
 use super::globals::Globals;
 use super::{output, parse};
 
@@ -30,10 +30,8 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let Args { holder: parse::Holder { name, token, version }, lease, detach: _ } = args;
-    let response = globals
-        .client()?
-        .attach(&name, token, version, lease.unwrap_or(0))
-        .await
-        .map_err(CliError::repeat_with(format!("--token {token}")))?;
+    let client = globals.client()?;
+    let response =
+        client.attach(&name, token, version, lease.unwrap_or(0)).await.map_err(fenced_by(token))?;
     output::print_grant(globals.output, &response.allocation.unwrap_or_default())
 }

@@ -20,7 +20,7 @@ use portwarden_runtime::write_file;
 use serde::Serialize;
 use serde_json::json;
 
-use super::error::{CliError, usage};
+use super::error::{conflict, repeatable, usage};
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name, Wide};
 use super::layout::{Format, Table};
@@ -180,17 +180,16 @@ pub(super) fn table(certificates: &[v1::Certificate], format: Format) -> String 
 
 async fn revoke(name: &str, globals: &Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let revoked = client.revoke_certificates(name).await.map_err(CliError::repeatable)?;
+    let revoked = client.revoke_certificates(name).await.map_err(repeatable)?;
     if !revoked {
         // The name of a machine differs from that of its certificates, which must not seem to be revoked.
         let certificates = client.certificates().await?;
         if let Some(found) = certificates.iter().find(|found| found.machine == name) {
-            return Err(CliError::Conflict(format!(
+            return Err(conflict(format!(
                 "nothing was revoked: {name} is a machine, whose certificates have the name {}; \
                  `portwarden member remove {name}` removes it",
                 found.name
-            ))
-            .into());
+            )));
         }
     }
     output::print(globals.output, &json!({ "revoked": revoked }), || match revoked {
@@ -275,7 +274,7 @@ fn write_pair(
     if let (Some(existing), false) = (existing, files.force) {
         let existing = existing.display();
         let text = format!("{existing} exists; use another --dir, or --force to replace it");
-        return Err(CliError::Conflict(text).into());
+        return Err(conflict(text));
     }
 
     let now = Duration::from_millis(wall_clock_ms());

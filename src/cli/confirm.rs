@@ -8,7 +8,7 @@ use portwarden_agent::host;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
 
-use super::error::{CliError, usage};
+use super::error::{USAGE, fenced_by, usage, with_hint};
 use super::globals::Globals;
 use super::{output, parse};
 
@@ -55,20 +55,17 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let liveness = args.liveness()?;
     let parse::Holder { name, token, version } = args.holder;
     let lease = args.lease.unwrap_or(0);
-    let response = globals
-        .client()?
-        .confirm_with(v1::ConfirmRequest { name, token, version, lease, liveness })
-        .await
-        .map_err(CliError::repeat_with(format!("--token {token}")))?;
+    let request = v1::ConfirmRequest { name, token, version, lease, liveness };
+    let response = globals.client()?.confirm_with(request).await.map_err(fenced_by(token))?;
     output::print_grant(globals.output, &response.allocation.unwrap_or_default())
 }
 
 /// Reads the start time of the process of `--pid`.
 pub(super) fn start_ticks(pid: u32) -> anyhow::Result<u64> {
-    host::start_ticks(pid).map_err(|error| {
-        CliError::Usage(format!("--pid: cannot read process {pid}: {error}"))
-            .with_hint("run this command on the machine of the process, while the process runs")
-    })
+    let hint = "run this command on the machine of the process, while the process runs";
+    let unreadable =
+        |error| with_hint(USAGE, format!("--pid: cannot read process {pid}: {error}"), hint);
+    host::start_ticks(pid).map_err(unreadable)
 }
 
 impl Args {

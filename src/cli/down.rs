@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use portwarden_machine::{down, paths};
 use serde_json::json;
 
-use super::error::CliError;
+use super::error::conflict;
 use super::globals::Globals;
 use super::output;
 
@@ -32,12 +32,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         && has_default_dir
         && let Some(socket) = paths::find_socket()
     {
-        let text = format!(
+        return Err(conflict(format!(
             "portwarden is still running, with the socket {}, for another user or with another --data-dir; \
              if root has started it, use `sudo portwarden down`",
             socket.display()
-        );
-        return Err(CliError::Conflict(text).into());
+        )));
     }
     output::print(globals.output, &json!({ "stopped": holder }), || match holder {
         Some(pid) => {

@@ -12,7 +12,7 @@
 //! With `-o json`, an error is one line of JSON instead, in the form that nodes use over HTTP (`docs/http.md`).
 //!
 //! Errors of the cluster arrive as [`ClientError`]. Their exit code follows from the gRPC status code and the
-//! reason in its details ([`Reason`]). All other errors that need a specific exit code are a [`CliError`],
+//! reason in its details ([`Reason`]). All other errors that need a specific exit code are a [`Failure`],
 //! a [`JobError`] or a [`MachineError`].
 
 use std::collections::HashMap;
@@ -25,7 +25,7 @@ use portwarden_grpc::error_json;
 use portwarden_jobs::JobError;
 use portwarden_machine::MachineError;
 use portwarden_machine::terminal::Escaping;
-pub use portwarden_machine::usage;
+pub use portwarden_machine::{conflict, not_found, timed_out, usage};
 use portwarden_proto::{DOMAIN, Precondition, Reason};
 use serde_json::Value;
 use tonic::{Code, Status};
@@ -33,38 +33,20 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::output::Format;
 
-/// An error of a subcommand with an exit code of its own. Every other error ends the process with code 1.
+/// An error with an exit code of its own.
 #[derive(Debug, thiserror::Error)]
-pub enum CliError {
-    /// Invalid input that clap cannot detect.
-    #[error("{0}")]
-    Usage(String),
-    /// The object does not exist, or has ended.
-    #[error("{0}")]
-    NotFound(String),
-    /// Another owner has the object, it is in the wrong state, or a safety check has refused the operation.
-    #[error("{0}")]
-    Conflict(String),
-    /// The time in the queue is over, or every port that was tried is in use.
-    #[error("{0}")]
-    NothingFits(String),
-    #[error("{0}")]
-    TimedOut(String),
-    /// The program of `run` could not be started, or ended too early. The process exits with `code`.
-    #[error("{text}")]
-    Program { text: String, code: u8 },
-    /// A request to the cluster failed. `repeat` contains the flags with which the command can be retried safely.
-    #[error("{error}")]
-    Call { error: ClientError, repeat: Option<String> },
+#[error("{text}")]
+struct Failure {
+    code: u8,
+    text: String,
 }
 
-impl From<ClientError> for CliError {
-    fn from(error: ClientError) -> Self {
-        CliError::Call { error, repeat: None }
-    }
-}
+/// A failed request, and the flags with which its command can be retried safely.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Repeatable(ClientError, String);
 
-/// The next step after a [`CliError`]. It is the source of that error, so the message in JSON ends with it.
+/// The next step after a [`Failure`]. It is the source of that error, so the message in JSON ends with it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Hint(&'static str);
@@ -79,27 +61,33 @@ pub fn exit_with(code: u8) -> anyhow::Result<()> {
     if code == 0 { Ok(()) } else { Err(Exit(code).into()) }
 }
 
-impl CliError {
-    pub fn with_hint(self, hint: &'static str) -> anyhow::Error {
-        anyhow::Error::new(Hint(hint)).context(self)
-    }
+pub fn failure(code: u8, text: String) -> anyhow::Error {
+    Failure { code, text }.into()
+}
 
-    /// The error for a request that has left the queue at the end of `--wait`.
-    pub fn not_granted(text: String) -> anyhow::Error {
-        CliError::NothingFits(text)
-            .with_hint("pass a longer --wait, or request less; `portwarden list` shows the holders")
-    }
+pub fn with_hint(code: u8, text: String, hint: &'static str) -> anyhow::Error {
+    anyhow::Error::new(Hint(hint)).context(Failure { code, text })
+}
 
-    /// Converts the error of a request that the same command line can repeat safely.
-    pub fn repeatable(error: ClientError) -> CliError {
-        CliError::repeat_with("the same arguments".into())(error)
-    }
+/// The error for a request that has left the queue at the end of `--wait`.
+pub fn not_granted(text: String) -> anyhow::Error {
+    let hint = "pass a longer --wait, or request less; `portwarden list` shows the holders";
+    with_hint(NOTHING_FITS, text, hint)
+}
 
-    /// Returns a function for `map_err`. If the outcome of the request is unknown, the hint then tells the user to
-    /// retry the command with `flags`.
-    pub fn repeat_with(flags: String) -> impl FnOnce(ClientError) -> CliError {
-        move |error| CliError::Call { error, repeat: Some(flags) }
-    }
+/// Converts the error of a request that the same command line can repeat safely.
+pub fn repeatable(error: ClientError) -> anyhow::Error {
+    repeat_with(error, "the same arguments".into())
+}
+
+/// Converts the error of a request. If its outcome is unknown, the hint tells the user to retry the command with `flags`.
+pub fn repeat_with(error: ClientError, flags: String) -> anyhow::Error {
+    Repeatable(error, flags).into()
+}
+
+/// Returns a function for `map_err`, for a request that its fencing token makes idempotent.
+pub fn fenced_by(token: u64) -> impl FnOnce(ClientError) -> anyhow::Error {
+    move |error| repeat_with(error, format!("--token {token}"))
 }
 
 /// The next step if no access token with the role admin is left.
@@ -107,10 +95,10 @@ pub const CREATE_ADMIN: &str =
     "`portwarden certs client NAME --role admin` creates an admin; this needs the key of the CA";
 
 const FAILURE: u8 = 1;
-const USAGE: u8 = 2;
+pub const USAGE: u8 = 2;
 const NOT_FOUND: u8 = 3;
-const CONFLICT: u8 = 4;
-const NOTHING_FITS: u8 = 5;
+pub const CONFLICT: u8 = 4;
+pub const NOTHING_FITS: u8 = 5;
 const UNAVAILABLE: u8 = 6;
 
 /// Returns the exit code of a failed request.
@@ -148,7 +136,7 @@ pub fn report(error: &anyhow::Error, format: Format, verbose: bool) -> ExitCode 
 /// Returns the failed request behind an error, and the flags with which the command can be retried safely.
 fn failed_call(error: &anyhow::Error) -> Option<(&ClientError, Option<&str>)> {
     match (error.downcast_ref(), error.downcast_ref()) {
-        (Some(CliError::Call { error, repeat }), _) => Some((error, repeat.as_deref())),
+        (Some(Repeatable(error, flags)), _) => Some((error, Some(flags))),
         (_, Some(JobError::Cluster(error))) => Some((error, None)),
         _ => Some((error.downcast_ref::<ClientError>()?, None)),
     }
@@ -156,14 +144,11 @@ fn failed_call(error: &anyhow::Error) -> Option<(&ClientError, Option<&str>)> {
 
 pub(super) fn exit_code(error: &anyhow::Error) -> u8 {
     match (error.downcast_ref(), error.downcast_ref(), error.downcast_ref()) {
-        (Some(CliError::Usage(_)), ..) | (_, Some(MachineError::Usage(_)), _) => USAGE,
-        (Some(CliError::NotFound(_)), ..) | (_, Some(MachineError::NotFound(_)), _) => NOT_FOUND,
-        (Some(CliError::Conflict(_)), ..) | (_, Some(MachineError::Conflict(_)), _) => CONFLICT,
-        (Some(CliError::TimedOut(_)), ..) | (_, Some(MachineError::TimedOut(_)), _) => UNAVAILABLE,
-        (Some(CliError::NothingFits(_)), ..) => NOTHING_FITS,
-        (Some(CliError::Program { code, .. }), ..) => *code,
-        (.., Some(JobError::NotFound(_))) => NOT_FOUND,
-        (.., Some(JobError::Conflict(_))) => CONFLICT,
+        (Some(Failure { code, .. }), ..) => *code,
+        (_, Some(MachineError::Usage(_)), _) => USAGE,
+        (_, Some(MachineError::NotFound(_)), _) | (.., Some(JobError::NotFound(_))) => NOT_FOUND,
+        (_, Some(MachineError::Conflict(_)), _) | (.., Some(JobError::Conflict(_))) => CONFLICT,
+        (_, Some(MachineError::TimedOut(_)), _) => UNAVAILABLE,
         _ => failed_call(error).map_or(FAILURE, |(error, _)| client_exit_code(error)),
     }
 }

@@ -3,7 +3,7 @@
 use portwarden_proto::v1;
 use portwarden_table::InstanceName;
 
-use super::error::CliError;
+use super::error::not_found;
 use super::globals::Globals;
 use super::layout::Kind::Wide;
 use super::output::Format;
@@ -29,7 +29,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let name = account::resolve(&client, &args.name).await?;
     let allocation = match queue::look_up(&client, &name).await? {
         Named::Granted(allocation) => *allocation,
-        Named::Waiting(request) => return Err(CliError::NotFound(request.to_string()).into()),
+        Named::Waiting(request) => return Err(not_found(request.to_string())),
     };
     let has_uid = globals.verbose || globals.output == Format::Wide;
     output::print(globals.output, &output::Allocation(&allocation), || text(&allocation, has_uid))

@@ -18,7 +18,7 @@ use portwarden_table::WorkerName;
 use serde::{Serialize, Serializer};
 use tonic::Code;
 
-use super::error::CliError;
+use super::error::not_found;
 use super::globals::Globals;
 use super::layout::WIDTH;
 use super::output::{self, Format};
@@ -140,7 +140,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let overview = match (fetch(&client, worker.as_deref()).await, &worker) {
         (Err(error), Some(worker)) if is_own && error.code() == Some(Code::NotFound) => {
             let text = format!("this machine ({worker}) is no worker; --all shows all GPUs");
-            return Err(CliError::NotFound(text).into());
+            return Err(not_found(text));
         }
         (fetched, _) => fetched?,
     };

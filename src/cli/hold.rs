@@ -11,7 +11,7 @@ use portwarden_proto::{HOLD_PROGRAM, v1};
 use portwarden_table::InstanceName;
 
 use super::allocate::ClaimFlags;
-use super::error::CliError;
+use super::error::conflict;
 use super::globals::Globals;
 use super::queue::{self, RankFlags};
 use super::run::generated_name;
@@ -69,7 +69,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             queue::wait_for_grant(&client, request, args.wait).await?.pop().unwrap_or_default()
         }
         Err(run::RunError::Call(error)) => return Err(error.into()),
-        Err(error) => return Err(CliError::Conflict(error.to_string()).into()),
+        Err(error) => return Err(conflict(error.to_string())),
     };
     // A grant from the queue needs a confirmation, so that the grant of a dead client expires.
     if held.phase() == v1::Phase::Reserved {

@@ -14,7 +14,7 @@ use portwarden_proto::v1;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::error::CliError;
+use super::error::{not_found, repeatable, timed_out};
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name};
 use super::layout::Table;
@@ -131,7 +131,7 @@ async fn get(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
 }
 
 async fn revoke(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
-    let answer = client.lease_revoke(id).await.map_err(CliError::repeatable)?;
+    let answer = client.lease_revoke(id).await.map_err(repeatable)?;
     let object = json!({ "revoked": answer.revoked, "revision": answer.revision });
     output::print(format, &object, || match answer.revoked {
         true => format!("revoked lease {id}"),
@@ -155,7 +155,7 @@ async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyho
         ended = kept.try_collect::<()>() => ended?,
         () = sleep(within) => {
             let text = format!("not renewed within {}", humantime::format_duration(timeout));
-            return Err(CliError::TimedOut(text).into());
+            return Err(timed_out(text));
         }
         () = stop => {}
     }
@@ -184,10 +184,9 @@ async fn keep_one(mut lease: Holding, once: bool, format: Format) -> anyhow::Res
                 "lease {id} was not renewed in time, and may have ended; trying again"
             )),
             LeaseStatus::Gone => {
-                return Err(CliError::NotFound(format!(
+                return Err(not_found(format!(
                     "lease {id} has ended, or belongs to another client"
-                ))
-                .into());
+                )));
             }
         }
     }

@@ -13,7 +13,7 @@ use portwarden_proto::{Precondition, v1};
 use portwarden_table::WorkerName;
 use tokio::time::{Instant, sleep};
 
-use super::error::CliError;
+use super::error::{not_found, repeatable};
 use super::globals::Globals;
 use super::worker::{still_held, wait_until_empty};
 use super::{output, parse};
@@ -154,7 +154,7 @@ impl Target {
         let id = members.filter(|member| member.name == name).map(|member| member.id).max();
         let missing =
             || format!("there is no member {name}: `portwarden member list` shows the names");
-        Ok(id.ok_or_else(|| CliError::NotFound(missing()))?)
+        id.ok_or_else(|| not_found(missing()))
     }
 }
 
@@ -173,31 +173,29 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         Args::Size { voters, replace_after } => {
             let sizing = match (voters, replace_after) {
                 (None, None) => client.members_and_sizing().await?.sizing,
-                _ => Some(
-                    client.set_sizing(voters, replace_after).await.map_err(CliError::repeatable)?,
-                ),
+                _ => Some(client.set_sizing(voters, replace_after).await.map_err(repeatable)?),
             };
             return output::print(globals.output, &sizing, || output::sizing_text(sizing.as_ref()));
         }
         Args::Add { id, peer, client: endpoint } => {
-            client.member_add(id, &peer, &endpoint).await.map_err(CliError::repeatable)?
+            client.member_add(id, &peer, &endpoint).await.map_err(repeatable)?
         }
         Args::Promote(Id { member }) => {
-            promote(&client, member.id(&client).await?).await.map_err(CliError::repeatable)?
+            promote(&client, member.id(&client).await?).await.map_err(repeatable)?
         }
         Args::Remove { member: Target::Id(id), force } => {
-            client.member_remove(id, force).await.map_err(CliError::repeatable)?
+            client.member_remove(id, force).await.map_err(repeatable)?
         }
         Args::Remove { member: Target::Name(name), force } => {
             remove_machine(&client, name, force, Instant::now() + globals.timeout()).await?
         }
         Args::SetFeatureLevel { level } => {
-            let level = client.set_feature_level(level).await.map_err(CliError::repeatable)?;
+            let level = client.set_feature_level(level).await.map_err(repeatable)?;
             let json = serde_json::json!({ "feature_level": level });
             return output::print(globals.output, &json, || format!("feature level {level}"));
         }
         Args::TransferLeader(Id { member }) => {
-            client.transfer_leader(member.id(&client).await?).await.map_err(CliError::repeatable)?
+            client.transfer_leader(member.id(&client).await?).await.map_err(repeatable)?
         }
     };
     output::print(globals.output, &members, || output::members_table(&members, globals.output))
@@ -220,7 +218,7 @@ async fn remove_machine(
         }
         removed = client.machine_remove(&name, force).await;
     }
-    let members = removed.map_err(CliError::repeatable)?;
+    let members = removed.map_err(repeatable)?;
     output::note(&format!("removed the machine {name}"));
     Ok(members)
 }

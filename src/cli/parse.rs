@@ -21,7 +21,7 @@ use portwarden_table::{
     InstanceName, LabelKey, LabelValue, Link, Port, PortName, RangeName, Selector, limits,
 };
 
-use super::error::CliError;
+use super::error::usage;
 
 /// The longest time that a command can be told to wait.
 const WAIT_MAX: Duration = DAY.saturating_mul(365);
@@ -258,9 +258,9 @@ pub fn label(text: &str) -> Result<(String, String), String> {
 /// Collects the values of `--label`, and rejects duplicate keys.
 pub fn labels<T: FromIterator<(String, String)>>(
     given: Vec<(String, String)>,
-) -> Result<T, CliError> {
+) -> anyhow::Result<T> {
     match given.iter().duplicates_by(|(key, _)| key).next() {
-        Some((key, _)) => Err(CliError::Usage(format!("--label {key} is given twice"))),
+        Some((key, _)) => Err(usage(format!("--label {key} is given twice"))),
         None => Ok(given.into_iter().collect()),
     }
 }

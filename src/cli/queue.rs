@@ -12,7 +12,7 @@ use portwarden_table::WorkerName;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::error::CliError;
+use super::error::{conflict, failure, not_granted};
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name, Optional, Remark, Wide};
 use super::layout::{Format, Table};
@@ -144,9 +144,7 @@ pub(super) async fn wait_for_grant(
     };
     let granted = tokio::select! {
         granted = waiter.granted_before(wait.map(|wait| Instant::now() + wait), show) => granted.map_err(to_cli_error),
-        () = interrupted => {
-            Err(CliError::Program { text: "stopped by a signal".into(), code: INTERRUPTED }.into())
-        }
+        () = interrupted => Err(failure(INTERRUPTED, "stopped by a signal".into())),
     };
     tokio::select! {
         left = waiter.cancel() => if let (Err(error), Err(_)) = (left, &granted) {
@@ -159,9 +157,9 @@ pub(super) async fn wait_for_grant(
 
 fn to_cli_error(error: WaitError) -> anyhow::Error {
     match error {
-        WaitError::Call(error) => CliError::from(error).into(),
-        WaitError::TimedOut(_) => CliError::not_granted(error.to_string()),
-        WaitError::Removed(_) | WaitError::Lost => CliError::Conflict(error.to_string()).into(),
+        WaitError::Call(error) => error.into(),
+        WaitError::TimedOut(_) => not_granted(error.to_string()),
+        WaitError::Removed(_) | WaitError::Lost => conflict(error.to_string()),
     }
 }
 

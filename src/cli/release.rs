@@ -15,7 +15,7 @@ use portwarden_proto::{Precondition, v1};
 use portwarden_table::InstanceName;
 use serde::Serialize;
 
-use super::error::CliError;
+use super::error::fenced_by;
 use super::globals::Globals;
 use super::list::{self, SELECTION, Selection};
 use super::output::{Format, json_objects};
@@ -102,9 +102,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let name = if args.token.is_some() { name } else { account::resolve(&client, &name).await? };
     let force = Authority::Force(v1::Force { reason: args.reason });
     let request = request(&name, args.token.map_or(force, Authority::Token), args.now);
-    let repeat = args.token.map(|token| format!("--token {token}"));
-    let response =
-        client.release_with(request).await.map_err(|error| CliError::Call { error, repeat })?;
+    let response = match args.token {
+        Some(token) => client.release_with(request).await.map_err(fenced_by(token))?,
+        None => client.release_with(request).await?,
+    };
     output::print(globals.output, &Released(&response), || match response.released {
         true if response.lingering => format!("released {name}; {LINGERS}"),
         true => format!("released {name}"),

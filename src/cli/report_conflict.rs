@@ -2,7 +2,7 @@
 
 use portwarden_proto::v1;
 
-use super::error::CliError;
+use super::error::{NOTHING_FITS, failure, fenced_by};
 use super::globals::Globals;
 use super::output::{Format, json_objects};
 use super::{output, parse};
@@ -36,11 +36,9 @@ json_objects! {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let Args { holder: parse::Holder { name, token, version }, port } = args;
-    let response = globals
-        .client()?
-        .report_conflict(&name, token, version, port)
-        .await
-        .map_err(CliError::repeat_with(format!("--token {token}")))?;
+    let client = globals.client()?;
+    let response =
+        client.report_conflict(&name, token, version, port).await.map_err(fenced_by(token))?;
     if !response.reclaimed || globals.output == Format::Json {
         let table = || output::grants(&response.allocation).render(globals.output);
         output::print(globals.output, &Swapped(&response), table)?;
@@ -50,7 +48,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         let text = format!(
             "{name} was reclaimed: {reason}; the port is quarantined now, so allocate again"
         );
-        return Err(CliError::NothingFits(text).into());
+        return Err(failure(NOTHING_FITS, text));
     }
     Ok(())
 }

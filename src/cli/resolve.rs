@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::template::Template;
-use super::error::CliError;
+use super::error::{not_found, timed_out};
 use super::globals::Globals;
 use super::queue::{self, Named};
 use super::{account, output, parse};
@@ -204,7 +204,7 @@ fn print(instances: &[Instance], globals: &Globals) -> anyhow::Result<()> {
 }
 
 /// Returns the current instances. It is an error if there is none.
-async fn look_up(client: &Client, query: &Query) -> Result<Vec<Instance>, CliError> {
+async fn look_up(client: &Client, query: &Query) -> anyhow::Result<Vec<Instance>> {
     let mut copy = query.follow(client);
     copy.next().await?;
     let found = query.instances(&copy);
@@ -217,7 +217,7 @@ async fn look_up(client: &Client, query: &Query) -> Result<Vec<Instance>, CliErr
     {
         why = request.to_string();
     }
-    Err(CliError::NotFound(format!("{why}; --wait waits for an instance")))
+    Err(not_found(format!("{why}; --wait waits for an instance")))
 }
 
 /// The current instances. `None` until the first successful listing.
@@ -236,7 +236,7 @@ async fn wait_for_first(
     let remaining = limit.saturating_sub(started.elapsed());
     let found = timeout(remaining, current.wait_for(is_ready)).await.map_err(|_| {
         let limit = humantime::format_duration(limit);
-        CliError::TimedOut(format!("found no BOUND instance within --timeout {limit}"))
+        timed_out(format!("found no BOUND instance within --timeout {limit}"))
     })?;
     Ok(found?.clone().unwrap_or_default())
 }

@@ -19,7 +19,7 @@ use portwarden_table::{InstanceName, limits};
 use tracing::info;
 
 use super::allocate::ClaimFlags;
-use super::error::{CliError, exit_with, usage};
+use super::error::{NOTHING_FITS, conflict, exit_with, failure, not_granted, timed_out, usage};
 use super::globals::Globals;
 use super::queue::{self, Named, RankFlags};
 use super::{anywhere, output, parse};
@@ -280,13 +280,12 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
     if let Some(within) = confirm_within
         && within < args.start_timeout
     {
-        let text = format!(
+        return Err(usage(format!(
             "--confirm-within {} is less than --start-timeout {}: the allocation could expire during \
              the start",
             humantime::format_duration(within),
             humantime::format_duration(args.start_timeout),
-        );
-        return Err(CliError::Usage(text).into());
+        )));
     }
     if let Some(gpus) = &claim.gpus
         && let [index] = gpus.indexes[..]
@@ -307,7 +306,7 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
         args.container.map(ContainerSource::Container).or(args.cgroup.map(ContainerSource::Cgroup));
     if cidfile.is_some() && named.is_some() {
         let text = "{cidfile} already names the container: remove --container and --cgroup";
-        return Err(CliError::Usage(text.into()).into());
+        return Err(usage(text));
     }
     Ok(Job {
         claim,
@@ -403,24 +402,19 @@ pub(super) fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
             return Ok(STOPPED);
         }
         RunError::Call(error) => error.into(),
-        RunError::NoPortLeft(_) => CliError::NothingFits(text).into(),
-        RunError::NotGranted(_) => CliError::not_granted(text),
-        RunError::Elsewhere(_) | RunError::Gone(_) | RunError::Held(_) => {
-            CliError::Conflict(text).into()
-        }
+        RunError::NoPortLeft(_) => failure(NOTHING_FITS, text),
+        RunError::NotGranted(_) => not_granted(text),
+        RunError::Elsewhere(_) | RunError::Gone(_) | RunError::Held(_) => conflict(text),
         RunError::NotListening { .. }
         | RunError::NotHealthy { .. }
         | RunError::PortClosing { .. }
         | RunError::LeaseEnds
         | RunError::PlaceLost
-        | RunError::AgentBehind(_) => CliError::TimedOut(text).into(),
-        RunError::NotStarted { code, .. } => CliError::Program { text, code }.into(),
-        RunError::Stopped(signal) => {
-            let code = u8::try_from(128 + signal.as_raw()).unwrap_or(1);
-            CliError::Program { text, code }.into()
-        }
-        RunError::Preempted(_) => CliError::Program { text, code: PREEMPTED }.into(),
-        RunError::Expired(_) => CliError::Program { text, code: EXPIRED }.into(),
+        | RunError::AgentBehind(_) => timed_out(text),
+        RunError::NotStarted { code, .. } => failure(code, text),
+        RunError::Stopped(signal) => failure((128 + signal.as_raw()).try_into().unwrap_or(1), text),
+        RunError::Preempted(_) => failure(PREEMPTED, text),
+        RunError::Expired(_) => failure(EXPIRED, text),
         RunError::Host(_) => anyhow::anyhow!(text),
     })
 }

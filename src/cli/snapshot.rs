@@ -15,7 +15,7 @@ use portwarden_machine::restore::{Created, NewCluster, Summary};
 use portwarden_proto::v1;
 use tempfile::NamedTempFile;
 
-use super::error::{CliError, usage};
+use super::error::usage;
 use super::globals::Globals;
 use super::output;
 
@@ -117,7 +117,7 @@ async fn save(file: &Path, history: bool, globals: Globals) -> anyhow::Result<()
     let saved = globals.client()?.backup(v1::SnapshotRequest { history }, fresh, progress).await;
     bar.finish_and_clear();
     let (out, _) = saved.map_err(|error| match error {
-        BackupError::Client(error) => anyhow::Error::from(CliError::from(error)),
+        BackupError::Client(error) => error.into(),
         BackupError::Write(error) => anyhow::anyhow!("{}: {error}", file.display()),
     })?;
     let temp = out.into_inner().map_err(|error| error.into_error())?;

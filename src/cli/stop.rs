@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use super::error::CliError;
+use super::error::timed_out;
 use super::globals::Globals;
 use super::targets::{Found, Targets};
 use super::{output, parse, queue};
@@ -92,7 +92,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         timeout(args.wait.unwrap_or(NO_HOLDER_TIMEOUT), ended).await.unwrap_or(Ok(()))?;
         if !left.is_empty() {
             let waits = left.values().map(describe_wait).join("; ");
-            return Err(CliError::TimedOut(format!("still waiting for {waits}")).into());
+            return Err(timed_out(format!("still waiting for {waits}")));
         }
     }
     // A job whose `run` was killed has now lost its allocation.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use super::error::{self, CliError, to_json};
+use super::error::{self, repeat_with, to_json, usage};
 use super::globals::{DEFAULT_TIMEOUT, Globals};
 use super::output::Format;
 use super::{Cli, config_file, groups, help, output};
@@ -599,7 +599,7 @@ fn each_error_has_its_exit_code() {
         (refused(Code::PermissionDenied, ErrorDetails::new()), 1),
         (ClientError::Unavailable { why: "w".into(), overloaded: false }.into(), 6),
         (ClientError::OutcomeUnknown { why: "w".into() }.into(), 6),
-        (CliError::Usage("u".into()).into(), 2),
+        (usage("u"), 2),
         (anyhow::anyhow!("other"), 1),
     ] {
         assert_eq!(describe(&error).0, code, "{error}");
@@ -623,7 +623,7 @@ fn only_verbose_errors_have_raw_fields() {
 #[test]
 fn error_texts_have_a_sentence_and_a_hint() {
     let error = ClientError::OutcomeUnknown { why: "the connection broke".into() };
-    let error = CliError::repeat_with("--uid u1".into())(error).into();
+    let error = repeat_with(error, "--uid u1".into());
     let (code, text) = describe(&error);
     assert_eq!(code, 6);
     assert!(text.contains("outcome unknown") && text.contains("--uid u1"), "{text}");
@@ -651,16 +651,16 @@ fn errors_as_json_have_a_code_a_message_and_details() {
     assert_eq!(shown["details"][0]["debug"]["reason"], "NAME_TAKEN");
 
     let unknown = ClientError::OutcomeUnknown { why: "the connection broke".into() };
-    let unknown = CliError::repeat_with("--uid u1".into())(unknown);
+    let unknown = repeat_with(unknown, "--uid u1".into());
     for (error, code, reason) in [
         (anyhow::anyhow!("other"), "internal", json!(null)),
-        (unknown.into(), "unknown", json!("OUTCOME_UNKNOWN")),
+        (unknown, "unknown", json!("OUTCOME_UNKNOWN")),
         (
             ClientError::Unavailable { why: "w".into(), overloaded: false }.into(),
             "unavailable",
             json!("NOT_READY"),
         ),
-        (CliError::Usage("u".into()).into(), "invalid_argument", json!(null)),
+        (usage("u"), "invalid_argument", json!(null)),
     ] {
         let shown = to_json(&error);
         assert_eq!(shown["code"], code, "{shown}");

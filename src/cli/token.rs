@@ -25,7 +25,7 @@ use tempfile::NamedTempFile;
 use tonic::Code;
 
 use super::certs::ScopeFlags;
-use super::error::{CREATE_ADMIN, CliError, usage};
+use super::error::{CREATE_ADMIN, conflict, repeatable, usage};
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name, Wide};
 use super::layout::Table;
@@ -146,7 +146,7 @@ async fn revoke(client: &Client, name: &str, format: Format) -> anyhow::Result<(
     // The list must be read first, because the client may revoke its own token. Without the list, only the note is
     // missing.
     let tokens = client.tokens().await.unwrap_or_default();
-    let answer = client.revoke_token(name).await.map_err(CliError::repeatable)?;
+    let answer = client.revoke_token(name).await.map_err(repeatable)?;
     if answer.revoked && is_last_admin(&tokens, name, wall_clock_ms()) {
         output::note(&format!("no access token with the role admin is left; {CREATE_ADMIN}"));
     }
@@ -231,8 +231,7 @@ impl Secret {
         let text = format!("{prefix}{hex}");
         let Some(file) = file else { return Ok(Secret { text, file: None }) };
         if file.exists() {
-            let text = format!("{} exists; use another --file", file.display());
-            return Err(CliError::Conflict(text).into());
+            return Err(conflict(format!("{} exists; use another --file", file.display())));
         }
         let temp = write_temporary(&file, &text)
             .map_err(|error| usage(format!("--file {}: {error}", file.display())))?;

@@ -8,7 +8,7 @@ use portwarden_client::{Client, ClientError};
 use portwarden_proto::{Precondition, v1};
 use serde_json::json;
 
-use super::error::CliError;
+use super::error::{CONFLICT, with_hint};
 use super::globals::Globals;
 use super::targets::Targets;
 use super::{output, parse, queue};
@@ -72,12 +72,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         (Some(error), _) => Err(error.into()),
         (None, []) => Ok(()),
         (None, all @ [first, ..]) => {
+            let count = all.len();
             let text = format!(
-                "jobs that are not in the queue yet are unchanged: {}, from {first} on",
-                all.len()
+                "jobs that are not in the queue yet are unchanged: {count}, from {first} on"
             );
-            Err(CliError::Conflict(text)
-                .with_hint("update them later, or stop them and submit them again"))
+            Err(with_hint(CONFLICT, text, "update them later, or stop them and submit them again"))
         }
     }
 }

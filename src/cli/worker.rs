@@ -17,7 +17,7 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::allocate::{list_or_key, read};
-use super::error::{CliError, usage};
+use super::error::{repeatable, timed_out, usage};
 use super::globals::Globals;
 use super::output::{Format, json_objects};
 use super::queue;
@@ -181,7 +181,7 @@ pub(super) struct SpecFlags {
 }
 
 impl SpecFlags {
-    pub fn spec(self) -> Result<v1::WorkerSpec, CliError> {
+    pub fn spec(self) -> anyhow::Result<v1::WorkerSpec> {
         Ok(v1::WorkerSpec {
             address: self.address.unwrap_or_default(),
             advertise_address: self.advertise.unwrap_or_default(),
@@ -396,7 +396,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             client.worker_lift_quarantine(request).await
         }
     };
-    let worker = response.map_err(CliError::repeatable)?.worker.unwrap_or_default();
+    let worker = response.map_err(repeatable)?.worker.unwrap_or_default();
     let text = || output::worker_text(&worker, globals.output);
     output::print(globals.output, &output::Worker(&worker), text)
 }
@@ -416,8 +416,7 @@ async fn verify_all(client: &Client, format: Format) -> anyhow::Result<()> {
     let mut workers = Vec::new();
     for worker in client.worker_list(v1::ListWorkersRequest::default()).await?.items {
         if worker.phase() == Unverified {
-            let response =
-                client.worker_verify(&worker.name).await.map_err(CliError::repeatable)?;
+            let response = client.worker_verify(&worker.name).await.map_err(repeatable)?;
             workers.push(response.worker.unwrap_or_default());
         }
     }
@@ -448,7 +447,7 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
             }
             client.worker_force_remove(&name, &reason).await?
         }
-        false => client.worker_remove(&name).await.map_err(CliError::repeatable)?,
+        false => client.worker_remove(&name).await.map_err(repeatable)?,
     };
     output::print(format, &Removed(&response, &held), || match (response.removed, &held[..]) {
         (true, []) => format!("removed worker {name}"),
@@ -463,7 +462,7 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
 async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Result<()> {
     let Drain { name, wait } = args;
     let deadline = Instant::now() + globals.timeout();
-    client.worker_set_phase(&name, Draining).await.map_err(CliError::repeatable)?;
+    client.worker_set_phase(&name, Draining).await.map_err(repeatable)?;
     let request = v1::ListQueueRequest { worker: name.clone(), ..Default::default() };
     let waiting = queue::rows(&client.queue(request).await?.items);
     if !waiting.is_empty() {
@@ -494,11 +493,10 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
 /// The error if a draining worker has allocations left after the timeout.
 pub(super) fn still_held(worker: &str, left: &[v1::Allocation]) -> anyhow::Error {
     let (count, names) = (left.len(), left.iter().map(|held| &held.name).join(", "));
-    CliError::TimedOut(format!(
+    timed_out(format!(
         "timed out: worker {worker} still has {count} allocations: {names}; it is still draining, and --timeout \
          waits longer"
     ))
-    .into()
 }
 
 async fn allocations_on(client: &Client, worker: &str) -> Result<Vec<v1::Allocation>, ClientError> {
@@ -584,12 +582,12 @@ struct GpuInFile {
 async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Result<()> {
     let specs = read(file, parse_workers)?;
     if specs.is_empty() {
-        return Err(CliError::Usage(format!("{file}: the file contains no workers")).into());
+        return Err(usage(format!("{file}: the file contains no workers")));
     }
     let all = specs.len();
     let mut workers = Vec::with_capacity(all);
     for (name, spec) in specs {
-        let response = client.worker_register(&name, spec).await.map_err(CliError::repeatable);
+        let response = client.worker_register(&name, spec).await.map_err(repeatable);
         let response = response.inspect_err(|_| {
             let done = workers.len();
             output::note(&format!(

@@ -6,7 +6,7 @@ use portwarden_agent::AgentError;
 use portwarden_agent::host::host_name;
 use portwarden_enforce::Scope;
 
-use crate::error::{MachineError, conflict};
+use crate::error::{conflict, not_found};
 
 /// The default time between two reports.
 pub const INTERVAL: Duration = Duration::from_secs(5);
@@ -38,9 +38,7 @@ pub fn classify(error: AgentError) -> anyhow::Error {
     match error {
         AgentError::Call(error) => error.into(),
         AgentError::NoIdentity(_) => anyhow::anyhow!(text),
-        AgentError::NoSuchWorker { .. } | AgentError::Removed { .. } => {
-            MachineError::NotFound(text).into()
-        }
+        AgentError::NoSuchWorker { .. } | AgentError::Removed { .. } => not_found(text),
         AgentError::OtherMachine { worker, .. } => conflict(format!(
             "{text}; if that machine is gone, run `portwarden worker remove {worker} --force --reason …`, or start \
              this agent with --take-over if the worker has no allocations"

@@ -8,7 +8,7 @@ use portwarden_storage::DataDir;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
-use crate::error::MachineError;
+use crate::error::timed_out;
 
 /// The process exits within 20 s of the signal, even if its disk hangs.
 const STOP_MAX: Duration = Duration::from_secs(30);
@@ -25,11 +25,10 @@ pub async fn stop(data_dir: &Path) -> anyhow::Result<Option<u32>> {
     while DataDir::holder(data_dir) == Some(pid) {
         if Instant::now() >= deadline {
             let limit = STOP_MAX.as_secs();
-            let text = format!(
+            return Err(timed_out(format!(
                 "process {pid} has not ended within {limit} s; `kill -9 {pid}` ends it, and loses no \
                  acknowledged change"
-            );
-            return Err(MachineError::TimedOut(text).into());
+            )));
         }
         sleep(CHECK_EVERY).await;
     }

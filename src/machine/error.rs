@@ -23,3 +23,11 @@ pub fn usage(text: impl Into<String>) -> anyhow::Error {
 pub fn conflict(text: impl Into<String>) -> anyhow::Error {
     MachineError::Conflict(text.into()).into()
 }
+
+pub fn not_found(text: impl Into<String>) -> anyhow::Error {
+    MachineError::NotFound(text.into()).into()
+}
+
+pub fn timed_out(text: impl Into<String>) -> anyhow::Error {
+    MachineError::TimedOut(text.into()).into()
+}

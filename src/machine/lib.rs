@@ -35,5 +35,5 @@ pub mod terminal;
 pub mod up;
 mod up_toml;
 
-pub use self::error::{MachineError, usage};
+pub use self::error::{MachineError, conflict, not_found, timed_out, usage};
 pub use self::settings::{LOOPBACK, Settings};
