@@ -43,7 +43,7 @@ pub struct Args {
     pid: u32,
     /// A port that it uses; may be repeated
     #[arg(long, value_name = "[NAME=]PORT", value_parser = parse::named_port)]
-    port: Vec<parse::NamedPort>,
+    port: Vec<v1::PortRequest>,
     /// A GPU that it uses; may be repeated
     #[arg(long, value_name = "INDEX", value_delimiter = ',')]
     gpu: Vec<u8>,
@@ -63,8 +63,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let start_ticks = super::confirm::start_ticks(pid)?;
     check_owner(pid)?;
     let handle = Handle::Process(v1::Process { pid, start_ticks });
-    let (numbers, ports): (Vec<_>, Vec<_>) =
-        args.port.into_iter().map(port_request).collect::<anyhow::Result<_>>()?;
+    let numbers = args.port.iter().map(number_of).collect::<anyhow::Result<Vec<_>>>()?;
     check_listeners(&numbers, pid, &handle)?;
     let share = Some(gpu_share(args.gpu_memory));
     let indexes = args.gpu.into_iter().map(u32::from).collect();
@@ -73,7 +72,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let claim = v1::Claim {
         name: args.name,
         placement: Some(v1::claim::Placement::Worker(worker)),
-        ports,
+        ports: args.port,
         gpus: Some(gpus).filter(|gpus| !gpus.indexes.is_empty()),
         labels: parse::labels(args.label)?,
         program: program_of(pid),
@@ -85,16 +84,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     output::print_grant(globals.output, &held)
 }
 
-/// Returns the number of a port, and the request for it.
-fn port_request(port: parse::NamedPort) -> anyhow::Result<(u16, v1::PortRequest)> {
-    let Some(number) = port.number.and_then(|number| u16::try_from(number).ok()) else {
-        return Err(usage(format!(
-            "--port {}=any: give the port that the process uses",
-            port.name
-        )));
-    };
-    let ports = Some(v1::port_request::Ports::Specific(number.into()));
-    Ok((number, v1::PortRequest { name: port.name, ports, ..Default::default() }))
+fn number_of(port: &v1::PortRequest) -> anyhow::Result<u16> {
+    match port.ports {
+        Some(v1::port_request::Ports::Specific(number)) => Ok(number.try_into()?),
+        _ => Err(usage(format!("--port {}=any: give the port that the process uses", port.name))),
+    }
 }
 
 /// Refuses the process of another user, unless the command runs as root.

@@ -100,15 +100,11 @@ pub(super) struct ClaimFlags {
     #[arg(long, value_enum, help_heading = "Advanced")]
     policy: Option<Policy>,
     /// Number of ports; the cluster chooses them
-    #[arg(
-        long,
-        value_name = "N",
-        value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::PORTS_PER_CLAIM_MAX))
-    )]
+    #[arg(long, value_name = "N", value_parser = parse::up_to(limits::PORTS_PER_CLAIM_MAX))]
     ports: Option<u32>,
     /// A specific port, or a named one (http=any); may be repeated
     #[arg(long, value_name = "[NAME=]PORT", value_parser = parse::named_port)]
-    port: Vec<parse::NamedPort>,
+    port: Vec<v1::PortRequest>,
     /// Number of contiguous ports, which can have a name (rpc=10)
     #[arg(
         long,
@@ -116,7 +112,7 @@ pub(super) struct ClaimFlags {
         value_parser = parse::named_count,
         help_heading = "Advanced"
     )]
-    contiguous: Option<parse::NamedCount>,
+    contiguous: Option<v1::PortRequest>,
     /// Range of the ports [default: the first range of the worker, or the one that contains --port]
     #[arg(
         long,
@@ -127,12 +123,7 @@ pub(super) struct ClaimFlags {
     )]
     range: Option<String>,
     /// Number of GPUs; the cluster chooses them
-    #[arg(
-        long,
-        value_name = "N",
-        conflicts_with = "gpu",
-        value_parser = clap::value_parser!(u32).range(1..=limits::GPUS_PER_CLAIM_MAX as i64)
-    )]
+    #[arg(long, value_name = "N", value_parser = parse::up_to(limits::GPUS_PER_CLAIM_MAX as u32))]
     gpus: Option<u32>,
     /// A specific GPU, by its index; may be repeated
     #[arg(
@@ -144,13 +135,7 @@ pub(super) struct ClaimFlags {
     )]
     gpu: Vec<u32>,
     /// Memory on each GPU, such as 8GiB [default: the whole GPU]
-    #[arg(
-        long,
-        value_name = "SIZE",
-        requires = "some-gpus",
-        allow_hyphen_values = true,
-        value_parser = parse::memory
-    )]
+    #[arg(long, value_name = "SIZE", requires = "some-gpus", value_parser = parse::memory)]
     gpu_memory: Option<u64>,
     /// Accept only these GPU models, such as A100,H100; A100 matches "NVIDIA A100-SXM4-80GB"
     #[arg(
@@ -166,7 +151,6 @@ pub(super) struct ClaimFlags {
         long,
         value_name = "SIZE",
         requires = "some-gpus",
-        allow_hyphen_values = true,
         value_parser = parse::memory,
         help_heading = "Choice of GPUs"
     )]
@@ -175,13 +159,7 @@ pub(super) struct ClaimFlags {
     #[arg(long, requires = "some-gpus", help_heading = "Choice of GPUs")]
     gpu_linked: bool,
     /// Host memory to reserve besides the ports or GPUs, such as 16GiB
-    #[arg(
-        long,
-        value_name = "SIZE",
-        allow_hyphen_values = true,
-        value_parser = parse::host_memory,
-        help_heading = "Advanced"
-    )]
+    #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "Advanced")]
     memory: Option<u64>,
     /// Reclaim the allocation if it is not confirmed within this time (1s to 24h) [default: 10m, unless `serve`
     /// sets another; with `run`: long enough for the start]
@@ -237,17 +215,8 @@ not granted again.";
 #[serde(rename_all = "lowercase")]
 enum Policy {
     #[default]
-    Binpack,
-    Spread,
-}
-
-impl Policy {
-    fn proto(self) -> i32 {
-        match self {
-            Policy::Binpack => v1::Policy::Binpack.into(),
-            Policy::Spread => v1::Policy::Spread.into(),
-        }
-    }
+    Binpack = v1::Policy::Binpack as isize,
+    Spread = v1::Policy::Spread as isize,
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
@@ -340,18 +309,10 @@ impl ClaimFlags {
         let policy = gpu_policy(self.worker.is_some(), self.policy, has_gpus)
             .map_err(|why| usage(format!("--{why}")))?;
         let range = self.range.unwrap_or_default();
-        let request = |name: String, ports| v1::PortRequest {
-            name,
-            range: range.clone(),
-            ports: Some(ports),
-            first: 0,
-        };
-        let named = self
-            .port
-            .into_iter()
-            .map(|p| request(p.name, p.number.map_or(Ports::Count(1), Ports::Specific)));
-        let counted = self.ports.map(|n| request(String::new(), Ports::Count(n)));
-        let contiguous = self.contiguous.map(|c| request(c.name, Ports::Contiguous(c.count)));
+        let counted = self
+            .ports
+            .map(|n| v1::PortRequest { ports: Some(Ports::Count(n)), ..Default::default() });
+        let ports = counted.into_iter().chain(self.port).chain(self.contiguous);
         let gpus = has_gpus.then(|| v1::GpuRequest {
             count: self.gpus.unwrap_or(0),
             indexes: self.gpu,
@@ -365,7 +326,7 @@ impl ClaimFlags {
         Ok(v1::Claim {
             name,
             placement: placement(self.worker, self.selector, self.policy.unwrap_or_default()),
-            ports: counted.into_iter().chain(named).chain(contiguous).collect(),
+            ports: ports.map(|port| v1::PortRequest { range: range.clone(), ..port }).collect(),
             gpus,
             memory_bytes: self.memory.unwrap_or_default(),
             labels: parse::labels(self.label)?,
@@ -387,7 +348,7 @@ fn gpu_policy(is_placed: bool, policy: Option<Policy>, gpus: bool) -> Result<Opt
         Some(_) if !gpus => {
             Err("policy: there is nothing to choose from on a worker without gpus".into())
         }
-        policy => Ok(policy.map(Policy::proto)),
+        policy => Ok(policy.map(|policy| policy as i32)),
     }
 }
 
@@ -398,8 +359,7 @@ fn placement(
     policy: Policy,
 ) -> Option<v1::claim::Placement> {
     let selector = selector.unwrap_or_default();
-    let select =
-        || v1::claim::Placement::Select(v1::Selection { selector, policy: policy.proto() });
+    let select = || v1::claim::Placement::Select(v1::Selection { selector, policy: policy as i32 });
     Some(worker.map_or_else(select, v1::claim::Placement::Worker))
 }
 
@@ -499,8 +459,7 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
         return Err("selector: cannot be combined with worker".into());
     }
     let policy = gpu_policy(claim.worker.is_some(), claim.policy, claim.gpus.is_some())?;
-    let confirm_within =
-        parse::field("confirm_within", claim.confirm_within.as_deref(), parse::duration)?;
+    let confirm_within = parse::field("confirm_within", claim.confirm_within, parse::duration)?;
     let gpus = claim.gpus.map(gpus_from_file).transpose()?;
     Ok(v1::Claim {
         name: claim.name,
@@ -508,7 +467,7 @@ fn claim_from_file(claim: ClaimInFile) -> Result<v1::Claim, String> {
         placement: placement(claim.worker, claim.selector, claim.policy.unwrap_or_default()),
         ports: parse::each("ports", claim.ports, ports_from_file)?,
         gpus: gpus.map(|gpus| v1::GpuRequest { policy, ..gpus }),
-        memory_bytes: parse::field("memory", claim.memory.as_deref(), parse::host_memory)?,
+        memory_bytes: parse::field("memory", claim.memory, parse::host_memory)?,
         lease: claim.lease,
         bound: claim.bound,
         labels: claim.labels,
@@ -529,10 +488,10 @@ fn ports_from_file(ports: PortsInFile) -> Result<v1::PortRequest, String> {
 }
 
 fn gpus_from_file(gpus: GpusInFile) -> Result<v1::GpuRequest, String> {
-    let size = |field: &str, text: &str| parse::field(field, Some(text), parse::memory);
+    let size = |field: &str, text| parse::field(field, Some(text), parse::memory);
     let share = match (gpus.memory, gpus.memory_bytes, gpus.exclusive) {
         (Some(text), None, None | Some(false)) => {
-            Some(Share::MemoryBytes(size("gpus.memory", &text)?))
+            Some(Share::MemoryBytes(size("gpus.memory", text)?))
         }
         (None, Some(bytes), None | Some(false)) => Some(Share::MemoryBytes(bytes)),
         (None, None, None | Some(false)) if !gpus.memory_by_index.is_empty() => None,
@@ -542,7 +501,7 @@ fn gpus_from_file(gpus: GpusInFile) -> Result<v1::GpuRequest, String> {
             return Err(format!("gpus: must have {one}"));
         }
     };
-    let by_index = gpus.memory_by_index.iter().map(|(key, text)| {
+    let by_index = gpus.memory_by_index.into_iter().map(|(key, text)| {
         let no_index = |_| format!("gpus.memory_by_index: {key:?} must be the index of a GPU");
         let index = key.parse().map_err(no_index)?;
         size(&format!("gpus.memory_by_index[{index}]"), text).map(|bytes| (index, bytes))
@@ -554,11 +513,7 @@ fn gpus_from_file(gpus: GpusInFile) -> Result<v1::GpuRequest, String> {
         policy: None,
         memory_by_index: by_index.collect::<Result<_, _>>()?,
         models: gpus.models,
-        min_memory_bytes: parse::field(
-            "gpus.min_memory",
-            gpus.min_memory.as_deref(),
-            parse::memory,
-        )?,
+        min_memory_bytes: parse::field("gpus.min_memory", gpus.min_memory, parse::memory)?,
         linked: gpus.linked,
     })
 }

@@ -98,7 +98,7 @@ pub struct Files {
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
     /// Number of days until the certificate expires [default: 365, and 3650 for the CA]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(DAYS_MAX)))]
+    #[arg(long, value_parser = parse::up_to(DAYS_MAX))]
     days: Option<u32>,
     /// Replace existing files
     #[arg(long)]

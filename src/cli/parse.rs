@@ -16,7 +16,7 @@ use portwarden_client::TOKEN_PREFIX;
 use portwarden_identity::Role;
 pub use portwarden_machine::parse::*;
 pub use portwarden_proto::ms;
-use portwarden_proto::v1;
+use portwarden_proto::v1::{self, port_request::Ports};
 use portwarden_table::{
     InstanceName, LabelKey, LabelValue, Link, Port, PortName, RangeName, Selector, limits,
 };
@@ -29,11 +29,11 @@ const WAIT_MAX: Duration = DAY.saturating_mul(365);
 /// Parses an optional field of an input file with the parser of its flag. A missing field has the default value.
 pub fn field<T: Default>(
     name: &str,
-    text: Option<&str>,
+    text: Option<String>,
     parse: fn(&str) -> Result<T, String>,
 ) -> Result<T, String> {
     text.map_or(Ok(T::default()), |text| {
-        parse(text).map_err(|why| format!("{name}: {text:?} {why}"))
+        parse(&text).map_err(|why| format!("{name}: {text:?} {why}"))
     })
 }
 
@@ -116,15 +116,6 @@ pub fn port(text: &str) -> Result<u32, String> {
     number.map(|port| port.get().into()).ok_or_else(|| "must be 1 to 65535".into())
 }
 
-/// The value of `--port`: `40001`, `http=40001` or `http=any`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamedPort {
-    /// Empty for a port without a name.
-    pub name: String,
-    /// `None` if any free port is accepted.
-    pub number: Option<u32>,
-}
-
 /// Splits `[NAME=]VALUE`. A missing name is empty.
 fn split_port_name(text: &str) -> Result<(String, &str), String> {
     match text.split_once('=') {
@@ -133,29 +124,24 @@ fn split_port_name(text: &str) -> Result<(String, &str), String> {
     }
 }
 
-pub fn named_port(text: &str) -> Result<NamedPort, String> {
+/// Parses the value of `--port`: `40001`, `http=40001` or `http=any`.
+pub fn named_port(text: &str) -> Result<v1::PortRequest, String> {
     let (name, number) = split_port_name(text)?;
-    let number = match number {
-        "any" if !name.is_empty() => None,
-        number => Some(port(number).map_err(|e| format!("the port {e}, or NAME=any"))?),
+    let ports = match number {
+        "any" if !name.is_empty() => Ports::Count(1),
+        _ => Ports::Specific(port(number).map_err(|e| format!("the port {e}, or NAME=any"))?),
     };
-    Ok(NamedPort { name, number })
+    Ok(v1::PortRequest { name, ports: Some(ports), ..Default::default() })
 }
 
-/// The value of `--contiguous`: `10` or `rpc=10`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamedCount {
-    /// Empty for ports without a name.
-    pub name: String,
-    pub count: u32,
-}
-
-pub fn named_count(text: &str) -> Result<NamedCount, String> {
+/// Parses the value of `--contiguous`: `10` or `rpc=10`.
+pub fn named_count(text: &str) -> Result<v1::PortRequest, String> {
     let (name, count) = split_port_name(text)?;
     let count =
         count.parse().ok().filter(|count| (1..=limits::PORTS_PER_CLAIM_MAX).contains(count));
     let limit = || format!("must be 1 to {}, or NAME=N", limits::PORTS_PER_CLAIM_MAX);
-    Ok(NamedCount { name, count: count.ok_or_else(limit)? })
+    let ports = Some(Ports::Contiguous(count.ok_or_else(limit)?));
+    Ok(v1::PortRequest { name, ports, ..Default::default() })
 }
 
 /// Contiguous ports, or a single one.
@@ -234,10 +220,16 @@ pub fn choice<T: Clone + Send + Sync + 'static, const N: usize>(
     })
 }
 
-/// Makes `--ports -1` an invalid value of its flag. By default, clap reports the unknown flag `-1`.
+/// Makes `--ports -1` and `--memory -1GiB` invalid values of their flags. By default, clap reports the unknown flag `-1`.
 pub fn with_negative_numbers(flag: clap::Arg) -> clap::Arg {
     let has_value = flag.get_action().takes_values();
-    flag.allow_negative_numbers(has_value)
+    let is_size = flag.get_value_names().is_some_and(|names| names == ["SIZE"]);
+    flag.allow_negative_numbers(has_value).allow_hyphen_values(is_size)
+}
+
+/// Parses a number from 1 to `max`.
+pub fn up_to(max: u32) -> impl TypedValueParser<Value = u32> {
+    clap::value_parser!(u32).range(1..=i64::from(max))
 }
 
 pub fn gpu_index(text: &str) -> Result<u32, String> {
@@ -283,17 +275,15 @@ pub fn role(text: &str) -> Result<Role, String> {
 }
 
 /// The value of `--gpu` for a worker: `memory=24GiB[,model=M][,uuid=U][,index=I][,vendor=V]`.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone)]
 pub struct GpuFlag {
+    /// Without an index, the GPU gets the lowest unused one.
     pub index: Option<u32>,
-    pub uuid: String,
-    pub model: String,
-    pub memory_bytes: u64,
-    pub vendor: String,
+    pub spec: v1::GpuSpec,
 }
 
 pub fn gpu(text: &str) -> Result<GpuFlag, String> {
-    let mut flag = GpuFlag::default();
+    let (mut index, mut spec) = (None, v1::GpuSpec::default());
     let mut given = BTreeSet::new();
     for part in text.split(',') {
         let (key, value) = part
@@ -303,23 +293,22 @@ pub fn gpu(text: &str) -> Result<GpuFlag, String> {
             return Err(format!("{key:?} is given twice"));
         }
         match key {
-            "memory" => flag.memory_bytes = memory(value).map_err(|e| format!("memory {e}"))?,
-            "model" => flag.model = value.into(),
-            "uuid" => flag.uuid = value.into(),
-            "vendor" => flag.vendor = value.into(),
-            "index" => flag.index = Some(gpu_index(value).map_err(|e| format!("index {e}"))?),
+            "memory" => spec.memory_bytes = memory(value).map_err(|e| format!("memory {e}"))?,
+            "model" => spec.model = value.into(),
+            "uuid" => spec.uuid = value.into(),
+            "vendor" => spec.vendor = value.into(),
+            "index" => index = Some(gpu_index(value).map_err(|e| format!("index {e}"))?),
             _ => return Err(format!("{key:?} must be one of memory, model, uuid, index, vendor")),
         }
     }
-    if flag.memory_bytes == 0 {
+    if spec.memory_bytes == 0 {
         return Err("memory must be given, such as memory=24GiB".into());
     }
-    Ok(flag)
+    Ok(GpuFlag { index, spec })
 }
 
 /// The same link between all pairs of some GPUs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LinkedGpus(Link, BTreeSet<u32>);
+pub type LinkedGpus = Vec<v1::GpuLink>;
 
 /// Parses `NV12=0,2` or `PHB=0-3`.
 pub fn linked_gpus(text: &str) -> Result<LinkedGpus, String> {
@@ -340,19 +329,12 @@ pub fn linked_gpus(text: &str) -> Result<LinkedGpus, String> {
         }
         gpus.extend(first..=last);
     }
-    if gpus.len() < 2 { Err(form()) } else { Ok(LinkedGpus(link.parse().map_err(limit)?, gpus)) }
-}
-
-/// Lists the pairs of each group.
-pub fn gpu_links(groups: &[LinkedGpus]) -> Vec<v1::GpuLink> {
-    let pairs = groups.iter().flat_map(|LinkedGpus(link, gpus)| {
-        gpus.iter().array_combinations().map(|[a, b]| v1::GpuLink {
-            a: *a,
-            b: *b,
-            link: link.to_string(),
-        })
-    });
-    pairs.collect()
+    if gpus.len() < 2 {
+        return Err(form());
+    }
+    let link = link.parse::<Link>().map_err(limit)?;
+    let pairs = gpus.into_iter().array_combinations();
+    Ok(pairs.map(|[a, b]| v1::GpuLink { a, b, link: link.to_string() }).collect())
 }
 
 #[cfg(test)]

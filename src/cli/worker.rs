@@ -167,13 +167,7 @@ pub(super) struct SpecFlags {
     )]
     pub gpu_overcommit: Option<u32>,
     /// Host memory that instances can reserve, such as 64GiB
-    #[arg(
-        long,
-        value_name = "SIZE",
-        allow_hyphen_values = true,
-        value_parser = parse::host_memory,
-        help_heading = "Advanced"
-    )]
+    #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "Advanced")]
     pub memory: Option<u64>,
     /// Label of the worker, for selectors; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
@@ -189,7 +183,7 @@ impl SpecFlags {
             ranges: self.range,
             reserved: parse::expand(&self.reserve),
             gpus: number_gpus(self.gpu),
-            gpu_links: parse::gpu_links(&self.gpu_link),
+            gpu_links: self.gpu_link.concat(),
             gpu_overcommit_percent: self.gpu_overcommit.unwrap_or_default(),
             memory_bytes: self.memory.unwrap_or_default(),
             identity: None,
@@ -217,15 +211,11 @@ impl SpecFlags {
 fn number_gpus(gpus: Vec<parse::GpuFlag>) -> Vec<v1::GpuSpec> {
     let given: BTreeSet<u32> = gpus.iter().filter_map(|gpu| gpu.index).collect();
     let mut unused = (0..).filter(|index| !given.contains(index));
-    gpus.into_iter()
-        .map(|gpu| v1::GpuSpec {
-            index: gpu.index.or_else(|| unused.next()).unwrap_or_default(),
-            uuid: gpu.uuid,
-            model: gpu.model,
-            memory_bytes: gpu.memory_bytes,
-            vendor: gpu.vendor,
-        })
-        .collect()
+    let number = |parse::GpuFlag { index, spec }| v1::GpuSpec {
+        index: index.or_else(|| unused.next()).unwrap_or_default(),
+        ..spec
+    };
+    gpus.into_iter().map(number).collect()
 }
 
 #[derive(Debug, clap::Args)]
@@ -606,11 +596,12 @@ pub(super) fn parse_workers(text: &str) -> Result<Vec<(String, v1::WorkerSpec)>,
 fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), String> {
     let gpu = |GpuInFile { index, model, uuid, vendor, memory, memory_bytes }| {
         let memory_bytes = match (memory, memory_bytes) {
-            (Some(text), None) => parse::field(".memory", Some(&text), parse::memory)?,
+            (Some(text), None) => parse::field(".memory", Some(text), parse::memory)?,
             (None, Some(bytes)) => bytes,
             _ => return Err(": must have memory or memory_bytes".into()),
         };
-        Ok(parse::GpuFlag { index, uuid, model, memory_bytes, vendor })
+        let spec = v1::GpuSpec { index: 0, uuid, model, memory_bytes, vendor };
+        Ok(parse::GpuFlag { index, spec })
     };
     let link = |text: String| parse::linked_gpus(&text).map_err(|why| format!(": {text:?} {why}"));
     let range = |r: RangeInFile| v1::PortRange { name: r.name, first: r.first, last: r.last };
@@ -620,8 +611,8 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
         ranges: worker.ranges.into_iter().map(range).collect(),
         reserved: worker.reserved,
         gpus: number_gpus(parse::each(".gpus", worker.gpus, gpu)?),
-        gpu_links: parse::gpu_links(&parse::each(".gpu_links", worker.gpu_links, link)?),
-        memory_bytes: parse::field(".memory", worker.memory.as_deref(), parse::host_memory)?,
+        gpu_links: parse::each(".gpu_links", worker.gpu_links, link)?.concat(),
+        memory_bytes: parse::field(".memory", worker.memory, parse::host_memory)?,
         advertise_address: worker.advertise,
         gpu_overcommit_percent: worker.gpu_overcommit,
         identity: None,
