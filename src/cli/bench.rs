@@ -20,6 +20,7 @@ use tokio::time::sleep;
 
 use super::error::exit_with;
 use super::globals::Globals;
+use super::layout::{Kind::Fixed, Table};
 use super::output;
 
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -69,17 +70,21 @@ async fn wait(seconds: u64, stopped: impl Future<Output = ()>) {
 }
 
 fn text(report: &Report) -> String {
+    let latency = Vec::from_iter(&report.latency);
     let ms = |value: f64| format!("{value:.2}");
-    let rows = report.latency.iter().map(|(kind, of)| {
-        let [p50, p90, p99, max] = [of.p50_ms, of.p90_ms, of.p99_ms, of.max_ms].map(ms);
-        vec![kind.clone(), of.calls.to_string(), p50, p90, p99, max]
-    });
+    let calls = Table::of(&latency)
+        .column(Fixed, "CALL", |(kind, _)| kind)
+        .column(Fixed, "CALLS", |(_, of)| of.calls)
+        .column(Fixed, "P50 MS", |(_, of)| ms(of.p50_ms))
+        .column(Fixed, "P90 MS", |(_, of)| ms(of.p90_ms))
+        .column(Fixed, "P99 MS", |(_, of)| ms(of.p99_ms))
+        .column(Fixed, "MAX MS", |(_, of)| ms(of.max_ms));
     let Report { workload, clients, seconds, operations, errors, .. } = report;
     let mut text = format!(
         "{workload}: {clients} clients, {seconds:.1} s\n{operations} operations, {:.0}/s, {:.0} ports/s granted, {errors} errors\n\n{}",
         report.operations_per_second,
         report.ports_per_second,
-        output::table(&["CALL", "CALLS", "P50 MS", "P90 MS", "P99 MS", "MAX MS"], rows)
+        calls.render(output::Format::Wide)
     );
     if let Some(example) = &report.example_error {
         text.push_str(&format!("\n\nfirst error: {example}"));

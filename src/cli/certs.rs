@@ -79,7 +79,16 @@ ca.crt of both CAs.")]
 
 The certificate is also valid for localhost, 127.0.0.1 and ::1. The node uses it
 for all its listeners, and for its connections to other nodes.")]
-    Node(Node),
+    Node {
+        /// Name of the node, which is also the name of its files
+        #[arg(value_parser = parse::certificate_name)]
+        name: String,
+        /// Host names and IP addresses at which other nodes and clients reach the node
+        #[arg(required = true, value_name = "HOST", value_parser = parse::host)]
+        hosts: Vec<String>,
+        #[command(flatten)]
+        files: Files,
+    },
     /// Create the certificate of a client: a scheduler, an agent or a person
     #[command(after_long_help = "Examples:
   portwarden certs client alice --role admin
@@ -89,7 +98,18 @@ for all its listeners, and for its connections to other nodes.")]
 The third example is for the agent of the worker gpu1. An agent can register and
 report only its own worker, which has the name of the certificate unless you set
 --worker.")]
-    Client(Client),
+    Client {
+        /// Name of the client, which is also the name of its files
+        #[arg(value_parser = parse::certificate_name)]
+        name: String,
+        /// Role of the client: reader, scheduler, agent, operator or admin
+        #[arg(long, value_parser = parse::role)]
+        role: Role,
+        #[command(flatten)]
+        scope: ScopeFlags,
+        #[command(flatten)]
+        files: Files,
+    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -103,32 +123,6 @@ pub struct Files {
     /// Replace existing files
     #[arg(long)]
     force: bool,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct Node {
-    /// Name of the node, which is also the name of its files
-    #[arg(value_parser = parse::certificate_name)]
-    name: String,
-    /// Host names and IP addresses at which other nodes and clients reach the node
-    #[arg(required = true, value_name = "HOST", value_parser = parse::host)]
-    hosts: Vec<String>,
-    #[command(flatten)]
-    files: Files,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct Client {
-    /// Name of the client, which is also the name of its files
-    #[arg(value_parser = parse::certificate_name)]
-    name: String,
-    /// Role of the client: reader, scheduler, agent, operator or admin
-    #[arg(long, value_parser = parse::role)]
-    role: Role,
-    #[command(flatten)]
-    scope: ScopeFlags,
-    #[command(flatten)]
-    files: Files,
 }
 
 /// The flags that limit what a scheduler or an agent can change.
@@ -213,7 +207,7 @@ fn create(command: Create, globals: &Globals) -> anyhow::Result<()> {
             );
             (written, next)
         }
-        Create::Node(Node { name, hosts, files }) => {
+        Create::Node { name, hosts, files } => {
             let next = format!(
                 "Copy these two files and ca.crt to the node, and add these flags to `portwarden serve`:\n  \
                  --ca ca.crt --cert {name}.crt --key {name}.key"
@@ -222,7 +216,7 @@ fn create(command: Create, globals: &Globals) -> anyhow::Result<()> {
                 Principal { name: name.into(), role: Role::Node, scope: Scope::default() };
             (issue(&principal, hosts, &files)?, next)
         }
-        Create::Client(Client { name, role, scope, files }) => {
+        Create::Client { name, role, scope, files } => {
             let next = format!(
                 "Copy these two files and ca.crt to the client, and add these flags to its commands:\n  \
                  --ca ca.crt --cert {name}.crt --key {name}.key"

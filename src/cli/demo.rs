@@ -28,7 +28,8 @@ use serde_json::json;
 use tokio::task::yield_now;
 
 use super::globals::Globals;
-use super::output::{self, table};
+use super::layout::{Format, Kind::Fixed, Table};
+use super::output;
 
 const NODES: u16 = 3;
 const WORKER: &str = "sealgpuhost4090";
@@ -150,7 +151,7 @@ fn claim(instance: usize) -> v1::Claim {
 /// Places the instances without portwarden. Each scheduler reads the list of used ports, picks the first free port
 /// and adds it to the list. Other schedulers do the same between these steps. Returns the schedulers that have granted
 /// each port.
-async fn naive(args: &Args) -> BTreeMap<u32, Vec<usize>> {
+async fn naive(args: &Args) -> Vec<(u32, Vec<usize>)> {
     let in_use = RefCell::new(BTreeMap::<u32, Vec<usize>>::new());
     let run_scheduler = async |scheduler: usize| {
         for _instance in (scheduler..args.replicas).step_by(args.schedulers) {
@@ -161,7 +162,7 @@ async fn naive(args: &Args) -> BTreeMap<u32, Vec<usize>> {
         }
     };
     join_all((0..args.schedulers).map(run_scheduler)).await;
-    in_use.into_inner()
+    in_use.into_inner().into_iter().collect()
 }
 
 fn port(allocation: &v1::Allocation) -> u32 {
@@ -176,7 +177,7 @@ fn report(
     &Args { replicas, schedulers }: &Args,
     globals: Globals,
     Outcome { placed, table: stored, killed, nodes }: Outcome,
-    naive: BTreeMap<u32, Vec<usize>>,
+    naive: Vec<(u32, Vec<usize>)>,
 ) -> anyhow::Result<()> {
     // The responses must contain no port twice, and must match the state of the cluster.
     let granted = placed.iter().map(|placed| &placed.allocation);
@@ -195,29 +196,26 @@ fn report(
         "leader_kills": 1,
         "naive_conflicts": naive_conflicts,
     });
-    let rows = placed.iter().map(|Placed { scheduler, endpoint, allocation }| {
-        vec![
-            allocation.name.clone(),
-            allocation.worker.clone(),
-            port(allocation).to_string(),
-            "1 GiB".to_string(),
-            allocation.token.to_string(),
-            scheduler_name(scheduler),
-            nodes.get(endpoint).map_or_else(String::new, u64::to_string),
-        ]
-    });
-    let naive_rows = naive.iter().map(|(port, by)| {
-        let verdict = if by.len() > 1 { "COLLISION" } else { "" };
-        vec![port.to_string(), by.iter().map(scheduler_name).join(", "), verdict.to_string()]
-    });
+    let instances = Table::of(&placed)
+        .column(Fixed, "INSTANCE", |it| &it.allocation.name)
+        .column(Fixed, "WORKER", |it| &it.allocation.worker)
+        .column(Fixed, "PORT", |it| port(&it.allocation))
+        .column(Fixed, "GPU MEMORY", |_| "1 GiB")
+        .column(Fixed, "TOKEN", |it| it.allocation.token)
+        .column(Fixed, "SCHEDULER", |it| scheduler_name(&it.scheduler))
+        .column(Fixed, "NODE", |it| nodes.get(&it.endpoint).iter().join(""));
+    let naive_ports = Table::of(&naive)
+        .column(Fixed, "PORT", |(port, _)| port)
+        .column(Fixed, "GIVEN BY", |(_, by)| by.iter().map(scheduler_name).join(", "))
+        .column(Fixed, "", |(_, by)| if by.len() > 1 { "COLLISION" } else { "" });
     let text = format!(
         "{replicas} replicas of {MODEL}, {schedulers} schedulers, {NODES} nodes; the leader (node {killed}) was \
          killed half way\n\n{}\n\n\
          The same without portwarden (schedulers read, pick and write):\n{}\n\n\
          portwarden: {unique} unique ports for {replicas} instances, {conflicts} conflicts, 1 leader killed\n\
          without portwarden: {naive_conflicts} of {replicas} collide",
-        table(&["INSTANCE", "WORKER", "PORT", "GPU MEMORY", "TOKEN", "SCHEDULER", "NODE"], rows),
-        table(&["PORT", "GIVEN BY", ""], naive_rows),
+        instances.render(Format::Wide),
+        naive_ports.render(Format::Wide),
     );
     output::print(globals.output, &json, || text)?;
     ensure!(

@@ -15,13 +15,13 @@ use portwarden_machine::service::stop_signals;
 use portwarden_machine::terminal::printable;
 use portwarden_proto::v1;
 use portwarden_table::WorkerName;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use tonic::Code;
 
 use super::error::not_found;
 use super::globals::Globals;
 use super::layout::WIDTH;
-use super::output::{self, Format};
+use super::output::{self, Format, json_objects};
 use super::{parse, queue};
 
 /// Pause between two updates of `--watch`.
@@ -55,12 +55,10 @@ pub struct Args {
     watch: bool,
 }
 
-#[derive(Serialize)]
-struct Overview {
+pub struct Overview {
     /// In order of worker and index.
     gpus: Vec<Gpu>,
     /// The requests for GPUs, by position.
-    #[serde(serialize_with = "serialize_requests")]
     waiting: Vec<v1::WaitingRequest>,
 }
 
@@ -126,11 +124,8 @@ struct Holder {
     overused: Option<bool>,
 }
 
-fn serialize_requests<S: Serializer>(
-    requests: &[v1::WaitingRequest],
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    serializer.collect_seq(requests.iter().map(queue::Request))
+json_objects! {
+    Json(o: Overview) { gpus, waiting: o.waiting.iter().map(queue::Request).collect_vec() }
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
@@ -153,7 +148,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     } else if globals.output == Format::Table {
         output::try_emit_styled(&(format(&overview, Format::Table) + "\n"))?;
     } else {
-        output::print(globals.output, &overview, || format(&overview, globals.output))?;
+        output::print(globals.output, &Json(&overview), || format(&overview, globals.output))?;
     }
     Ok(())
 }
@@ -185,10 +180,9 @@ async fn watch(
     loop {
         let shown = match (&fetched, screen(output)) {
             (Ok(overview), Some(size)) => text::frame(&format(overview, output), size),
-            (Ok(overview), None) if output == Format::Json => {
-                serde_json::to_string(overview)? + "\n"
+            (Ok(overview), None) => {
+                output::line(output, &Json(overview), || format(overview, output) + "\n")
             }
-            (Ok(overview), None) => format(overview, output) + "\n\n",
             (Err(error), size) => {
                 let text = printable(&format!("no current data: {error}"));
                 size.map(|size| text::frame(&text, size)).unwrap_or_else(|| {
@@ -212,14 +206,11 @@ async fn fetch(client: &Client, name: Option<&str>) -> Result<Overview, ClientEr
         None => client.worker_list(v1::ListWorkersRequest::default()).await?.items,
     };
     let worker = || name.unwrap_or_default().to_string();
+    let queued = v1::ListQueueRequest { worker: worker(), selections: true, ..Default::default() };
     let (allocations, usage, queue) = tokio::try_join!(
         client.list(v1::ListRequest { worker: worker(), ..Default::default() }),
         client.worker_usage(v1::ListUsageRequest { worker: worker(), ..Default::default() }),
-        client.queue(v1::ListQueueRequest {
-            worker: worker(),
-            selections: true,
-            ..Default::default()
-        }),
+        client.queue(queued),
     )?;
     let waiting = queue.items.into_iter().filter(|request| request.gpus > 0).collect();
     Ok(Overview { gpus: join(&workers, &allocations.items, &usage.items), waiting })

@@ -132,8 +132,7 @@ async fn get(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
 
 async fn revoke(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
     let answer = client.lease_revoke(id).await.map_err(repeatable)?;
-    let object = json!({ "revoked": answer.revoked, "revision": answer.revision });
-    output::print(format, &object, || match answer.revoked {
+    output::print(format, &answer, || match answer.revoked {
         true => format!("revoked lease {id}"),
         false => format!("lease {id} does not exist, or has ended already"),
     })
@@ -169,13 +168,9 @@ async fn keep_one(mut lease: Holding, once: bool, format: Format) -> anyhow::Res
     loop {
         match lease.changed().await {
             LeaseStatus::Held { .. } => {
-                let line = match format {
-                    Format::Json => json!({ "id": id, "ttl_ms": ttl_ms }).to_string(),
-                    _ => {
-                        format!("lease {id} was renewed for {}", output::duration(ttl_ms))
-                    }
-                };
-                let is_read = output::try_emit(&format!("{line}\n"))?;
+                let text = || format!("lease {id} was renewed for {}", output::duration(ttl_ms));
+                let line = output::line(format, &json!({ "id": id, "ttl_ms": ttl_ms }), text);
+                let is_read = output::try_emit(&line)?;
                 if once || !is_read {
                     return Ok(());
                 }

@@ -1,6 +1,6 @@
 //! `portwarden list`: lists allocations. `release`, `stop` and `update` use the same selection.
 
-use portwarden_client::{Client, ClientError};
+use portwarden_client::{Client, Result};
 use portwarden_proto::v1;
 use portwarden_proto::v1::Phase::{Bound, Lingering, Reserved};
 use portwarden_table::{Selector, WorkerName};
@@ -69,11 +69,7 @@ pub(super) const SELECTION: [&str; 5] = ["worker", "selector", "phase", "prefix"
 
 impl Selection {
     /// Returns the selected requests that the caller can change, by position. They have neither a phase nor ports yet.
-    pub async fn waiting(
-        &self,
-        client: &Client,
-        mine: bool,
-    ) -> Result<Vec<v1::WaitingRequest>, ClientError> {
+    pub async fn waiting(&self, client: &Client, mine: bool) -> Result<Vec<v1::WaitingRequest>> {
         if self.phase.is_some() || self.port.is_some() {
             return Ok(Vec::new());
         }
@@ -89,11 +85,7 @@ impl Selection {
     }
 
     /// Returns the selected allocations that the caller can change. The cluster hides the tokens of the others.
-    pub async fn changeable(
-        &self,
-        client: &Client,
-        mine: bool,
-    ) -> Result<Vec<v1::Allocation>, ClientError> {
+    pub async fn changeable(&self, client: &Client, mine: bool) -> Result<Vec<v1::Allocation>> {
         let found = self.clone().list(client, v1::ReadOptions::default(), mine).await?;
         Ok(found.into_iter().filter(|held| held.token != 0).collect())
     }
@@ -120,7 +112,7 @@ impl Selection {
         client: &Client,
         read: v1::ReadOptions,
         mine: bool,
-    ) -> Result<Vec<v1::Allocation>, ClientError> {
+    ) -> Result<Vec<v1::Allocation>> {
         let request = v1::ListRequest {
             worker: self.worker.clone().unwrap_or_default(),
             selector: self.selector.unwrap_or_default(),

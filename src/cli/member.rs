@@ -177,17 +177,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             };
             return output::print(globals.output, &sizing, || output::sizing_text(sizing.as_ref()));
         }
-        Args::Add { id, peer, client: endpoint } => {
-            client.member_add(id, &peer, &endpoint).await.map_err(repeatable)?
-        }
-        Args::Promote(Id { member }) => {
-            promote(&client, member.id(&client).await?).await.map_err(repeatable)?
-        }
-        Args::Remove { member: Target::Id(id), force } => {
-            client.member_remove(id, force).await.map_err(repeatable)?
-        }
+        Args::Add { id, peer, client: endpoint } => client.member_add(id, &peer, &endpoint).await,
+        Args::Promote(Id { member }) => promote(&client, member.id(&client).await?).await,
+        Args::Remove { member: Target::Id(id), force } => client.member_remove(id, force).await,
         Args::Remove { member: Target::Name(name), force } => {
-            remove_machine(&client, name, force, Instant::now() + globals.timeout()).await?
+            Ok(remove_machine(&client, name, force, Instant::now() + globals.timeout()).await?)
         }
         Args::SetFeatureLevel { level } => {
             let level = client.set_feature_level(level).await.map_err(repeatable)?;
@@ -195,9 +189,10 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             return output::print(globals.output, &json, || format!("feature level {level}"));
         }
         Args::TransferLeader(Id { member }) => {
-            client.transfer_leader(member.id(&client).await?).await.map_err(repeatable)?
+            client.transfer_leader(member.id(&client).await?).await
         }
     };
+    let members = members.map_err(repeatable)?;
     output::print(globals.output, &members, || output::members_table(&members, globals.output))
 }
 

@@ -65,14 +65,10 @@ pub fn print<T: Serialize>(
     emit(&text)
 }
 
-/// Formats a table whose cells are never shortened.
-pub fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
-    let rows = rows.into_iter().collect_vec();
-    let mut table = Table::of(&rows);
-    for (at, title) in header.iter().enumerate() {
-        table = table.column(Fixed, title, |row| &row[at]);
-    }
-    table.render(Format::Wide)
+/// Formats one line of a stream: `value` as compact JSON, or the text that `text` returns.
+pub fn line(format: Format, value: &impl Serialize, text: impl FnOnce() -> String) -> String {
+    let json = || serde_json::to_string(value).expect("the keys of all results are texts");
+    (if format == Format::Json { json() } else { text() }) + "\n"
 }
 
 /// Creates a progress bar, which is visible if stderr is a terminal.

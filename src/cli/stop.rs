@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_client::{Client, ClientError};
+use portwarden_client::{Client, ClientError, Result};
 use portwarden_jobs::{State, Submission};
 use portwarden_proto::{Precondition, v1};
 use serde::Serialize;
@@ -128,11 +128,7 @@ fn summarize(names: &[String], submitted: &[Submission]) -> impl Iterator<Item =
 }
 
 /// Sets the stop marks. Returns the allocations that still exist.
-async fn mark(
-    client: &Client,
-    found: &[v1::Allocation],
-    reason: &str,
-) -> Result<Marked, ClientError> {
+async fn mark(client: &Client, found: &[v1::Allocation], reason: &str) -> Result<Marked> {
     let mut marked = Marked::new();
     for held in found {
         match client.stop(&held.name, held.token, reason).await {
@@ -159,7 +155,7 @@ async fn wait_while(
     client: &Client,
     left: &mut Marked,
     is_awaited: fn(&v1::Allocation) -> bool,
-) -> Result<(), ClientError> {
+) -> Result<()> {
     let mut pause = LOOKUP_PAUSE_MIN;
     let quiet_until = Instant::now() + QUIET_TIMEOUT;
     let mut reported = BTreeMap::new();

@@ -21,6 +21,8 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::error::{self, repeat_with, to_json, usage};
 use super::globals::{DEFAULT_TIMEOUT, Globals};
+use super::layout::Kind::Fixed;
+use super::layout::Table;
 use super::output::Format;
 use super::{Cli, config_file, groups, help, output};
 
@@ -821,7 +823,8 @@ fn json_of_the_status_has_the_documented_fields() {
 #[test]
 fn table_has_no_borders_and_no_trailing_spaces() {
     let rows = [vec!["a".to_string(), "1".to_string()], vec!["long-name".into(), "22".into()]];
-    let text = output::table(&["NAME", "N"], rows);
+    let table = Table::of(&rows).column(Fixed, "NAME", |row| &row[0]);
+    let text = table.column(Fixed, "N", |row| &row[1]).render(Format::Wide);
     assert_eq!(text, "NAME       N\na          1\nlong-name  22");
 }
 

@@ -16,10 +16,8 @@ use portwarden_client::{Client, ClientError, Options, TOKEN_PREFIX};
 use portwarden_identity::Role;
 use portwarden_machine::paths::{self, BOOTSTRAP_SECRET};
 use portwarden_proto::v1;
-use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use serde::Serialize;
-use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
 use tonic::Code;
@@ -150,8 +148,7 @@ async fn revoke(client: &Client, name: &str, format: Format) -> anyhow::Result<(
     if answer.revoked && is_last_admin(&tokens, name, wall_clock_ms()) {
         output::note(&format!("no access token with the role admin is left; {CREATE_ADMIN}"));
     }
-    let object = json!({ "revoked": answer.revoked, "revision": answer.revision });
-    output::print(format, &object, || match answer.revoked {
+    output::print(format, &answer, || match answer.revoked {
         true => format!("revoked the token {name}"),
         false => format!("there is no token {name}"),
     })
@@ -225,8 +222,7 @@ impl Secret {
     /// Chooses a text with 256 random bits after the prefix. If it is for a file, this writes it to the disk, so that no
     /// token is created whose text is then lost.
     pub fn new(prefix: &str, file: Option<PathBuf>) -> anyhow::Result<Secret> {
-        let mut random = [0; 32];
-        StdRng::from_os_rng().fill_bytes(&mut random);
+        let random: [u8; 32] = StdRng::from_os_rng().random();
         let hex: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
         let text = format!("{prefix}{hex}");
         let Some(file) = file else { return Ok(Secret { text, file: None }) };

@@ -94,7 +94,12 @@ impl Console {
         let (port, secret) = (listener.local_addr()?.port(), Secret::new("", None)?);
         // The link does not use `localhost`, because another user can listen on the same port of ::1.
         let link = format!("http://127.0.0.1:{port}/#secret={}", secret.text);
-        Ok(Console { link, port, listener, gateway: Gateway::new(client, secret.hash()) })
+        Ok(Console {
+            link,
+            port,
+            listener,
+            gateway: Gateway { client, secret_hash: secret.hash() },
+        })
     }
 
     pub async fn serve(self) -> std::io::Result<()> {
@@ -112,11 +117,9 @@ async fn listen(ports: RangeInclusive<u16>) -> anyhow::Result<TcpListener> {
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
             Err(error) if error.kind() == ErrorKind::AddrInUse && port < *ports.end() => port += 1,
             bound => {
-                return bound.with_context(|| {
-                    format!(
-                        "cannot listen on 127.0.0.1:{port}; choose another one with `ui --port`"
-                    )
-                });
+                let advice = "choose another one with `ui --port`";
+                return bound
+                    .with_context(|| format!("cannot listen on 127.0.0.1:{port}; {advice}"));
             }
         }
     }

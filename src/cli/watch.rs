@@ -103,13 +103,6 @@ impl<'a> From<&'a v1::WatchEvent> for Event<'a> {
 }
 
 impl Event<'_> {
-    fn line(&self, format: Format) -> anyhow::Result<String> {
-        Ok(match format {
-            Format::Json => serde_json::to_string(self)?,
-            Format::Table | Format::Wide | Format::Csv => self.text(),
-        })
-    }
-
     fn text(&self) -> String {
         let mut detail = match (&self.allocation, &self.worker, &self.lease) {
             (Some(output::Allocation(allocation)), ..) => output::allocation_line(allocation),
@@ -169,8 +162,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         if !std::mem::replace(&mut started, true) && globals.output != Format::Json {
             lines = columns("REVISION", "TIME", "TYPE", "NAME", "DETAIL") + "\n";
         }
-        for event in &events {
-            lines += &(Event::from(event).line(globals.output)? + "\n");
+        for event in events.iter().map(Event::from) {
+            lines += &output::line(globals.output, &event, || event.text());
         }
         if !output::try_emit(&lines)? {
             return Ok(());
@@ -206,7 +199,7 @@ mod tests {
                 Some("lease"),
             ),
         ] {
-            let line = Event::from(&event).line(Format::Json).unwrap();
+            let line = serde_json::to_string(&Event::from(&event)).unwrap();
             assert!(!line.contains('\n'));
             let value: serde_json::Value = serde_json::from_str(&line).unwrap();
             assert_eq!(value["revision"], 7);
@@ -230,7 +223,7 @@ mod tests {
             at_ms: 1_000,
             ..Default::default()
         };
-        let line = Event::from(&revoked).line(Format::Table).unwrap();
+        let line = Event::from(&revoked).text();
         let words: Vec<_> = line.split_whitespace().collect();
         let expected = ["7", "1970-01-01T00:00:01Z", "token_revoked", "by", "alice", "(team-a)"];
         assert_eq!(words, expected);

@@ -300,7 +300,8 @@ gpu2  LOST, usage unknown: the agent has stopped reporting
 
     #[test]
     fn unknown_usage_is_null_in_json() {
-        let gpus = serde_json::to_value(overview("vllm")).unwrap()["gpus"].take();
+        let gpus =
+            serde_json::to_value(crate::gpus::Json(&overview("vllm"))).unwrap()["gpus"].take();
         for field in ["used_bytes", "utilization_percent", "idle", "overused", "foreign"] {
             let known = gpus.as_array().unwrap().iter().map(|gpu| !gpu[field].is_null());
             assert_eq!(known.collect_vec(), [true, true, false, false], "{field}");

@@ -46,16 +46,12 @@ const METHODS: &[MethodInfo] = &[
 
 #[derive(Clone)]
 pub struct Gateway {
-    client: Client,
+    pub client: Client,
     /// The SHA-256 of the secret. The duration of a comparison of hashes reveals nothing about the secret.
-    secret_hash: [u8; 32],
+    pub secret_hash: [u8; 32],
 }
 
 impl Gateway {
-    pub fn new(client: Client, secret_hash: [u8; 32]) -> Gateway {
-        Gateway { client, secret_hash }
-    }
-
     pub async fn call(&self, request: Request) -> Result<Response, Status> {
         self.check_secret(request.headers())?;
         let path = request.uri().path();
@@ -81,13 +77,12 @@ impl Gateway {
     fn check_secret(&self, headers: &HeaderMap) -> Result<(), Status> {
         let given =
             headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-        match given.is_some_and(|given| self.secret_hash == <[u8; 32]>::from(Sha256::digest(given)))
-        {
-            true => Ok(()),
-            false => Err(Status::unauthenticated(
+        if given.is_none_or(|given| self.secret_hash != *Sha256::digest(given)) {
+            return Err(Status::unauthenticated(
                 "the secret is missing or wrong: open the link that `portwarden ui` has printed at its last start",
-            )),
+            ));
         }
+        Ok(())
     }
 }
 
