@@ -25,7 +25,7 @@ use tonic_prost::ProstCodec;
 use super::Client;
 use super::batch::{self, Command, Payload};
 use super::endpoints::NamedChannel;
-use super::error::{AttemptError, ClientError, classify};
+use super::error::{AttemptError, ClientError, Result, classify};
 use super::rotation::EndpointRotation;
 
 /// Minimum time for another attempt, or a twentieth of the timeout if that is less. An attempt that
@@ -37,11 +37,7 @@ const RESPONSE_MAX_BYTES: usize = 32 << 20;
 impl Client {
     /// Calls a method, with as many attempts as the timeout allows. See the documentation of the
     /// crate for the rules.
-    pub(super) async fn call<Req, Res>(
-        &self,
-        method: Method<Req, Res>,
-        request: Req,
-    ) -> Result<Res, ClientError>
+    pub(super) async fn call<Req, Res>(&self, method: Method<Req, Res>, request: Req) -> Result<Res>
     where
         Req: Message,
         Res: Message + Default,
@@ -55,7 +51,7 @@ impl Client {
         &self,
         method: Method<Req, Res>,
         command: Command,
-    ) -> Result<Res, ClientError> {
+    ) -> Result<Res> {
         self.call_after(method, command, None).await
     }
 
@@ -65,7 +61,7 @@ impl Client {
         method: Method<Req, Res>,
         command: Command,
         uncertain: Option<String>,
-    ) -> Result<Res, ClientError> {
+    ) -> Result<Res> {
         let mut request = Payload::of(&command);
         if !self.shared.combines_calls {
             request = Payload::alone(request.unary);
@@ -75,7 +71,7 @@ impl Client {
 
     /// Calls a unary method with an encoded request, and returns the encoded response. It is for
     /// proxies. The effect of `method` must be that of this request, because it decides about retries.
-    pub async fn relay(&self, method: MethodInfo, request: Bytes) -> Result<Bytes, ClientError> {
+    pub async fn relay(&self, method: MethodInfo, request: Bytes) -> Result<Bytes> {
         self.call_encoded(method, Payload::alone(request), None).await
     }
 
@@ -86,7 +82,7 @@ impl Client {
         method: MethodInfo,
         request: Payload,
         mut uncertain: Option<String>,
-    ) -> Result<Bytes, ClientError> {
+    ) -> Result<Bytes> {
         let MethodInfo { path, effect, .. } = method;
         let deadline = Instant::now() + self.timeout;
         let mut rotation = self.rotation();
@@ -259,7 +255,7 @@ pub(super) async fn send_unary(
         .await
 }
 
-fn decode<Res: Message + Default>(method: MethodInfo, response: Bytes) -> Result<Res, ClientError> {
+fn decode<Res: Message + Default>(method: MethodInfo, response: Bytes) -> Result<Res> {
     Res::decode(response).map_err(|error| {
         let why = format!("cannot decode the response: {error}");
         match method.effect {

@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 
 use super::batch_state::Batches;
 use super::saved_members::{Members, SavedMembers};
-use super::{ClientError, TokenFile, UNIX_SCHEME};
+use super::{Result, TokenFile, UNIX_SCHEME};
 
 /// Maximum number of saved members, and of addresses of one host name, that the client tries.
 const CANDIDATES_MAX: usize = 16;
@@ -59,8 +59,7 @@ impl NamedChannel {
 
 /// Creates the connection to an endpoint. If its name resolves to several addresses, the second
 /// argument selects one of them.
-pub(super) type Connect =
-    Box<dyn Fn(&str, Option<SocketAddr>) -> Result<Channel, ClientError> + Send + Sync>;
+pub(super) type Connect = Box<dyn Fn(&str, Option<SocketAddr>) -> Result<Channel> + Send + Sync>;
 
 pub(super) struct Endpoints {
     configured: Vec<Arc<NamedChannel>>,
@@ -231,7 +230,7 @@ mod tests {
 
     const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-    fn connect(name: &str, _: Option<SocketAddr>) -> Result<Channel, ClientError> {
+    fn connect(name: &str, _: Option<SocketAddr>) -> Result<Channel> {
         Ok(Client::endpoint(name)?.connect_lazy())
     }
 

@@ -10,6 +10,9 @@ use portwarden_transport::error::{
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+/// The result of a call.
+pub type Result<T, E = ClientError> = std::result::Result<T, E>;
+
 /// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {

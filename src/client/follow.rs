@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use portwarden_proto::{Reason, v1};
 
-use super::{Client, ClientError, Watch, WatchUpdate};
+use super::{Client, ClientError, Result, Watch, WatchUpdate};
 
 /// Selects allocations. All non-empty fields must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -65,7 +65,7 @@ impl Follow {
     ///
     /// After an error the caller may call again: the copy then continues, or is listed again.
     /// Cancel safe: the caller may drop the future and call again.
-    pub async fn next(&mut self) -> Result<FollowUpdate, ClientError> {
+    pub async fn next(&mut self) -> Result<FollowUpdate> {
         loop {
             let Some(watch) = &mut self.watch else { return self.list().await };
             match watch.next().await {
@@ -82,7 +82,7 @@ impl Follow {
     }
 
     /// Replaces the copy by a new listing, and starts a watch after its revision.
-    async fn list(&mut self) -> Result<FollowUpdate, ClientError> {
+    async fn list(&mut self) -> Result<FollowUpdate> {
         let Filter { worker, selector, name_prefix } = self.filter.clone();
         let request =
             v1::ListRequest { worker, selector, name_prefix, ..v1::ListRequest::default() };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use portwarden_proto::{methods, v1};
 
-use super::{Client, ClientError};
+use super::{Client, Result};
 
 /// Maximum number of records that the client requests in one page.
 const PAGE_SIZE: usize = 1000;
@@ -36,7 +36,7 @@ impl Client {
         &self,
         filter: v1::HistoryFilter,
         limit: usize,
-    ) -> Result<HistoryResult<v1::HistoryRecord>, ClientError> {
+    ) -> Result<HistoryResult<v1::HistoryRecord>> {
         let mut request = v1::ListHistoryRequest { filter: Some(filter), ..Default::default() };
         let mut found = HistoryResult::default();
         loop {
@@ -59,7 +59,7 @@ impl Client {
         &self,
         filter: v1::HistoryFilter,
         by: v1::sum_history_request::Group,
-    ) -> Result<HistoryResult<v1::HistorySum>, ClientError> {
+    ) -> Result<HistoryResult<v1::HistorySum>> {
         let mut request =
             v1::SumHistoryRequest { filter: Some(filter), by: by.into(), ..Default::default() };
         let (mut found, mut sums) =

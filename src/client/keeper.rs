@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 use super::call::with_endpoint;
 use super::error::AttemptError;
 use super::rotation::EndpointRotation;
-use super::{Client, ClientError};
+use super::{Client, Result};
 
 /// A lease is renewed after its TTL divided by this number.
 const RENEWALS_PER_TTL: u32 = 3;
@@ -126,7 +126,7 @@ impl Keeper {
     }
 
     /// Creates a lease with this TTL (1 s to 24 h) and keeps it alive.
-    pub async fn grant(&self, ttl: Duration) -> Result<Holding, ClientError> {
+    pub async fn grant(&self, ttl: Duration) -> Result<Holding> {
         let sent = self.now();
         let lease = self.client.lease_grant(ttl).await?.lease.unwrap_or_default();
         let ttl = Duration::from_millis(lease.ttl_ms);

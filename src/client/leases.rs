@@ -5,7 +5,7 @@ use std::time::Duration;
 use portwarden_proto::{methods, v1};
 
 use super::batch::Command;
-use super::{Client, ClientError, Listing};
+use super::{Client, Listing, Result};
 
 impl Client {
     /// Creates a lease with this TTL (1 s to 24 h), counted in whole milliseconds.
@@ -13,7 +13,7 @@ impl Client {
     /// The client retries the call after a lost response: the extra lease expires unused. A
     /// holder must count the TTL from before the call, as [`Keeper::grant`](super::Keeper::grant)
     /// does.
-    pub async fn lease_grant(&self, ttl: Duration) -> Result<v1::GrantResponse, ClientError> {
+    pub async fn lease_grant(&self, ttl: Duration) -> Result<v1::GrantResponse> {
         let ttl_ms = portwarden_proto::ms(ttl);
         let answer = self.call(methods::LEASE_GRANT, v1::GrantRequest { ttl_ms }).await?;
         self.record_revision(answer.revision);
@@ -24,7 +24,7 @@ impl Client {
     ///
     /// The response has `revoked: false` if the lease no longer existed, for example because an
     /// earlier attempt of the same call ended it.
-    pub async fn lease_revoke(&self, id: u64) -> Result<v1::RevokeResponse, ClientError> {
+    pub async fn lease_revoke(&self, id: u64) -> Result<v1::RevokeResponse> {
         self.call(methods::LEASE_REVOKE, v1::RevokeRequest { id }).await
     }
 
@@ -33,15 +33,12 @@ impl Client {
         &self,
         id: u64,
         read: Option<v1::ReadOptions>,
-    ) -> Result<v1::GetLeaseResponse, ClientError> {
+    ) -> Result<v1::GetLeaseResponse> {
         self.call(methods::LEASE_GET, v1::GetLeaseRequest { id, read }).await
     }
 
     /// Returns all leases at one revision, sorted by id, like [`Client::list`].
-    pub async fn lease_list(
-        &self,
-        request: v1::ListLeasesRequest,
-    ) -> Result<Listing<v1::Lease>, ClientError> {
+    pub async fn lease_list(&self, request: v1::ListLeasesRequest) -> Result<Listing<v1::Lease>> {
         self.all_pages(async |page_token| {
             let request = v1::ListLeasesRequest { page_token, ..request.clone() };
             let page = self.call(methods::LEASE_LIST, request).await?;
@@ -59,7 +56,7 @@ impl Client {
         token: u64,
         version: u64,
         lease: u64,
-    ) -> Result<v1::AttachResponse, ClientError> {
+    ) -> Result<v1::AttachResponse> {
         let request = v1::AttachRequest { name: name.into(), token, version, lease };
         self.call_command(methods::ATTACH, Command::Attach(request)).await
     }

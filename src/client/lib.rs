@@ -126,7 +126,7 @@ pub use self::backup::{BackupError, BackupSummary};
 use self::batch::Command;
 pub use self::conflicts::{NoPortLeft, StartAttempt, StartError};
 use self::endpoints::{Connect, Endpoints};
-pub use self::error::{ClientError, Refused};
+pub use self::error::{ClientError, Refused, Result};
 pub use self::follow::{Filter, Follow, FollowUpdate};
 pub use self::history::HistoryResult;
 pub use self::keeper::{Clock, Holding, Keeper, LeaseStatus};
@@ -244,7 +244,7 @@ impl Client {
     ///
     /// Returns [`ClientError::Endpoint`] if the list is empty or an endpoint is malformed, or for a
     /// token without TLS.
-    pub fn connect(endpoints: Vec<String>, options: Options) -> Result<Self, ClientError> {
+    pub fn connect(endpoints: Vec<String>, options: Options) -> Result<Self> {
         let tls = options.tls.clone();
         let is_local = endpoints.iter().any(|endpoint| endpoint.starts_with(UNIX_SCHEME));
         let connect = move |name: &str, address: Option<SocketAddr>| {
@@ -269,10 +269,7 @@ impl Client {
 
     /// Like [`Client::connect`], but over existing channels, and without looking for other members.
     /// The simulation uses it to connect clients over its own sockets.
-    pub fn from_channels(
-        endpoints: Vec<(String, Channel)>,
-        options: Options,
-    ) -> Result<Self, ClientError> {
+    pub fn from_channels(endpoints: Vec<(String, Channel)>, options: Options) -> Result<Self> {
         Self::new(endpoints, options, None)
     }
 
@@ -280,7 +277,7 @@ impl Client {
         endpoints: Vec<(String, Channel)>,
         options: Options,
         connect: Option<Connect>,
-    ) -> Result<Self, ClientError> {
+    ) -> Result<Self> {
         let Some((first, _)) = endpoints.first() else {
             let why = "is missing: give at least one endpoint".into();
             return Err(ClientError::Endpoint { endpoint: String::new(), why });
@@ -318,7 +315,7 @@ impl Client {
     /// Parses `host:port`, `http://host:port` or `unix:PATH` and sets the timeouts of the connection.
     ///
     /// Returns [`ClientError::Endpoint`] for another scheme, or a port outside 1 to 65535.
-    pub fn endpoint(endpoint: &str) -> Result<Endpoint, ClientError> {
+    pub fn endpoint(endpoint: &str) -> Result<Endpoint> {
         let bad = |why: &str| ClientError::Endpoint { endpoint: endpoint.into(), why: why.into() };
         let (scheme, authority) = match endpoint.strip_prefix(UNIX_SCHEME) {
             // HTTP needs an authority, although the connection does not use it.
@@ -378,18 +375,12 @@ impl Client {
     ///
     /// Common reasons of a refusal ([`ClientError::reason`]) are [`Reason::Capacity`],
     /// [`Reason::PortsClosing`] and [`Reason::NameTaken`].
-    pub async fn allocate(
-        &self,
-        claims: Vec<v1::Claim>,
-    ) -> Result<v1::AllocateResponse, ClientError> {
+    pub async fn allocate(&self, claims: Vec<v1::Claim>) -> Result<v1::AllocateResponse> {
         self.submit(v1::AllocateRequest { claims, ..Default::default() }).await
     }
 
     /// Like [`Client::allocate`], with full control over the request, such as its priority and its time limit.
-    pub async fn submit(
-        &self,
-        mut request: v1::AllocateRequest,
-    ) -> Result<v1::AllocateResponse, ClientError> {
+    pub async fn submit(&self, mut request: v1::AllocateRequest) -> Result<v1::AllocateResponse> {
         if request.dry_run {
             self.give_uids(&mut request.claims, 0);
             return self.call(methods::DRY_RUN, request).await;
@@ -414,7 +405,7 @@ impl Client {
     ///
     /// A caller that chooses uids itself sends this revision in its claims. The cluster then
     /// refuses a copy of the request that the network delivers late.
-    pub async fn known_revision(&self) -> Result<u64, ClientError> {
+    pub async fn known_revision(&self) -> Result<u64> {
         let known = self.shared.revision.load(Ordering::Relaxed);
         if known != 0 {
             return Ok(known);
@@ -431,7 +422,7 @@ impl Client {
     }
 
     /// Sets a uid in each claim without one. Returns true if it chose the uids of all claims.
-    async fn choose_uids(&self, claims: &mut [v1::Claim]) -> Result<bool, ClientError> {
+    async fn choose_uids(&self, claims: &mut [v1::Claim]) -> Result<bool> {
         if claims.iter().all(|claim| !claim.uid.is_empty()) {
             return Ok(false);
         }
@@ -454,10 +445,7 @@ impl Client {
 
     /// Returns the response that [`Client::allocate`] would return now, without changing anything.
     /// New allocations in it have neither token nor version.
-    pub async fn allocate_dry_run(
-        &self,
-        claims: Vec<v1::Claim>,
-    ) -> Result<v1::AllocateResponse, ClientError> {
+    pub async fn allocate_dry_run(&self, claims: Vec<v1::Claim>) -> Result<v1::AllocateResponse> {
         self.submit(v1::AllocateRequest { claims, dry_run: true, ..Default::default() }).await
     }
 
@@ -466,7 +454,7 @@ impl Client {
         &self,
         mut claims: Vec<v1::Claim>,
         read: Option<v1::ReadOptions>,
-    ) -> Result<v1::ExplainResponse, ClientError> {
+    ) -> Result<v1::ExplainResponse> {
         self.give_uids(&mut claims, 0);
         self.call(methods::EXPLAIN, v1::ExplainRequest { claims, read }).await
     }
@@ -487,7 +475,7 @@ impl Client {
     ///
     /// Returns [`ClientError::Refused`] with `FAILED_PRECONDITION` if the token or the ports of the
     /// allocation have changed.
-    pub async fn confirm(&self, held: &v1::Allocation) -> Result<v1::ConfirmResponse, ClientError> {
+    pub async fn confirm(&self, held: &v1::Allocation) -> Result<v1::ConfirmResponse> {
         let v1::Allocation { name, token, lease, ports, .. } = held;
         let deadline = Instant::now() + self.timeout;
         let confirm = |version, uncertain| {
@@ -528,10 +516,7 @@ impl Client {
     ///
     /// A `version` of 0 accepts any version. A lingering allocation becomes `BOUND` again, without
     /// a lease if the request names none.
-    pub async fn confirm_with(
-        &self,
-        request: v1::ConfirmRequest,
-    ) -> Result<v1::ConfirmResponse, ClientError> {
+    pub async fn confirm_with(&self, request: v1::ConfirmRequest) -> Result<v1::ConfirmResponse> {
         self.call_command(methods::CONFIRM, Command::Confirm(request)).await
     }
 
@@ -542,11 +527,7 @@ impl Client {
     ///
     /// An allocation with a liveness handle keeps its GPUs until the worker's agent has seen the instance end.
     /// [`Client::release_allocation`] avoids that wait.
-    pub async fn release(
-        &self,
-        name: &str,
-        token: u64,
-    ) -> Result<v1::ReleaseResponse, ClientError> {
+    pub async fn release(&self, name: &str, token: u64) -> Result<v1::ReleaseResponse> {
         let authority = Some(v1::release_request::Authority::Token(token));
         self.release_with(v1::ReleaseRequest { name: name.into(), authority, ..Default::default() })
             .await
@@ -554,10 +535,7 @@ impl Client {
 
     /// Releases an allocation with full control over the request, such as `may_run` and `now`. A
     /// request with `force` is never retried (see [`Client::force_release`]).
-    pub async fn release_with(
-        &self,
-        request: v1::ReleaseRequest,
-    ) -> Result<v1::ReleaseResponse, ClientError> {
+    pub async fn release_with(&self, request: v1::ReleaseRequest) -> Result<v1::ReleaseResponse> {
         let method = match request.authority {
             Some(v1::release_request::Authority::Force(_)) => methods::FORCE_RELEASE,
             _ => methods::RELEASE,
@@ -572,11 +550,7 @@ impl Client {
     ///
     /// The client never retries this call, because the name may have a new holder by then. After a
     /// lost response it returns [`ClientError::OutcomeUnknown`].
-    pub async fn force_release(
-        &self,
-        name: &str,
-        reason: &str,
-    ) -> Result<v1::ReleaseResponse, ClientError> {
+    pub async fn force_release(&self, name: &str, reason: &str) -> Result<v1::ReleaseResponse> {
         let force = v1::Force { reason: reason.into() };
         let authority = Some(v1::release_request::Authority::Force(force));
         let request = v1::ReleaseRequest { name: name.into(), authority, ..Default::default() };
@@ -590,7 +564,7 @@ impl Client {
         name: &str,
         token: u64,
         ports: Vec<u32>,
-    ) -> Result<v1::SetLoopbackPortsResponse, ClientError> {
+    ) -> Result<v1::SetLoopbackPortsResponse> {
         let request = v1::SetLoopbackPortsRequest { name: name.into(), token, ports };
         self.call(methods::SET_LOOPBACK_PORTS, request).await
     }
@@ -606,7 +580,7 @@ impl Client {
         token: u64,
         version: u64,
         port: u32,
-    ) -> Result<v1::ReportConflictResponse, ClientError> {
+    ) -> Result<v1::ReportConflictResponse> {
         let request =
             v1::ReportConflictRequest { name: name.into(), token, version, port, or_keep: false };
         self.call_command(methods::REPORT_CONFLICT, Command::ReportConflict(request)).await
@@ -614,11 +588,7 @@ impl Client {
 
     /// Returns one allocation by name; `NOT_FOUND` if there is none. Without `read` the result is
     /// linearizable.
-    pub async fn get(
-        &self,
-        name: &str,
-        read: Option<v1::ReadOptions>,
-    ) -> Result<v1::GetResponse, ClientError> {
+    pub async fn get(&self, name: &str, read: Option<v1::ReadOptions>) -> Result<v1::GetResponse> {
         let request = v1::GetRequest { name: name.into(), read };
         self.call_command(methods::GET, Command::Get(request)).await
     }
@@ -626,10 +596,7 @@ impl Client {
     /// Returns all allocations that match the filters of the request, at one revision.
     ///
     /// The listing starts over if the node no longer keeps its revision, up to eight times.
-    pub async fn list(
-        &self,
-        request: v1::ListRequest,
-    ) -> Result<Listing<v1::Allocation>, ClientError> {
+    pub async fn list(&self, request: v1::ListRequest) -> Result<Listing<v1::Allocation>> {
         self.list_map(request, |allocation| allocation).await
     }
 
@@ -639,7 +606,7 @@ impl Client {
         &self,
         request: v1::ListRequest,
         convert: fn(v1::Allocation) -> T,
-    ) -> Result<Listing<T>, ClientError> {
+    ) -> Result<Listing<T>> {
         self.all_pages(async |page_token| {
             let request = v1::ListRequest { page_token, ..request.clone() };
             let page = self.call(methods::LIST, request).await?;
@@ -656,7 +623,7 @@ impl Client {
         &self,
         name: &str,
         spec: v1::WorkerSpec,
-    ) -> Result<v1::WorkerResponse, ClientError> {
+    ) -> Result<v1::WorkerResponse> {
         let request = v1::RegisterRequest { name: name.into(), spec: Some(spec) };
         self.call(methods::WORKER_REGISTER, request).await
     }
@@ -668,7 +635,7 @@ impl Client {
         name: &str,
         spec: v1::WorkerSpec,
         fields: Vec<String>,
-    ) -> Result<v1::WorkerResponse, ClientError> {
+    ) -> Result<v1::WorkerResponse> {
         let request = v1::UpdateRequest { name: name.into(), spec: Some(spec), fields };
         self.call(methods::WORKER_UPDATE, request).await
     }
@@ -679,20 +646,20 @@ impl Client {
         &self,
         name: &str,
         phase: v1::WorkerPhase,
-    ) -> Result<v1::WorkerResponse, ClientError> {
+    ) -> Result<v1::WorkerResponse> {
         let request = v1::SetPhaseRequest { name: name.into(), phase: phase.into() };
         self.call(methods::WORKER_SET_PHASE, request).await
     }
 
     /// Marks a worker as verified, after an operator has compared its allocations with its host. A
     /// restored worker gets no new allocations before that.
-    pub async fn worker_verify(&self, name: &str) -> Result<v1::WorkerResponse, ClientError> {
+    pub async fn worker_verify(&self, name: &str) -> Result<v1::WorkerResponse> {
         self.call(methods::WORKER_VERIFY, v1::VerifyRequest { name: name.into() }).await
     }
 
     /// Removes a worker without allocations. The response has `removed: false` if there is no such
     /// worker.
-    pub async fn worker_remove(&self, name: &str) -> Result<v1::RemoveResponse, ClientError> {
+    pub async fn worker_remove(&self, name: &str) -> Result<v1::RemoveResponse> {
         self.call(methods::WORKER_REMOVE, v1::RemoveRequest { name: name.into(), force: None })
             .await
     }
@@ -705,7 +672,7 @@ impl Client {
         &self,
         name: &str,
         reason: &str,
-    ) -> Result<v1::RemoveResponse, ClientError> {
+    ) -> Result<v1::RemoveResponse> {
         let force = Some(v1::Force { reason: reason.into() });
         self.call(methods::FORCE_WORKER_REMOVE, v1::RemoveRequest { name: name.into(), force })
             .await
@@ -713,10 +680,7 @@ impl Client {
 
     /// Sends one sample of an agent: the sockets, processes and GPUs that it observed. Retries are
     /// safe, because the leader counts each sample once.
-    pub async fn worker_report(
-        &self,
-        request: v1::ReportRequest,
-    ) -> Result<v1::ReportResponse, ClientError> {
+    pub async fn worker_report(&self, request: v1::ReportRequest) -> Result<v1::ReportResponse> {
         self.call(methods::WORKER_REPORT, request).await
     }
 
@@ -724,7 +688,7 @@ impl Client {
         &self,
         name: &str,
         read: Option<v1::ReadOptions>,
-    ) -> Result<v1::WorkerResponse, ClientError> {
+    ) -> Result<v1::WorkerResponse> {
         self.call(methods::WORKER_GET, v1::GetWorkerRequest { name: name.into(), read }).await
     }
 
@@ -732,7 +696,7 @@ impl Client {
     pub async fn worker_list(
         &self,
         request: v1::ListWorkersRequest,
-    ) -> Result<Listing<v1::Worker>, ClientError> {
+    ) -> Result<Listing<v1::Worker>> {
         self.all_pages(async |page_token| {
             let request = v1::ListWorkersRequest { page_token, ..request.clone() };
             let page = self.call(methods::WORKER_LIST, request).await?;
@@ -745,7 +709,7 @@ impl Client {
     pub async fn worker_usage(
         &self,
         request: v1::ListUsageRequest,
-    ) -> Result<Listing<v1::WorkerUsage>, ClientError> {
+    ) -> Result<Listing<v1::WorkerUsage>> {
         self.all_pages(async |page_token| {
             let request = v1::ListUsageRequest { page_token, ..request.clone() };
             let page = self.call(methods::WORKER_LIST_USAGE, request).await?;
@@ -759,36 +723,36 @@ impl Client {
     pub async fn worker_quarantine(
         &self,
         request: v1::QuarantineRequest,
-    ) -> Result<v1::WorkerResponse, ClientError> {
+    ) -> Result<v1::WorkerResponse> {
         self.call(methods::WORKER_QUARANTINE, request).await
     }
 
     pub async fn worker_lift_quarantine(
         &self,
         request: v1::LiftQuarantineRequest,
-    ) -> Result<v1::WorkerResponse, ClientError> {
+    ) -> Result<v1::WorkerResponse> {
         self.call(methods::WORKER_LIFT_QUARANTINE, request).await
     }
 
     // The cluster.
 
     /// Returns the state of the cluster as the first node that answers sees it.
-    pub async fn status(&self) -> Result<v1::StatusResponse, ClientError> {
+    pub async fn status(&self) -> Result<v1::StatusResponse> {
         self.call(methods::STATUS, v1::StatusRequest {}).await
     }
 
-    pub async fn members(&self) -> Result<Vec<v1::Member>, ClientError> {
+    pub async fn members(&self) -> Result<Vec<v1::Member>> {
         Ok(self.members_and_sizing().await?.members)
     }
 
     /// Returns the members with their roles and endpoints only. The node answers from its own log, so this is cheap.
-    pub async fn member_endpoints(&self) -> Result<Vec<v1::Member>, ClientError> {
+    pub async fn member_endpoints(&self) -> Result<Vec<v1::Member>> {
         let request = v1::ListMembersRequest { endpoints_only: true };
         Ok(self.call(methods::MEMBERS, request).await?.members)
     }
 
     /// Returns the members, and the number of voters that the cluster maintains automatically.
-    pub async fn members_and_sizing(&self) -> Result<v1::ListMembersResponse, ClientError> {
+    pub async fn members_and_sizing(&self) -> Result<v1::ListMembersResponse> {
         self.call(methods::MEMBERS, v1::ListMembersRequest::default()).await
     }
 
@@ -797,7 +761,7 @@ impl Client {
     pub async fn issue_certificates(
         &self,
         request: v1::IssueCertificatesRequest,
-    ) -> Result<v1::IssueCertificatesResponse, ClientError> {
+    ) -> Result<v1::IssueCertificatesResponse> {
         self.call(methods::ISSUE_CERTIFICATES, request).await
     }
 
@@ -805,12 +769,12 @@ impl Client {
     pub async fn renew_certificates(
         &self,
         request: v1::IssueCertificatesRequest,
-    ) -> Result<v1::IssueCertificatesResponse, ClientError> {
+    ) -> Result<v1::IssueCertificatesResponse> {
         self.call(methods::RENEW_CERTIFICATES, request).await
     }
 
     /// Returns the recorded certificates and the revoked names, in order of name.
-    pub async fn certificates(&self) -> Result<Vec<v1::Certificate>, ClientError> {
+    pub async fn certificates(&self) -> Result<Vec<v1::Certificate>> {
         let mut all: Vec<v1::Certificate> = Vec::new();
         loop {
             let after = all.last().map(|last| last.name.clone()).unwrap_or_default();
@@ -826,7 +790,7 @@ impl Client {
 
     /// Revokes all certificates with this name, and removes the member that has them. Returns false if the cluster
     /// already refused the name.
-    pub async fn revoke_certificates(&self, name: &str) -> Result<bool, ClientError> {
+    pub async fn revoke_certificates(&self, name: &str) -> Result<bool> {
         let request = v1::RevokeCertificatesRequest { name: name.into() };
         Ok(self.call(methods::REVOKE_CERTIFICATES, request).await?.revoked)
     }
@@ -835,19 +799,14 @@ impl Client {
     /// its addresses for nodes and for clients, as `host:port`.
     ///
     /// Like the other membership methods, it returns all members after the change.
-    pub async fn member_add(
-        &self,
-        id: u64,
-        peer: &str,
-        client: &str,
-    ) -> Result<Vec<v1::Member>, ClientError> {
+    pub async fn member_add(&self, id: u64, peer: &str, client: &str) -> Result<Vec<v1::Member>> {
         let request = v1::AddMemberRequest { id, peer: peer.into(), client: client.into() };
         Ok(self.call(methods::MEMBER_ADD, request).await?.members)
     }
 
     /// Makes a learner a voter. Waits within the timeout until the learner has caught up with the
     /// log.
-    pub async fn member_promote(&self, id: u64) -> Result<Vec<v1::Member>, ClientError> {
+    pub async fn member_promote(&self, id: u64) -> Result<Vec<v1::Member>> {
         self.while_lagging(async |client| {
             client.call(methods::MEMBER_PROMOTE, v1::MemberRequest { id }).await
         })
@@ -858,8 +817,8 @@ impl Client {
     /// lags.
     async fn while_lagging(
         &self,
-        change: impl AsyncFn(Client) -> Result<v1::ListMembersResponse, ClientError>,
-    ) -> Result<Vec<v1::Member>, ClientError> {
+        change: impl AsyncFn(Client) -> Result<v1::ListMembersResponse>,
+    ) -> Result<Vec<v1::Member>> {
         let deadline = Instant::now() + self.timeout;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -877,31 +836,17 @@ impl Client {
     ///
     /// With `force` the cluster accepts the removal even if too few of the remaining members are
     /// live.
-    pub async fn member_remove(
-        &self,
-        id: u64,
-        force: bool,
-    ) -> Result<Vec<v1::Member>, ClientError> {
-        self.while_lagging(async |client| {
-            client
-                .call(
-                    methods::MEMBER_REMOVE,
-                    v1::RemoveMemberRequest { id, force, name: String::new() },
-                )
-                .await
-        })
-        .await
+    pub async fn member_remove(&self, id: u64, force: bool) -> Result<Vec<v1::Member>> {
+        let request = || v1::RemoveMemberRequest { id, force, name: String::new() };
+        self.while_lagging(async |client| client.call(methods::MEMBER_REMOVE, request()).await)
+            .await
     }
 
     /// Removes a machine: its member, its certificates and its worker. While the worker has allocations, the cluster only
     /// drains it, and refuses the call with `WORKER_IN_USE`.
     ///
     /// With `force` the cluster ends the allocations. The client then does not retry the call after a lost response.
-    pub async fn machine_remove(
-        &self,
-        name: &str,
-        force: bool,
-    ) -> Result<Vec<v1::Member>, ClientError> {
+    pub async fn machine_remove(&self, name: &str, force: bool) -> Result<Vec<v1::Member>> {
         self.while_lagging(async |client| {
             let method = if force { methods::FORCE_MACHINE_REMOVE } else { methods::MEMBER_REMOVE };
             client.call(method, v1::RemoveMemberRequest { id: 0, force, name: name.into() }).await
@@ -910,14 +855,14 @@ impl Client {
     }
 
     /// Transfers leadership to this member.
-    pub async fn transfer_leader(&self, id: u64) -> Result<Vec<v1::Member>, ClientError> {
+    pub async fn transfer_leader(&self, id: u64) -> Result<Vec<v1::Member>> {
         Ok(self.call(methods::TRANSFER_LEADER, v1::MemberRequest { id }).await?.members)
     }
 
     /// Raises the feature level of the cluster and returns the level in force.
     ///
     /// The cluster refuses a lower level, and a level that some member does not support.
-    pub async fn set_feature_level(&self, level: u32) -> Result<u32, ClientError> {
+    pub async fn set_feature_level(&self, level: u32) -> Result<u32> {
         let request = v1::SetFeatureLevelRequest { level };
         Ok(self.call(methods::SET_FEATURE_LEVEL, request).await?.feature_level)
     }
@@ -928,7 +873,7 @@ impl Client {
         &self,
         voters: Option<u32>,
         replace_after: Option<Duration>,
-    ) -> Result<v1::Sizing, ClientError> {
+    ) -> Result<v1::Sizing> {
         let request = v1::SetSizingRequest {
             voters,
             replace_after_ms: replace_after.map(portwarden_proto::ms),
@@ -940,8 +885,8 @@ impl Client {
     /// items, the next token (empty on the last page) and the revision.
     async fn all_pages<T>(
         &self,
-        page: impl AsyncFn(String) -> Result<(Vec<T>, String, u64), ClientError>,
-    ) -> Result<Listing<T>, ClientError> {
+        page: impl AsyncFn(String) -> Result<(Vec<T>, String, u64)>,
+    ) -> Result<Listing<T>> {
         let mut restarts = 0;
         let mut items = Vec::new();
         let mut token = String::new();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use portwarden_proto::{methods, v1};
 
-use super::{Client, ClientError, Listing};
+use super::{Client, Listing, Result};
 
 impl Client {
     /// Returns the state of the request with these claims. While it is in the queue, the call takes up to `wait`.
@@ -14,7 +14,7 @@ impl Client {
         &self,
         claims: &[v1::ClaimId],
         wait: Duration,
-    ) -> Result<v1::AwaitResponse, ClientError> {
+    ) -> Result<v1::AwaitResponse> {
         let request = |wait_ms| v1::AwaitRequest { claims: claims.to_vec(), wait_ms };
         if !wait.is_zero() {
             // The long poll bypasses `call`, which would mistake the silence of the node for a failure, and probe it
@@ -33,7 +33,7 @@ impl Client {
 
     /// Removes a request from the queue, or releases its allocations if it was granted meanwhile. No instance of the
     /// request may run. The cluster never grants these uids afterwards.
-    pub async fn cancel(&self, claims: &[v1::ClaimId]) -> Result<v1::CancelResponse, ClientError> {
+    pub async fn cancel(&self, claims: &[v1::ClaimId]) -> Result<v1::CancelResponse> {
         let response =
             self.call(methods::CANCEL, v1::CancelRequest { claims: claims.to_vec() }).await?;
         self.record_revision(response.revision);
@@ -48,7 +48,7 @@ impl Client {
         token: u64,
         time: Option<Duration>,
         priority: Option<i32>,
-    ) -> Result<v1::UpdateAllocationResponse, ClientError> {
+    ) -> Result<v1::UpdateAllocationResponse> {
         let time_ms = time.map(portwarden_proto::ms);
         let request = v1::UpdateAllocationRequest { name: name.into(), token, time_ms, priority };
         self.call(methods::UPDATE, request).await
@@ -58,7 +58,7 @@ impl Client {
     pub async fn queue(
         &self,
         request: v1::ListQueueRequest,
-    ) -> Result<Listing<v1::WaitingRequest>, ClientError> {
+    ) -> Result<Listing<v1::WaitingRequest>> {
         self.all_pages(async |page_token| {
             let request = v1::ListQueueRequest { page_token, ..request.clone() };
             let page = self.call(methods::QUEUE_LIST, request).await?;
@@ -68,29 +68,18 @@ impl Client {
     }
 
     /// Replaces the quota of an owner, or the default quota if `owner` is empty. A quota without limits removes it.
-    pub async fn quota_set(
-        &self,
-        owner: &str,
-        quota: v1::Quota,
-    ) -> Result<v1::SetQuotaResponse, ClientError> {
+    pub async fn quota_set(&self, owner: &str, quota: v1::Quota) -> Result<v1::SetQuotaResponse> {
         let request = v1::SetQuotaRequest { owner: owner.into(), quota: Some(quota) };
         self.call(methods::QUOTA_SET, request).await
     }
 
     /// Replaces the members of a team, whose name begins with `@`.
-    pub async fn team_set(
-        &self,
-        team: &str,
-        members: Vec<String>,
-    ) -> Result<v1::SetQuotaResponse, ClientError> {
+    pub async fn team_set(&self, team: &str, members: Vec<String>) -> Result<v1::SetQuotaResponse> {
         self.call(methods::TEAM_SET, v1::SetTeamRequest { team: team.into(), members }).await
     }
 
     /// Returns the default quota, and the quota and the use of `owner`, or of all owners if it is empty.
-    pub async fn quotas(
-        &self,
-        owner: &str,
-    ) -> Result<(v1::Quota, Vec<v1::OwnerQuota>), ClientError> {
+    pub async fn quotas(&self, owner: &str) -> Result<(v1::Quota, Vec<v1::OwnerQuota>)> {
         let pages = self.all_pages(async |page_token| {
             let request =
                 v1::ListQuotasRequest { owner: owner.into(), page_token, ..Default::default() };

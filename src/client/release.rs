@@ -5,7 +5,7 @@ use portwarden_proto::v1::liveness::Handle;
 use rustix::io::Errno;
 use rustix::process::{Pid, getpid, test_kill_process};
 
-use super::{Client, ClientError};
+use super::{Client, Result};
 
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// The initial pid namespace has this fixed inode number (`PROC_PID_INIT_INO` in Linux).
@@ -17,10 +17,7 @@ impl Client {
     /// Its GPUs are free at once if its handle is a process of this machine that no longer exists, or the calling
     /// process. With any other handle, or if the caller is in a container, the allocation lingers until the worker's agent
     /// has seen the instance end.
-    pub async fn release_allocation(
-        &self,
-        held: &v1::Allocation,
-    ) -> Result<v1::ReleaseResponse, ClientError> {
+    pub async fn release_allocation(&self, held: &v1::Allocation) -> Result<v1::ReleaseResponse> {
         self.release_with(v1::ReleaseRequest {
             name: held.name.clone(),
             authority: Some(v1::release_request::Authority::Token(held.token)),

@@ -2,31 +2,21 @@
 
 use portwarden_proto::{methods, v1};
 
-use super::{Client, ClientError, Filter};
+use super::{Client, ClientError, Filter, Result};
 
 impl Client {
     /// Asks the instance of an allocation to end. Its holder ends it and releases the allocation;
     /// this method does not wait for that.
     ///
     /// The response has no allocation if there was none.
-    pub async fn stop(
-        &self,
-        name: &str,
-        token: u64,
-        reason: &str,
-    ) -> Result<v1::StopResponse, ClientError> {
+    pub async fn stop(&self, name: &str, token: u64, reason: &str) -> Result<v1::StopResponse> {
         let request = v1::StopRequest { name: name.into(), token, reason: reason.into() };
         self.call(methods::STOP, request).await
     }
 
     /// Takes an instance out of service discovery for good, without asking it to end. Needs feature
     /// level 5.
-    pub async fn unlist(
-        &self,
-        name: &str,
-        token: u64,
-        reason: &str,
-    ) -> Result<v1::StopResponse, ClientError> {
+    pub async fn unlist(&self, name: &str, token: u64, reason: &str) -> Result<v1::StopResponse> {
         let request = v1::StopRequest { name: name.into(), token, reason: reason.into() };
         self.call(methods::UNLIST, request).await
     }
@@ -36,10 +26,7 @@ impl Client {
     /// the mark if it has one, and releases the allocation.
     ///
     /// The wait continues while the cluster is unavailable. The caller may drop the future.
-    pub async fn wait_for_stop(
-        &self,
-        held: &v1::Allocation,
-    ) -> Result<Option<v1::Stop>, ClientError> {
+    pub async fn wait_for_stop(&self, held: &v1::Allocation) -> Result<Option<v1::Stop>> {
         let (worker, name_prefix) = (held.worker.clone(), held.name.clone());
         let mut follow = self.follow(Filter { worker, name_prefix, ..Filter::default() });
         loop {

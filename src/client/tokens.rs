@@ -11,7 +11,7 @@ use portwarden_proto::{methods, v1};
 use portwarden_transport::reloaded::Reloaded;
 use tonic::metadata::AsciiMetadataValue;
 
-use super::{Client, ClientError};
+use super::{Client, Result};
 
 /// The first characters of an access token, so that people and tools can recognise one.
 pub const TOKEN_PREFIX: &str = "pwt_";
@@ -74,7 +74,7 @@ impl Client {
         &self,
         token: v1::AccessToken,
         hash: [u8; 32],
-    ) -> Result<v1::CreateTokenResponse, ClientError> {
+    ) -> Result<v1::CreateTokenResponse> {
         let request = v1::CreateTokenRequest { token: Some(token), hash: hash.into() };
         self.call(methods::TOKEN_CREATE, request).await
     }
@@ -88,7 +88,7 @@ impl Client {
         &self,
         name: &str,
         hash: [u8; 32],
-    ) -> Result<v1::CreateTokenResponse, ClientError> {
+    ) -> Result<v1::CreateTokenResponse> {
         let request = v1::BootstrapTokenRequest { name: name.into(), hash: hash.into() };
         self.call(methods::TOKEN_BOOTSTRAP, request).await
     }
@@ -97,12 +97,12 @@ impl Client {
     ///
     /// The response has `revoked: false` if there was no such token, for example because an earlier attempt of the
     /// same call ended it.
-    pub async fn revoke_token(&self, name: &str) -> Result<v1::RevokeTokenResponse, ClientError> {
+    pub async fn revoke_token(&self, name: &str) -> Result<v1::RevokeTokenResponse> {
         self.call(methods::TOKEN_REVOKE, v1::RevokeTokenRequest { name: name.into() }).await
     }
 
     /// Returns all access tokens in order of name, without their texts.
-    pub async fn tokens(&self) -> Result<Vec<v1::AccessToken>, ClientError> {
+    pub async fn tokens(&self) -> Result<Vec<v1::AccessToken>> {
         Ok(self.call(methods::TOKEN_LIST, v1::ListTokensRequest {}).await?.tokens)
     }
 }

@@ -15,7 +15,7 @@ use portwarden_proto::{Reason, methods, v1};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Code;
 
-use super::{Client, ClientError, Holding, Keeper};
+use super::{Client, ClientError, Holding, Keeper, Result};
 
 /// The request of a dead client leaves the queue after this time.
 const WAITING_LEASE_TTL: Duration = Duration::from_secs(30);
@@ -161,7 +161,7 @@ impl Waiter {
 
     /// Leaves the queue, unless the grant was returned, and revokes the waiter's own lease. A drop does the same in the
     /// background, which is too late for a program that exits.
-    pub async fn cancel(mut self) -> Result<(), ClientError> {
+    pub async fn cancel(mut self) -> Result<()> {
         self.withdrawal().await
     }
 
@@ -231,7 +231,7 @@ impl Waiter {
         Progress::Granted(allocations)
     }
 
-    async fn has_lease_ended(&self) -> Result<bool, ClientError> {
+    async fn has_lease_ended(&self) -> Result<bool> {
         match self.client.lease_get(self.request.wait_lease, None).await {
             Err(error) if error.code() == Some(Code::NotFound) => Ok(true),
             found => found.map(|_| false),
@@ -256,7 +256,7 @@ impl Waiter {
     }
 
     /// Returns a future that cancels the request, unless its grant was returned, and revokes the waiter's own lease.
-    fn withdrawal(&mut self) -> impl Future<Output = Result<(), ClientError>> + use<> {
+    fn withdrawal(&mut self) -> impl Future<Output = Result<()>> + use<> {
         let is_open = !matches!(replace(&mut self.stage, Stage::New), Stage::New | Stage::Granted);
         let (client, claims, lease) = (self.client.clone(), self.claim_ids(), self.lease.take());
         async move {

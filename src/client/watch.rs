@@ -25,7 +25,7 @@ use tonic::{Code, Streaming};
 use super::call::with_endpoint;
 use super::error::{AttemptError, classify};
 use super::rotation::EndpointRotation;
-use super::{Client, ClientError, Refused};
+use super::{Client, ClientError, Refused, Result};
 
 /// Maximum time without a message from the node, which is three progress intervals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -117,7 +117,7 @@ impl Watch {
     /// client. The caller may call again without losing changes. Any other error is final.
     ///
     /// Cancel safe: the caller may drop the future and call again.
-    pub async fn next(&mut self) -> Result<WatchUpdate, ClientError> {
+    pub async fn next(&mut self) -> Result<WatchUpdate> {
         let mut failing_since = None;
         loop {
             let error = match self.receive().await {
@@ -156,7 +156,7 @@ impl Watch {
 
     /// Handles a refusal. Returns its text if another endpoint may serve the watch, otherwise the
     /// final error.
-    fn handle_refusal(&mut self, refused: Box<Refused>) -> Result<String, ClientError> {
+    fn handle_refusal(&mut self, refused: Box<Refused>) -> Result<String> {
         let why = refused.status.message().to_string();
         let error = ClientError::Refused(refused.clone());
         match error.reason() {
@@ -174,7 +174,7 @@ impl Watch {
     ///
     /// An unreachable node may still have them. The watch does not wait for it, because the caller
     /// can list the table again.
-    fn check_compacted(&mut self, deadline: Instant) -> Result<(), ClientError> {
+    fn check_compacted(&mut self, deadline: Instant) -> Result<()> {
         let Some((refusal, tried)) = &mut self.compacted else { return Ok(()) };
         tried.insert(self.rotation.endpoint().name.clone());
         match tried.len() == self.rotation.len() || Instant::now() >= deadline {
