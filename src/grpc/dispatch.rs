@@ -17,6 +17,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use portwarden_proto::Reason;
 use portwarden_proto::methods::MethodInfo;
 use portwarden_server::{CallError, Deadline, ForwardError, NodeId};
 use prost::bytes::Bytes;
@@ -25,7 +26,7 @@ use tonic::Status;
 
 use super::api::{Api, Context};
 use super::authentication::certificate_refused;
-use super::errors::{self, Failure};
+use super::errors::{self, Failure, has_reason};
 
 /// The backoff between attempts while no leader is known. It doubles each time, up to [`LONGEST_RETRY_DELAY`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -150,10 +151,10 @@ impl Attempt {
     ) -> Attempt {
         let retry = |why| Attempt::Retry { tried: peer, why };
         match result {
-            Ok(Err(status)) if errors::is_not_leader(&status) => {
+            Ok(Err(status)) if has_reason(&status, Reason::NotLeader) => {
                 retry(format!("node {peer} is not the leader"))
             }
-            Ok(Err(status)) if !method.writes() && errors::is_outcome_unknown(&status) => {
+            Ok(Err(status)) if !method.writes() && has_reason(&status, Reason::OutcomeUnknown) => {
                 retry(status.message().to_string())
             }
             Ok(answer) => Attempt::Done(answer),

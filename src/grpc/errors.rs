@@ -504,16 +504,8 @@ pub fn slow_watcher() -> Status {
     reasoned(Code::Aborted, text, Reason::SlowWatcher)
 }
 
-/// Returns true if a peer refused a forwarded call because it is not the leader.
-pub fn is_not_leader(status: &Status) -> bool {
-    has_reason(status, Reason::NotLeader)
-}
-
-pub fn is_outcome_unknown(status: &Status) -> bool {
-    has_reason(status, Reason::OutcomeUnknown)
-}
-
-fn has_reason(status: &Status, reason: Reason) -> bool {
+/// Returns true if a node has sent this status with this reason.
+pub fn has_reason(status: &Status, reason: Reason) -> bool {
     status
         .get_details_error_info()
         .is_some_and(|info| info.domain == DOMAIN && info.reason == reason.as_str_name())

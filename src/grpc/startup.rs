@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Body;
@@ -475,31 +475,27 @@ fn recorder() -> PrometheusHandle {
     const SECONDS: &[f64] =
         &[0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
     const COUNTS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0];
-    static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
-    HANDLE
-        .get_or_init(|| {
-            let builder = PrometheusBuilder::new()
-                .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), SECONDS)
-                .and_then(|b| b.set_buckets_for_metric(Matcher::Suffix("_commands".into()), COUNTS))
-                .and_then(|b| b.set_buckets_for_metric(Matcher::Suffix("_readers".into()), COUNTS))
-                .and_then(|b| {
-                    b.set_buckets_for_metric(
-                        Matcher::Full(telemetry::QUEUE_WAIT_SECONDS.into()),
-                        WAITS,
-                    )
-                })
-                .unwrap_or_else(|_| PrometheusBuilder::new());
-            let recorder = builder.build_recorder();
-            let handle = recorder.handle();
-            if metrics::set_global_recorder(recorder).is_err() {
-                error!("another metrics recorder is installed; /metrics stays empty");
-            }
-            metrics_process::Collector::default().describe();
-            telemetry::describe();
-            describe_metrics();
-            handle
-        })
-        .clone()
+    static HANDLE: LazyLock<PrometheusHandle> = LazyLock::new(|| {
+        let mut builder = PrometheusBuilder::new();
+        for (matcher, buckets) in [
+            (Matcher::Suffix("_seconds".into()), SECONDS),
+            (Matcher::Suffix("_commands".into()), COUNTS),
+            (Matcher::Suffix("_readers".into()), COUNTS),
+            (Matcher::Full(telemetry::QUEUE_WAIT_SECONDS.into()), WAITS),
+        ] {
+            builder = builder.set_buckets_for_metric(matcher, buckets).expect("no list is empty");
+        }
+        let recorder = builder.build_recorder();
+        let handle = recorder.handle();
+        if metrics::set_global_recorder(recorder).is_err() {
+            error!("another metrics recorder is installed; /metrics stays empty");
+        }
+        metrics_process::Collector::default().describe();
+        telemetry::describe();
+        describe_metrics();
+        handle
+    });
+    HANDLE.clone()
 }
 
 #[cfg(test)]

@@ -674,7 +674,7 @@ async fn forwarded_call_is_not_forwarded_again() {
 
     let follower = TestNode::without_leader().await.services;
     let status = follower.call(path, request, "id", None, None, deadline).await.unwrap_err();
-    assert!(errors::is_not_leader(&status));
+    assert!(errors::has_reason(&status, Reason::NotLeader));
     let invalid = Bytes::from_static(b"\xff");
     let status = services.call(path, invalid, "id", None, None, deadline).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);

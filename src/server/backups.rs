@@ -161,7 +161,7 @@ pub(super) async fn run(node: Node, plan: BackupPlan) {
             retain(&dir, &cluster, keep)?;
             Ok::<_, io::Error>(path)
         });
-        let result = match written.await.map_err(io::Error::other).and_then(|written| written) {
+        let result = match written.await.map_err(io::Error::other).flatten() {
             Ok(path) => {
                 info!(path = %path.display(), %revision, "wrote a backup");
                 gauge!("portwarden_backup_revision", "node" => id.clone()).set(revision.0 as f64);

@@ -200,8 +200,8 @@ fn check(
     if answer.members != listed(ours) {
         return Err(BootstrapError::ListsDiffer {
             peer,
-            theirs: shown(answer.members.iter().map(|m| (m.id, m.peer.as_str()))),
-            ours: shown(ours.iter().map(|(id, addr)| (*id, addr.as_str()))),
+            theirs: shown(&answer.members),
+            ours: shown(&listed(ours)),
         });
     }
     Ok(())
@@ -217,8 +217,8 @@ pub(super) fn warn_if_list_differs(
     let ours = config.entry.initial_cluster();
     if !theirs.is_empty() && !ours.is_empty() && theirs != ours {
         warn!(
-            given = shown(ours.iter().map(|(id, a)| (*id, a.as_str()))),
-            members = shown(theirs.iter().map(|(id, a)| (*id, a.as_str()))),
+            given = shown(&listed(&ours)),
+            members = shown(&listed(&theirs)),
             "--initial-cluster is not the cluster's membership and is ignored: the cluster has begun"
         );
     }
@@ -290,6 +290,10 @@ pub(super) fn listed(members: &BTreeMap<NodeId, String>) -> Vec<peer::InitialMem
     members.iter().map(|(id, addr)| peer::InitialMember { id: *id, peer: addr.clone() }).collect()
 }
 
-fn shown<'a>(members: impl Iterator<Item = (NodeId, &'a str)>) -> String {
-    members.map(|(id, addr)| format!("{id}={addr}")).collect::<Vec<_>>().join(",")
+fn shown(members: &[peer::InitialMember]) -> String {
+    members
+        .iter()
+        .map(|member| format!("{}={}", member.id, member.peer))
+        .collect::<Vec<_>>()
+        .join(",")
 }

@@ -176,18 +176,9 @@ impl PeerHooks for Hooks {
         // The deadline counts from the arrival of the call, so it includes the time to identify the caller.
         let deadline =
             arrived + Duration::from_millis(request.remaining_ms).min(FORWARDED_CALL_TIMEOUT);
-        let peer::ForwardRequest {
-            header,
-            method,
-            request,
-            request_id,
-            call,
-            caller,
-            certificate,
-            ..
-        } = &request;
+        let peer::ForwardRequest { method, request_id, caller, certificate, .. } = &request;
         tokio::task::yield_now().await;
-        let running = self.abandoned.begin(identify(header.as_ref(), *call));
+        let running = self.abandoned.begin(identify(request.header.as_ref(), request.call));
         let result = match self.calls.get() {
             _ if running.is_none() => {
                 Err(tonic::Status::cancelled("the call was abandoned; nothing was changed"))
@@ -196,9 +187,8 @@ impl PeerHooks for Hooks {
                 Ok(caller) => {
                     let (caller, certificate) =
                         (caller.map(Arc::new), certificate.as_ref().map(Into::into));
-                    calls
-                        .call(method, request.clone(), request_id, caller, certificate, deadline)
-                        .await
+                    let message = request.request.clone();
+                    calls.call(method, message, request_id, caller, certificate, deadline).await
                 }
                 Err(why) => Err(tonic::Status::invalid_argument(why)),
             },

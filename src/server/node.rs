@@ -568,8 +568,7 @@ impl Node {
 
     /// Returns whether this node is ready and a voter. A learner forwards only reads.
     pub fn accepts_changes(&self) -> bool {
-        let membership = self.inner.metrics().membership_config;
-        self.is_ready() && membership.membership().voter_ids().any(|id| id == self.id())
+        self.is_ready() && self.is_voter()
     }
 
     /// Stops Raft and the peer listener. Every acknowledged write is already on disk.

@@ -164,39 +164,30 @@ pub fn describe() {
     }
     let (version, level) = (env!("CARGO_PKG_VERSION"), FEATURE_LEVEL.to_string());
     gauge!("portwarden_build_info", "version" => version, "feature_level" => level).set(1.0);
-    for reason in ["overloaded", "low_space"] {
-        counter!("portwarden_proposals_refused_total", "reason" => reason).absolute(0);
-    }
-    counter!("portwarden_replicas_differ_total").absolute(0);
-    for result in ["agrees", "unknown"] {
-        counter!("portwarden_checkpoints_total", "result" => result).absolute(0);
-    }
-    counter!("portwarden_snapshots_installed_total").absolute(0);
-    counter!("portwarden_quarantines_total").absolute(0);
-    for outcome in ["swapped", "reclaimed"] {
-        counter!("portwarden_conflicts_total", "outcome" => outcome).absolute(0);
-    }
+    let start_at_zero = |name: &'static str, label: &'static str, values: &[&'static str]| {
+        values.iter().for_each(|value| counter!(name, label => *value).absolute(0));
+    };
+    start_at_zero("portwarden_proposals_refused_total", "reason", &["overloaded", "low_space"]);
+    start_at_zero("portwarden_checkpoints_total", "result", &["agrees", "unknown"]);
+    start_at_zero("portwarden_conflicts_total", "outcome", &["swapped", "reclaimed"]);
+    let results = ["counted", "ignored", "unknown_worker", "other_identity"];
+    start_at_zero("portwarden_reports_total", "result", &results);
+    start_at_zero("portwarden_automatic_changes_total", "kind", &sizing::KINDS);
+    start_at_zero("portwarden_backups_total", "result", &["ok", "failed"]);
+    start_at_zero("portwarden_keepalives_total", "result", &["renewed", "denied", "gone"]);
+    start_at_zero("portwarden_releases_total", "reason", &["holder", "forced", "reclaimed"]);
     for &kind in Command::KINDS {
         counter!("portwarden_proposals_total", "command" => kind).absolute(0);
         counter!("portwarden_commands_applied_total", "command" => kind, "outcome" => "ok")
             .absolute(0);
     }
-    for result in ["counted", "ignored", "unknown_worker", "other_identity"] {
-        counter!("portwarden_reports_total", "result" => result).absolute(0);
-    }
-    for kind in sizing::KINDS {
-        counter!("portwarden_automatic_changes_total", "kind" => kind).absolute(0);
-    }
-    for result in ["ok", "failed"] {
-        counter!("portwarden_backups_total", "result" => result).absolute(0);
-    }
-    for result in ["renewed", "denied", "gone"] {
-        counter!("portwarden_keepalives_total", "result" => result).absolute(0);
-    }
     for cause in Cause::ALL {
         counter!("portwarden_reclaims_total", "cause" => cause.name()).absolute(0);
         counter!("portwarden_lingering_total", "cause" => cause.name()).absolute(0);
     }
+    counter!("portwarden_replicas_differ_total").absolute(0);
+    counter!("portwarden_snapshots_installed_total").absolute(0);
+    counter!("portwarden_quarantines_total").absolute(0);
     counter!("portwarden_workers_lost_total").absolute(0);
     counter!("portwarden_preemptions_total").absolute(0);
     counter!("portwarden_overdue_total").absolute(0);
@@ -211,9 +202,6 @@ pub fn describe() {
     }
     for kind in ["bound_but_closed", "open_but_unknown", "held_by_another"] {
         gauge!("portwarden_drift", "kind" => kind).set(0.0);
-    }
-    for reason in ["holder", "forced", "reclaimed"] {
-        counter!("portwarden_releases_total", "reason" => reason).absolute(0);
     }
 }
 

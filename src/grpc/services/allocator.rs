@@ -37,6 +37,7 @@ const FIELD_BYTES: usize = 8;
 pub(crate) struct Allocate;
 
 /// A parsed `Allocate` request.
+#[derive(Clone)]
 pub(crate) struct Claims {
     claims: Vec<Arc<Claim>>,
     /// See [`convert::oldest_known_revision`].
@@ -46,9 +47,14 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    /// `confirm_within` is the leader's default for the confirm deadline.
+    /// Creates the command, which is `Allocate` for a request without terms. `confirm_within` is the leader's default for
+    /// the confirm deadline.
     pub(crate) fn command(&self, confirm_within: Millis) -> Command {
-        allocate_command(self.claims.clone(), confirm_within, self.known, self.terms)
+        let Claims { claims, known, terms, .. } = self.clone();
+        match terms == Terms::default() {
+            true => Command::Allocate { claims, confirm_within, known },
+            false => Command::Submit { claims, confirm_within, known, terms },
+        }
     }
 
     /// Keeps the names of a user's jobs for that user. A node has no list of the accounts, so every prefix counts as one.
@@ -433,16 +439,17 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
     // taken.
     let mut copy = view;
     let mut explained = BTreeMap::new();
-    for i in table::placement_order(&simulation.claims) {
+    for i in table::placement_order(&simulation.request.claims) {
         if Instant::now() >= simulation.context.deadline {
             break; // nobody waits for the response any more
         }
-        let claim = &simulation.claims[i];
+        let claim = &simulation.request.claims[i];
         let held = granted.allocation(&claim.name).filter(|_| is_new);
         let explanation = table::explain(&mut copy, claim, held.map(Arc::as_ref));
         explained.insert(i, limited_explanation(&mut budget_bytes, claim, explanation));
         let placed = held.map_or_else(|| claim.clone(), |held| Arc::new(as_granted(held)));
-        let _ = Simulation { claims: vec![placed], ..simulation.clone() }.run(&mut copy);
+        let request = Claims { claims: vec![placed], ..simulation.request };
+        let _ = Simulation { request, ..simulation.clone() }.run(&mut copy);
     }
     answer.claims = explained.into_values().collect();
     answer
@@ -497,20 +504,15 @@ fn limited_explanation(
 /// An allocation that is tried on a copy of the table.
 #[derive(Clone)]
 struct Simulation {
-    claims: Vec<Arc<Claim>>,
-    terms: Terms,
+    request: Claims,
     confirm_within: Millis,
     context: Context,
 }
 
 impl Simulation {
     fn new(parsed: &Claims, confirm_within: Millis, context: &Context) -> Simulation {
-        Simulation {
-            claims: parsed.claims.clone(),
-            terms: parsed.terms,
-            confirm_within,
-            context: context.clone(),
-        }
+        let request = Claims { known: Revision(0), ..parsed.clone() };
+        Simulation { request, confirm_within, context: context.clone() }
     }
 
     /// Applies the allocation to `copy` and returns its result, and whether it had been granted before.
@@ -519,8 +521,7 @@ impl Simulation {
     /// also accepts uids that have expired.
     fn run(&self, copy: &mut State) -> Result<(Vec<v1::Allocation>, bool), Status> {
         copy.clear_fence();
-        let command =
-            allocate_command(self.claims.clone(), self.confirm_within, Revision(0), self.terms);
+        let command = self.request.command(self.confirm_within);
         let origin =
             Origin { caller: self.context.caller.principal().cloned(), ..Origin::default() };
         let (applied, _) = table::apply(copy, &origin, &command);
@@ -535,19 +536,6 @@ impl Simulation {
             }
         });
         Ok((shown.collect(), repeated))
-    }
-}
-
-/// Creates the command for a request. Without terms it is `Allocate`.
-fn allocate_command(
-    claims: Vec<Arc<Claim>>,
-    confirm_within: Millis,
-    known: Revision,
-    terms: Terms,
-) -> Command {
-    match terms == Terms::default() {
-        true => Command::Allocate { claims, confirm_within, known },
-        false => Command::Submit { claims, confirm_within, known, terms },
     }
 }
 

@@ -71,11 +71,6 @@ fn command(token: &v1::AccessToken, hash: TokenHash, bootstrap: bool) -> Result<
     Ok(Command::CreateAccessToken { principal: Arc::new(principal), hash, expires_at, bootstrap })
 }
 
-fn created(revision: u64, outcome: Outcome) -> Option<v1::CreateTokenResponse> {
-    let Outcome::AccessToken(token) = outcome else { return None };
-    Some(v1::CreateTokenResponse { token: Some(message(&token)), revision })
-}
-
 pub(crate) struct Create;
 
 impl Write for Create {
@@ -89,7 +84,8 @@ impl Write for Create {
     }
 
     fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<Self::Response> {
-        created(revision, outcome)
+        let Outcome::AccessToken(token) = outcome else { return None };
+        Some(v1::CreateTokenResponse { token: Some(message(&token)), revision })
     }
 }
 
@@ -105,8 +101,8 @@ impl Write for Bootstrap {
         command(&v1::AccessToken { name, role, ..Default::default() }, hash(&request.hash)?, true)
     }
 
-    fn answer(revision: u64, outcome: Outcome, _: &dyn Lookup) -> Option<Self::Response> {
-        created(revision, outcome)
+    fn answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<Self::Response> {
+        Create::answer(revision, outcome, lookup)
     }
 }
 

@@ -472,17 +472,11 @@ impl Node {
         let retain = matches!(change, ChangeMembers::ReplaceAllVoters(_));
         let asked =
             self.inner.raft.change_membership_if(change, retain, membership_view.preconditions());
-        let answer = match timeout_at(deadline, asked).await {
-            Ok(answer) => answer,
-            Err(_) => {
-                let why = "the deadline passed while the membership was being changed";
-                return Err(CallError::Unknown(why.into()).into());
-            }
+        let Ok(answer) = timeout_at(deadline, asked).await else {
+            let why = "the deadline passed while the membership was being changed";
+            return Err(CallError::Unknown(why.into()).into());
         };
-        let error = match answer {
-            Ok(_) => return Ok(()),
-            Err(error) => error,
-        };
+        let Err(error) = answer else { return Ok(()) };
         // A change of the voters takes two log entries. If the membership has changed, the first one may have been
         // written.
         if self.membership_view().at() != membership_view.at() {
@@ -549,18 +543,16 @@ impl Node {
             return Err(Status::invalid_argument(why));
         }
         let deadline = Instant::now() + JOIN_REQUEST_TIMEOUT;
-        let not_now = |why: &dyn std::fmt::Display| Status::unavailable(why.to_string());
-        if let Some(leader) = self.route(deadline).await.map_err(|error| not_now(&error))? {
+        fn not_now(why: impl ToString) -> Status {
+            Status::unavailable(why.to_string())
+        }
+        if let Some(leader) = self.route(deadline).await.map_err(not_now)? {
             let membership_view = self.membership_view();
-            let leader_peer =
-                membership_view.member(leader).map_err(|error| not_now(&error))?.peer.clone();
+            let leader_peer = membership_view.member(leader).map_err(not_now)?.peer.clone();
             return Ok(peer::JoinResponse { leader_peer, id: 0 });
         }
         if let Some(certificate) = certificate
-            && !self
-                .confirm_certificate(certificate, deadline)
-                .await
-                .map_err(|error| not_now(&error))?
+            && !self.confirm_certificate(certificate, deadline).await.map_err(not_now)?
         {
             return Err(Status::failed_precondition(why_refused(certificate)));
         }
@@ -582,7 +574,7 @@ impl Node {
         // request, or a node could join as another one.
         if !certificate.is_empty() {
             let shown = self.inner.network.certificate_of(id, &peer).await;
-            let shown = shown.map_err(|why| not_now(&why))?;
+            let shown = shown.map_err(not_now)?;
             if shown != certificate {
                 let why = format!(
                     "{peer} shows the certificate {shown}, and node {id} joins with the certificate {certificate}: \
@@ -600,14 +592,14 @@ impl Node {
         let add = MemberChange::Add { id, peer, client, incarnation, certificate };
         match self.change_members(add, deadline).await {
             Ok(()) => Ok(peer::JoinResponse { id, leader_peer: String::new() }),
-            Err(why @ (NotChanged::Call(_) | NotChanged::UnderWay)) => Err(not_now(&why)),
+            Err(why @ (NotChanged::Call(_) | NotChanged::UnderWay)) => Err(not_now(why)),
             // The old member at this address may still count as live.
-            Err(why @ NotChanged::AddressUsed { .. }) if self.keeps_size() => Err(not_now(&why)),
+            Err(why @ NotChanged::AddressUsed { .. }) if self.keeps_size() => Err(not_now(why)),
             // Another node has got the chosen id in the meantime.
             Err(why @ (NotChanged::IdUsed(_) | NotChanged::OtherAddress { .. }))
                 if header.from == 0 =>
             {
-                Err(not_now(&why))
+                Err(not_now(why))
             }
             Err(why) => Err(Status::failed_precondition(why.to_string())),
         }

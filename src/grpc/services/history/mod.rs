@@ -379,11 +379,8 @@ impl Method for List {
     const IS_LARGE: bool = true;
 
     fn parse(request: &Self::Request) -> Result<Self::Parsed, Status> {
-        let search = HistoryQuery::parse(
-            request.filter.as_ref(),
-            request.read.as_ref(),
-            &request.page_token,
-        )?;
+        let Self::Request { filter, read, page_token, .. } = request;
+        let search = HistoryQuery::parse(filter.as_ref(), read.as_ref(), page_token)?;
         Ok((search, page_size(request.page_size)?))
     }
 
@@ -421,14 +418,8 @@ impl Method for Sum {
         let unknown =
             |_| errors::invalid(Invalid::new("by", request.by, "OWNER, WORKER or PROGRAM"));
         let by = Group::try_from(request.by).map_err(unknown)?;
-        Ok((
-            HistoryQuery::parse(
-                request.filter.as_ref(),
-                request.read.as_ref(),
-                &request.page_token,
-            )?,
-            by,
-        ))
+        let Self::Request { filter, read, page_token, .. } = request;
+        Ok((HistoryQuery::parse(filter.as_ref(), read.as_ref(), page_token)?, by))
     }
 
     fn runs_anywhere(_: &Self::Parsed) -> bool {
