@@ -193,6 +193,12 @@ async fn revoke(name: &str, globals: &Globals) -> anyhow::Result<()> {
 }
 
 fn create(command: Create, globals: &Globals) -> anyhow::Result<()> {
+    let copy = |to: &str, command: &str, name: &str| {
+        format!(
+            "Copy these two files and ca.crt to the {to}, and add these flags to {command}:\n  \
+             --ca ca.crt --cert {name}.crt --key {name}.key"
+        )
+    };
     let (written, next) = match command {
         Create::Init(files) => {
             fs::create_dir_all(&files.dir)
@@ -208,21 +214,14 @@ fn create(command: Create, globals: &Globals) -> anyhow::Result<()> {
             (written, next)
         }
         Create::Node { name, hosts, files } => {
-            let next = format!(
-                "Copy these two files and ca.crt to the node, and add these flags to `portwarden serve`:\n  \
-                 --ca ca.crt --cert {name}.crt --key {name}.key"
-            );
+            let next = copy("node", "`portwarden serve`", &name);
             let principal =
                 Principal { name: name.into(), role: Role::Node, scope: Scope::default() };
             (issue(&principal, hosts, &files)?, next)
         }
         Create::Client { name, role, scope, files } => {
-            let next = format!(
-                "Copy these two files and ca.crt to the client, and add these flags to its commands:\n  \
-                 --ca ca.crt --cert {name}.crt --key {name}.key"
-            );
             let principal = scope.principal(&name, role)?;
-            (issue(&principal, Vec::new(), &files)?, next)
+            (issue(&principal, Vec::new(), &files)?, copy("client", "its commands", &name))
         }
     };
     output::print(globals.output, &written, || {

@@ -44,7 +44,7 @@ const SCHEDULERS_MAX: u64 = 64;
 /// Long enough for the election of a new leader during a request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, Copy, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   portwarden demo
@@ -85,9 +85,53 @@ struct Outcome {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     // The demo causes elections and broken connections on purpose: logs about them would only confuse.
     log_to_stderr("off", LogFormat::Text)?;
-    let naive = naive(&args).await;
-    let outcome = place(&args).await?;
-    report(&args, globals, outcome, naive)
+    let (Args { replicas, schedulers }, naive) = (args, naive(&args).await);
+    let Outcome { placed, table: stored, killed, nodes } = place(&args).await?;
+
+    // The responses must contain no port twice, and must match the state of the cluster.
+    let granted = placed.iter().map(|placed| &placed.allocation);
+    let unique = granted.clone().map(port).unique().count();
+    let lost = granted.clone().filter(|allocation| !stored.contains(allocation)).count();
+    let stored_twice = stored.len() - stored.iter().map(port).unique().count();
+    let conflicts = (replicas - unique) + stored_twice + lost;
+    let naive_conflicts = replicas - naive.len();
+
+    let json = json!({
+        "replicas": replicas,
+        "schedulers": schedulers,
+        "allocations": granted.map(output::Allocation).collect_vec(),
+        "unique_ports": unique,
+        "conflicts": conflicts,
+        "leader_kills": 1,
+        "naive_conflicts": naive_conflicts,
+    });
+    let instances = Table::of(&placed)
+        .column(Fixed, "INSTANCE", |it| &it.allocation.name)
+        .column(Fixed, "WORKER", |it| &it.allocation.worker)
+        .column(Fixed, "PORT", |it| port(&it.allocation))
+        .column(Fixed, "GPU MEMORY", |_| "1 GiB")
+        .column(Fixed, "TOKEN", |it| it.allocation.token)
+        .column(Fixed, "SCHEDULER", |it| scheduler_name(&it.scheduler))
+        .column(Fixed, "NODE", |it| nodes.get(&it.endpoint).iter().join(""));
+    let naive_ports = Table::of(&naive)
+        .column(Fixed, "PORT", |(port, _)| port)
+        .column(Fixed, "GIVEN BY", |(_, by)| by.iter().map(scheduler_name).join(", "))
+        .column(Fixed, "", |(_, by)| if by.len() > 1 { "COLLISION" } else { "" });
+    let text = format!(
+        "{replicas} replicas of {MODEL}, {schedulers} schedulers, {NODES} nodes; the leader (node {killed}) was \
+         killed half way\n\n{}\n\n\
+         The same without portwarden (schedulers read, pick and write):\n{}\n\n\
+         portwarden: {unique} unique ports for {replicas} instances, {conflicts} conflicts, 1 leader killed\n\
+         without portwarden: {naive_conflicts} of {replicas} collide",
+        instances.render(Format::Wide),
+        naive_ports.render(Format::Wide),
+    );
+    output::print(globals.output, &json, || text)?;
+    ensure!(
+        conflicts == 0,
+        "{conflicts} conflicts, {unique} unique ports for {replicas} instances"
+    );
+    Ok(())
 }
 
 /// Starts the cluster and the schedulers, and kills the leader after half of the instances are placed.
@@ -171,56 +215,4 @@ fn port(allocation: &v1::Allocation) -> u32 {
 
 fn scheduler_name(scheduler: &usize) -> String {
     format!("scheduler-{}", scheduler + 1)
-}
-
-fn report(
-    &Args { replicas, schedulers }: &Args,
-    globals: Globals,
-    Outcome { placed, table: stored, killed, nodes }: Outcome,
-    naive: Vec<(u32, Vec<usize>)>,
-) -> anyhow::Result<()> {
-    // The responses must contain no port twice, and must match the state of the cluster.
-    let granted = placed.iter().map(|placed| &placed.allocation);
-    let unique = granted.clone().map(port).unique().count();
-    let lost = granted.clone().filter(|allocation| !stored.contains(allocation)).count();
-    let stored_twice = stored.len() - stored.iter().map(port).unique().count();
-    let conflicts = (replicas - unique) + stored_twice + lost;
-    let naive_conflicts = replicas - naive.len();
-
-    let json = json!({
-        "replicas": replicas,
-        "schedulers": schedulers,
-        "allocations": granted.map(output::Allocation).collect_vec(),
-        "unique_ports": unique,
-        "conflicts": conflicts,
-        "leader_kills": 1,
-        "naive_conflicts": naive_conflicts,
-    });
-    let instances = Table::of(&placed)
-        .column(Fixed, "INSTANCE", |it| &it.allocation.name)
-        .column(Fixed, "WORKER", |it| &it.allocation.worker)
-        .column(Fixed, "PORT", |it| port(&it.allocation))
-        .column(Fixed, "GPU MEMORY", |_| "1 GiB")
-        .column(Fixed, "TOKEN", |it| it.allocation.token)
-        .column(Fixed, "SCHEDULER", |it| scheduler_name(&it.scheduler))
-        .column(Fixed, "NODE", |it| nodes.get(&it.endpoint).iter().join(""));
-    let naive_ports = Table::of(&naive)
-        .column(Fixed, "PORT", |(port, _)| port)
-        .column(Fixed, "GIVEN BY", |(_, by)| by.iter().map(scheduler_name).join(", "))
-        .column(Fixed, "", |(_, by)| if by.len() > 1 { "COLLISION" } else { "" });
-    let text = format!(
-        "{replicas} replicas of {MODEL}, {schedulers} schedulers, {NODES} nodes; the leader (node {killed}) was \
-         killed half way\n\n{}\n\n\
-         The same without portwarden (schedulers read, pick and write):\n{}\n\n\
-         portwarden: {unique} unique ports for {replicas} instances, {conflicts} conflicts, 1 leader killed\n\
-         without portwarden: {naive_conflicts} of {replicas} collide",
-        instances.render(Format::Wide),
-        naive_ports.render(Format::Wide),
-    );
-    output::print(globals.output, &json, || text)?;
-    ensure!(
-        conflicts == 0,
-        "{conflicts} conflicts, {unique} unique ports for {replicas} instances"
-    );
-    Ok(())
 }

@@ -31,7 +31,17 @@ When a lease ends, its allocations are released. On a worker with an agent they
 first become LINGERING, until the agent reports that the instances have ended.")]
 pub enum Args {
     /// Create a lease
-    Grant(Grant),
+    #[command(after_long_help = "Examples:
+  portwarden lease grant --ttl 30s
+  portwarden lease grant --ttl 5m -o json
+
+The lease ends when it has not been renewed for this time. Renew it with
+`portwarden lease keep-alive`.")]
+    Grant {
+        /// Time to live: the lease ends if it is not renewed for this long (1s to 24h)
+        #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+        ttl: Duration,
+    },
     /// Show a lease and the allocations on it
     #[command(after_long_help = "Examples:
   portwarden lease get 7
@@ -50,19 +60,6 @@ The command also succeeds if the lease has ended already.")]
   portwarden lease list
   portwarden lease list -o json")]
     List,
-}
-
-#[derive(Debug, clap::Args)]
-#[command(after_long_help = "Examples:
-  portwarden lease grant --ttl 30s
-  portwarden lease grant --ttl 5m -o json
-
-The lease ends when it has not been renewed for this time. Renew it with
-`portwarden lease keep-alive`.")]
-pub struct Grant {
-    /// Time to live: the lease ends if it is not renewed for this long (1s to 24h)
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
-    ttl: Duration,
 }
 
 #[derive(Debug, clap::Args)]
@@ -92,9 +89,8 @@ pub struct KeepAlive {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     match args {
-        Args::Grant(Grant { ttl }) => {
-            let granted = client.lease_grant(ttl).await?;
-            let lease = granted.lease.unwrap_or_default();
+        Args::Grant { ttl } => {
+            let lease = client.lease_grant(ttl).await?.lease.unwrap_or_default();
             output::print(globals.output, &lease, || table([&lease], globals.output))
         }
         Args::Get(Named { id }) => get(&client, id, globals.output).await,

@@ -369,7 +369,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             return verify_all(&client, globals.output).await;
         }
         Args::Verify(Verify { name: Some(name), .. }) => client.worker_verify(&name).await,
-        Args::List(list) => return run_list(&client, list, globals.output).await,
+        Args::List(List { selector, stale }) => {
+            let read = Some(v1::ReadOptions { stale, min_revision: 0 });
+            let request = v1::ListWorkersRequest { selector, read, ..Default::default() };
+            return print_all(&client.worker_list(request).await?.items, globals.output);
+        }
         Args::Remove(args) => return remove(&client, args, globals.output).await,
         Args::Drain(args) => return drain(&client, args, &globals).await,
         Args::Get(Named { name }) => client.worker_get(&name, None).await,
@@ -389,12 +393,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let worker = response.map_err(repeatable)?.worker.unwrap_or_default();
     let text = || output::worker_text(&worker, globals.output);
     output::print(globals.output, &output::Worker(&worker), text)
-}
-
-async fn run_list(client: &Client, args: List, format: Format) -> anyhow::Result<()> {
-    let read = Some(v1::ReadOptions { stale: args.stale, min_revision: 0 });
-    let request = v1::ListWorkersRequest { selector: args.selector, read, ..Default::default() };
-    print_all(&client.worker_list(request).await?.items, format)
 }
 
 fn print_all(workers: &[v1::Worker], format: Format) -> anyhow::Result<()> {
