@@ -19,23 +19,14 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 /// The reason why a method returned no response.
+#[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// The request was processed, and this error is its result.
-    Status(Status),
+    #[error(transparent)]
+    Status(#[from] Status),
     /// The request was not processed completely. The dispatcher may retry it.
-    Call(CallError),
-}
-
-impl From<Status> for Failure {
-    fn from(status: Status) -> Self {
-        Failure::Status(status)
-    }
-}
-
-impl From<CallError> for Failure {
-    fn from(error: CallError) -> Self {
-        Failure::Call(error)
-    }
+    #[error(transparent)]
+    Call(#[from] CallError),
 }
 
 impl From<Failure> for Status {

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use strum::IntoStaticStr;
+use strum::{IntoStaticStr, VariantArray};
 
 use super::claim::Claim;
 use super::limits::{
@@ -365,7 +365,7 @@ pub enum ReleaseReason {
 }
 
 /// The reason why the system ended an allocation or made it `Lingering`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Cause {
     /// Another process used one of its ports, and there was no replacement.
@@ -383,14 +383,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    pub const ALL: [Cause; 6] = [
-        Cause::Conflict,
-        Cause::Unconfirmed,
-        Cause::LeaseEnded,
-        Cause::Gone,
-        Cause::NamespaceEnded,
-        Cause::Released,
-    ];
+    pub const ALL: &[Cause] = Self::VARIANTS;
 
     /// The name of the cause in metrics.
     pub fn name(self) -> &'static str {

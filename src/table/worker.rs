@@ -10,7 +10,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 pub use portwarden_identity::WorkerIdentity;
 use smallvec::SmallVec;
-use strum::IntoStaticStr;
+use strum::{IntoStaticStr, VariantArray};
 
 use super::limits::*;
 use super::links::{GpuLinks, Link};
@@ -21,7 +21,9 @@ use super::name::{
 use super::ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 
 /// Whether a worker accepts new allocations. Its existing allocations keep their ports and GPUs in every phase.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, IntoStaticStr)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, IntoStaticStr, VariantArray,
+)]
 #[strum(serialize_all = "UPPERCASE")]
 pub enum WorkerPhase {
     #[default]
@@ -37,13 +39,7 @@ pub enum WorkerPhase {
 }
 
 impl WorkerPhase {
-    pub const ALL: [WorkerPhase; 5] = [
-        WorkerPhase::Ready,
-        WorkerPhase::Cordoned,
-        WorkerPhase::Draining,
-        WorkerPhase::Lost,
-        WorkerPhase::Unverified,
-    ];
+    pub const ALL: &[WorkerPhase] = Self::VARIANTS;
 
     pub fn name(self) -> &'static str {
         self.into()

@@ -85,9 +85,8 @@ fn snapshot_restores_the_table() {
     let mut last = state.allocations_after(None).filter_map(|a| a.last_change.as_ref());
     assert!(last.any(|last| last.kind == ended));
     // The end of a namespace alone does not reclaim an allocation, and neither does a release.
-    for cause in Cause::ALL
-        .into_iter()
-        .filter(|cause| !matches!(cause, Cause::NamespaceEnded | Cause::Released))
+    for &cause in
+        Cause::ALL.iter().filter(|cause| !matches!(cause, Cause::NamespaceEnded | Cause::Released))
     {
         let left = |d: &Tombstone| matches!(d.why, ReleaseReason::Reclaimed { cause: c, .. } if c == cause);
         assert!(state.tombstones().any(|(_, tombstone)| left(tombstone)), "{cause:?}");

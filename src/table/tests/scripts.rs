@@ -232,7 +232,7 @@ impl goldenscript::Runner for Runner {
                 register(name, WorkerSpec { identity: boot.as_deref().map(booted), ..spec })
             }
             Line::SetWorkerPhase(name, phase) => {
-                let phase = WorkerPhase::ALL.into_iter().find(|known| known.name() == phase);
+                let phase = WorkerPhase::ALL.iter().copied().find(|known| known.name() == phase);
                 Command::SetWorkerPhase { name: worker(name), phase: phase.ok_or("no phase")?, by }
             }
             Line::VerifyWorker(name) => Command::VerifyWorker { name: worker(name), by },

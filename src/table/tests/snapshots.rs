@@ -263,7 +263,7 @@ fn digest_depends_on_the_reason_in_a_tombstone() {
         left(ReleaseReason::Forced { reason: reason() }),
         left(ReleaseReason::Forced { reason: String::new() }),
     ]);
-    for cause in Cause::ALL {
+    for &cause in Cause::ALL {
         seen.insert(left(ReleaseReason::Reclaimed { cause, reason: reason() }));
     }
     assert_eq!(seen.len(), 2 + Cause::ALL.len());
