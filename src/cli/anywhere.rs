@@ -21,11 +21,10 @@ use tracing::{info, warn};
 
 use super::error::timed_out;
 use super::globals::Globals;
-use super::{account, parse};
+use super::{account, parse, queue};
 
 /// The confirm deadline of a job that is confirmed as soon as it starts. It frees the grant of a dead scheduler.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(120);
-const INTERRUPTED: u8 = 130;
 
 /// Finds the workers for a job of `run` or `submit`.
 pub async fn plan(globals: &Globals, job: &Job, anywhere: bool) -> anyhow::Result<Plan> {
@@ -110,7 +109,7 @@ pub async fn run(client: &Client, job: &Job, mut plan: Plan) -> anyhow::Result<u
     let by_terminal = signals
         .last_termination()
         .map_or(has_terminal(), |it| it.sender == signals::Sender::Terminal);
-    if code == INTERRUPTED && by_terminal {
+    if code == queue::INTERRUPTED && by_terminal {
         raise_with_default_action(Signal::INT);
     }
     Ok(code)

@@ -20,7 +20,7 @@ use super::output::{self, json_objects};
 use super::parse;
 
 /// The exit code that a shell shows after Ctrl-C.
-const INTERRUPTED: u8 = 130;
+pub(super) const INTERRUPTED: u8 = 130;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:

@@ -176,9 +176,7 @@ impl<'a> ClusterFinder<'a> {
             client_endpoint: config.advertise.clone(),
         };
         let shown = WaitingNode {
-            incarnation: local.incarnation.clone(),
-            session: local.session.clone(),
-            client_endpoint: local.client_endpoint.clone(),
+            local: local.clone(),
             seeds: (data.node_id() == 0).then(|| seeds.clone()),
             proposal: Arc::new(Mutex::new(data.proposal())),
         };

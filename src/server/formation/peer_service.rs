@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use futures::stream::BoxStream;
 use portwarden_proto::peer::{self, peer_server::Peer};
+use portwarden_raft::LocalIdentity;
 use portwarden_runtime::guard;
 use portwarden_storage::Proposal;
 use portwarden_table::FEATURE_LEVEL;
@@ -16,9 +17,7 @@ use crate::config::Seeds;
 /// The state that the node reports. Clones share the proposal.
 #[derive(Debug, Clone)]
 pub struct WaitingNode {
-    pub incarnation: String,
-    pub session: String,
-    pub client_endpoint: String,
+    pub local: LocalIdentity,
     /// `None`: the node has joined a cluster before, and cannot bootstrap another one.
     pub seeds: Option<Seeds>,
     pub proposal: Arc<Mutex<Option<Proposal>>>,
@@ -49,7 +48,7 @@ impl Peer for WaitingNode {
         let asked_for = request.into_inner().header.unwrap_or_default().to_incarnation;
         // The probe is meant for an earlier data directory at this address. A response would make that member seem
         // alive.
-        if !asked_for.is_empty() && asked_for != self.incarnation {
+        if !asked_for.is_empty() && asked_for != self.local.incarnation {
             return self.refuse();
         }
         let proposal = guard(&self.proposal).clone();
@@ -57,9 +56,9 @@ impl Peer for WaitingNode {
         Ok(Response::new(peer::ProbeResponse {
             pristine: true,
             members: listed(&members),
-            incarnation: self.incarnation.clone(),
-            session: self.session.clone(),
-            client_endpoint: self.client_endpoint.clone(),
+            incarnation: self.local.incarnation.clone(),
+            session: self.local.session.clone(),
+            client_endpoint: self.local.client_endpoint.clone(),
             feature_level_max: FEATURE_LEVEL,
             version: env!("CARGO_PKG_VERSION").into(),
             formation: match (&proposal, &self.seeds) {
