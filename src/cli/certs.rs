@@ -20,7 +20,7 @@ use portwarden_runtime::write_file;
 use serde::Serialize;
 use serde_json::json;
 
-use super::error::{CliError, usage};
+use super::error::{conflict, repeatable, usage};
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name, Wide};
 use super::layout::{Format, Table};
@@ -79,7 +79,16 @@ ca.crt of both CAs.")]
 
 The certificate is also valid for localhost, 127.0.0.1 and ::1. The node uses it
 for all its listeners, and for its connections to other nodes.")]
-    Node(Node),
+    Node {
+        /// Name of the node, which is also the name of its files
+        #[arg(value_parser = parse::certificate_name)]
+        name: String,
+        /// Host names and IP addresses at which other nodes and clients reach the node
+        #[arg(required = true, value_name = "HOST", value_parser = parse::host)]
+        hosts: Vec<String>,
+        #[command(flatten)]
+        files: Files,
+    },
     /// Create the certificate of a client: a scheduler, an agent or a person
     #[command(after_long_help = "Examples:
   portwarden certs client alice --role admin
@@ -89,7 +98,18 @@ for all its listeners, and for its connections to other nodes.")]
 The third example is for the agent of the worker gpu1. An agent can register and
 report only its own worker, which has the name of the certificate unless you set
 --worker.")]
-    Client(Client),
+    Client {
+        /// Name of the client, which is also the name of its files
+        #[arg(value_parser = parse::certificate_name)]
+        name: String,
+        /// Role of the client: reader, scheduler, agent, operator or admin
+        #[arg(long, value_parser = parse::role)]
+        role: Role,
+        #[command(flatten)]
+        scope: ScopeFlags,
+        #[command(flatten)]
+        files: Files,
+    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -98,37 +118,11 @@ pub struct Files {
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
     /// Number of days until the certificate expires [default: 365, and 3650 for the CA]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(DAYS_MAX)))]
+    #[arg(long, value_parser = parse::up_to(DAYS_MAX))]
     days: Option<u32>,
     /// Replace existing files
     #[arg(long)]
     force: bool,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct Node {
-    /// Name of the node, which is also the name of its files
-    #[arg(value_parser = parse::certificate_name)]
-    name: String,
-    /// Host names and IP addresses at which other nodes and clients reach the node
-    #[arg(required = true, value_name = "HOST", value_parser = parse::host)]
-    hosts: Vec<String>,
-    #[command(flatten)]
-    files: Files,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct Client {
-    /// Name of the client, which is also the name of its files
-    #[arg(value_parser = parse::certificate_name)]
-    name: String,
-    /// Role of the client: reader, scheduler, agent, operator or admin
-    #[arg(long, value_parser = parse::role)]
-    role: Role,
-    #[command(flatten)]
-    scope: ScopeFlags,
-    #[command(flatten)]
-    files: Files,
 }
 
 /// The flags that limit what a scheduler or an agent can change.
@@ -180,17 +174,16 @@ pub(super) fn table(certificates: &[v1::Certificate], format: Format) -> String 
 
 async fn revoke(name: &str, globals: &Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let revoked = client.revoke_certificates(name).await.map_err(CliError::repeatable)?;
+    let revoked = client.revoke_certificates(name).await.map_err(repeatable)?;
     if !revoked {
         // The name of a machine differs from that of its certificates, which must not seem to be revoked.
         let certificates = client.certificates().await?;
         if let Some(found) = certificates.iter().find(|found| found.machine == name) {
-            return Err(CliError::Conflict(format!(
+            return Err(conflict(format!(
                 "nothing was revoked: {name} is a machine, whose certificates have the name {}; \
                  `portwarden member remove {name}` removes it",
                 found.name
-            ))
-            .into());
+            )));
         }
     }
     output::print(globals.output, &json!({ "revoked": revoked }), || match revoked {
@@ -200,6 +193,12 @@ async fn revoke(name: &str, globals: &Globals) -> anyhow::Result<()> {
 }
 
 fn create(command: Create, globals: &Globals) -> anyhow::Result<()> {
+    let copy = |to: &str, command: &str, name: &str| {
+        format!(
+            "Copy these two files and ca.crt to the {to}, and add these flags to {command}:\n  \
+             --ca ca.crt --cert {name}.crt --key {name}.key"
+        )
+    };
     let (written, next) = match command {
         Create::Init(files) => {
             fs::create_dir_all(&files.dir)
@@ -214,22 +213,15 @@ fn create(command: Create, globals: &Globals) -> anyhow::Result<()> {
             );
             (written, next)
         }
-        Create::Node(Node { name, hosts, files }) => {
-            let next = format!(
-                "Copy these two files and ca.crt to the node, and add these flags to `portwarden serve`:\n  \
-                 --ca ca.crt --cert {name}.crt --key {name}.key"
-            );
+        Create::Node { name, hosts, files } => {
+            let next = copy("node", "`portwarden serve`", &name);
             let principal =
                 Principal { name: name.into(), role: Role::Node, scope: Scope::default() };
             (issue(&principal, hosts, &files)?, next)
         }
-        Create::Client(Client { name, role, scope, files }) => {
-            let next = format!(
-                "Copy these two files and ca.crt to the client, and add these flags to its commands:\n  \
-                 --ca ca.crt --cert {name}.crt --key {name}.key"
-            );
+        Create::Client { name, role, scope, files } => {
             let principal = scope.principal(&name, role)?;
-            (issue(&principal, Vec::new(), &files)?, next)
+            (issue(&principal, Vec::new(), &files)?, copy("client", "its commands", &name))
         }
     };
     output::print(globals.output, &written, || {
@@ -275,7 +267,7 @@ fn write_pair(
     if let (Some(existing), false) = (existing, files.force) {
         let existing = existing.display();
         let text = format!("{existing} exists; use another --dir, or --force to replace it");
-        return Err(CliError::Conflict(text).into());
+        return Err(conflict(text));
     }
 
     let now = Duration::from_millis(wall_clock_ms());

@@ -14,7 +14,7 @@ use portwarden_proto::v1;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::error::CliError;
+use super::error::{not_found, repeatable, timed_out};
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name};
 use super::layout::Table;
@@ -31,7 +31,17 @@ When a lease ends, its allocations are released. On a worker with an agent they
 first become LINGERING, until the agent reports that the instances have ended.")]
 pub enum Args {
     /// Create a lease
-    Grant(Grant),
+    #[command(after_long_help = "Examples:
+  portwarden lease grant --ttl 30s
+  portwarden lease grant --ttl 5m -o json
+
+The lease ends when it has not been renewed for this time. Renew it with
+`portwarden lease keep-alive`.")]
+    Grant {
+        /// Time to live: the lease ends if it is not renewed for this long (1s to 24h)
+        #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+        ttl: Duration,
+    },
     /// Show a lease and the allocations on it
     #[command(after_long_help = "Examples:
   portwarden lease get 7
@@ -50,19 +60,6 @@ The command also succeeds if the lease has ended already.")]
   portwarden lease list
   portwarden lease list -o json")]
     List,
-}
-
-#[derive(Debug, clap::Args)]
-#[command(after_long_help = "Examples:
-  portwarden lease grant --ttl 30s
-  portwarden lease grant --ttl 5m -o json
-
-The lease ends when it has not been renewed for this time. Renew it with
-`portwarden lease keep-alive`.")]
-pub struct Grant {
-    /// Time to live: the lease ends if it is not renewed for this long (1s to 24h)
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
-    ttl: Duration,
 }
 
 #[derive(Debug, clap::Args)]
@@ -92,9 +89,8 @@ pub struct KeepAlive {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
     match args {
-        Args::Grant(Grant { ttl }) => {
-            let granted = client.lease_grant(ttl).await?;
-            let lease = granted.lease.unwrap_or_default();
+        Args::Grant { ttl } => {
+            let lease = client.lease_grant(ttl).await?.lease.unwrap_or_default();
             output::print(globals.output, &lease, || table([&lease], globals.output))
         }
         Args::Get(Named { id }) => get(&client, id, globals.output).await,
@@ -131,9 +127,8 @@ async fn get(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
 }
 
 async fn revoke(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
-    let answer = client.lease_revoke(id).await.map_err(CliError::repeatable)?;
-    let object = json!({ "revoked": answer.revoked, "revision": answer.revision });
-    output::print(format, &object, || match answer.revoked {
+    let answer = client.lease_revoke(id).await.map_err(repeatable)?;
+    output::print(format, &answer, || match answer.revoked {
         true => format!("revoked lease {id}"),
         false => format!("lease {id} does not exist, or has ended already"),
     })
@@ -155,7 +150,7 @@ async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyho
         ended = kept.try_collect::<()>() => ended?,
         () = sleep(within) => {
             let text = format!("not renewed within {}", humantime::format_duration(timeout));
-            return Err(CliError::TimedOut(text).into());
+            return Err(timed_out(text));
         }
         () = stop => {}
     }
@@ -169,13 +164,9 @@ async fn keep_one(mut lease: Holding, once: bool, format: Format) -> anyhow::Res
     loop {
         match lease.changed().await {
             LeaseStatus::Held { .. } => {
-                let line = match format {
-                    Format::Json => json!({ "id": id, "ttl_ms": ttl_ms }).to_string(),
-                    _ => {
-                        format!("lease {id} was renewed for {}", output::duration(ttl_ms))
-                    }
-                };
-                let is_read = output::try_emit(&format!("{line}\n"))?;
+                let text = || format!("lease {id} was renewed for {}", output::duration(ttl_ms));
+                let line = output::line(format, &json!({ "id": id, "ttl_ms": ttl_ms }), text);
+                let is_read = output::try_emit(&line)?;
                 if once || !is_read {
                     return Ok(());
                 }
@@ -184,10 +175,9 @@ async fn keep_one(mut lease: Holding, once: bool, format: Format) -> anyhow::Res
                 "lease {id} was not renewed in time, and may have ended; trying again"
             )),
             LeaseStatus::Gone => {
-                return Err(CliError::NotFound(format!(
+                return Err(not_found(format!(
                     "lease {id} has ended, or belongs to another client"
-                ))
-                .into());
+                )));
             }
         }
     }

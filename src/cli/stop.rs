@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_client::{Client, ClientError};
+use portwarden_client::{Client, ClientError, Result};
 use portwarden_jobs::{State, Submission};
 use portwarden_proto::{Precondition, v1};
 use serde::Serialize;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use super::error::CliError;
+use super::error::timed_out;
 use super::globals::Globals;
 use super::targets::{Found, Targets};
 use super::{output, parse, queue};
@@ -92,7 +92,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         timeout(args.wait.unwrap_or(NO_HOLDER_TIMEOUT), ended).await.unwrap_or(Ok(()))?;
         if !left.is_empty() {
             let waits = left.values().map(describe_wait).join("; ");
-            return Err(CliError::TimedOut(format!("still waiting for {waits}")).into());
+            return Err(timed_out(format!("still waiting for {waits}")));
         }
     }
     // A job whose `run` was killed has now lost its allocation.
@@ -128,11 +128,7 @@ fn summarize(names: &[String], submitted: &[Submission]) -> impl Iterator<Item =
 }
 
 /// Sets the stop marks. Returns the allocations that still exist.
-async fn mark(
-    client: &Client,
-    found: &[v1::Allocation],
-    reason: &str,
-) -> Result<Marked, ClientError> {
+async fn mark(client: &Client, found: &[v1::Allocation], reason: &str) -> Result<Marked> {
     let mut marked = Marked::new();
     for held in found {
         match client.stop(&held.name, held.token, reason).await {
@@ -159,7 +155,7 @@ async fn wait_while(
     client: &Client,
     left: &mut Marked,
     is_awaited: fn(&v1::Allocation) -> bool,
-) -> Result<(), ClientError> {
+) -> Result<()> {
     let mut pause = LOOKUP_PAUSE_MIN;
     let quiet_until = Instant::now() + QUIET_TIMEOUT;
     let mut reported = BTreeMap::new();

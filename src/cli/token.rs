@@ -16,16 +16,14 @@ use portwarden_client::{Client, ClientError, Options, TOKEN_PREFIX};
 use portwarden_identity::Role;
 use portwarden_machine::paths::{self, BOOTSTRAP_SECRET};
 use portwarden_proto::v1;
-use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use serde::Serialize;
-use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
 use tonic::Code;
 
 use super::certs::ScopeFlags;
-use super::error::{CREATE_ADMIN, CliError, usage};
+use super::error::{CREATE_ADMIN, conflict, repeatable, usage};
 use super::globals::Globals;
 use super::layout::Kind::{Elastic, Fixed, Name, Wide};
 use super::layout::Table;
@@ -146,12 +144,11 @@ async fn revoke(client: &Client, name: &str, format: Format) -> anyhow::Result<(
     // The list must be read first, because the client may revoke its own token. Without the list, only the note is
     // missing.
     let tokens = client.tokens().await.unwrap_or_default();
-    let answer = client.revoke_token(name).await.map_err(CliError::repeatable)?;
+    let answer = client.revoke_token(name).await.map_err(repeatable)?;
     if answer.revoked && is_last_admin(&tokens, name, wall_clock_ms()) {
         output::note(&format!("no access token with the role admin is left; {CREATE_ADMIN}"));
     }
-    let object = json!({ "revoked": answer.revoked, "revision": answer.revision });
-    output::print(format, &object, || match answer.revoked {
+    output::print(format, &answer, || match answer.revoked {
         true => format!("revoked the token {name}"),
         false => format!("there is no token {name}"),
     })
@@ -225,14 +222,12 @@ impl Secret {
     /// Chooses a text with 256 random bits after the prefix. If it is for a file, this writes it to the disk, so that no
     /// token is created whose text is then lost.
     pub fn new(prefix: &str, file: Option<PathBuf>) -> anyhow::Result<Secret> {
-        let mut random = [0; 32];
-        StdRng::from_os_rng().fill_bytes(&mut random);
+        let random: [u8; 32] = StdRng::from_os_rng().random();
         let hex: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
         let text = format!("{prefix}{hex}");
         let Some(file) = file else { return Ok(Secret { text, file: None }) };
         if file.exists() {
-            let text = format!("{} exists; use another --file", file.display());
-            return Err(CliError::Conflict(text).into());
+            return Err(conflict(format!("{} exists; use another --file", file.display())));
         }
         let temp = write_temporary(&file, &text)
             .map_err(|error| usage(format!("--file {}: {error}", file.display())))?;

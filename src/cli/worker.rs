@@ -17,7 +17,7 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::allocate::{list_or_key, read};
-use super::error::{CliError, usage};
+use super::error::{repeatable, timed_out, usage};
 use super::globals::Globals;
 use super::output::{Format, json_objects};
 use super::queue;
@@ -167,13 +167,7 @@ pub(super) struct SpecFlags {
     )]
     pub gpu_overcommit: Option<u32>,
     /// Host memory that instances can reserve, such as 64GiB
-    #[arg(
-        long,
-        value_name = "SIZE",
-        allow_hyphen_values = true,
-        value_parser = parse::host_memory,
-        help_heading = "Advanced"
-    )]
+    #[arg(long, value_name = "SIZE", value_parser = parse::host_memory, help_heading = "Advanced")]
     pub memory: Option<u64>,
     /// Label of the worker, for selectors; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
@@ -181,7 +175,7 @@ pub(super) struct SpecFlags {
 }
 
 impl SpecFlags {
-    pub fn spec(self) -> Result<v1::WorkerSpec, CliError> {
+    pub fn spec(self) -> anyhow::Result<v1::WorkerSpec> {
         Ok(v1::WorkerSpec {
             address: self.address.unwrap_or_default(),
             advertise_address: self.advertise.unwrap_or_default(),
@@ -189,7 +183,7 @@ impl SpecFlags {
             ranges: self.range,
             reserved: parse::expand(&self.reserve),
             gpus: number_gpus(self.gpu),
-            gpu_links: parse::gpu_links(&self.gpu_link),
+            gpu_links: self.gpu_link.concat(),
             gpu_overcommit_percent: self.gpu_overcommit.unwrap_or_default(),
             memory_bytes: self.memory.unwrap_or_default(),
             identity: None,
@@ -217,15 +211,11 @@ impl SpecFlags {
 fn number_gpus(gpus: Vec<parse::GpuFlag>) -> Vec<v1::GpuSpec> {
     let given: BTreeSet<u32> = gpus.iter().filter_map(|gpu| gpu.index).collect();
     let mut unused = (0..).filter(|index| !given.contains(index));
-    gpus.into_iter()
-        .map(|gpu| v1::GpuSpec {
-            index: gpu.index.or_else(|| unused.next()).unwrap_or_default(),
-            uuid: gpu.uuid,
-            model: gpu.model,
-            memory_bytes: gpu.memory_bytes,
-            vendor: gpu.vendor,
-        })
-        .collect()
+    let number = |parse::GpuFlag { index, spec }| v1::GpuSpec {
+        index: index.or_else(|| unused.next()).unwrap_or_default(),
+        ..spec
+    };
+    gpus.into_iter().map(number).collect()
 }
 
 #[derive(Debug, clap::Args)]
@@ -379,7 +369,11 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             return verify_all(&client, globals.output).await;
         }
         Args::Verify(Verify { name: Some(name), .. }) => client.worker_verify(&name).await,
-        Args::List(list) => return run_list(&client, list, globals.output).await,
+        Args::List(List { selector, stale }) => {
+            let read = Some(v1::ReadOptions { stale, min_revision: 0 });
+            let request = v1::ListWorkersRequest { selector, read, ..Default::default() };
+            return print_all(&client.worker_list(request).await?.items, globals.output);
+        }
         Args::Remove(args) => return remove(&client, args, globals.output).await,
         Args::Drain(args) => return drain(&client, args, &globals).await,
         Args::Get(Named { name }) => client.worker_get(&name, None).await,
@@ -396,15 +390,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             client.worker_lift_quarantine(request).await
         }
     };
-    let worker = response.map_err(CliError::repeatable)?.worker.unwrap_or_default();
+    let worker = response.map_err(repeatable)?.worker.unwrap_or_default();
     let text = || output::worker_text(&worker, globals.output);
     output::print(globals.output, &output::Worker(&worker), text)
-}
-
-async fn run_list(client: &Client, args: List, format: Format) -> anyhow::Result<()> {
-    let read = Some(v1::ReadOptions { stale: args.stale, min_revision: 0 });
-    let request = v1::ListWorkersRequest { selector: args.selector, read, ..Default::default() };
-    print_all(&client.worker_list(request).await?.items, format)
 }
 
 fn print_all(workers: &[v1::Worker], format: Format) -> anyhow::Result<()> {
@@ -416,8 +404,7 @@ async fn verify_all(client: &Client, format: Format) -> anyhow::Result<()> {
     let mut workers = Vec::new();
     for worker in client.worker_list(v1::ListWorkersRequest::default()).await?.items {
         if worker.phase() == Unverified {
-            let response =
-                client.worker_verify(&worker.name).await.map_err(CliError::repeatable)?;
+            let response = client.worker_verify(&worker.name).await.map_err(repeatable)?;
             workers.push(response.worker.unwrap_or_default());
         }
     }
@@ -448,7 +435,7 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
             }
             client.worker_force_remove(&name, &reason).await?
         }
-        false => client.worker_remove(&name).await.map_err(CliError::repeatable)?,
+        false => client.worker_remove(&name).await.map_err(repeatable)?,
     };
     output::print(format, &Removed(&response, &held), || match (response.removed, &held[..]) {
         (true, []) => format!("removed worker {name}"),
@@ -463,7 +450,7 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
 async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Result<()> {
     let Drain { name, wait } = args;
     let deadline = Instant::now() + globals.timeout();
-    client.worker_set_phase(&name, Draining).await.map_err(CliError::repeatable)?;
+    client.worker_set_phase(&name, Draining).await.map_err(repeatable)?;
     let request = v1::ListQueueRequest { worker: name.clone(), ..Default::default() };
     let waiting = queue::rows(&client.queue(request).await?.items);
     if !waiting.is_empty() {
@@ -494,11 +481,10 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
 /// The error if a draining worker has allocations left after the timeout.
 pub(super) fn still_held(worker: &str, left: &[v1::Allocation]) -> anyhow::Error {
     let (count, names) = (left.len(), left.iter().map(|held| &held.name).join(", "));
-    CliError::TimedOut(format!(
+    timed_out(format!(
         "timed out: worker {worker} still has {count} allocations: {names}; it is still draining, and --timeout \
          waits longer"
     ))
-    .into()
 }
 
 async fn allocations_on(client: &Client, worker: &str) -> Result<Vec<v1::Allocation>, ClientError> {
@@ -584,12 +570,12 @@ struct GpuInFile {
 async fn apply_file(client: &Client, file: &str, format: Format) -> anyhow::Result<()> {
     let specs = read(file, parse_workers)?;
     if specs.is_empty() {
-        return Err(CliError::Usage(format!("{file}: the file contains no workers")).into());
+        return Err(usage(format!("{file}: the file contains no workers")));
     }
     let all = specs.len();
     let mut workers = Vec::with_capacity(all);
     for (name, spec) in specs {
-        let response = client.worker_register(&name, spec).await.map_err(CliError::repeatable);
+        let response = client.worker_register(&name, spec).await.map_err(repeatable);
         let response = response.inspect_err(|_| {
             let done = workers.len();
             output::note(&format!(
@@ -608,11 +594,12 @@ pub(super) fn parse_workers(text: &str) -> Result<Vec<(String, v1::WorkerSpec)>,
 fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), String> {
     let gpu = |GpuInFile { index, model, uuid, vendor, memory, memory_bytes }| {
         let memory_bytes = match (memory, memory_bytes) {
-            (Some(text), None) => parse::field(".memory", Some(&text), parse::memory)?,
+            (Some(text), None) => parse::field(".memory", Some(text), parse::memory)?,
             (None, Some(bytes)) => bytes,
             _ => return Err(": must have memory or memory_bytes".into()),
         };
-        Ok(parse::GpuFlag { index, uuid, model, memory_bytes, vendor })
+        let spec = v1::GpuSpec { index: 0, uuid, model, memory_bytes, vendor };
+        Ok(parse::GpuFlag { index, spec })
     };
     let link = |text: String| parse::linked_gpus(&text).map_err(|why| format!(": {text:?} {why}"));
     let range = |r: RangeInFile| v1::PortRange { name: r.name, first: r.first, last: r.last };
@@ -622,8 +609,8 @@ fn worker_from_file(worker: WorkerInFile) -> Result<(String, v1::WorkerSpec), St
         ranges: worker.ranges.into_iter().map(range).collect(),
         reserved: worker.reserved,
         gpus: number_gpus(parse::each(".gpus", worker.gpus, gpu)?),
-        gpu_links: parse::gpu_links(&parse::each(".gpu_links", worker.gpu_links, link)?),
-        memory_bytes: parse::field(".memory", worker.memory.as_deref(), parse::host_memory)?,
+        gpu_links: parse::each(".gpu_links", worker.gpu_links, link)?.concat(),
+        memory_bytes: parse::field(".memory", worker.memory, parse::host_memory)?,
         advertise_address: worker.advertise,
         gpu_overcommit_percent: worker.gpu_overcommit,
         identity: None,

@@ -19,23 +19,14 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 /// The reason why a method returned no response.
+#[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// The request was processed, and this error is its result.
-    Status(Status),
+    #[error(transparent)]
+    Status(#[from] Status),
     /// The request was not processed completely. The dispatcher may retry it.
-    Call(CallError),
-}
-
-impl From<Status> for Failure {
-    fn from(status: Status) -> Self {
-        Failure::Status(status)
-    }
-}
-
-impl From<CallError> for Failure {
-    fn from(error: CallError) -> Self {
-        Failure::Call(error)
-    }
+    #[error(transparent)]
+    Call(#[from] CallError),
 }
 
 impl From<Failure> for Status {
@@ -504,16 +495,8 @@ pub fn slow_watcher() -> Status {
     reasoned(Code::Aborted, text, Reason::SlowWatcher)
 }
 
-/// Returns true if a peer refused a forwarded call because it is not the leader.
-pub fn is_not_leader(status: &Status) -> bool {
-    has_reason(status, Reason::NotLeader)
-}
-
-pub fn is_outcome_unknown(status: &Status) -> bool {
-    has_reason(status, Reason::OutcomeUnknown)
-}
-
-fn has_reason(status: &Status, reason: Reason) -> bool {
+/// Returns true if a node has sent this status with this reason.
+pub fn has_reason(status: &Status, reason: Reason) -> bool {
     status
         .get_details_error_info()
         .is_some_and(|info| info.domain == DOMAIN && info.reason == reason.as_str_name())
