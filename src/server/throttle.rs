@@ -3,6 +3,8 @@
 //! The history deletes its oldest records when it is full, so one account could erase those of all others. Each account
 //! therefore has a token bucket for the bytes of its ended allocations. While it is empty, the leader refuses the account's
 //! new allocations with a transient error. Every node keeps the buckets, so an election does not refill them.
+//!
+//! A second bucket does the same for the events of an account, which would push those of others out of the [watch hub](crate::watch).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,6 +17,7 @@ use portwarden_table::{Applied, Command, Event, Origin};
 use tokio::time::Instant;
 
 use crate::outcome::CallError;
+use crate::watch::weight;
 
 /// An account can add this part of `--history-size` at once, and the same again in each [`REFILL_INTERVAL`].
 const HISTORY_SHARE_DIVISOR: u64 = 16;
@@ -23,12 +26,15 @@ const HISTORY_SHARE_MIN_BYTES: u64 = 8 << 20;
 const REFILL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// An estimate of the parts of a record that have a fixed size.
 const RECORD_BYTES: usize = 400;
+/// Maximum number of events that an account causes in a second, weighted as in the watch hub. It can use two seconds at once.
+const EVENTS_PER_SECOND_MAX: u64 = 10_000;
 /// How long the status names a limit after an account has reached it.
 const NOTICE_TTL: Duration = Duration::from_secs(30);
 
 pub struct Throttle {
     share_bytes: u64,
     buckets: Mutex<BTreeMap<Arc<str>, TokenBucket>>,
+    event_buckets: Mutex<BTreeMap<Arc<str>, TokenBucket>>,
     /// Each text, with the last time at which it was true.
     notices: Mutex<BTreeMap<String, Instant>>,
 }
@@ -36,22 +42,29 @@ pub struct Throttle {
 impl Throttle {
     pub(crate) fn new(history_bytes: u64) -> Throttle {
         let share_bytes = (history_bytes / HISTORY_SHARE_DIVISOR).max(HISTORY_SHARE_MIN_BYTES);
-        Throttle { share_bytes, buckets: Mutex::default(), notices: Mutex::default() }
+        let (buckets, event_buckets, notices) = Default::default();
+        Throttle { share_bytes, buckets, event_buckets, notices }
     }
 
-    /// Returns the error for a request of an ordinary user who has used up its share of the history.
+    /// Returns the error for a request of an ordinary user who has used up its share of the history or of the events.
     pub(crate) fn refusal(&self, caller: &Principal, command: &Command) -> Option<CallError> {
+        let name = caller.is_limited_to_own().then_some(&caller.name)?;
+        let debt = |buckets: &Mutex<BTreeMap<Arc<str>, TokenBucket>>| {
+            Some(guard(buckets).get_mut(name)?.take(0)).filter(|debt| !debt.is_zero())
+        };
         let allocates = matches!(command, Command::Allocate { .. } | Command::Submit { .. });
-        if !allocates || !caller.is_limited_to_own() {
-            return None;
-        }
-        let debt = guard(&self.buckets).get_mut(&caller.name)?.take(0);
-        (!debt.is_zero()).then(|| {
-            let (name, share_mib) = (&caller.name, self.share_bytes >> 20);
-            let why = format!("{name} has reached its limit of {share_mib} MiB of history a day");
-            self.notify(why.clone());
-            CallError::Throttled { why, remaining: debt }
-        })
+        // The other commands confirm or end something, so they cannot be repeated without one of these.
+        let is_repeatable =
+            allocates || matches!(command, Command::Attach { .. } | Command::Update { .. });
+        let (why, remaining) = if allocates && let Some(debt) = debt(&self.buckets) {
+            let share_mib = self.share_bytes >> 20;
+            (format!("{name} has reached its limit of {share_mib} MiB of history a day"), debt)
+        } else {
+            let debt = debt(&self.event_buckets).filter(|_| is_repeatable)?;
+            (format!("{name} is slowed to {EVENTS_PER_SECOND_MAX} events a second"), debt)
+        };
+        self.notify(why.clone());
+        Some(CallError::Throttled { why, remaining })
     }
 
     /// Makes the status show for a while that an account has reached a limit.
@@ -67,7 +80,15 @@ impl Throttle {
 }
 
 impl ApplyObserver for Throttle {
-    fn applied(&self, _: &Origin, _: &Command, _: &Applied, events: &[Event]) {
+    fn applied(&self, origin: &Origin, command: &Command, _: &Applied, events: &[Event]) {
+        if let Some(user) = origin.caller.as_ref().filter(|caller| caller.is_limited_to_own()) {
+            guard(&self.event_buckets)
+                .entry(user.name.clone())
+                .or_insert_with(|| {
+                    TokenBucket::new(2 * EVENTS_PER_SECOND_MAX, Duration::from_secs(2))
+                })
+                .take(events.iter().map(|event| weight(event, command)).sum());
+        }
         for event in events {
             if let Event::Released { allocation, .. } = event
                 && let Some(account) = &allocation.granted_by

@@ -201,7 +201,7 @@ fn events_of(groups: &[Group]) -> usize {
 
 /// The number of ordinary events that an event counts as: one, and another for each [`EVENT_BYTES`] of data that it
 /// can keep in memory after the table has dropped it.
-fn weight(event: &Event, command: &Command) -> usize {
+pub(crate) fn weight(event: &Event, command: &Command) -> usize {
     let bytes = match (event, event.allocation()) {
         (_, Some(allocation)) => allocation.data_bytes(),
         (Event::Queued(request) | Event::RequestChanged(request), _)
