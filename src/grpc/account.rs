@@ -25,9 +25,9 @@ impl Account {
         self.0.as_ref()?.account_share()
     }
 
-    /// Runs a future in the turns of the account. Calls must not be nested.
+    /// Runs a future in the turns of the account. A nested call uses the turns of the enclosing one.
     pub async fn run<F: Future>(self, future: F) -> F::Output {
-        match self.share() {
+        match self.share().filter(|_| Account::current().0.is_none()) {
             Some(share) => share.turns.run(CURRENT.scope(self.clone(), future)).await,
             None => future.await,
         }

@@ -9,20 +9,20 @@
 //! 4. [`call`](super::call) checks the limits of the node and the role of the caller, and dispatches the call.
 
 use std::any::Any;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::TryFutureExt as _;
 use http_body::Body as _;
+use portwarden_net::budget::ConnectionBudget;
 use portwarden_net::connections::{Caller, ConnectInfo};
-use portwarden_net::turns::Turns;
 use portwarden_proto::{BytesCodec, methods, v1};
-use portwarden_server::RETRY_AFTER;
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::Codec;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{Request, Response, Version};
 use tonic::server::Grpc;
 use tonic::service::Routes;
 use tonic::transport::server::Connected;
@@ -33,7 +33,6 @@ use super::account::Account;
 use super::bodies::{CallBudget, EndingBody, count_error};
 use super::call::Call;
 use super::deadline::timeout_of;
-use super::errors;
 use super::handler::Handler;
 use super::json::{self, WebAccess};
 use super::limits::{BATCH_RESPONSE_MAX_BYTES, REQUEST_MAX_BYTES, RESPONSE_MAX_BYTES};
@@ -48,8 +47,6 @@ pub(super) struct Router {
     pub web: WebAccess,
     /// The standard services of gRPC: health checks and reflection.
     pub standard: Routes,
-    /// The connections of all unknown clients share these turns.
-    pub unknown_clients: Turns,
 }
 
 /// The client of one connection. All requests of the connection share this value.
@@ -66,18 +63,21 @@ impl Client {
         let connection = info.downcast_ref::<ConnectInfo>();
         let caller = connection.map(|connection| &connection.caller).or(info.downcast_ref());
         let caller = caller.cloned().unwrap_or(Caller::Unchecked);
+        // An account is the caller of its connection, even if a request has an access token or is malformed.
+        connection.iter().filter(|_| caller.is_account()).for_each(|it| it.set_proven(&caller));
         Client { caller, connection: connection.cloned() }
     }
 
-    /// Whether the client has shown neither a certificate nor a valid access token so far.
-    pub fn is_unknown(&self) -> bool {
-        self.caller == Caller::Anonymous
-            && self.connection.as_ref().is_some_and(|it| !it.is_proven())
+    /// The budget of an ordinary Unix user, or of a client that has shown neither a certificate nor a valid access token so
+    /// far. Both are limited to a share of the node (decision 32). `None` for all other clients.
+    pub fn limited(&self) -> Option<&Arc<ConnectionBudget>> {
+        let connection = self.connection.as_ref()?;
+        let is_unknown = self.caller == Caller::Anonymous && !connection.is_proven();
+        (is_unknown || self.caller.is_account()).then(|| connection.budget())
     }
 
-    /// Whether the client is an ordinary Unix user.
-    pub fn is_account(&self) -> bool {
-        self.connection.is_some() && self.caller.is_account()
+    pub fn account(&self) -> Account {
+        Account(self.limited().filter(|_| self.caller.is_account()).cloned())
     }
 }
 
@@ -90,24 +90,24 @@ enum Protocol {
 }
 
 impl Router {
-    /// Serves one HTTP request of an ordinary Unix account within the share of that account (decision 32).
-    pub async fn respond_to_account(
-        &self,
-        client: &Client,
+    /// Serves one HTTP request of a [limited](Client::limited) client. The request counts at once, before it becomes a task.
+    pub fn respond_within(
+        self: Arc<Self>,
+        budget: Arc<ConnectionBudget>,
+        client: Arc<Client>,
         request: Request<Body>,
-    ) -> Response<Body> {
-        let connection = client.connection.as_ref().expect("an account has a connection");
-        // The account is the caller of its connection, even if a request has an access token or is malformed.
-        connection.set_proven(&client.caller);
-        let budget = connection.budget();
-        let share = budget.account_share().expect("the caller is an account");
-        let weight = 1 + request.headers().len() / HEADERS_PER_REQUEST;
-        let Ok(_request) = share.requests.try_acquire_many(weight as u32) else {
-            budget.close();
-            return errors::overloaded(RETRY_AFTER).into_http();
-        };
-        let respond = async { Box::pin(self.respond(client, request)).await };
-        count_error(budget, Account(Some(budget.clone())).run(respond).await)
+    ) -> impl Future<Output = Response<Body>> {
+        let streams = budget.open_streams(1 + request.headers().len() / HEADERS_PER_REQUEST);
+        // A request with HTTP/1 runs in the task of its connection.
+        let share = budget.account_share().filter(|_| request.version() == Version::HTTP_2);
+        let unstarted = share.and_then(|share| share.turns.delay_next());
+        async move {
+            drop(unstarted);
+            let respond = async { Box::pin(self.respond(&client, request)).await };
+            let response = client.account().run(respond).await;
+            drop(streams);
+            count_error(&budget, response)
+        }
     }
 
     /// Serves one HTTP request.

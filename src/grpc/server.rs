@@ -24,6 +24,7 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tonic_reflection::pb::{v1, v1alpha};
 use tonic_reflection::server::Builder;
 
+use super::account::Account;
 use super::json::WebAccess;
 use super::limits::QUERY_MAX_BYTES;
 use super::request::{Client, Router};
@@ -31,6 +32,8 @@ use super::services::{SERVICES, Services};
 
 /// Maximum number of concurrent calls on a connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
+/// The buffers of a connection take about as much memory as this many streams.
+const CONNECTION_STREAMS: usize = 16;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -69,7 +72,7 @@ where
     Io: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
     let standard = standard_services(readiness)?;
-    let router = Arc::new(Router { services, web, standard, unknown_clients: Default::default() });
+    let router = Arc::new(Router { services, web, standard });
     let connections = GracefulShutdown::new();
     // The listener closes at the end of this statement, so new clients are refused during the wait below.
     incoming
@@ -92,19 +95,39 @@ where
     let client = Client::of(&io);
     let server = http_server(client.connection.as_ref().is_some_and(|c| c.has_agreed_on_http2));
     let client = Arc::new(client);
-    let shared = (router.clone(), client.clone());
+    let shared = (router, client.clone());
     let service = service_fn(move |request: Request<Incoming>| {
         let ((router, client), request) = (shared.clone(), request.map(Body::new));
         // Without the boxes, hyper and tokio would copy these large futures several times.
-        let response = match client.is_account() {
-            true => async move { router.respond_to_account(&client, request).await }.boxed(),
-            false => async move { router.respond(&client, request).await }.boxed(),
+        let response = match client.limited().cloned() {
+            Some(budget) => router.respond_within(budget, client, request).boxed(),
+            None => async move { router.respond(&client, request).await }.boxed(),
         };
         response.map(Ok::<_, Infallible>)
     });
     let connection = shutdown.watch(server.serve_connection(TokioIo::new(io), service)).boxed();
-    if let Err(error) = router.unknown_clients.run_while(|| client.is_unknown(), connection).await {
+    if let Some(Err(error)) = run_within_share(&client, connection).await {
         tracing::debug!(%error, "the connection of a client failed");
+    }
+}
+
+/// Runs a connection, in the turns of its client while that is limited. Returns `None` if its budget closes it.
+async fn run_within_share<F: Future>(client: &Client, connection: F) -> Option<F::Output> {
+    let Some(budget) = client.limited() else { return Some(connection.await) };
+    let run = match client.account() {
+        Account(None) => {
+            // The socket of `up` limits the connections of accounts. Only the budget limits those of unknown clients.
+            drop(budget.open_streams(CONNECTION_STREAMS));
+            let turns = &budget.account_share()?.turns;
+            turns.run_while(|| client.limited().is_some(), connection).left_future()
+        }
+        account => account.run(connection).right_future(),
+    };
+    // A closed connection must free its memory without waiting for a turn.
+    tokio::select! {
+        biased;
+        () = budget.closed() => None,
+        output = run => Some(output),
     }
 }
 

@@ -15,7 +15,7 @@
 //! All connections with the same name in their certificate or access token belong to one caller. Without TLS callers
 //! have no names, so each connection is a caller of its own.
 //!
-//! An ordinary Unix account has an eighth of the calls and large responses of a caller, and 32 MiB of responses. Root on a
+//! An ordinary Unix account has an eighth of the calls and large responses of a caller. Root on a
 //! worker's machine can create any number of accounts, so those of one machine together also count as one caller. That leaves
 //! a reserve for operators. Each `run` has a stream or a held call, so an account has 1 024 of each, and a machine 4 096.
 //!
@@ -23,9 +23,12 @@
 //!   of `Await` is answered at once.
 //! - A finished response cannot be refused, because the change that it reports is made. If clients do not read their
 //!   responses, the node closes the connection with the most bytes, of the caller with the most bytes.
+//! - An ordinary account has 32 MiB for such responses and for its streams, and so have all unknown clients together. The
+//!   HTTP library never frees the slots of streams, so a connection counts with the most that it has had at once.
 //! - Messages up to [`UNCOUNTED_MAX_BYTES`] do not count. The limits on calls are enough for them.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::iter::once;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -65,12 +68,10 @@ pub const HELD_PER_CALLER_MAX: usize = 4_096;
 pub const HELD_MAX: usize = 65_536;
 /// Maximum size of the responses on one node that are not sent yet.
 pub const UNSENT_MAX_BYTES: usize = 256 << 20;
-/// The same limit for an ordinary Unix account, whose small responses count too.
+/// The same limit for an ordinary Unix account, and for all unknown clients together. Their streams and small responses count too.
 pub const UNSENT_PER_ACCOUNT_MAX_BYTES: usize = 32 << 20;
-/// Maximum number of unanswered requests of an ordinary Unix account. A further one closes its connection.
-pub const REQUESTS_PER_ACCOUNT_MAX: usize = 4_096;
-/// An estimate of the memory that the HTTP library needs for a stream with a small response.
-const STREAM_BYTES: usize = 2 << 10;
+/// An estimate of the memory for a stream with a small request and a small response.
+const STREAM_BYTES: usize = 4 << 10;
 /// An ordinary Unix account has this part of the limits of a caller.
 const ACCOUNT_DIVISOR: usize = 8;
 /// The accounts of one machine together have this many times the streams of one.
@@ -86,6 +87,8 @@ pub struct NodeBudget {
     request_bytes: AtomicUsize,
     held_calls: AtomicUsize,
     callers: Mutex<Callers>,
+    /// The budget of all connections that have not authenticated.
+    unknown: Arc<CallerBudget>,
     unsent: Mutex<Unsent>,
 }
 
@@ -126,10 +129,8 @@ struct CallerBudget {
     share: AccountShare,
 }
 
-/// The limits that only an ordinary Unix account has.
+/// The limits that only ordinary Unix accounts and unknown clients have.
 pub struct AccountShare {
-    /// Each request holds a permit, also one that will be refused.
-    pub requests: Semaphore,
     pub turns: Turns,
     /// The one place of the account in the queue for building large responses.
     pub builder: Arc<Semaphore>,
@@ -146,11 +147,7 @@ impl Default for CallerBudget {
             large_responses: Arc::new(Semaphore::new(LARGE_PER_CALLER_MAX)),
             streams: Arc::new(Semaphore::new(WATCHES_PER_CALLER_MAX)),
             unsent_bytes: AtomicUsize::new(0),
-            share: AccountShare {
-                requests: Semaphore::new(REQUESTS_PER_ACCOUNT_MAX),
-                turns: Turns::default(),
-                builder: Arc::new(Semaphore::new(1)),
-            },
+            share: AccountShare { turns: Turns::default(), builder: Arc::new(Semaphore::new(1)) },
         }
     }
 }
@@ -164,6 +161,9 @@ pub struct ConnectionBudget {
     account: OnceLock<Arc<CallerBudget>>,
     id: u64,
     closing: Arc<CloseSignal>,
+    open_streams: AtomicUsize,
+    /// The highest value of `open_streams`. Changes only under the lock of [`NodeBudget::unsent`].
+    peak_streams: AtomicUsize,
     held_calls: AtomicUsize,
     request_bytes: AtomicUsize,
     large_responses: Arc<Semaphore>,
@@ -178,6 +178,8 @@ impl ConnectionBudget {
             account: OnceLock::new(),
             id: slot.id(),
             closing: slot.closing().clone(),
+            open_streams: AtomicUsize::new(0),
+            peak_streams: AtomicUsize::new(0),
             held_calls: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
             large_responses: Arc::new(Semaphore::new(LARGE_PER_CONNECTION_MAX)),
@@ -203,15 +205,36 @@ impl ConnectionBudget {
             Some(principal) => callers.find(&principal.name, CallerBudget::default),
             None => Arc::default(),
         });
+        self.release_streams();
+    }
+
+    fn release_streams(&self) {
+        let mut unsent = guard(&self.node.unsent);
+        unsent.remove(self.id, self.peak_streams.swap(0, Relaxed) * STREAM_BYTES);
+    }
+
+    /// The budget of the account, or that of the unknown clients until the caller is set. `None` for all other callers.
+    fn limited(&self) -> Option<&Arc<CallerBudget>> {
+        self.account.get().or(self.caller.get().is_none().then_some(&self.node.unknown))
+    }
+
+    /// Counts streams of an account or an unknown client as open until the value is dropped.
+    pub fn open_streams(self: &Arc<Self>, count: usize) -> Option<OpenStreams> {
+        self.limited()?;
+        let open = self.open_streams.fetch_add(count, Relaxed) + count;
+        let mut unsent = guard(&self.node.unsent);
+        let more = open.saturating_sub(self.peak_streams.fetch_max(open, Relaxed));
+        unsent.add(self, more * STREAM_BYTES);
+        Some(OpenStreams { budget: self.clone(), count })
     }
 
     fn caller(&self) -> &CallerBudget {
         self.caller.get_or_init(Arc::default)
     }
 
-    /// `None` unless the connection belongs to an ordinary Unix account.
+    /// `None` unless the connection belongs to an ordinary Unix account or to an unknown client.
     pub fn account_share(&self) -> Option<&AccountShare> {
-        self.account.get().map(|account| &account.share)
+        self.limited().map(|account| &account.share)
     }
 
     /// The number of connections that the caller has.
@@ -271,6 +294,11 @@ impl ConnectionBudget {
         self.closing.close();
     }
 
+    /// Returns once the connection must close. Only its own task can wait for this.
+    pub async fn closed(&self) {
+        poll_fn(|cx| self.closing.poll_closed(cx)).await;
+    }
+
     /// The size of all requests in progress, with its limit: of the connection, the caller and the node.
     fn request_bytes(&self) -> [(&AtomicUsize, usize); 3] {
         [
@@ -282,21 +310,34 @@ impl ConnectionBudget {
 
     /// Whether a part of a response with this size must be counted.
     pub fn counts_unsent(&self, bytes: usize) -> bool {
-        bytes > UNCOUNTED_MAX_BYTES || self.account.get().is_some()
+        bytes > UNCOUNTED_MAX_BYTES || self.limited().is_some()
     }
 
     /// Counts a part of a response until it has been sent, and then drops `permits`.
     pub fn count_unsent(self: &Arc<Self>, data: Bytes, permits: impl Send + 'static) -> Bytes {
-        guard(&self.node.unsent).add(self, data.len().max(STREAM_BYTES));
+        guard(&self.node.unsent).add(self, data.len());
+        let permits = (permits, self.open_streams(1));
         Bytes::from_owner(Counted { data, budget: self.clone(), _permits: permits })
     }
 }
 
 impl Drop for ConnectionBudget {
     fn drop(&mut self) {
+        self.release_streams();
         if let Some(caller) = self.caller.get() {
             caller.connections.fetch_sub(1, Relaxed);
         }
+    }
+}
+
+pub struct OpenStreams {
+    budget: Arc<ConnectionBudget>,
+    count: usize,
+}
+
+impl Drop for OpenStreams {
+    fn drop(&mut self) {
+        self.budget.open_streams.fetch_sub(self.count, Relaxed);
     }
 }
 
@@ -367,7 +408,7 @@ impl<T> AsRef<[u8]> for Counted<T> {
 
 impl<T> Drop for Counted<T> {
     fn drop(&mut self) {
-        guard(&self.budget.node.unsent).remove(self.budget.id, self.data.len().max(STREAM_BYTES));
+        guard(&self.budget.node.unsent).remove(self.budget.id, self.data.len());
     }
 }
 
@@ -389,18 +430,22 @@ struct UnsentOfConnection {
 
 impl Unsent {
     fn add(&mut self, budget: &ConnectionBudget, bytes: usize) {
+        let caller = budget.limited().unwrap_or_else(|| budget.caller.get_or_init(Arc::default));
         let connection = self.connections.entry(budget.id).or_insert_with(|| UnsentOfConnection {
             bytes: 0,
             is_closing: false,
-            caller: budget.account.get().unwrap_or(budget.caller.get_or_init(Arc::default)).clone(),
+            caller: caller.clone(),
             closing: budget.closing.clone(),
         });
-        connection.bytes += bytes;
+        // A client that has authenticated since the last call takes its bytes with it.
+        let previous = std::mem::replace(&mut connection.caller, caller.clone());
         if !connection.is_closing {
-            connection.caller.unsent_bytes.fetch_add(bytes, Relaxed);
+            previous.unsent_bytes.fetch_sub(connection.bytes, Relaxed);
+            caller.unsent_bytes.fetch_add(connection.bytes + bytes, Relaxed);
             self.bytes += bytes;
         }
-        if let Some(account) = budget.account.get()
+        connection.bytes += bytes;
+        if let Some(account) = budget.limited()
             && account.unsent_bytes.load(Relaxed) > UNSENT_PER_ACCOUNT_MAX_BYTES
         {
             self.close_largest(|caller| Arc::ptr_eq(caller, account));
@@ -422,10 +467,11 @@ impl Unsent {
         }
     }
 
-    /// Closes the connection with the most unsent bytes, of the caller with the most among the selected ones.
+    /// Closes the connection with the most unsent bytes, of the caller with the most among the selected ones. Of equal
+    /// ones it closes the oldest.
     fn close_largest(&mut self, selects: impl Fn(&Arc<CallerBudget>) -> bool) {
         let open = self.connections.values_mut().filter(|it| !it.is_closing && selects(&it.caller));
-        let largest = open.max_by_key(|connection| {
+        let largest = open.rev().max_by_key(|connection| {
             (connection.caller.unsent_bytes.load(Relaxed), connection.bytes)
         });
         // `bytes` counts only connections that are not closing, so one exists. Otherwise the reset ends the loop of the
@@ -438,14 +484,12 @@ impl Unsent {
         largest.closing.close();
         largest.caller.unsent_bytes.fetch_sub(largest.bytes, Relaxed);
         self.bytes -= largest.bytes;
-        warn!(bytes = largest.bytes, "closed a connection: its client does not read the responses");
+        warn!(bytes = largest.bytes, "closed a connection: too many streams or unread responses");
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
-
     use futures::FutureExt as _;
     use portwarden_identity::{Principal, Role, Scope};
 
@@ -607,11 +651,41 @@ mod tests {
     }
 
     #[test]
+    fn connection_of_an_account_counts_with_its_peak_of_streams() {
+        let connections = Connections::new();
+        let [large, small] = ["unix:bob"; 2].map(|name| connections.open(name));
+        drop(large.1.open_streams(UNSENT_PER_ACCOUNT_MAX_BYTES / STREAM_BYTES - 1));
+        drop(small.1.open_streams(1));
+        let _reused = small.1.open_streams(1);
+        assert!(!is_closed(&large.0));
+        let _above = small.1.open_streams(1);
+        assert!(is_closed(&large.0) && !is_closed(&small.0));
+    }
+
+    #[test]
+    fn unknown_clients_share_one_budget_until_they_authenticate() {
+        let connections = Connections::new();
+        let open = || {
+            let slot = connections.pool.enter().unwrap();
+            let budget = ConnectionBudget::new(connections.node.clone(), &slot);
+            budget.open_streams(UNSENT_PER_ACCOUNT_MAX_BYTES / STREAM_BYTES / 2);
+            (slot, budget)
+        };
+        let known = open();
+        known.1.set_caller(&Caller::Unchecked, "");
+        let unknown = [open(), open(), open()];
+        assert_eq!(unknown.each_ref().map(|(slot, _)| is_closed(slot)), [true, false, false]);
+        assert!(!is_closed(&known.0));
+        drop(unknown);
+        assert_eq!(guard(&connections.node.unsent).bytes, 0);
+    }
+
+    #[test]
     fn small_unread_responses_close_only_a_connection_of_their_account() {
         let connections = Connections::new();
         let [ann, bob] = ["unix:ann", "unix:bob"].map(|name| connections.open(name));
         let mut held = Vec::new();
-        for _ in 0..UNSENT_PER_ACCOUNT_MAX_BYTES / STREAM_BYTES {
+        for _ in 0..UNSENT_PER_ACCOUNT_MAX_BYTES / (STREAM_BYTES + 1) {
             held.extend([&ann.1, &bob.1].map(|budget| budget.count_unsent("x".into(), ())));
         }
         assert!(!is_closed(&ann.0));

@@ -4,16 +4,27 @@
 //! before the one request of another client. With [`Turns`], only one of its requests is runnable at a time.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 
 use futures::{pending, poll};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedRwLockReadGuard, RwLock};
 use tokio::task::yield_now;
 
 #[derive(Default)]
-pub struct Turns(Mutex<()>);
+pub struct Turns {
+    current: Mutex<()>,
+    /// Each task that was spawned in a turn holds a read lock until it starts.
+    unstarted: Arc<RwLock<()>>,
+}
 
 impl Turns {
+    /// Delays the next turn until the guard is dropped. One turn of a connection can spawn 1 000 tasks, and those of many
+    /// connections must not pile up in the queue of the runtime.
+    pub fn delay_next(&self) -> Option<OwnedRwLockReadGuard<()>> {
+        self.unstarted.clone().try_read_owned().ok()
+    }
+
     /// Runs a future, and waits for a turn before each poll. The future holds no turn while it waits.
     pub async fn run<F: Future>(&self, future: F) -> F::Output {
         self.run_while(|| true, future).await
@@ -23,7 +34,8 @@ impl Turns {
     pub async fn run_while<F: Future>(&self, condition: impl Fn() -> bool, future: F) -> F::Output {
         let mut future = pin!(future);
         while condition() {
-            let turn = self.0.lock().await;
+            let turn = self.current.lock().await;
+            drop(self.unstarted.write().await);
             yield_now().await;
             if let Poll::Ready(output) = poll!(&mut future) {
                 return output;
