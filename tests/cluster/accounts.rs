@@ -1,9 +1,27 @@
 //! One account cannot stop the others (decision 32). bob attacks a machine of `portwarden up`, while alice and root use it.
+//!
+//! Each flood prints its effect on their commands and on the memory of `up`. To measure it:
+//!
+//! ```sh
+//! cargo test --release --test cluster accounts::flood -- --include-ignored --nocapture --test-threads 1
+//! ```
+
+use std::process::Command;
+use std::time::{Duration, Instant};
 
 use crate::spawned::Spawned;
-use crate::support::{processor_bound, wait_for, wait_within};
+use crate::support::{CliOutput, processor_bound, wait_for, wait_within};
 use crate::up::Host;
 use crate::users::Machine;
+
+/// The memory that a flood may add to `up`.
+const GROWTH_MAX_MB: u64 = 100;
+
+fn peak_resident_mb(process: &Spawned) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a process");
+    peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() * 1024 / 1_000_000
+}
 
 impl Machine {
     /// Starts a machine with two GPUs.
@@ -14,23 +32,58 @@ impl Machine {
         (machine, up)
     }
 
-    /// Starts a function of `floods.py` as bob, and waits until it prints this text.
-    fn flood(&self, name: &str, effect: &str) -> Spawned {
+    /// The command that runs a function of `floods.py` as bob.
+    fn flood_command(&self, name: &str) -> Command {
         let mut command = self.command("bob", &format!("exec python3 -uc \"$FLOODS\" {name}"));
         command.env("FLOODS", include_str!("floods.py"));
-        let mut flood = Spawned::start(&self.host.files, name.into(), command);
-        wait_within(std::time::Duration::from_secs(280), effect, || {
+        command
+    }
+
+    /// Starts a flood, and waits until it prints this text.
+    fn flood(&self, name: &str, effect: &str) -> Spawned {
+        let mut flood = Spawned::start(&self.host.files, name.into(), self.flood_command(name));
+        wait_within(Duration::from_secs(280), effect, || {
             flood.assert_running();
             flood.stdout().contains(effect).then_some(())
         });
         flood
     }
 
-    fn assert_usable(&self) {
-        let mut program = self.run("alice", "web");
-        self.cli("root", "stop web").ok();
+    /// Returns the durations of alice's `run` and of root's `stop`.
+    fn assert_usable(&self, name: &str) -> [Duration; 2] {
+        let timed = |user, line: &str| {
+            let began = Instant::now();
+            self.cli(user, line).ok();
+            began.elapsed()
+        };
+        let mut program = self.run("alice", name);
+        let durations =
+            [timed("alice", "run --ports 1 -- true"), timed("root", &format!("stop {name}"))];
         assert_eq!(program.ended(), 128 + 15);
         assert_eq!(self.cli("root", "worker get w1 -o json").ok()["phase"], "READY");
+        durations
+    }
+
+    /// Starts a flood, and checks that the others can use the machine during it. Also returns the growth of `up` in MB.
+    fn measure(&self, up: &Spawned, name: &str, effect: &str) -> (Spawned, u64) {
+        let [usual_run, usual_stop] = self.assert_usable(&format!("before-{name}"));
+        let usual_mb = peak_resident_mb(up);
+        let mut flood = self.flood(name, effect);
+        let [run, stop] = self.assert_usable(&format!("during-{name}"));
+        let growth_mb = peak_resident_mb(up) - usual_mb;
+        println!(
+            "{name}: run {run:.2?} (usually {usual_run:.2?}), stop {stop:.2?} (usually {usual_stop:.2?}), up +{growth_mb} MB"
+        );
+        flood.assert_running();
+        assert!(!up.stderr().contains("Too many open files"), "{name}");
+        (flood, growth_mb)
+    }
+
+    /// Like [`Machine::measure`], and checks the growth.
+    fn withstand(&self, up: &Spawned, name: &str, effect: &str) -> Spawned {
+        let (flood, growth_mb) = self.measure(up, name, effect);
+        assert!(growth_mb <= GROWTH_MAX_MB, "{name}: up has grown by {growth_mb} MB");
+        flood
     }
 
     fn wait_for_status(&self, text: &str) {
@@ -42,21 +95,41 @@ impl Machine {
 #[ignore = "needs root, ip and python3"]
 fn flood_of_leases_ends_at_the_share_of_its_account() {
     let _turn = processor_bound();
-    let (machine, _up) = Machine::with_gpus("");
-    let _flood = machine.flood("leases", "bob has reached its limit of leases, which is 20000");
-    machine.assert_usable();
+    let (machine, up) = Machine::with_gpus("");
+    let _flood =
+        machine.withstand(&up, "leases", "bob has reached its limit of leases, which is 20000");
     machine.wait_for_status("unix:bob has 20000 leases");
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn flood_of_labels_ends_at_the_share_of_its_account() {
+    let _turn = processor_bound();
+    let (machine, up) = Machine::with_gpus("");
+    // This flood exceeds `GROWTH_MAX_MB`, as docs/security.md states.
+    machine.measure(&up, "labels", "bob has reached its limit of bytes in claims");
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn flood_of_events_is_slowed_and_ends_no_watch() {
+    let _turn = processor_bound();
+    let (machine, up) = Machine::with_gpus("");
+    let mut watch = machine.spawn("alice", "watch --prefix during");
+    machine.withstand(&up, "events", "unix:bob is slowed to 10000 events a second");
+    wait_for("the last event", || watch.stdout().contains("released").then_some(()));
+    watch.assert_running();
+    assert!(!up.stderr().contains("listing it again"), "{}", up.stderr());
 }
 
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn flood_of_the_history_is_slowed_and_deletes_no_record() {
     let _turn = processor_bound();
-    let (machine, _up) = Machine::with_gpus("--history-size 32MiB");
+    let (machine, up) = Machine::with_gpus("--history-size 32MiB");
     machine.cli("alice", "run early --ports 1 -- true").ok();
     let limit = "unix:bob has reached its limit of 8 MiB of history a day";
-    let _flood = machine.flood("history", limit);
-    machine.assert_usable();
+    let _flood = machine.withstand(&up, "history", limit);
     machine.wait_for_status(limit);
     assert!(machine.cli("alice", "history --owner alice").stdout().contains("early"));
 }
@@ -64,13 +137,12 @@ fn flood_of_the_history_is_slowed_and_deletes_no_record() {
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn floods_of_connections_and_handshakes_leave_the_socket_to_the_others() {
-    let (machine, _up) = Machine::with_gpus("");
-    let _floods = ["handshakes", "connections"].map(|name| machine.flood(name, name));
+    let (machine, up) = Machine::with_gpus("");
+    let _floods = ["handshakes", "connections"].map(|name| machine.withstand(&up, name, name));
     let limit = "connections for unix:bob is reached";
     wait_for("the refusal", || {
         machine.cli("bob", "list --timeout 1s").stderr().contains(limit).then_some(())
     });
-    machine.assert_usable();
     machine.wait_for_status(limit);
 }
 
@@ -81,14 +153,29 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
     for (name, effect) in [
         ("storm", "storm"),
         ("responses", "the results of the batch are too large"),
-        ("streams", "streams"),
+        ("watches", "watches"),
         ("metrics", "metrics"),
     ] {
         let (machine, up) = Machine::with_gpus("");
-        let _flood = machine.flood(name, effect);
-        machine.assert_usable();
-        assert!(!up.stderr().contains("Too many open files"), "{name}");
+        machine.withstand(&up, name, effect);
     }
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn floods_of_streams_lose_their_connections() {
+    let _turn = processor_bound();
+    for name in ["streams", "headers", "anonymous"] {
+        let (machine, up) = Machine::with_gpus("");
+        machine.withstand(&up, name, "closed 100 connections");
+    }
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn socket_refuses_descriptors() {
+    let (machine, _up) = Machine::with_gpus("");
+    CliOutput::of(&["descriptors"], &mut machine.flood_command("descriptors")).ok();
 }
 
 #[test]
@@ -104,11 +191,11 @@ fn subordinate_ids_share_the_quota_of_their_user() {
 }
 
 #[test]
-#[ignore = "needs root and ip"]
-fn preemptible_allocation_without_a_program_ends_after_its_grace() {
+#[ignore = "needs root, ip and python3"]
+fn preemptible_allocation_without_a_program_ends_after_its_grace_although_it_changes() {
     let (machine, _up) = Machine::with_gpus("");
     machine.cli("root", "quota set --default --max-grace 1s").ok();
-    machine.cli("bob", "allocate hog --worker w1 --port 20000 --preemptible --bound").ok();
+    let _churn = machine.flood("churn", "changed");
     machine.cli("alice", "run --port 20000 --wait 2m -- true").ok();
 }
 

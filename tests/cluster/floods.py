@@ -7,10 +7,12 @@ import contextlib
 import http.client
 import itertools
 import json
+import os
 import resource
 import selectors
 import signal
 import socket
+import ssl
 import struct
 import sys
 import threading
@@ -103,10 +105,14 @@ def storm():
             print("a storm of connections")
 
 
+def large_allocation():
+    ports = [{"name": "p" * 63, "count": 1024}]
+    return Api().allocate(1, ports=ports, labels=LABELS)["allocations"][0]
+
+
 def responses():
     """Sends small requests that have large responses."""
-    ports = [{"name": "p" * 63, "count": 1024}]
-    name = Api().allocate(1, ports=ports, labels=LABELS)["allocations"][0]["name"]
+    name = large_allocation()["name"]
 
     def step(api):
         results = api.call("Allocator/Batch", commands=[{"get": {"name": name}}] * 256)
@@ -116,24 +122,95 @@ def responses():
     repeat(16, step)
 
 
-def streams():
-    """Opens HTTP/2 streams for a method that does not exist, and never reads the errors."""
+def attachments(held):
+    """Returns two commands that move an allocation between two leases."""
+    leases = [Api().call("Leases/Grant", ttlMs=3_600_000)["lease"]["id"] for _ in range(2)]
+    return [{"name": held["name"], "token": held["token"], "lease": lease} for lease in leases]
+
+
+def events():
+    """Sends small requests that cause large events, in batches."""
+    commands = [{"attach": attach} for attach in attachments(large_allocation())] * 128
+
+    def step(api):
+        for result in api.call("Allocator/Batch", commands=commands).get("results", [])[:1]:
+            print(result.get("error", {}).get("message"))
+        return {}
+
+    repeat(16, step)
+
+
+def churn():
+    """Keeps changing a preemptible allocation of port 20000, which has no program."""
+    api = Api()
+    held = api.allocate(1, ports=[{"specific": 20000}], bound=True)["allocations"][0]
+    for attach in itertools.cycle(attachments(held)):
+        if "allocation" in api.call("Allocator/Attach", **attach):
+            print("changed")
+        time.sleep(0.02)
+
+
+def watches():
+    """Reads none of its watches, which all begin with the same large events."""
+    api = Api()
+    for _ in range(8):
+        api.allocate(64, gpus={"count": 1, "memoryBytes": 1}, labels=LABELS)
+    held = []
+    for number in NUMBERS:
+        held = [*held[-800:], Api()]
+        with contextlib.suppress(ConnectionError):
+            held[-1].request("GET", "/portwarden.v1.Allocator/Watch?fromRevision=1")
+        if number == 800:
+            print("800 watches")
+        time.sleep(0.002)
+
+
+def open_streams(connect, count, more_headers=b""):
+    """Keeps 300 HTTP/2 connections busy with requests for a method that does not exist, and never reads the errors."""
 
     def frame(kind, flags, stream, data):
         return len(data).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + data
 
     # HPACK for POST, http, the path / and the authority localhost. The window of each stream is 0.
-    headers = b"\x83\x86\x84\x01\x09localhost"
+    headers = b"\x83\x86\x84\x01\x09localhost" + more_headers
     data = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, struct.pack(">HI", 4, 0))
-    data += b"".join(frame(1, 5, 2 * i + 1, headers) for i in range(1000))
-    held = []
-    for number in NUMBERS:
-        held = [*held[-200:], connect()]
-        with contextlib.suppress(ConnectionError):
-            held[-1].sendall(data)
-        if number == 40:
-            print("40 000 streams")
-        time.sleep(0.05)
+    data += b"".join(frame(1, 5, 2 * i + 1, headers) for i in range(count))
+
+    def run():
+        while True:
+            with contextlib.suppress(OSError), connect() as stream:
+                stream.sendall(data)
+                while stream.recv(1 << 16):
+                    pass
+            if next(NUMBERS) == 100:
+                print("the node has closed 100 connections")
+
+    for _ in range(300):
+        threading.Thread(target=run).start()
+
+
+def streams():
+    open_streams(connect, 1000)
+
+
+def headers():
+    """Each byte is the header accept-encoding from the static table of HPACK."""
+    open_streams(connect, 20, b"\x90" * 250)
+
+
+def anonymous():
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    tls.set_alpn_protocols(["h2"])
+    open_streams(lambda: tls.wrap_socket(socket.create_connection(("127.0.0.1", 7601))), 1000)
+
+
+def descriptors():
+    """The receiver would have to close a passed descriptor, which can block. Linux can refuse it from 6.16 on."""
+    if [int(part) for part in os.uname().release.split(".")[:2]] >= [6, 16]:
+        with contextlib.suppress(PermissionError):
+            socket.send_fds(connect(), [b"x"], [sys.stdin.fileno()])
+            sys.exit("the socket has accepted a descriptor")
 
 
 def metrics():
