@@ -50,11 +50,13 @@ pub struct Job {
 impl Job {
     /// Moves the caller of a request into a new cgroup below its current one. The parent of the caller is its `run`.
     pub fn create(key: AllocationKey, pid: i32, uid: u32, asked: JobSettings) -> io::Result<Job> {
-        let gone = || io::Error::other("the process has ended, or is in another PID namespace");
-        // The caller may have ended since it connected, and another user's process may have its pid.
+        let gone = || io::Error::other("the process has ended, or has another user or namespace");
+        // The caller may have ended since it connected, and another process may have its pid. That can be a daemon of
+        // root, which takes the caller's effective user id for a moment.
         let caller = open_process(pid)?.ok_or_else(gone)?;
         let status = Process::new(pid).and_then(|it| it.status()).map_err(io::Error::other)?;
-        let run = open_process(status.ppid)?.filter(|_| status.euid == uid).ok_or_else(gone)?;
+        let is_own = status.ruid == uid && status.euid == uid;
+        let run = open_process(status.ppid)?.filter(|_| is_own).ok_or_else(gone)?;
         let dir = cgroup::dir_of(pid).map_err(cannot("use the cgroup of `run`"))?;
         let dir = dir.join(format!("portwarden-{pid}-{}", now().as_micros()));
         let cgroup = Cgroup::create(&dir)?;

@@ -303,6 +303,15 @@ fn run_hands_its_gpu_over_only_if_the_driver_shows_no_process() {
 
 #[test]
 #[ignore = "needs root"]
+fn process_of_root_cannot_enter_the_job_of_its_effective_user() {
+    let machine = Machine::new(GPUS);
+    let _up = machine.up("--enforce");
+    let run = "setpriv --euid alice portwarden run --gpus 1 -- true";
+    machine.try_sh("root", run).refused(1, "has another user");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn turning_it_on_takes_nothing_from_running_programs() {
     let machine = Machine::new("gpu GPU-a 1000 0\ngpu GPU-b 1000 0\ndesktop GPU-c 1000 0\n");
     machine.sh("root", "sysctl net.ipv4.ip_local_port_range='23000 60000'");
