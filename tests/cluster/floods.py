@@ -166,7 +166,7 @@ def watches():
 
 
 def open_streams(connect, count, more_headers=b""):
-    """Keeps 300 HTTP/2 connections busy with requests for a method that does not exist, and never reads the errors."""
+    """Keeps 300 HTTP/2 connections busy with calls of an unknown method, and reads no error."""
 
     def frame(kind, flags, stream, data):
         return len(data).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + data
@@ -206,7 +206,7 @@ def anonymous():
 
 
 def descriptors():
-    """The receiver would have to close a passed descriptor, which can block. Linux can refuse it from 6.16 on."""
+    """Closing a passed descriptor can block the receiver. Linux 6.16 can refuse to pass it."""
     if [int(part) for part in os.uname().release.split(".")[:2]] >= [6, 16]:
         with contextlib.suppress(PermissionError):
             socket.send_fds(connect(), [b"x"], [sys.stdin.fileno()])
