@@ -8,7 +8,7 @@ use portwarden_machine::{Settings, paths};
 
 use super::globals::Globals;
 use super::settings::{refused_by, with_variable};
-use super::ui::Console;
+use super::ui::bind_console;
 use super::{output, parse};
 
 #[derive(Debug, Clone, clap::Args)]
@@ -100,7 +100,7 @@ async fn play_sample(cluster: &Cluster) -> anyhow::Result<()> {
     let client = Client::connect(cluster.endpoints(), Options::default())?;
     output::note("inventing a fleet and its last 24 hours");
     let sample = Sample::create(cluster, client.clone()).await?;
-    let console = Console::bind(client, None).await?;
+    let console = bind_console(client, None).await?;
     output::emit(&format!(
         "Open the console in a browser:
   {}

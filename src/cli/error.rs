@@ -15,7 +15,6 @@
 //! reason in its details ([`Reason`]). All other errors that need a specific exit code are a [`Failure`],
 //! a [`JobError`] or a [`MachineError`].
 
-use std::collections::HashMap;
 use std::io::Write as _;
 use std::process::ExitCode;
 
@@ -26,10 +25,9 @@ use portwarden_jobs::JobError;
 use portwarden_machine::MachineError;
 use portwarden_machine::terminal::Escaping;
 pub use portwarden_machine::{conflict, not_found, timed_out, usage};
-use portwarden_proto::{DOMAIN, Precondition, Reason};
+use portwarden_proto::{Precondition, Reason};
 use serde_json::Value;
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::output::Format;
 
@@ -179,35 +177,20 @@ pub(super) fn to_json(error: &anyhow::Error) -> Value {
 }
 
 /// Returns an error as the status that a node would send.
-pub(super) fn to_status(error: &anyhow::Error) -> Status {
-    let (call, repeat) = failed_call(error).unzip();
-    let with_reason = |code, reason: Reason| {
-        let repeat = repeat.flatten().filter(|_| reason == Reason::OutcomeUnknown);
-        let metadata = repeat.map(|flags| ("repeat_with".into(), flags.into()));
-        let details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::from_iter(metadata));
-        Status::with_error_details(code, format!("{error:#}"), details)
-    };
-    match call {
-        Some(ClientError::Refused(refused)) => refused.status.clone(),
-        Some(ClientError::OutcomeUnknown { .. }) => {
-            with_reason(Code::Unknown, Reason::OutcomeUnknown)
-        }
-        Some(ClientError::Unavailable { overloaded: true, .. }) => {
-            with_reason(Code::ResourceExhausted, Reason::Overloaded)
-        }
-        Some(ClientError::Unavailable { .. }) => with_reason(Code::Unavailable, Reason::NotReady),
-        Some(ClientError::Endpoint { .. }) | None => {
-            let code = match exit_code(error) {
-                USAGE => Code::InvalidArgument,
-                NOT_FOUND => Code::NotFound,
-                CONFLICT => Code::FailedPrecondition,
-                NOTHING_FITS => Code::ResourceExhausted,
-                UNAVAILABLE => Code::DeadlineExceeded,
-                _ => Code::Internal,
-            };
-            Status::new(code, format!("{error:#}"))
-        }
+fn to_status(error: &anyhow::Error) -> Status {
+    let message = format!("{error:#}");
+    if let Some((call, repeat_with)) = failed_call(error) {
+        return call.to_status(message, repeat_with);
     }
+    let code = match exit_code(error) {
+        USAGE => Code::InvalidArgument,
+        NOT_FOUND => Code::NotFound,
+        CONFLICT => Code::FailedPrecondition,
+        NOTHING_FITS => Code::ResourceExhausted,
+        UNAVAILABLE => Code::DeadlineExceeded,
+        _ => Code::Internal,
+    };
+    Status::new(code, message)
 }
 
 /// Returns the next step for the user, if there is an obvious one.

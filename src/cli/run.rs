@@ -7,7 +7,6 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::time::Duration;
 
-use axum::http::uri::PathAndQuery;
 use clap::error::{ContextKind, ContextValue};
 use portwarden_agent::run::{self, ContainerSource, Job, OnLeaseLost, Ready, RunError};
 use portwarden_client::Client;
@@ -16,6 +15,7 @@ use portwarden_machine::logging::{LogFormat, log_to_stderr};
 use portwarden_proto::v1::claim::Placement;
 use portwarden_proto::{HOLD_PROGRAM, PRIVATE_LABEL, v1};
 use portwarden_table::{InstanceName, limits};
+use tonic::codegen::http::uri::PathAndQuery;
 use tracing::info;
 
 use super::allocate::ClaimFlags;

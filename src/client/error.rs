@@ -1,6 +1,7 @@
 //! The errors of the client library, by what the caller can do about them, and the classification
 //! of failed attempts.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use portwarden_proto::{DOMAIN, Precondition, Reason};
@@ -87,6 +88,25 @@ impl ClientError {
             ClientError::Refused(refused) => Some(refused.status.code()),
             _ => None,
         }
+    }
+
+    /// Returns the status that a node would send for this error. A refusal keeps its own message.
+    ///
+    /// `repeat_with` tells the caller how to retry safely. It becomes a field of an unknown outcome.
+    pub fn to_status(&self, message: String, repeat_with: Option<&str>) -> Status {
+        let (code, reason) = match self {
+            ClientError::Refused(refused) => return refused.status.clone(),
+            ClientError::Endpoint { .. } => return Status::invalid_argument(message),
+            ClientError::OutcomeUnknown { .. } => (Code::Unknown, Reason::OutcomeUnknown),
+            ClientError::Unavailable { overloaded: true, .. } => {
+                (Code::ResourceExhausted, Reason::Overloaded)
+            }
+            ClientError::Unavailable { .. } => (Code::Unavailable, Reason::NotReady),
+        };
+        let repeat_with = repeat_with.filter(|_| reason == Reason::OutcomeUnknown);
+        let fields = HashMap::from_iter(repeat_with.map(|how| ("repeat_with".into(), how.into())));
+        let details = ErrorDetails::with_error_info(reason, DOMAIN, fields);
+        Status::with_error_details(code, message, details)
     }
 
     /// Returns true if the TLS settings of this client do not match those of a node. The same call

@@ -25,8 +25,6 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use crate::error::to_status;
-
 /// The methods that the pages need. The secret is good for no others, so it cannot create an access token, for example.
 const METHODS: &[MethodInfo] = &[
     methods::STATUS.info,
@@ -87,7 +85,7 @@ impl Gateway {
 }
 
 fn status_of(error: ClientError) -> Status {
-    to_status(&error.into())
+    error.to_status(error.to_string(), None)
 }
 
 /// Converts a response on another thread, because a page of a listing can have 2 MiB.
