@@ -354,14 +354,15 @@ impl WatchState {
         }
     }
 
-    /// Queues a batch for these watchers. Returns the ids of those that are too far behind.
+    /// Queues a batch for these watchers. Returns the ids of those that are too far behind. The batch itself does not
+    /// count as lag, because one large command would otherwise end the watches of all users.
     fn queue_batch(&self, to: &BTreeSet<u64>, batch: Batch) -> Vec<u64> {
         let events = events_of(&batch);
         let sent = EventBatch::new(batch);
         let mut slow = Vec::new();
         for id in to {
             let Some(watcher) = self.watchers.get(id) else { continue };
-            if watcher.waiting.events.fetch_add(events, Relaxed) + events > LAG_MAX_EVENTS {
+            if watcher.waiting.events.fetch_add(events, Relaxed) >= LAG_MAX_EVENTS {
                 watcher.waiting.cut_off.store(true, Relaxed);
                 slow.push(*id);
             } else {
@@ -672,6 +673,17 @@ mod tests {
         assert_eq!(received(&mut of_a), [[5, 6]]);
         assert_eq!(received(&mut of_b), [[4, 5]]);
         assert_eq!(received(&mut of_all_workers), [[4, 5, 6]]);
+    }
+
+    #[test]
+    fn one_large_batch_ends_no_watch() {
+        let hub = Hub::default();
+        let mut watcher = hub.subscribe(Revision(1), None).unwrap();
+        let last = LAG_MAX_EVENTS as u64 + 1;
+        (1..=last).for_each(|revision| change(&hub, "a", revision));
+        publish(&hub, last);
+        assert_eq!(received(&mut watcher), [Vec::from_iter(1..=last)]);
+        assert_eq!(hub.watchers(), 1);
     }
 
     #[test]
