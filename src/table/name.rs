@@ -179,11 +179,13 @@ pub type Labels = std::collections::BTreeMap<LabelKey, LabelValue>;
 /// An estimate of the memory for an item of a list, without its text. Limits depend on it, so it must be the same on all
 /// replicas, which `size_of` is not.
 pub(super) const ITEM_BYTES: usize = 48;
+/// The same for a label, which has two texts with reference counts, and a place in a B-tree.
+const LABEL_BYTES: usize = 128;
 
 /// An estimate of the memory for these labels.
 pub(super) fn label_bytes(labels: &Labels) -> usize {
     let text = labels.iter().map(|(key, value)| key.as_str().len() + value.as_str().len());
-    labels.len() * ITEM_BYTES + text.sum::<usize>()
+    labels.len() * LABEL_BYTES + text.sum::<usize>()
 }
 
 /// Shows a type as its number, also in debug output.

@@ -88,7 +88,8 @@ impl Batch {
             callers: mirrors.collect(),
         };
         let version = commands.iter().map(version_of).max().unwrap_or(VERSION);
-        let payload = encode_at_least(Kind::Entry, version, batch).into();
+        // The log counts the length of the payloads that it keeps in memory, so they must have no spare capacity.
+        let payload = encode_at_least(Kind::Entry, version, batch).into_boxed_slice().into();
         Batch(Arc::new(BatchParts { at, commands, callers, payload }))
     }
 
