@@ -261,6 +261,7 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
             ("foreign use", foreign_use()),
             ("discovery", discovery()),
             ("time", time()),
+            ("excluded workers, and reservations within a quota", exclusions_and_quota()),
         ],
         _ => Vec::new(),
     }
@@ -402,6 +403,24 @@ fn time() -> Vec<Command> {
         set_notice("ta", Token(LEASE + 2), "idle"),
         set_quota(None, Quota { max_time: Some(Millis(1000)), ..Quota::default() }),
         Command::StopIdle { request, idle, under: LEADER },
+    ]
+}
+
+fn exclusions_and_quota() -> Vec<Command> {
+    // The revision of the lease.
+    const LEASE: u64 = 132;
+    let blocked = |name: &str, index, port| {
+        let gpu = GpuChoice::Indexes([(index, GpuShare::Exclusive)].into());
+        submit(&[claim(name, "r1").specific(port).gpus(gpu)], waiting(LeaseId(LEASE)))
+    };
+    vec![
+        grant_lease(10_000),
+        register("r1", spec(&[("service", 44000, 44001)], &[24, 24])),
+        allocate(&[claim("ra", "any").select("@worker!=r1", Policy::Spread).specific(44000)]),
+        allocate(&[claim("ra", "r1").count(2)]),
+        set_quota(None, Quota { gpus: Some(64), ..Quota::default() }),
+        blocked("rb", 0, 44000),
+        blocked("rc", 1, 44001),
     ]
 }
 
