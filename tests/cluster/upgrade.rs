@@ -155,13 +155,15 @@ fn start_agent(cluster: &Cluster, program: &Path) -> Spawned {
     agent
 }
 
-/// Processes of one version that hold allocations during the whole test.
+/// Processes of one version that hold allocations, or wait for one, during the whole test.
 struct Holders {
     lease: String,
     /// Renews the lease. Its worker has no agent, so the cluster frees the ports as soon as the lease expires.
     keeper: Spawned,
     /// Runs a program on the worker with the agent.
     run: Spawned,
+    /// Waits in the queue for the port of `run`.
+    waiting: Spawned,
     held: [Value; 2],
 }
 
@@ -178,12 +180,20 @@ impl Holders {
         let server: Vec<_> = server.iter().map(String::as_str).collect();
         let run = start_cli(cluster, program, &[&run[..], &["--"], &server].concat());
         let held = [leased, served].map(|name| wait_until_bound(cluster, &name));
-        Holders { lease, keeper, run, held }
+        let (name, port) =
+            (format!("{version}-waiting"), held[1]["ports"][0]["number"].to_string());
+        let waiting = format!(
+            "run {name} --worker host --port {port} --lease-ttl {LEASE_TTL} --listens none --wait 1h -- true"
+        );
+        let waiting = start_cli(cluster, program, &waiting.split(' ').collect_vec());
+        waiting.wait_for_stderr("in the queue");
+        Holders { lease, keeper, run, waiting, held }
     }
 
     fn check(&mut self, cluster: &Cluster) {
         self.keeper.assert_running();
         self.run.assert_running();
+        self.waiting.assert_running();
         for before in &self.held {
             let name = before["name"].as_str().expect("a name");
             let now = get(cluster, name).unwrap_or_else(|| panic!("{name} was released"));
@@ -198,6 +208,8 @@ impl Holders {
     /// Ends the processes, and releases what they hold.
     fn end(mut self, cluster: &Cluster) {
         assert_eq!(self.run.terminate(), 128 + 15, "{}", self.run.stderr());
+        assert_eq!(self.waiting.ended(), 0, "{}", self.waiting.stderr());
+        assert!(!self.waiting.stderr().contains("lost its place"), "{}", self.waiting.stderr());
         assert_eq!(self.keeper.terminate(), 0, "{}", self.keeper.stderr());
         cluster.cli(&["lease", "revoke", &self.lease]).ok();
     }
