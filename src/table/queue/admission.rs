@@ -17,7 +17,7 @@ use crate::outcome::{Event, Outcome};
 use crate::refusal::Refusal;
 use crate::rules::access::may_change;
 use crate::rules::allocate::Grantee;
-use crate::rules::change::Change;
+use crate::rules::change::{Change, check_token};
 use crate::rules::release::Authority;
 use crate::time::check_time;
 
@@ -200,18 +200,12 @@ impl Change<'_> {
         time: Option<Millis>,
         priority: Option<i32>,
     ) -> Result<Outcome, Refusal> {
-        if old.token() != token {
-            return Err(Refusal::WrongToken {
-                name: name.clone(),
-                given: token,
-                held: old.token(),
-            });
-        }
+        check_token(name, old.token(), token)?;
         self.check_new_priority(&old.owner, priority)?;
         let gpu_time = time.filter(|_| old.wants_gpus());
         self.check_max_time(&old.owner, old.requested_by.as_deref(), gpu_time)?;
         let (time, priority) = (time.or(old.time), priority.unwrap_or(old.priority));
-        let new = Request { time, priority, ..old.behind_head() };
+        let mut new = Request { time, priority, ..old.behind_head() };
         if new.terms() == old.terms() {
             return Ok(Outcome::Waiting(old.clone()));
         }
@@ -220,7 +214,6 @@ impl Change<'_> {
         let [left, joined] =
             [from, to].map(|of| self.state.queue.head_of_line(of, &old.owner).cloned());
         self.leave_line(old, false);
-        let mut new = new;
         if joined.as_ref().is_none_or(|head| head.arrived > new.arrived) {
             new = left.iter().chain(&joined).fold(new, |new, head| new.not_before(head));
             // Otherwise an owner could park requests at a low priority, until they count as passed over.

@@ -76,7 +76,7 @@ impl Change<'_> {
         token: Token,
     ) -> Result<Outcome, Refusal> {
         let Some(held) = self.state.allocation(name) else { return Ok(Outcome::Stopping(None)) };
-        check_token(held, token)?;
+        check_token(name, held.token, token)?;
         if held.overdue {
             return Ok(Outcome::Stopping(Some(held.clone())));
         }

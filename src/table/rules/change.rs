@@ -96,7 +96,7 @@ impl Change<'_> {
             let departed = self.state.tombstone(name).cloned();
             return Err(Refusal::NoAllocation { name: name.clone(), departed });
         };
-        check_token(held, token)?;
+        check_token(name, held.token, token)?;
         Ok(held.clone())
     }
 
@@ -132,9 +132,10 @@ pub(crate) fn check_room(
     Ok(())
 }
 
-pub(crate) fn check_token(held: &Allocation, given: Token) -> Result<(), Refusal> {
-    if held.token == given {
+/// Refuses a token other than that of the allocation or the waiting request with this name.
+pub(crate) fn check_token(name: &InstanceName, held: Token, given: Token) -> Result<(), Refusal> {
+    if held == given {
         return Ok(());
     }
-    Err(Refusal::WrongToken { name: held.name().clone(), given, held: held.token })
+    Err(Refusal::WrongToken { name: name.clone(), given, held })
 }

@@ -87,20 +87,14 @@ impl Change<'_> {
         reason: &str,
     ) -> Result<Outcome, Refusal> {
         if let Some(request) = self.state.request(name).cloned() {
-            if request.token() != token {
-                return Err(Refusal::WrongToken {
-                    name: name.clone(),
-                    given: token,
-                    held: request.token(),
-                });
-            }
+            check_token(name, request.token(), token)?;
             self.dequeue(&request, Departure::Stopped { reason: reason.into() });
             return Ok(Outcome::Cancelled);
         }
         let Some(held) = self.state.allocation(name).cloned() else {
             return Ok(Outcome::Stopping(None));
         };
-        check_token(&held, token)?;
+        check_token(name, held.token, token)?;
         Ok(Outcome::Stopping(Some(self.ask_to_stop(&held, StopCause::Requested, reason))))
     }
 
@@ -168,7 +162,7 @@ impl Change<'_> {
             | Authority::HolderSawEnded { token, .. }
             | Authority::HolderMayRun(token) => {
                 let token = if planted::is(Bug::ReleaseIgnoresToken) { &held.token } else { token };
-                check_token(&held, *token)?;
+                check_token(name, held.token, *token)?;
                 ReleaseReason::ByHolder
             }
             Authority::Operator { reason } | Authority::OperatorSawEnded { reason } => {
