@@ -25,7 +25,7 @@ use crate::allocation::Allocation;
 use crate::claim::{Claim, Placement, Ports};
 use crate::levels::LEVEL_ACCOUNTS;
 use crate::name::Invalid;
-use crate::place::{Budget, place};
+use crate::place::place;
 use crate::ports::Source;
 use crate::refusal::Refusal;
 use crate::worker::{Worker, WorkerPhase};
@@ -48,9 +48,7 @@ impl Change<'_> {
 
         let mut draft = self.state.clone();
         draft.put_worker(opened_for(claim, &before, self.is_by_operator()));
-        let mut budget = Budget::default();
-        let fit = place(&draft, claim, &mut budget);
-        self.work += budget.work();
+        let fit = self.with_budget(|_, budget| place(&draft, claim, budget));
         let grant = fit?.take(&mut draft, claim);
         let is_exempt = self.is_by_operator()
             || to.terms.preemptible
