@@ -29,6 +29,16 @@ pub enum Failure {
     Call(#[from] CallError),
 }
 
+impl From<NotChanged> for Failure {
+    fn from(why: NotChanged) -> Self {
+        match why {
+            NotChanged::Call(error) => Failure::Call(error),
+            NotChanged::Refused(why) => Failure::Status(refusal(*why)),
+            why => Failure::Status(membership(&why)),
+        }
+    }
+}
+
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         match failure {

@@ -12,7 +12,6 @@ use portwarden_table::{CertificateRecord, Command, State, TokenHash, WorkerName}
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use super::cluster::not_changed;
 use super::freshness::Freshness;
 use super::method::{Encoded, Method, Read, Reply};
 use super::state::Services;
@@ -51,7 +50,7 @@ impl Applicant {
 fn not_certified(error: CertifyError) -> Failure {
     let why = error.to_string();
     Failure::Status(match error {
-        CertifyError::NotRecorded(error) => return not_changed(error),
+        CertifyError::NotRecorded(error) => return error.into(),
         CertifyError::NoKey(_) | CertifyError::NoRecords => errors::not_ready(&why),
         CertifyError::NoToken => Status::permission_denied(why),
         CertifyError::Refused(_) => Status::invalid_argument(why),
@@ -116,8 +115,8 @@ impl Method for Revoke {
 
     async fn run(services: &Services, name: &Arc<str>, context: &Context) -> Reply<Self> {
         let (node, caller) = (services.node(), context.caller.principal());
-        let revoked = node.revoke_certificates(name.clone(), caller, context.deadline).await;
-        Ok(Encoded::new(&v1::RevokeCertificatesResponse { revoked: revoked.map_err(not_changed)? }))
+        let revoked = node.revoke_certificates(name.clone(), caller, context.deadline).await?;
+        Ok(Encoded::new(&v1::RevokeCertificatesResponse { revoked }))
     }
 }
 

@@ -7,8 +7,8 @@ use std::future::ready;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use portwarden_proto::{methods, v1};
-use portwarden_server::leader::membership::{MemberChange, NotChanged};
-use portwarden_server::{Deadline, Node};
+use portwarden_server::Deadline;
+use portwarden_server::leader::membership::MemberChange;
 use portwarden_table::{Invalid, Millis, WorkerName};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -18,7 +18,7 @@ use crate::address::check_host_port;
 use crate::api::{Api, Context};
 use crate::authentication::Authenticated;
 use crate::call::Call;
-use crate::errors::{self, Failure};
+use crate::errors;
 
 /// Returns the state of the cluster as this node sees it.
 pub(crate) struct Status;
@@ -101,7 +101,7 @@ macro_rules! member_change {
                 change: &MemberChange,
                 context: &Context,
             ) -> Reply<Self> {
-                self::change(services.node(), change.clone(), context.deadline).await?;
+                services.node().change_members(change.clone(), context.deadline).await?;
                 Ok(members(services.node().status(context.deadline).await))
             }
         }
@@ -157,11 +157,10 @@ impl Method for RemoveMember {
     ) -> Reply<Self> {
         let (node, caller, deadline) =
             (services.node(), context.caller.principal(), context.deadline);
-        let done = match removed {
-            Removed::Member(id) => node.remove_member(*id, *force, caller, deadline).await,
-            Removed::Machine(name) => node.remove_machine(name, *force, caller, deadline).await,
-        };
-        done.map_err(not_changed)?;
+        match removed {
+            Removed::Member(id) => node.remove_member(*id, *force, caller, deadline).await?,
+            Removed::Machine(name) => node.remove_machine(name, *force, caller, deadline).await?,
+        }
         Ok(members(node.status(deadline).await))
     }
 }
@@ -182,8 +181,8 @@ impl Method for SetFeatureLevel {
     }
 
     async fn run(services: &Services, level: &u32, context: &Context) -> Reply<Self> {
-        change(services.node(), MemberChange::FeatureLevel { level: *level }, context.deadline)
-            .await?;
+        let change = MemberChange::FeatureLevel { level: *level };
+        services.node().change_members(change, context.deadline).await?;
         Ok(Encoded::new(&v1::SetFeatureLevelResponse { feature_level: *level }))
     }
 }
@@ -202,7 +201,7 @@ impl Method for SetSizing {
     }
 
     async fn run(services: &Services, asked: &MemberChange, context: &Context) -> Reply<Self> {
-        change(services.node(), asked.clone(), context.deadline).await?;
+        services.node().change_members(asked.clone(), context.deadline).await?;
         Ok(Encoded::new(&services.node().membership().sizing.unwrap_or_default()))
     }
 }
@@ -210,18 +209,6 @@ impl Method for SetSizing {
 fn address(field: &str, text: &str) -> Result<String, tonic::Status> {
     check_host_port(field, text).map_err(errors::invalid)?;
     Ok(text.into())
-}
-
-async fn change(node: &Node, requested: MemberChange, deadline: Deadline) -> Result<(), Failure> {
-    node.change_members(requested, deadline).await.map_err(not_changed)
-}
-
-pub(crate) fn not_changed(why: NotChanged) -> Failure {
-    match why {
-        NotChanged::Call(error) => Failure::Call(error),
-        NotChanged::Refused(why) => Failure::Status(errors::refusal(*why)),
-        why => Failure::Status(errors::membership(&why)),
-    }
 }
 
 fn members(status: v1::StatusResponse) -> Encoded<v1::ListMembersResponse> {
