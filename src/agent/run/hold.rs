@@ -28,6 +28,7 @@ use super::error::RunError;
 use super::job::OnLeaseLost;
 use super::monitor::{Monitor, stop_reason};
 use super::ports::{port_numbers, probe_ports};
+use crate::host::{boot_clock, wall_clock_ms};
 use crate::loopback;
 use crate::warning::RepeatedWarning;
 
@@ -49,6 +50,37 @@ struct Margin {
 /// suspension.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
+/// An allocation on a lease that this process renews.
+pub struct Grant {
+    pub(super) keeper: Keeper,
+    pub(super) lease: Holding,
+    /// When the ports were requested, by the keeper's clock.
+    pub(super) requested_at: Duration,
+    pub(super) held: v1::Allocation,
+    /// Whether the worker has an agent.
+    pub(super) has_agent: bool,
+}
+
+impl Grant {
+    /// Takes over an allocation that another process has requested, such as the scheduler of `portwarden submit`. The
+    /// request names the version, so only one process succeeds. `has_agent` is the result of `check_host`.
+    pub async fn take_over(
+        client: &Client,
+        held: &v1::Allocation,
+        has_agent: bool,
+        lease_ttl: Duration,
+    ) -> Result<Grant, RunError> {
+        let keeper = Keeper::start_with(client.clone(), boot_clock());
+        let lease = keeper.grant(lease_ttl).await?;
+        let attached = client.attach(&held.name, held.token, held.version, lease.id()).await?;
+        // The confirm deadline counts from the grant, and two machines share no other clock.
+        let age = Duration::from_millis(wall_clock_ms().saturating_sub(held.granted_at_ms));
+        let requested_at = keeper.now().saturating_sub(age);
+        let held = attached.allocation.unwrap_or_default();
+        Ok(Grant { keeper, lease, requested_at, held, has_agent })
+    }
+}
+
 /// An allocation, the lease that it is on, and the deadlines that follow from both.
 pub struct Hold {
     client: Client,
@@ -68,14 +100,8 @@ pub struct Hold {
 }
 
 impl Hold {
-    pub fn new(
-        client: Client,
-        keeper: Keeper,
-        lease: Holding,
-        on_lease_lost: OnLeaseLost,
-        requested_at: Duration,
-        held: v1::Allocation,
-    ) -> Self {
+    pub fn new(client: Client, grant: Grant, on_lease_lost: OnLeaseLost) -> Self {
+        let Grant { keeper, lease, requested_at, held, .. } = grant;
         let deadlines = Deadlines::default();
         deadlines.observe(&held);
         Hold {
@@ -398,7 +424,8 @@ mod tests {
         held: v1::Allocation,
     ) -> Hold {
         let requested_at = keeper.now();
-        Hold::new(client.clone(), keeper, lease, OnLeaseLost::Keep, requested_at, held)
+        let grant = Grant { keeper, lease, requested_at, held, has_agent: true };
+        Hold::new(client.clone(), grant, OnLeaseLost::Keep)
     }
 
     /// A cluster that was restored from a backup has other tokens.

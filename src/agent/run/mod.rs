@@ -61,12 +61,12 @@ use tracing::{info, warn};
 pub use self::container::ContainerSource;
 pub(crate) use self::deadlines::graces;
 pub use self::error::RunError;
+pub use self::hold::Grant;
 use self::hold::Hold;
 pub use self::job::{Job, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 pub(crate) use self::predecessor::{requester_handle, supervisor_handle};
 pub use self::program::{check as check_command, check_executable, names_cidfile, summary};
-pub use self::reserve::Grant;
-use self::reserve::{Reserved, reserve};
+use self::reserve::reserve;
 pub use self::reuse::find_hold;
 use self::supervisor::Supervisor;
 use self::waiting::Pending;
@@ -156,7 +156,7 @@ async fn run_job(
     if reserved.is_err() {
         pending.leave(&impatient).await;
     }
-    run_granted(client, host, job, signals, Grant { keeper, reserved: reserved? }).await
+    run_granted(client, host, job, signals, reserved?).await
 }
 
 async fn run_granted(
@@ -164,17 +164,16 @@ async fn run_granted(
     host: Arc<dyn Host>,
     job: &Job,
     signals: &mut Signals,
-    Grant { keeper, reserved }: Grant,
+    grant: Grant,
 ) -> Result<Ended, RunError> {
-    let Reserved { lease, requested_at, held, has_agent } = reserved;
-    let id = lease.id();
+    let (held, has_agent) = (&grant.held, grant.has_agent);
     let default = if has_agent { OnLeaseLost::Keep } else { OnLeaseLost::Stop };
     let on_lease_lost = job.on_lease_lost.unwrap_or(default);
     info!(
         name = held.name,
         worker = held.worker,
         token = held.token,
-        lease = id,
+        lease = grant.lease.id(),
         ?on_lease_lost,
         "allocated ports and GPUs"
     );
@@ -184,7 +183,7 @@ async fn run_granted(
     }
     let may_see_foreign_use = has_agent && !held.gpus.is_empty();
     let foreign_use = foreign::warn_of_processes(client.clone(), held.clone());
-    let mut hold = Hold::new(client, keeper, lease, on_lease_lost, requested_at, held);
+    let mut hold = Hold::new(client, grant, on_lease_lost);
     let mut supervisor = Supervisor::new(host, job, signals, &hold);
     let warning = hold.deadlines.clone().warn_before_end(hold.held.name.clone());
     let ended = tokio::select! {

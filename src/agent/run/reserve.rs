@@ -17,55 +17,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_client::{Client, ClientError, Holding, Keeper};
+use portwarden_client::{Client, ClientError, Keeper};
 use portwarden_proto::{Precondition, Reason, v1};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 use tracing::{info, warn};
 
+use super::hold::{self, Grant};
 use super::predecessor::{self, Predecessor, find_remains};
 use super::waiting::{self, Pending};
-use super::{Job, RunError, check_host, hold, reuse};
-use crate::host::{Host, boot_clock, wall_clock_ms};
+use super::{Job, RunError, check_host, reuse};
+use crate::host::Host;
 
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
-
-/// A successful allocation.
-pub struct Reserved {
-    pub lease: Holding,
-    /// When the ports were requested, by the keeper's clock.
-    pub requested_at: Duration,
-    pub held: v1::Allocation,
-    /// Whether the worker has an agent.
-    pub has_agent: bool,
-}
-
-/// An allocation on a lease that this process renews.
-pub struct Grant {
-    pub(super) keeper: Keeper,
-    pub(super) reserved: Reserved,
-}
-
-impl Grant {
-    /// Takes over an allocation that another process has requested, such as the scheduler of `portwarden submit`. The
-    /// request names the version, so only one process succeeds. `has_agent` is the result of [`check_host`].
-    pub async fn take_over(
-        client: &Client,
-        held: &v1::Allocation,
-        has_agent: bool,
-        lease_ttl: Duration,
-    ) -> Result<Grant, RunError> {
-        let keeper = Keeper::start_with(client.clone(), boot_clock());
-        let lease = keeper.grant(lease_ttl).await?;
-        let attached = client.attach(&held.name, held.token, held.version, lease.id()).await?;
-        // The confirm deadline counts from the grant, and two machines share no other clock.
-        let age = Duration::from_millis(wall_clock_ms().saturating_sub(held.granted_at_ms));
-        let requested_at = keeper.now().saturating_sub(age);
-        let held = attached.allocation.unwrap_or_default();
-        Ok(Grant { keeper, reserved: Reserved { lease, requested_at, held, has_agent } })
-    }
-}
 
 /// The reaction to a refusal.
 enum AfterRefusal {
@@ -87,13 +52,13 @@ pub async fn reserve(
     keeper: &Keeper,
     job: &Job,
     pending: &mut Pending,
-) -> Result<Reserved, RunError> {
+) -> Result<Grant, RunError> {
     let mut began = Instant::now();
     let deadline = job.wait.map(|wait| began + wait);
     let mut last_warning = String::new();
     loop {
         let refused = match attempt(client, &**host, keeper, job, pending, deadline).await {
-            Ok(reserved) => return Ok(reserved),
+            Ok(grant) => return Ok(grant),
             Err(refused) => refused,
         };
         // If the outcome is unknown, the allocation may still exist. The next attempt then finds it under its name.
@@ -109,7 +74,8 @@ pub async fn reserve(
             AfterRefusal::Entered(held) => {
                 let has_agent = check_host(client, &**host, &held.worker).await?;
                 let lease = keeper.grant(job.lease_ttl).await?;
-                return Ok(Reserved { lease, requested_at: keeper.now(), held: *held, has_agent });
+                let (keeper, requested_at) = (keeper.clone(), keeper.now());
+                return Ok(Grant { keeper, lease, requested_at, held: *held, has_agent });
             }
             AfterRefusal::GiveUp(error) => return Err(error),
             AfterRefusal::Wait(error) => error,
@@ -136,7 +102,7 @@ async fn attempt(
     job: &Job,
     pending: &mut Pending,
     deadline: Option<Instant>,
-) -> Result<Reserved, RunError> {
+) -> Result<Grant, RunError> {
     let check_named_worker = async {
         match &job.claim.placement {
             Some(v1::claim::Placement::Worker(worker)) => {
@@ -161,7 +127,7 @@ async fn attempt(
         None => check_host(client, host, &held.worker).await,
     };
     match has_agent {
-        Ok(has_agent) => Ok(Reserved { lease, requested_at, held, has_agent }),
+        Ok(has_agent) => Ok(Grant { keeper: keeper.clone(), lease, requested_at, held, has_agent }),
         Err(error) => {
             hold::release_with_lease(client, &lease, &held, None).await;
             Err(error)
