@@ -103,21 +103,6 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
     ended
 }
 
-/// Like [`run`], in an allocation that exists already. It starts the program again only after a port conflict, and returns
-/// also after Ctrl-C.
-pub async fn run_in(
-    client: Client,
-    host: Arc<dyn Host>,
-    job: &Job,
-    signals: &mut Signals,
-    grant: Grant,
-) -> Result<u8, RunError> {
-    match run_granted(client, host, job, signals, grant).await? {
-        Ended::Exited(code) => Ok(code),
-        Ended::Requeue(why) => Err(RunError::Preempted(why)),
-    }
-}
-
 /// The environment variables for the programs that a user starts in a hold. They lack the token, by which `run` and the
 /// agent recognise the processes of a supervised program.
 pub async fn variables_of_hold(client: &Client, held: &v1::Allocation) -> Vec<(String, String)> {
@@ -133,9 +118,10 @@ pub async fn variables_of_hold(client: &Client, held: &v1::Allocation) -> Vec<(S
 }
 
 /// The end of one allocation of a job.
-enum Ended {
+pub enum Ended {
     Exited(u8),
-    /// The program was preempted, and all its processes have ended. The text has the details.
+    /// The program was preempted, all its processes have ended, and it should wait again ([`Job::requeue`]). The text
+    /// has the details.
     Requeue(String),
 }
 
@@ -156,10 +142,12 @@ async fn run_job(
     if reserved.is_err() {
         pending.leave(&impatient).await;
     }
-    run_granted(client, host, job, signals, reserved?).await
+    run_in(client, host, job, signals, reserved?).await
 }
 
-async fn run_granted(
+/// Like [`run`], in an allocation that exists already. It starts the program again only after a port conflict, and returns
+/// also after Ctrl-C.
+pub async fn run_in(
     client: Client,
     host: Arc<dyn Host>,
     job: &Job,
