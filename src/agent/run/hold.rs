@@ -316,19 +316,29 @@ impl Hold {
     /// Releases the allocation and its lease. The caller ensures that the program has ended. Returns the stop mark that
     /// the allocation had at its end.
     ///
+    /// If the release fails, the cluster reclaims the allocation later: when the lease has expired and, on a worker with
+    /// an agent, the agent has seen that the program is gone.
+    ///
     /// If an enforcing agent objects, only the lease ends. The allocation then lingers, as after a killed `run`.
     pub async fn release(self, exit_code: Option<u8>) -> Option<RunError> {
         let Hold { client, lease, held, .. } = &self;
         let last = match portwarden_enforce::client::finish(held).await {
-            Ok(()) => release_with_lease(client, lease, held, exit_code).await?,
+            Ok(()) => {
+                let released = release_allocation(client, held, exit_code).await;
+                let failed = "cannot release the allocation; the cluster reclaims it after the lease has expired";
+                let last = released
+                    .inspect_err(|error| warn!(name = held.name, %error, "{failed}"))
+                    .ok()?;
+                debug!(name = held.name, "released the allocation");
+                last
+            }
             Err(why) => {
                 warn!("{why}; {} keeps its GPUs until the agent sees them unused", held.name);
-                let found = find_again(client, held).await;
-                revoke(client, lease.id()).await;
-                found.ok()??
+                find_again(client, held).await.ok().flatten()
             }
         };
-        stop_reason(&last, &last)
+        revoke(client, lease.id()).await;
+        last.and_then(|last| stop_reason(&last, &last))
     }
 }
 
@@ -360,30 +370,6 @@ pub async fn release_allocation(
         released = release(found.token).await;
     }
     released.map(|response| response.allocation)
-}
-
-/// Releases an allocation and revokes its lease. If the release fails, the cluster reclaims the allocation later:
-/// when the lease has expired and, on a worker with an agent, the agent has seen that the program is gone.
-pub async fn release_with_lease(
-    client: &Client,
-    lease: &Holding,
-    held: &v1::Allocation,
-    exit_code: Option<u8>,
-) -> Option<v1::Allocation> {
-    let last = match release_allocation(client, held, exit_code).await {
-        Ok(last) => last,
-        Err(error) => {
-            warn!(
-                name = held.name,
-                %error,
-                "cannot release the allocation; the cluster reclaims it after the lease has expired"
-            );
-            return None;
-        }
-    };
-    debug!(name = held.name, "released the allocation");
-    revoke(client, lease.id()).await;
-    last
 }
 
 pub async fn revoke(client: &Client, lease: u64) {

@@ -17,7 +17,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use portwarden_client::{Client, ClientError, Keeper};
+use portwarden_client::{Client, ClientError, Holding, Keeper};
 use portwarden_proto::{Precondition, Reason, v1};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
@@ -94,7 +94,7 @@ pub async fn reserve(
     }
 }
 
-/// Tries once to allocate on a new lease.
+/// Tries once to allocate on a new lease. After an error, the caller must call [`Pending::leave`].
 async fn attempt(
     client: &Client,
     host: &dyn Host,
@@ -112,9 +112,7 @@ async fn attempt(
         }
     };
     let (has_agent, lease) = tokio::join!(check_named_worker, keeper.grant(job.lease_ttl));
-    if let (Err(_), Ok(lease)) = (&has_agent, &lease) {
-        hold::revoke(client, lease.id()).await;
-    }
+    pending.lease = lease.as_ref().ok().map(Holding::id);
     let (has_agent, mut lease) = (has_agent?, lease?);
     let known_revision = client.known_revision().await?;
     let uid = predecessor::uid(client.new_uid(), job.contained.is_some());
@@ -129,7 +127,8 @@ async fn attempt(
     match has_agent {
         Ok(has_agent) => Ok(Grant { keeper: keeper.clone(), lease, requested_at, held, has_agent }),
         Err(error) => {
-            hold::release_with_lease(client, &lease, &held, None).await;
+            // If this fails, the allocation ends after its lease.
+            let _ = hold::release_allocation(client, &held, None).await;
             Err(error)
         }
     }

@@ -46,7 +46,8 @@ impl PlaceReport {
 /// after a signal.
 #[derive(Default)]
 pub struct Pending {
-    lease: Option<u64>,
+    /// The lease that [`Pending::leave`] revokes.
+    pub lease: Option<u64>,
     waiter: Option<Waiter>,
 }
 
@@ -61,7 +62,6 @@ impl Pending {
         lease: &mut Holding,
         deadline: Option<Instant>,
     ) -> Result<(v1::Allocation, Duration), RunError> {
-        self.lease = Some(lease.id());
         let first = |granted: Vec<v1::Allocation>| granted.into_iter().next().unwrap_or_default();
         if request.wait_lease == 0 {
             let requested_at = keeper.now();
