@@ -234,12 +234,7 @@ async fn release(hold: Hold, exit_code: Option<u8>, signals: &mut Signals) -> Op
 pub async fn check_host(client: &Client, host: &dyn Host, worker: &str) -> Result<bool, RunError> {
     let record = client.worker_get(worker, None).await?.worker.unwrap_or_default();
     let Some(there) = record.spec.unwrap_or_default().identity else { return Ok(false) };
-    let here = host.identity()?;
-    let booted = there.is_same_machine(&here) && there.boot_id != here.boot_id;
-    compare_identities(worker, &there, &here).map_err(match booted {
-        true => RunError::AgentBehind,
-        false => RunError::Elsewhere,
-    })?;
+    compare_identities(worker, &there, &host.identity()?)?;
     Ok(true)
 }
 
@@ -248,12 +243,12 @@ fn compare_identities(
     worker: &str,
     there: &v1::Identity,
     here: &v1::Identity,
-) -> Result<(), String> {
+) -> Result<(), RunError> {
     if there.is_same_machine(here) && there.boot_id != here.boot_id {
-        return Err(format!(
+        return Err(RunError::AgentBehind(format!(
             "the agent of worker {worker} has not registered this boot yet; the cluster would \
              reclaim an allocation that was made before that"
-        ));
+        )));
     }
     if !there.is_same_namespace(here) {
         let place = if there.is_same_machine(here) {
@@ -261,10 +256,10 @@ fn compare_identities(
         } else {
             "on another machine"
         };
-        return Err(format!(
+        return Err(RunError::Elsewhere(format!(
             "worker {worker} is {place}: its agent does not see what runs here, and a port that is free here may be \
              in use there"
-        ));
+        )));
     }
     Ok(())
 }
@@ -282,13 +277,13 @@ mod tests {
             cookie: 0,
         };
         let here = identity("m", "b", 1);
-        assert_eq!(compare_identities("w", &here, &here), Ok(()));
+        compare_identities("w", &here, &here).unwrap();
         for (there, says) in [
             (identity("m", "b", 2), "in another network namespace"),
             (identity("other", "b2", 1), "on another machine"),
             (identity("m", "b1", 1), "not registered this boot"),
         ] {
-            let error = compare_identities("w", &there, &here).unwrap_err();
+            let error = compare_identities("w", &there, &here).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
     }
