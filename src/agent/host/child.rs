@@ -19,6 +19,7 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::sys::signal::{SIGCHLD, SigSet};
 use portwarden_enforce::client::Call;
 use portwarden_proto::v1;
 use portwarden_proto::v1::liveness::Handle;
@@ -79,7 +80,8 @@ pub struct Child {
 
 /// Starts a program. The caller must be in a tokio runtime.
 pub fn start(program: Program) -> io::Result<Child> {
-    signals::unblock(Signal::CHILD);
+    // A process inherits the signals that its parent has blocked.
+    SigSet::from(SIGCHLD).thread_unblock()?;
     let child_signals = unix::signal(SignalKind::child())?;
     set_child_subreaper(Some(getpid()))?;
     let has_siblings = has_children();

@@ -8,11 +8,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// Time since the boot, including suspensions: a lease also expires while the machine sleeps.
 pub fn boot_clock() -> Clock {
-    Arc::new(|| {
-        let now = clock_gettime(ClockId::Boottime);
-        let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
-        Duration::new(seconds, u32::try_from(now.tv_nsec).unwrap_or(0))
-    })
+    Arc::new(|| Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default())
 }
 
 /// The current Unix time in milliseconds. It is displayed, and decides when new certificates and access tokens expire.

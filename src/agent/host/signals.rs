@@ -139,14 +139,3 @@ pub fn raise_with_default_action(signal: Signal) {
         }
     }
 }
-
-/// Unblocks a signal in this thread. A process inherits the signals that its parent has blocked.
-pub fn unblock(signal: Signal) {
-    // SAFETY: `sigemptyset` initializes the set.
-    unsafe {
-        let mut set = MaybeUninit::uninit();
-        libc::sigemptyset(set.as_mut_ptr());
-        libc::sigaddset(set.as_mut_ptr(), signal.as_raw());
-        libc::pthread_sigmask(libc::SIG_UNBLOCK, set.as_ptr(), std::ptr::null_mut());
-    }
-}
