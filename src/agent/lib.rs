@@ -356,7 +356,8 @@ impl Agent {
         drift::log_changes(&self.drift, &report.drift);
         self.drift.clone_from(&report.drift);
         let timeout = REPORT_TIMEOUT_MAX.min(self.interval.max(Duration::from_secs(2)));
-        match self.client.with_timeout(timeout).worker_report(report).await {
+        let client = self.client.with_timeout(timeout);
+        match client.worker_report(report).await {
             Ok(v1::ReportResponse { ignored, lost_after_ms, inquiries, .. }) => {
                 self.inquiries = inquiries;
                 match ignored.as_str() {
@@ -377,8 +378,8 @@ impl Agent {
                 // The next sample continues after a timeout.
                 let _ = tokio::time::timeout(loopback::RECORD_TIMEOUT, record_all).await;
                 if let Some(look) = &seen.gpus {
-                    self.follow_gpus(view, look, timeout).await;
-                    self.follow_links(view, look, timeout).await;
+                    self.follow_gpus(&client, view, look).await;
+                    self.follow_links(&client, view, look).await;
                 }
                 Ok(())
             }
@@ -442,10 +443,8 @@ impl Agent {
 
     /// Writes the links that the driver shows to the worker's record, if the driver's links have changed or the record
     /// has none. So links that an operator has declared stay as long as the driver's do not change.
-    async fn follow_links(&mut self, view: &WorkerView, look: &Look, timeout: Duration) {
-        let Some(record) = view.spec() else {
-            return;
-        };
+    async fn follow_links(&mut self, client: &Client, view: &WorkerView, look: &Look) {
+        let Some(record) = view.spec() else { return };
         let Some(links) = gpu_record::links(&record.gpus, look) else { return };
         let is_declared = self.options.fields.iter().any(|field| field == register::GPU_LINKS);
         let is_due = links != self.recorded_links || record.gpu_links.is_empty();
@@ -454,7 +453,6 @@ impl Agent {
         }
         if links != record.gpu_links {
             let spec = v1::WorkerSpec { gpu_links: links.clone(), ..v1::WorkerSpec::default() };
-            let client = self.client.with_timeout(timeout);
             let fields = vec![register::GPU_LINKS.into()];
             if let Err(error) = client.worker_update(&self.worker, spec, fields).await {
                 let why = format!(
@@ -469,7 +467,7 @@ impl Agent {
 
     /// Updates the GPUs in the worker's record to those that the driver shows, unless the agent's flags list the
     /// GPUs.
-    async fn follow_gpus(&mut self, view: &WorkerView, look: &Look, timeout: Duration) {
+    async fn follow_gpus(&mut self, client: &Client, view: &WorkerView, look: &Look) {
         let Some(record) = view.spec().filter(|_| !self.lists_gpus()) else { return };
         // The record's own count of GPU holders is only as recent as the record's last change.
         let held = view.allocations.values().flat_map(|held| &held.gpus).map(|gpu| gpu.index);
@@ -479,7 +477,6 @@ impl Agent {
         let shown = gpus.iter().map(|gpu| format!("{}={}", gpu.index, gpu.uuid));
         let shown = shown.collect::<Vec<_>>().join(", ");
         let spec = v1::WorkerSpec { gpus, ..v1::WorkerSpec::default() };
-        let client = self.client.with_timeout(timeout);
         match client.worker_update(&self.worker, spec, vec![register::GPUS.into()]).await {
             Ok(_) => {
                 info!(worker = self.worker, gpus = shown, "updated the GPUs to match the driver");
