@@ -173,14 +173,9 @@ pub(super) fn describe(error: &anyhow::Error, verbose: bool) -> String {
 /// Returns an error as JSON: `{"code", "message", "details"}`. If the outcome is unknown, `repeat_with` in the metadata
 /// of the `ErrorInfo` has the flags with which the command can be retried safely.
 pub(super) fn to_json(error: &anyhow::Error) -> Value {
-    error_json(&to_status(error))
-}
-
-/// Returns an error as the status that a node would send.
-fn to_status(error: &anyhow::Error) -> Status {
     let message = format!("{error:#}");
     if let Some((call, repeat_with)) = failed_call(error) {
-        return call.to_status(message, repeat_with);
+        return error_json(&call.to_status(message, repeat_with));
     }
     let code = match exit_code(error) {
         USAGE => Code::InvalidArgument,
@@ -190,7 +185,7 @@ fn to_status(error: &anyhow::Error) -> Status {
         UNAVAILABLE => Code::DeadlineExceeded,
         _ => Code::Internal,
     };
-    Status::new(code, message)
+    error_json(&Status::new(code, message))
 }
 
 /// Returns the next step for the user, if there is an obvious one.

@@ -9,7 +9,6 @@
 //! just been killed, and that grant would otherwise stay until its confirm deadline.
 
 use std::io;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use portwarden_proto::v1;
@@ -99,13 +98,10 @@ pub enum Predecessor {
 pub async fn find_remains(held: v1::Allocation, host: &Arc<dyn Host>) -> Predecessor {
     let host = host.clone();
     let looked = spawn_blocking(move || remains_of(&held, &*host)).await;
-    match looked.map_err(std::io::Error::other).flatten() {
-        Ok(left) => left,
-        Err(error) => {
-            debug!(%error, "cannot determine whether the holder has ended");
-            Predecessor::Unknown
-        }
-    }
+    looked.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
+        debug!(%error, "cannot determine whether the holder has ended");
+        Predecessor::Unknown
+    })
 }
 
 /// The blocking part of [`find_remains`], which reads `/proc`.
@@ -123,8 +119,7 @@ fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor>
     let liveness = held.liveness.iter().filter(|liveness| liveness.boot_id == this.boot_id);
     let handle = liveness.filter_map(|liveness| liveness.handle.clone());
     let handles: Vec<_> = supervisor.map(Handle::Process).into_iter().chain(handle).collect();
-    let ports: Vec<RangeInclusive<u16>> =
-        port_numbers(held).into_iter().map(|port| port..=port).collect();
+    let ports = port_numbers(held).into_iter().map(|port| port..=port).collect();
     let mut seen = host.look(&SampleRequest { ports, handles: handles.clone() })?;
     if let Some(named) = supervisor
         && seen.processes.select([&named.pid]).any(|process| process.is(&named) && !process.dead)
