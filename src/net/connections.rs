@@ -51,7 +51,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use tracing::{debug, warn};
 
 use super::budget::{ConnectionBudget, NodeBudget};
-use super::handshakes::{Accepted, HANDSHAKES_MAX, Handshakes, source_of};
+use super::handshakes::{HANDSHAKES_MAX, Handshakes, source_of};
 use super::pool::{Slot, SlotPool};
 use super::relay::{ByteStream, serve_tunnels};
 use super::tls::{ServerTls, Socket, id_of};
@@ -272,7 +272,7 @@ impl Limits {
     /// Performs the TLS handshake, if the listener uses TLS.
     async fn secure(&self, tcp: TcpStream) -> io::Result<(Socket, Caller)> {
         let Some(tls) = &self.tls else { return Ok((Socket::Left(tcp), Caller::Unchecked)) };
-        let Accepted { socket, principal } = self.handshakes.perform(tls, tcp).await?;
+        let (socket, principal) = self.handshakes.perform(tls, tcp).await?;
         if self.kind == Kind::Peer && !principal.as_ref().is_some_and(is_node) {
             return Err(io::Error::other("the caller has no certificate of a node"));
         }

@@ -39,12 +39,9 @@ const EVICTION_DELAY: Duration = Duration::from_millis(250);
 /// The first byte of every TLS connection: the type of a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// A connection after its handshake.
-pub struct Accepted {
-    pub socket: Socket,
-    /// The identity in the certificate of the client, or the Unix user for whom the client relays the connection.
-    pub principal: Option<Principal>,
-}
+/// A connection after its handshake, with the identity in the certificate of the client, or the Unix user for whom the
+/// client relays the connection.
+type Accepted = (Socket, Option<Principal>);
 
 /// The slots for handshakes on one listener.
 pub struct Handshakes {
@@ -166,11 +163,11 @@ impl Handshakes {
 
 async fn accept(tls: &ServerTls, tcp: TcpStream, first_byte: u8) -> io::Result<Accepted> {
     if tls.is_optional && first_byte != TLS_HANDSHAKE {
-        return Ok(Accepted { socket: Socket::Left(tcp), principal: None });
+        return Ok((Socket::Left(tcp), None));
     }
     let (mut stream, principal) = tls.accept(tcp).await?;
     let user = read_user(&mut stream, principal.as_ref()).await?;
-    Ok(Accepted { socket: Socket::Right(Box::new(stream.into())), principal: user.or(principal) })
+    Ok((Socket::Right(Box::new(stream.into())), user.or(principal)))
 }
 
 fn overtaken() -> io::Error {
