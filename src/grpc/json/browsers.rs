@@ -73,11 +73,9 @@ pub fn check_host<B>(
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
     // A node that listens on all addresses of its machine accepts each of them.
     let own = connection.and_then(|connection| connection.tcp.local_addr());
+    let own = own.map(|own| own.ip().to_canonical());
     let is_own = host.eq_ignore_ascii_case("localhost")
-        || address.is_some_and(|address| address.is_loopback())
-        || address.is_some_and(|address| {
-            own.is_some_and(|own| own.ip().to_canonical() == address.to_canonical())
-        })
+        || address.is_some_and(|ip| ip.is_loopback() || Some(ip.to_canonical()) == own)
         || names.iter().any(|own| own.eq_ignore_ascii_case(host));
     match is_own {
         true => Ok(()),
