@@ -74,10 +74,8 @@ impl TableStats {
         let mut stats = TableStats { revision, idle, ..TableStats::default() };
         stats.load.waiting = state.queue_len() as u64;
         for worker in state.workers_after(None) {
-            if let Some(at) = WorkerPhase::ALL.iter().position(|phase| *phase == worker.phase) {
-                stats.workers[at] += 1;
-                stats.examples[at].get_or_insert_with(|| worker.name.clone());
-            }
+            stats.workers[worker.phase as usize] += 1;
+            stats.examples[worker.phase as usize].get_or_insert_with(|| worker.name.clone());
             for pool in &worker.pools {
                 stats.free += u64::from(pool.free_count());
                 stats.held += u64::from(pool.held_count());
@@ -130,9 +128,8 @@ impl TableStats {
     /// Describes everything that an operator should check.
     pub fn problems(&self) -> Vec<String> {
         let of_phase = |phase: WorkerPhase, what: &str| {
-            let at = WorkerPhase::ALL.iter().position(|other| *other == phase)?;
-            let example = self.examples[at].as_ref()?;
-            Some(match self.workers[at] {
+            let example = self.examples[phase as usize].as_ref()?;
+            Some(match self.workers[phase as usize] {
                 1 => format!("worker {example} is {}: {what}", phase.name()),
                 count => {
                     format!("{count} workers are {}, for example {example}: {what}", phase.name())
