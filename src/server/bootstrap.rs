@@ -18,6 +18,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use portwarden_proto::peer;
 use portwarden_raft::{JoinError, Member, NodeId, PeerNetwork, Raft};
 use portwarden_storage::Proposal;
@@ -291,9 +292,5 @@ pub(super) fn listed(members: &BTreeMap<NodeId, String>) -> Vec<peer::InitialMem
 }
 
 fn shown(members: &[peer::InitialMember]) -> String {
-    members
-        .iter()
-        .map(|member| format!("{}={}", member.id, member.peer))
-        .collect::<Vec<_>>()
-        .join(",")
+    members.iter().map(|member| format!("{}={}", member.id, member.peer)).join(",")
 }

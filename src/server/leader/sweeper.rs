@@ -65,10 +65,7 @@ pub enum ReportError {
 }
 
 fn describe(identity: Option<&WorkerIdentity>) -> String {
-    match identity {
-        None => "a worker without an agent".into(),
-        Some(identity) => identity.to_string(),
-    }
+    identity.map_or("a worker without an agent".into(), WorkerIdentity::to_string)
 }
 
 impl Node {
