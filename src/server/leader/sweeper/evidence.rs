@@ -280,9 +280,12 @@ fn end_evidence(
     if held.phase == Phase::Reserved || held.version > sample.revision {
         return None;
     }
+    // A GPU without data counts as vacant unless the driver may still respond. On a host without a driver, the closed
+    // ports are the only evidence that will ever come.
+    let vacant = || held.gpus.iter().map(|gpu| is_vacant(held, gpu, sample));
+    let is_unused = || vacant().all(|vacant| vacant.unwrap_or(!sample.gpus_pending));
     // An empty cgroup overrides the handle, which the holder has chosen.
-    let is_unused = |gpu| is_vacant(held, gpu, sample).unwrap_or(!sample.gpus_pending);
-    if sample.emptied.contains(&held.token) && !is_hold(held) && held.gpus.iter().all(is_unused) {
+    if sample.emptied.contains(&held.token) && !is_hold(held) && is_unused() {
         return Some((Proof::Samples(1), "its cgroup is empty".into()));
     }
     let of_this_boot = |liveness: &&Liveness| liveness.boot_id == sample.identity.boot_id;
@@ -312,11 +315,7 @@ fn end_evidence(
     // A process on a GPU that only this allocation holds must be its instance, even if the ports are closed: a model
     // may load for longer than the confirm deadline.
     let uses_own_gpu = held.gpus.iter().any(|gpu| gpu.exclusive && processes(gpu) > Some(0));
-    let vacant = || held.gpus.iter().map(|gpu| is_vacant(held, gpu, sample));
-    // A GPU without data counts as vacant unless the driver may still respond. On a host without a driver, the closed
-    // ports are the only evidence that will ever come.
-    if held.is_released() && closed && vacant().all(|vacant| vacant.unwrap_or(!sample.gpus_pending))
-    {
+    if held.is_released() && closed && is_unused() {
         let reason = "it was released, and its ports and GPUs are no longer in use";
         return Some((Proof::Samples(GONE_SAMPLES), reason.into()));
     }
