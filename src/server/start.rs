@@ -136,11 +136,11 @@ impl Node {
             Arc::new(departures.clone()),
             backlog.clone(),
             last_change.clone(),
+            throttle.clone(),
             Arc::new(hub.clone()),
         ]);
         if history.is_enabled() {
             observers.0.push(history.clone());
-            observers.0.push(throttle.clone());
         }
         let (machine, view) = StateMachine::open(snapshots.clone(), Arc::new(observers))?;
         // Watchers cannot resume before the snapshot: its changes are not known one by one.

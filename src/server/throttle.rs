@@ -32,7 +32,8 @@ const EVENTS_PER_SECOND_MAX: u64 = 10_000;
 const NOTICE_TTL: Duration = Duration::from_secs(30);
 
 pub struct Throttle {
-    share_bytes: u64,
+    /// The part of the history that one account can fill. `None` if the history is disabled.
+    share_bytes: Option<u64>,
     buckets: Mutex<BTreeMap<Arc<str>, TokenBucket>>,
     event_buckets: Mutex<BTreeMap<Arc<str>, TokenBucket>>,
     /// Each text, with the last time at which it was true.
@@ -43,6 +44,7 @@ impl Throttle {
     pub(crate) fn new(history_bytes: u64) -> Throttle {
         let share_bytes = (history_bytes / HISTORY_SHARE_DIVISOR).max(HISTORY_SHARE_MIN_BYTES);
         let (buckets, event_buckets, notices) = Default::default();
+        let share_bytes = (history_bytes > 0).then_some(share_bytes);
         Throttle { share_bytes, buckets, event_buckets, notices }
     }
 
@@ -57,7 +59,7 @@ impl Throttle {
         let is_repeatable =
             allocates || matches!(command, Command::Attach { .. } | Command::Update { .. });
         let (why, remaining) = if allocates && let Some(debt) = debt(&self.buckets) {
-            let share_mib = self.share_bytes >> 20;
+            let share_mib = self.share_bytes? >> 20;
             (format!("{name} has reached its limit of {share_mib} MiB of history a day"), debt)
         } else {
             let debt = debt(&self.event_buckets).filter(|_| is_repeatable)?;
@@ -93,10 +95,11 @@ impl ApplyObserver for Throttle {
             if let Event::Released { allocation, .. } = event
                 && let Some(account) = &allocation.granted_by
                 && account.starts_with(USERS)
+                && let Some(share_bytes) = self.share_bytes
             {
                 guard(&self.buckets)
                     .entry(account.clone())
-                    .or_insert_with(|| TokenBucket::new(self.share_bytes, REFILL_INTERVAL))
+                    .or_insert_with(|| TokenBucket::new(share_bytes, REFILL_INTERVAL))
                     .take(RECORD_BYTES + allocation.data_bytes());
             }
         }
