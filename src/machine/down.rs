@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::timed_out;
 
-/// The process exits within 20 s of the signal, even if its disk hangs.
+/// How long `down` waits for the process, which exits within 20 s of the signal even if its disk hangs.
 const STOP_MAX: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 

@@ -63,7 +63,7 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// An estimate of the memory for the terms, without their texts.
+    /// An estimate of the memory for the terms, including their texts.
     pub(super) fn data_bytes(&self) -> usize {
         let terms = self.terms.iter().map(|term| match term {
             Term::In(key, values) | Term::NotIn(key, values) => {

@@ -19,7 +19,7 @@ impl State {
         self.quotas.teams.get(&caller).cloned().unwrap_or(caller)
     }
 
-    /// Finds the owner that an operator means. `@TEAM`, `unix:USERS` and `token:NAME` are unambiguous; the last is also for
+    /// Finds the owner that an operator means. `@TEAM`, `unix:USER` and `token:NAME` are unambiguous; the last is also for
     /// certificates. Any other name means the token or certificate if the table has a record of it, and else a Unix user.
     pub fn resolve_owner(&self, text: &str) -> Result<Owner, Invalid> {
         if let Some(name) = text.strip_prefix(CREDENTIAL) {

@@ -134,7 +134,7 @@ pub struct Sample {
     pub gpu_faults: BTreeMap<u32, String>,
     /// The driver has not responded for some GPUs.
     pub gpus_pending: bool,
-    /// What the agent has been unable to determine for a while, and the way out. Empty if there is nothing.
+    /// Describes a probe of the agent that has failed for a while, and how to fix it. Empty if there is none.
     pub unknown: String,
     /// The allocations whose cgroups an enforcing agent had found empty before it looked.
     pub emptied: BTreeSet<Token>,
