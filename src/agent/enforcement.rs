@@ -83,8 +83,8 @@ fn user_of_process(held: &v1::Allocation) -> Option<u32> {
     (start_ticks(process.pid).ok()? == process.start_ticks).then_some(uid)
 }
 
-/// The ports of the machine's `node` count as managed. Otherwise a user could bind one during a restart, and so keep a
-/// grant for good.
+/// The ports of the machine's `node` count as managed. Otherwise a user could bind one while the node restarts.
+/// The node could then not start, and so could not end the grants of that user.
 pub fn observation(
     spec: &v1::WorkerSpec,
     node: &[u16],

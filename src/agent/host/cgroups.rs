@@ -102,8 +102,8 @@ fn is_populated(dir: &Path) -> Option<bool> {
     any(populated.chain([is_complete.then_some(false)]))
 }
 
-/// Lists `roots` and the directories below them, each after its parent. Also returns whether the list is complete, which
-/// an empty one is not.
+/// Lists `roots` and the directories below them, each after its parent. Also returns whether the list is complete. An
+/// empty list counts as incomplete.
 fn walk(roots: impl Into<Vec<PathBuf>>) -> (Vec<PathBuf>, bool) {
     let (mut found, mut next, mut is_complete) = (roots.into(), 0, true);
     while next < found.len() && found.len() <= CGROUPS_MAX {
