@@ -106,7 +106,7 @@ fn allocate(claims: Vec<Claim>) -> Command {
 fn allocate_all(state: &mut State, claims: Vec<Claim>) -> Vec<Arc<Allocation>> {
     let applied = done(state, &allocate(claims));
     let Ok(Outcome::Allocated { allocations, .. }) = applied.outcome else { panic!("granted") };
-    allocations
+    allocations.into_vec()
 }
 
 fn release(state: &mut State, held: Vec<Arc<Allocation>>) {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use portwarden_proto::v1::ListMembersResponse;
 use portwarden_runtime::guard;
+use smallvec::SmallVec;
 use tokio::net::lookup_host;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -60,6 +61,9 @@ impl NamedChannel {
 /// Creates the connection to an endpoint. If its name resolves to several addresses, the second
 /// argument selects one of them.
 pub(super) type Connect = Box<dyn Fn(&str, Option<SocketAddr>) -> Result<Channel> + Send + Sync>;
+
+/// The endpoints in the order in which one call tries them. Those of a usual cluster need no heap allocation.
+pub(super) type EndpointOrder = SmallVec<[Arc<NamedChannel>; 8]>;
 
 pub(super) struct Endpoints {
     configured: Vec<Arc<NamedChannel>>,
@@ -112,9 +116,9 @@ impl Endpoints {
     }
 
     /// All endpoints, starting with the one that last answered.
-    pub fn endpoints(&self) -> Vec<Arc<NamedChannel>> {
+    pub fn endpoints(&self) -> EndpointOrder {
         let current = guard(&self.current);
-        let mut endpoints = current.endpoints.clone();
+        let mut endpoints = EndpointOrder::from(&*current.endpoints);
         match endpoints.iter().position(|endpoint| endpoint.name == current.preferred.name) {
             Some(first) => endpoints.rotate_left(first),
             // The client reaches this node at another address than the one in the member list.

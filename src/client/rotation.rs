@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::Client;
 use super::call::with_endpoint;
 use super::discovery::{HEDGE_DELAY, refresh_members};
-use super::endpoints::{Endpoints, NamedChannel};
+use super::endpoints::{EndpointOrder, Endpoints, NamedChannel};
 use super::error::AttemptError;
 
 /// Backoff after the first round over all endpoints. It doubles after each further round, up to
@@ -41,7 +41,7 @@ pub(super) struct EndpointRotation {
     client: Client,
     /// The list from which the endpoints come. The client can get another one ([`Client::switch_to`]).
     list: Arc<Endpoints>,
-    endpoints: Vec<Arc<NamedChannel>>,
+    endpoints: EndpointOrder,
     /// Index of the current endpoint.
     at: usize,
     /// Rounds without a response.

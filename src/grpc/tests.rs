@@ -2,7 +2,7 @@
 //! dispatcher.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::{FutureExt as _, TryStreamExt as _};
@@ -44,7 +44,7 @@ fn violation(status: &Status) -> (String, String) {
     (bad.field_violations[0].field.clone(), bad.field_violations[0].description.clone())
 }
 
-fn allocate_command(claims: Vec<Arc<table::Claim>>) -> Command {
+fn allocate_command(claims: table::ClaimList) -> Command {
     Command::allocate(claims, Millis(600_000))
 }
 

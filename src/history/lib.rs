@@ -26,8 +26,10 @@ use std::ops::RangeInclusive;
 use std::panic::catch_unwind;
 use std::path::Path;
 
+use bytes::Bytes;
 pub use redb::Error;
 use redb::{Database, ReadableTable, TableDefinition};
+use smallvec::SmallVec;
 
 pub use self::clock::{CLOCK_STEPS_MAX, ClockStep};
 pub use self::index::{IndexTerm, Tag};
@@ -79,8 +81,8 @@ pub struct Record {
     pub worker: Tag,
     pub owner: Tag,
     /// Its name, which every record must have, and its ports and GPUs.
-    pub terms: Vec<IndexTerm>,
-    pub data: Vec<u8>,
+    pub terms: SmallVec<[IndexTerm; 4]>,
+    pub data: Bytes,
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -23,8 +23,9 @@ fn record(revision: u64) -> Record {
         ended_ms: revision * 1000,
         worker: Tag::of(["w0", "w1"][revision as usize % 2]),
         owner: Tag::of("alice"),
-        terms: vec![IndexTerm::name(&format!("n{revision}")), IndexTerm::port(revision as u32 % 7)],
-        data: revision.to_le_bytes().into(),
+        terms: vec![IndexTerm::name(&format!("n{revision}")), IndexTerm::port(revision as u32 % 7)]
+            .into(),
+        data: revision.to_le_bytes().to_vec().into(),
     }
 }
 
@@ -85,7 +86,7 @@ fn queries_find_the_same_in_open_and_sealed_segments() {
 fn records_of_one_revision_stay_together_and_appear_once() {
     let (_dir, store) = open();
     let twice = Record {
-        terms: vec![IndexTerm::name("a"), IndexTerm::port(1), IndexTerm::port(1)],
+        terms: vec![IndexTerm::name("a"), IndexTerm::port(1), IndexTerm::port(1)].into(),
         ..record(2)
     };
     store.write(span(1..=3), &vec![twice; 40], SMALL, 0).unwrap();
@@ -123,7 +124,7 @@ fn copy_of_a_clipped_span_does_not_shorten_the_gap_before_it() {
 fn export_skips_gaps_and_oversized_segments() {
     let (_dir, store) = open();
     write(&store, 5..=8, KEEP_ALL);
-    let huge = Record { data: vec![0; EXPORT_MAX_BYTES as usize], ..record(10) };
+    let huge = Record { data: vec![0; EXPORT_MAX_BYTES as usize].into(), ..record(10) };
     store.write(span(10..=10), &[huge], KEEP_ALL, 0).unwrap();
     let export = |revisions| {
         let found = store.read().unwrap().export(revisions).unwrap();
@@ -184,7 +185,7 @@ fn scan_reads_a_limited_number_of_segments() {
 fn store_is_reopened_unless_it_is_damaged() {
     let (dir, store) = open();
     let path = dir.path().join("history");
-    let marked = Record { data: b"the only record".into(), ..record(1) };
+    let marked = Record { data: "the only record".into(), ..record(1) };
     store.write(span(1..=1), &[marked], KEEP_ALL, 0).unwrap();
     assert!(!is_damage(&Store::open(&path).unwrap_err()), "it is only in use");
     drop(store);

@@ -35,6 +35,7 @@ mod health;
 pub mod history;
 mod last_change;
 pub mod leader;
+pub mod messages;
 mod moves;
 mod node;
 mod observers;

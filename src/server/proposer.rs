@@ -150,10 +150,8 @@ impl Proposer {
 
     /// Proposes one command of this node itself, and returns once the node has applied it.
     pub async fn propose(&self, command: Command, deadline: Instant) -> Result<Written, CallError> {
-        let answer = self.propose_group(vec![command], None, deadline).await;
-        let BatchReply { mut applied, specs } = answer?;
-        let applied = applied.pop().expect("one answer to one command");
-        Ok(Written { applied, specs })
+        let answer = self.propose_all(vec![command], None, deadline).await.pop();
+        answer.expect("one answer to one command")
     }
 
     /// Proposes many commands of one caller in as few entries as possible. Returns one result for each command, in the same
@@ -164,23 +162,22 @@ impl Proposer {
         caller: Option<&Arc<Principal>>,
         deadline: Instant,
     ) -> Vec<Result<Written, CallError>> {
-        let count = commands.len();
+        let mut answers = vec![None; commands.len()];
         let groups = grouped(commands).into_iter().map(|(places, commands)| async move {
             (places, self.propose_group(commands, caller.cloned(), deadline).await)
         });
-        let lost = || Err(CallError::Unknown("the command got no answer".into()));
-        let mut answers: Vec<_> = std::iter::repeat_with(lost).take(count).collect();
         for (places, result) in join_all(groups).await {
             match result {
                 Ok(BatchReply { applied, specs }) => {
                     for (at, applied) in places.into_iter().zip(applied) {
-                        answers[at] = Ok(Written { applied, specs: specs.clone() });
+                        answers[at] = Some(Ok(Written { applied, specs: specs.clone() }));
                     }
                 }
-                Err(error) => places.into_iter().for_each(|at| answers[at] = Err(error.clone())),
+                Err(error) => places.iter().for_each(|&at| answers[at] = Some(Err(error.clone()))),
             }
         }
-        answers
+        let lost = || Err(CallError::Unknown("the command got no answer".into()));
+        answers.into_iter().map(|answer| answer.unwrap_or_else(lost)).collect()
     }
 
     /// Proposes commands that are either all urgent or all normal. Returns one result for each, in the same order.

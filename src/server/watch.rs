@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use imbl::Vector;
+use itertools::Either;
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
 use portwarden_table::{
@@ -61,9 +62,16 @@ pub struct Group {
     pub at: Millis,
     /// The caller that sent the command. `None` if it was the cluster itself.
     pub by: Option<Arc<str>>,
-    pub events: Arc<[Event]>,
+    /// Most revisions have one event, which needs no heap allocation. The clones of a group share a longer list.
+    pub events: Either<[Event; 1], Arc<[Event]>>,
     /// The number of events, with each large one counted several times.
     pub weight: usize,
+}
+
+impl Group {
+    pub fn events(&self) -> &[Event] {
+        AsRef::as_ref(&self.events)
+    }
 }
 
 /// Events of one or more revisions that are sent together, in rising order.
@@ -192,7 +200,7 @@ pub struct Subscription {
 }
 
 fn events(groups: &[Group]) -> impl Iterator<Item = &Event> {
-    groups.iter().flat_map(|group| group.events.iter())
+    groups.iter().flat_map(Group::events)
 }
 
 fn events_of(groups: &[Group]) -> usize {
@@ -332,7 +340,7 @@ impl WatchState {
         }
         let mut by_worker = BTreeMap::<&WorkerName, Vec<Group>>::new();
         for group in groups.iter().filter(|_| !self.by_worker.is_empty()) {
-            let workers: BTreeSet<_> = group.events.iter().filter_map(worker_of).collect();
+            let workers: BTreeSet<_> = group.events().iter().filter_map(worker_of).collect();
             for worker in workers.into_iter().filter(|name| self.by_worker.contains_key(*name)) {
                 by_worker.entry(worker).or_default().push(group.clone());
             }
@@ -409,13 +417,15 @@ fn worker_of(event: &Event) -> Option<&WorkerName> {
 
 impl ApplyObserver for Hub {
     fn applied(&self, origin: &Origin, command: &Command, applied: &Applied, events: &[Event]) {
-        if !events.is_empty() {
-            let by = origin.caller.as_ref().map(|caller| caller.name.clone());
-            let weight = events.iter().map(|event| weight(event, command)).sum();
-            let (revision, at, events) = (applied.revision, origin.at, events.into());
-            let group = Group { revision, at, by, events, weight };
-            self.unsent().pending.push(group);
-        }
+        let weight = events.iter().map(|event| weight(event, command)).sum();
+        let events = match events {
+            [] => return,
+            [event] => Either::Left([event.clone()]),
+            several => Either::Right(several.into()),
+        };
+        let by = origin.caller.as_ref().map(|caller| caller.name.clone());
+        let group = Group { revision: applied.revision, at: origin.at, by, events, weight };
+        self.unsent().pending.push(group);
     }
 
     fn published(&self, state: &State) {

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use smallvec::SmallVec;
 use strum::{IntoStaticStr, VariantArray};
 
 use super::claim::Claim;
@@ -54,7 +55,7 @@ pub struct Allocation {
     pub claim: Arc<Claim>,
     pub worker: WorkerName,
     /// In the order of the port requests of the claim.
-    pub ports: Box<[HeldPort]>,
+    pub ports: HeldPorts,
     /// In ascending order of index.
     pub gpus: Box<[HeldGpu]>,
     /// The revision of the grant. All members of a gang have the same token.
@@ -220,6 +221,9 @@ impl StopCause {
         self.into()
     }
 }
+
+/// The ports of one allocation. A single port needs no heap allocation.
+pub type HeldPorts = SmallVec<[HeldPort; 1]>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldPort {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Either;
+use smallvec::SmallVec;
 
 use super::allocation::Liveness;
 use super::gpu_filter::{GpuFilter, GpuKind};
@@ -40,6 +41,9 @@ pub struct Claim {
     /// The handle of an instance that already runs on the requested ports and GPUs (see `rules::adopt`).
     pub adopt: Option<Arc<Liveness>>,
 }
+
+/// The claims of one request. Most requests have one, which needs no heap allocation.
+pub type ClaimList = SmallVec<[Arc<Claim>; 1]>;
 
 /// The workers on which an instance may run.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use strum::{IntoStaticStr, VariantNames};
 use super::access::TokenHash;
 use super::allocation::Liveness;
 use super::certificates::CertificateRecord;
-use super::claim::Claim;
+use super::claim::{Claim, ClaimList};
 use super::levels::{
     LEVEL_FOREIGN_USE, LEVEL_OPTIONAL_REPLACEMENT, LEVEL_SEEN_OPEN, LEVEL_STATED_END, LEVEL_TIME,
 };
@@ -87,7 +87,7 @@ pub enum Command {
     },
     /// Grants all claims or none of them. Several claims in one command are called a gang.
     Allocate {
-        claims: Vec<Arc<Claim>>,
+        claims: ClaimList,
         /// The time to confirm, for claims that do not set their own.
         confirm_within: Millis,
         /// A revision that the client had seen when it chose the uids of the claims; the oldest one if the
@@ -229,7 +229,7 @@ pub enum Command {
     },
     /// Like [`Command::Allocate`], for claims that have a priority, are preemptible, or may wait in the queue.
     Submit {
-        claims: Vec<Arc<Claim>>,
+        claims: ClaimList,
         confirm_within: Millis,
         known: Revision,
         terms: Terms,

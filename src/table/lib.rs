@@ -114,7 +114,7 @@ pub use invariants::check_invariants;
 pub use levels::*;
 pub use links::{GpuLinks, Link};
 pub use name::*;
-pub use outcome::{Applied, Event, Events, Outcome};
+pub use outcome::{Applied, Event, Events, Granted, Outcome};
 pub use place::{Explanation, Place, explain, placement_order};
 pub use ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 pub use queue::{

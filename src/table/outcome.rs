@@ -39,7 +39,7 @@ pub enum Outcome {
     /// The allocations in the order of the claims. `repeated` is true if an earlier copy of the same request
     /// had already created them.
     Allocated {
-        allocations: Vec<Arc<Allocation>>,
+        allocations: Granted,
         repeated: bool,
     },
     /// The request waits in the queue.
@@ -131,6 +131,9 @@ impl Outcome {
         }
     }
 }
+
+/// The allocations of one request, in the order of its claims.
+pub type Granted = SmallVec<[Arc<Allocation>; 1]>;
 
 /// The changes that one command made, in order. Most commands make one, which needs no heap allocation.
 pub type Events = SmallVec<[Event; 1]>;

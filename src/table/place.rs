@@ -53,7 +53,7 @@ pub use self::gang::placement_order;
 use self::gpus::{Flaws, GpuSet, Offer, take_gpus};
 pub(super) use self::ports::take_ports;
 use self::ports::{counted_ports, ports_to_examine, take_all_ports, take_any_ports};
-use super::allocation::{HeldGpu, HeldPort};
+use super::allocation::{HeldGpu, HeldPorts};
 use super::claim::{Claim, Placement};
 use super::limits::{PLACEMENT_CANDIDATES_MAX, PLACEMENT_LOOKAHEAD_MAX, PLACEMENT_PORTS_MAX};
 use super::name::{InstanceName, WorkerName};
@@ -67,7 +67,7 @@ use super::worker::{Worker, WorkerPhase};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
     pub worker: WorkerName,
-    pub ports: Vec<HeldPort>,
+    pub ports: HeldPorts,
     pub gpus: Vec<HeldGpu>,
 }
 
@@ -85,7 +85,7 @@ enum PortFit {
     /// ports.
     Counted(usize, u32),
     /// The claim has taken its ports on this copy of the worker.
-    Tried(Box<Worker>, Vec<HeldPort>),
+    Tried(Box<Worker>, HeldPorts),
 }
 
 impl Fit {
@@ -98,9 +98,9 @@ impl Fit {
 
     fn take_from(self, worker: &mut Worker, claim: &Claim) -> Place {
         let ports = match self.ports {
-            PortFit::None => Vec::new(),
+            PortFit::None => HeldPorts::new(),
             PortFit::Counted(at, count) => {
-                let mut held = Vec::with_capacity(count as usize);
+                let mut held = HeldPorts::with_capacity(count as usize);
                 take_any_ports(&mut worker.pools[at], &claim.name, 0, count, &mut held);
                 held
             }
@@ -305,7 +305,7 @@ fn fits<'a>(worker: &'a Worker, claim: &'a Claim, budget: &mut Budget) -> Result
 }
 
 /// Takes the chosen GPUs and the host memory for a claim that has its ports, and lists it on the worker.
-fn finish_grant(worker: &mut Worker, claim: &Claim, ports: Vec<HeldPort>, gpus: &[usize]) -> Place {
+fn finish_grant(worker: &mut Worker, claim: &Claim, ports: HeldPorts, gpus: &[usize]) -> Place {
     let gpus = match &claim.gpus {
         Some(request) => take_gpus(worker, &claim.name, &request.which, gpus),
         None => Vec::new(),

@@ -288,8 +288,8 @@ fn last_copy_of_an_oversized_segment_is_not_removed() {
         ended_ms: now_ms,
         worker: Tag::of("w"),
         owner: Tag::of("alice"),
-        terms: vec![IndexTerm::name("huge")],
-        data: vec![0; 20 << 20],
+        terms: vec![IndexTerm::name("huge")].into(),
+        data: vec![0; 20 << 20].into(),
     };
     Store::open(&first).unwrap().write(span, &[huge], Retention::default(), now_ms).unwrap();
     cluster.spawn(0);

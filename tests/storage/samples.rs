@@ -140,7 +140,7 @@ pub fn commands() -> Vec<Command> {
 
 fn with_known_revision() -> Vec<Command> {
     let late = claim("late", on("w1"), Ports::Count(1), None);
-    let claims = vec![late.into()];
+    let claims = [late.into()].into();
     vec![Command::Allocate { claims, confirm_within: Millis(600_000), known: Revision(40) }]
 }
 

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use portwarden_identity::Principal;
 use portwarden_proto::{methods, v1};
 use portwarden_table::{
-    self as table, Authority, Claim, Command, GpuChoice, InstanceName, Invalid, Millis, Origin,
-    Outcome, Owner, Placement, Port, PortRequest, Ports, Refusal, Revision, State, Terms, Token,
-    WorkerName, limits,
+    self as table, Authority, Claim, ClaimList, Command, GpuChoice, InstanceName, Invalid, Millis,
+    Origin, Outcome, Owner, Placement, Port, PortRequest, Ports, Refusal, Revision, State, Terms,
+    Token, WorkerName, limits,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ pub(crate) struct Allocate;
 /// A parsed `Allocate` request.
 #[derive(Clone)]
 pub(crate) struct Claims {
-    claims: Vec<Arc<Claim>>,
+    claims: ClaimList,
     /// See [`convert::oldest_known_revision`].
     known: Revision,
     terms: Terms,
@@ -448,7 +448,7 @@ fn explain_claims(view: State, simulation: &Simulation) -> v1::ExplainResponse {
         let explanation = table::explain(&mut copy, claim, held.map(Arc::as_ref));
         explained.insert(i, limited_explanation(&mut budget_bytes, claim, explanation));
         let placed = held.map_or_else(|| claim.clone(), |held| Arc::new(as_granted(held)));
-        let request = Claims { claims: vec![placed], ..simulation.request };
+        let request = Claims { claims: [placed].into(), ..simulation.request };
         let _ = Simulation { request, ..simulation.clone() }.run(&mut copy);
     }
     answer.claims = explained.into_values().collect();

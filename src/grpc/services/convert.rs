@@ -4,6 +4,7 @@
 //! in the message, its value and the limit, for example `claims[0].ports[1].count`. Converting
 //! responses cannot fail.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +14,14 @@ use portwarden_identity::{Principal, Role};
 use portwarden_net::connections::Caller;
 use portwarden_proto::v1;
 use portwarden_server::Node;
-use portwarden_server::history::stop_message;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
+use portwarden_server::messages::{held_gpu, labels, reuse, reuse_list, stop_message};
 use portwarden_table::{
-    Allocation, Claim, Gpu, GpuChoice, GpuFilter, GpuLinks, GpuRequest, GpuShare, GpuSpec, Handle,
-    HeldGpu, HeldPort, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId,
-    Liveness, Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports,
-    RangeName, RangeSpec, Revision, Selector, Source, Specs, State, Token, Uid, Worker,
-    WorkerIdentity, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
+    Allocation, Claim, ClaimList, Gpu, GpuChoice, GpuFilter, GpuLinks, GpuRequest, GpuShare,
+    GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId, Liveness,
+    Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports, RangeName,
+    RangeSpec, Revision, Selector, Source, Specs, State, Token, Uid, Worker, WorkerIdentity,
+    WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
 };
 use tonic::Status;
 
@@ -70,7 +71,7 @@ pub fn selector(text: &str) -> Result<Selector, Status> {
     Selector::parse(text).map_err(errors::invalid)
 }
 
-pub fn claims(claims: &[v1::Claim]) -> Result<Vec<Arc<Claim>>, Status> {
+pub fn claims(claims: &[v1::Claim]) -> Result<ClaimList, Status> {
     if claims.len() > limits::CLAIMS_MAX {
         let limit = format!("1 to {} claims", limits::CLAIMS_MAX);
         return Err(errors::invalid(Invalid::new("claims", claims.len(), limit)));
@@ -504,6 +505,11 @@ pub trait Lookup {
 
     /// Returns the cluster clock.
     fn now(&self) -> Millis;
+
+    /// Returns a message that was already encoded, so that the next one can reuse its memory.
+    fn take_spare(&self) -> v1::Allocation {
+        v1::Allocation::default()
+    }
 }
 
 impl Lookup for State {
@@ -521,6 +527,7 @@ impl Lookup for State {
 pub struct NodeLookup<'a> {
     pub specs: &'a Specs,
     pub node: &'a Node,
+    pub spare: Cell<v1::Allocation>,
 }
 
 impl Lookup for NodeLookup<'_> {
@@ -530,6 +537,10 @@ impl Lookup for NodeLookup<'_> {
 
     fn now(&self) -> Millis {
         self.node.with_state(|state| state.clock().now)
+    }
+
+    fn take_spare(&self) -> v1::Allocation {
+        self.spare.take()
     }
 }
 
@@ -550,38 +561,42 @@ pub fn sees_token(caller: &Caller, allocation: &Allocation) -> bool {
     })
 }
 
-pub fn allocation(allocation: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
-    let spec = lookup.find_spec(&allocation.worker);
+pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
+    let (claim, spec, old) = (&held.claim, lookup.find_spec(&held.worker), lookup.take_spare());
     v1::Allocation {
-        name: allocation.name().as_str().into(),
-        uid: allocation.claim.uid.as_str().into(),
-        worker: allocation.worker.as_str().into(),
-        address: spec.map(WorkerSpec::client_address).unwrap_or_default().into(),
-        ports: allocation.ports.iter().map(|port| held_port(allocation, port)).collect(),
-        gpus: allocation.gpus.iter().map(|gpu| held_gpu(spec, gpu)).collect(),
-        token: allocation.token.0,
-        version: allocation.version.0,
-        phase: phase(allocation.phase).into(),
-        lease: allocation.lease.map_or(0, |id| id.0),
-        labels: labels(&allocation.claim.labels),
-        swaps: allocation.swaps,
-        reason: allocation.reason.as_deref().unwrap_or_default().into(),
-        liveness: allocation.liveness.as_deref().map(liveness),
-        confirm_within_ms: allocation.confirm_within.0,
-        granted_at_ms: allocation.granted_at.0,
-        changed_at_ms: allocation.changed_at.0,
-        granted_by: allocation.granted_by.as_deref().unwrap_or_default().into(),
-        changed_by: allocation.changed_by.as_deref().unwrap_or_default().into(),
-        memory_bytes: allocation.claim.memory_bytes,
-        program: allocation.claim.program.as_deref().unwrap_or_default().into(),
-        stop: allocation.stop.as_deref().map(stop_message),
-        owner: allocation.owner.as_str().into(),
-        preemptible: allocation.preemptible.is_some(),
-        loopback_ports: allocation.loopback_ports.iter().copied().map(u32::from).collect(),
-        time_ms: allocation.limit.map_or(0, |limit| limit.time.0),
-        remaining_ms: allocation.limit.map(|limit| limit.remaining(lookup.now()).0),
-        priority: allocation.priority,
-        notice: allocation.notice.as_deref().unwrap_or_default().into(),
+        name: reuse(old.name, claim.name.as_str()),
+        uid: reuse(old.uid, claim.uid.as_str()),
+        worker: reuse(old.worker, held.worker.as_str()),
+        address: reuse(old.address, spec.map(WorkerSpec::client_address).unwrap_or_default()),
+        ports: reuse_list(old.ports, held.ports.iter(), |port, old| v1::Port {
+            name: reuse(old.name, held.port_name(port).map_or("", |name| name.as_str())),
+            range: reuse(old.range, port.range.as_str()),
+            number: port.number.into(),
+        }),
+        gpus: held.gpus.iter().map(|gpu| held_gpu(spec, gpu)).collect(),
+        token: held.token.0,
+        version: held.version.0,
+        phase: phase(held.phase).into(),
+        lease: held.lease.map_or(0, |id| id.0),
+        labels: labels(&claim.labels),
+        swaps: held.swaps,
+        reason: held.reason.as_deref().unwrap_or_default().into(),
+        liveness: held.liveness.as_deref().map(liveness),
+        confirm_within_ms: held.confirm_within.0,
+        granted_at_ms: held.granted_at.0,
+        changed_at_ms: held.changed_at.0,
+        granted_by: reuse(old.granted_by, held.granted_by.as_deref().unwrap_or_default()),
+        changed_by: reuse(old.changed_by, held.changed_by.as_deref().unwrap_or_default()),
+        memory_bytes: claim.memory_bytes,
+        program: reuse(old.program, claim.program.as_deref().unwrap_or_default()),
+        stop: held.stop.as_deref().map(stop_message),
+        owner: reuse(old.owner, held.owner.as_str()),
+        preemptible: held.preemptible.is_some(),
+        loopback_ports: held.loopback_ports.iter().copied().map(u32::from).collect(),
+        time_ms: held.limit.map_or(0, |limit| limit.time.0),
+        remaining_ms: held.limit.map(|limit| limit.remaining(lookup.now()).0),
+        priority: held.priority,
+        notice: held.notice.as_deref().unwrap_or_default().into(),
     }
 }
 
@@ -611,29 +626,6 @@ pub fn phase(phase: Phase) -> v1::Phase {
         Phase::Bound => v1::Phase::Bound,
         Phase::Lingering => v1::Phase::Lingering,
     }
-}
-
-fn held_port(of: &Allocation, port: &HeldPort) -> v1::Port {
-    v1::Port {
-        name: of.port_name(port).map(|name| name.as_str().into()).unwrap_or_default(),
-        range: port.range.as_str().into(),
-        number: port.number.into(),
-    }
-}
-
-fn held_gpu(worker: Option<&WorkerSpec>, gpu: &HeldGpu) -> v1::Gpu {
-    let spec = worker.and_then(|worker| worker.gpus.iter().find(|spec| spec.index == gpu.index));
-    v1::Gpu {
-        index: gpu.index,
-        uuid: gpu.uuid.clone(),
-        memory_bytes: gpu.memory_bytes,
-        exclusive: gpu.exclusive,
-        vendor: spec.map(|spec| spec.vendor.clone()).unwrap_or_default(),
-    }
-}
-
-fn labels(labels: &Labels) -> BTreeMap<String, String> {
-    labels.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect()
 }
 
 pub fn worker(worker: &Worker) -> v1::Worker {

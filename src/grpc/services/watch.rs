@@ -244,7 +244,7 @@ impl Watcher {
             let (caller, from, batch) = (self.identity.caller.clone(), self.from, batch.clone());
             let make = move || {
                 let specs = batch.specs(|workers| node.specs_of(workers));
-                let lookup = NodeLookup { specs, node: &node };
+                let lookup = NodeLookup { specs, node: &node, spare: Default::default() };
                 let next = next_message(&filter, &caller, from, &batch.batch, &lookup, position);
                 (next.0.as_ref().map(encode), next.1)
             };
@@ -301,7 +301,7 @@ fn next_message(
     };
     while let Some(group) = groups.get(at.group) {
         let is_needed = group.revision >= from;
-        for event in group.events[at.event..].iter().filter(|_| is_needed) {
+        for event in group.events()[at.event..].iter().filter(|_| is_needed) {
             if is_selected(filter, event) {
                 if bytes >= MESSAGE_SOFT_BYTES {
                     at.is_split = true;
@@ -442,7 +442,8 @@ mod tests {
     fn only_large_revisions_are_split_over_several_messages() {
         let name: WorkerName = "w".repeat(200).parse().unwrap();
         let group = |revision, weight| {
-            let events = vec![Event::WorkerRemoved(name.clone()); weight].into();
+            let events =
+                itertools::Either::Right(vec![Event::WorkerRemoved(name.clone()); weight].into());
             Group { revision: Revision(revision), at: Millis(0), by: None, events, weight }
         };
         let groups = [group(4, 1), group(5, 3_000), group(6, 1), group(7, 1)];

@@ -36,8 +36,9 @@ fn record(revision: u64, count: u64) -> Record {
             IndexTerm::name(&format!("job-{revision}")),
             IndexTerm::port(port),
             IndexTerm::gpu(gpu),
-        ],
-        data: vec![7; RECORD_BYTES],
+        ]
+        .into(),
+        data: vec![7; RECORD_BYTES].into(),
     }
 }
 

@@ -38,7 +38,7 @@ pub use self::backup::{recover_history, restore_history};
 use self::clock::StepDetector;
 pub(crate) use self::copier::copy_missing;
 use self::pending::Pending;
-pub use self::record::{decode_record, owner_tag, record_of, stop_message};
+pub use self::record::{decode_record, owner_tag, record_of};
 use crate::last_change::changes_more_than_clock;
 use crate::{CallError, Deadline, Node, NodeConfig, wall_clock};
 

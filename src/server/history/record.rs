@@ -1,15 +1,22 @@
 //! Converts allocations into records of the API, and those into the records of the store.
 
-use std::io;
+use std::collections::VecDeque;
+use std::iter::{once, successors, zip};
 use std::sync::Arc;
+use std::{io, mem};
 
 use portwarden_history::{EXPORT_TERMS_MAX, Export, IndexTerm, Record, Span, Tag};
 use portwarden_proto::{peer, v1};
 use portwarden_table::{
-    Allocation, Cause, Millis, Ports, ReleaseReason, Revision, Stop, StopCause, Worker,
+    Allocation, Cause, HeldPort, Millis, Ports, ReleaseReason, Revision, Worker,
 };
 use prost::Message as _;
+use prost::bytes::{Bytes, BytesMut};
 
+use crate::messages::{held_gpu, labels, reuse, reuse_list, stop_message};
+
+/// The encoded records of one write share buffers of this size.
+const BUFFER_BYTES: usize = 64 << 10;
 /// With these causes, the cluster has noticed an end that nobody reported.
 const INFERRED_CAUSES: [Cause; 4] =
     [Cause::Unconfirmed, Cause::LeaseEnded, Cause::Gone, Cause::NamespaceEnded];
@@ -26,55 +33,59 @@ pub(super) struct Ended {
 }
 
 impl Ended {
-    pub fn into_stored(self) -> Record {
+    fn into_record(self, mut old: v1::HistoryRecord) -> v1::HistoryRecord {
         let (cause, reason) = match self.why {
             ReleaseReason::ByHolder => ("released", String::new()),
             ReleaseReason::Forced { reason } => ("forced", reason),
             ReleaseReason::Reclaimed { cause, reason } => (cause.name(), reason),
         };
+        let old_end = old.end.take().unwrap_or_default();
         let end = v1::HistoryEnd {
             at_ms: self.at.0,
             revision: self.revision.0,
-            cause: cause.into(),
+            cause: reuse(old_end.cause, cause),
             reason,
-            by: self.by.as_deref().unwrap_or_default().into(),
+            by: reuse(old_end.by, self.by.as_deref().unwrap_or_default()),
             exit_code: self.exit_code,
             ..Default::default()
         };
-        let record = record_of(&self.allocation, self.worker.as_ref(), Some(end));
-        stored(&record, record.encode_to_vec())
+        record_of(&self.allocation, self.worker.as_ref(), Some(end), old)
     }
 }
 
-/// Returns the record of an allocation. Without `end`, it still exists.
+/// Encodes the records of ended allocations for the store.
+pub(super) fn encode_all(ended: VecDeque<Ended>) -> Vec<Record> {
+    let mut record = v1::HistoryRecord::default();
+    let mut buffer = BytesMut::with_capacity(BUFFER_BYTES);
+    let encode = |ended: Ended| {
+        record = ended.into_record(mem::take(&mut record));
+        record.encode(&mut buffer).expect("the buffer grows");
+        stored(&record, buffer.split().freeze())
+    };
+    ended.into_iter().map(encode).collect()
+}
+
+/// Returns the record of an allocation, in the memory of an `old` one. Without `end`, the allocation still exists.
 pub fn record_of(
     held: &Allocation,
     worker: Option<&Arc<Worker>>,
     end: Option<v1::HistoryEnd>,
+    old: v1::HistoryRecord,
 ) -> v1::HistoryRecord {
     let claim = &held.claim;
-    let gpus = held.gpus.iter().map(|gpu| v1::Gpu {
-        index: gpu.index,
-        uuid: gpu.uuid.clone(),
-        memory_bytes: gpu.memory_bytes,
-        exclusive: gpu.exclusive,
-        vendor: String::new(),
-    });
     let is_shared = |index| held.gpus.iter().any(|gpu| gpu.index == index && !gpu.exclusive);
     let shared = worker.iter().flat_map(|worker| &worker.gpus).filter(|gpu| is_shared(gpu.index));
-    let labels =
-        claim.labels.iter().map(|(key, value)| (key.as_str().into(), value.as_str().into()));
     v1::HistoryRecord {
-        name: claim.name.as_str().into(),
-        uid: claim.uid.as_str().into(),
+        name: reuse(old.name, claim.name.as_str()),
+        uid: reuse(old.uid, claim.uid.as_str()),
         token: held.token.0,
-        owner: held.owner.as_str().into(),
-        granted_by: held.granted_by.as_deref().unwrap_or_default().into(),
-        program: claim.program.as_deref().unwrap_or_default().into(),
-        labels: labels.collect(),
-        worker: held.worker.as_str().into(),
-        gpus: gpus.collect(),
-        ports: port_periods(held, end.as_ref().map_or(0, |end| end.at_ms)),
+        owner: reuse(old.owner, held.owner.as_str()),
+        granted_by: reuse(old.granted_by, held.granted_by.as_deref().unwrap_or_default()),
+        program: reuse(old.program, claim.program.as_deref().unwrap_or_default()),
+        labels: labels(&claim.labels),
+        worker: reuse(old.worker, held.worker.as_str()),
+        gpus: held.gpus.iter().map(|gpu| held_gpu(None, gpu)).collect(),
+        ports: port_periods(held, end.as_ref().map_or(0, |end| end.at_ms), old.ports),
         requested_at_ms: held.granted_at.0.saturating_sub(held.waited.0),
         granted_at_ms: held.granted_at.0,
         end,
@@ -84,42 +95,25 @@ pub fn record_of(
 }
 
 /// Lists each port or block of an allocation, after those that it has replaced.
-fn port_periods(held: &Allocation, end_ms: u64) -> Vec<v1::PortPeriod> {
-    let mut periods = Vec::new();
-    let mut position = 0;
-    while let Some(port) = held.ports.get(position) {
-        let count = match held.claim.ports[usize::from(port.request)].ports {
-            Ports::Count(_) => 1,
-            block => block.count(),
-        };
-        let replaced = held.replaced.iter().filter(|old| usize::from(old.position) == position);
-        let mut from_ms = held.granted_at.0;
-        for (number, until_ms) in
-            replaced.map(|old| (old.number, old.at.0)).chain([(port.number, end_ms)])
-        {
-            let name = held.port_name(port).map_or("", |name| name.as_str()).into();
-            let (range, number) = (port.range.as_str().into(), number.into());
-            periods.push(v1::PortPeriod { name, range, number, count, from_ms, until_ms });
-            from_ms = until_ms;
-        }
-        position += count as usize;
-    }
-    periods
-}
-
-pub fn stop_message(Stop { cause, reason, by, at, grace }: &Stop) -> v1::Stop {
-    let cause = match cause {
-        StopCause::Unlisted => v1::stop::Cause::Unlisted,
-        StopCause::Preempted => v1::stop::Cause::Preempted,
-        StopCause::Idle => v1::stop::Cause::Idle,
-        StopCause::Expired => v1::stop::Cause::Expired,
-        StopCause::Requested => v1::stop::Cause::Requested,
-        StopCause::Released => v1::stop::Cause::Released,
-        StopCause::Forced => v1::stop::Cause::Forced,
+fn port_periods(held: &Allocation, end_ms: u64, old: Vec<v1::PortPeriod>) -> Vec<v1::PortPeriod> {
+    let count_at = |port: &HeldPort| match held.claim.ports[usize::from(port.request)].ports {
+        Ports::Count(_) => 1,
+        block => block.count(),
     };
-    let by = by.as_deref().unwrap_or_default().into();
-    let grace_ms = grace.unwrap_or_default().0;
-    v1::Stop { cause: cause.into(), reason: reason.clone(), by, at_ms: at.0, grace_ms }
+    let next_block = |&at: &usize| Some(at + count_at(held.ports.get(at)?) as usize);
+    let blocks = successors(Some(0), next_block).map_while(|at| Some((at, held.ports.get(at)?)));
+    let periods = blocks.flat_map(|(at, port)| {
+        let replaced = held.replaced.iter().filter(move |old| usize::from(old.position) == at);
+        let starts = once(held.granted_at.0).chain(replaced.clone().map(|old| old.at.0));
+        let ends = replaced.map(|old| (old.number, old.at.0)).chain([(port.number, end_ms)]);
+        zip(starts, ends)
+            .map(move |(from_ms, (number, until_ms))| (port, number, from_ms, until_ms))
+    });
+    reuse_list(old, periods, |(port, number, from_ms, until_ms), old| {
+        let name = reuse(old.name, held.port_name(port).map_or("", |name| name.as_str()));
+        let (range, count) = (reuse(old.range, port.range.as_str()), count_at(port));
+        v1::PortPeriod { name, range, number: number.into(), count, from_ms, until_ms }
+    })
 }
 
 /// A Unix user has the same tag as a token of that name, so one query finds both.
@@ -127,7 +121,7 @@ pub fn owner_tag(owner: &str) -> Tag {
     Tag::of(owner.trim_start_matches("unix:"))
 }
 
-fn stored(record: &v1::HistoryRecord, data: Vec<u8>) -> Record {
+fn stored(record: &v1::HistoryRecord, data: Bytes) -> Record {
     let ports = record.ports.iter().flat_map(v1::PortPeriod::numbers).map(IndexTerm::port);
     let gpus = record.gpus.iter().map(|gpu| IndexTerm::gpu(gpu.index));
     let (revision, ended_ms) = record.end.as_ref().map_or((0, 0), |end| (end.revision, end.at_ms));
@@ -175,7 +169,7 @@ pub(super) fn parse_batch(batch: peer::HistoryBatch) -> io::Result<(Span, Vec<Re
         if ports > EXPORT_TERMS_MAX {
             return Err(invalid(&format!("have more than {EXPORT_TERMS_MAX} ports")));
         }
-        Ok(stored(&record, data.into()))
+        Ok(stored(&record, data))
     });
     let records = records.collect::<io::Result<Vec<_>>>()?;
     let revisions = records.iter().map(|record| record.revision);
@@ -206,7 +200,7 @@ mod tests {
             let origin = Origin { at: Millis(at), ..make::ORIGIN };
             apply(&mut state, &origin, command).0.outcome.unwrap();
         }
-        let periods = port_periods(state.allocation(&make::instance("a")).unwrap(), 9);
+        let periods = port_periods(state.allocation(&make::instance("a")).unwrap(), 9, Vec::new());
         let periods: Vec<_> =
             periods.iter().map(|p| (p.numbers(), p.from_ms, p.until_ms)).collect();
         let expected = [

@@ -7,7 +7,7 @@ use bincode::enc::{Encode, Encoder};
 use bincode::error::{DecodeError, EncodeError};
 use smallvec::SmallVec;
 
-/// The ports, GPUs or labels of a claim. Most claims have one or two of each.
+/// The claims of a command, or the ports, GPUs or labels of a claim. Most have one or two of each.
 #[derive(Debug)]
 pub struct SmallList<T>(SmallVec<[T; 2]>);
 

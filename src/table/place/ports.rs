@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use super::budget::{Budget, PORT_STEPS, SCANNED_PORTS_PER_STEP};
 use super::first_names;
-use crate::allocation::HeldPort;
+use crate::allocation::{HeldPort, HeldPorts};
 use crate::claim::{Claim, PortRequest, Ports};
 use crate::name::InstanceName;
 use crate::ports::{Pool, PortUnavailable};
@@ -42,7 +42,7 @@ pub(super) fn take_all_ports(
     worker: &mut Worker,
     claims: &[&Claim],
     budget: &mut Budget,
-) -> Result<Vec<Vec<HeldPort>>, Lack> {
+) -> Result<Vec<HeldPorts>, Lack> {
     let mut requests = Vec::new();
     for (owner, claim) in claims.iter().enumerate() {
         let scanned = ports_to_examine(worker, claim);
@@ -54,7 +54,7 @@ pub(super) fn take_all_ports(
         Ports::Contiguous(count) => (1, (claims.len() > 1).then_some(Reverse(count))),
         Ports::Count(_) => (2, None),
     });
-    let mut ports = vec![Vec::new(); claims.len()];
+    let mut ports = vec![HeldPorts::new(); claims.len()];
     for (owner, i, request) in requests {
         take_ports(worker, &claims[owner].name, i as u16, request, &mut ports[owner])?;
     }
@@ -68,7 +68,7 @@ pub(super) fn take_any_ports(
     holder: &InstanceName,
     request: u16,
     count: u32,
-    out: &mut Vec<HeldPort>,
+    out: &mut HeldPorts,
 ) {
     let range = pool.name.clone();
     let numbers = std::iter::from_fn(|| pool.take_next(holder)).take(count as usize);
@@ -81,7 +81,7 @@ pub(crate) fn take_ports(
     holder: &InstanceName,
     index: u16,
     request: &PortRequest,
-    out: &mut Vec<HeldPort>,
+    out: &mut HeldPorts,
 ) -> Result<(), Lack> {
     let pool = pool_for(worker, request)?;
     let range = pool.name.clone();

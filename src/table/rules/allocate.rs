@@ -16,7 +16,7 @@ use crate::footprint::Footprint;
 use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_TIME};
 use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
 use crate::name::{Invalid, Millis, Revision, Token, check_count};
-use crate::outcome::{Event, Outcome};
+use crate::outcome::{Event, Granted, Outcome};
 use crate::place::{Budget, Place, Plan};
 use crate::queue::{Owner, QueueSearch, Rank, Terms};
 use crate::refusal::Refusal;
@@ -80,7 +80,7 @@ impl Change<'_> {
             let held = self.adopt(claim, &Grantee { rank, ..to })?;
             // The instance already runs, so it displaces every reservation, even if it is preemptible.
             self.displace(&held, Rank::default());
-            return Ok(Outcome::Allocated { allocations: vec![held], repeated: false });
+            return Ok(Outcome::Allocated { allocations: [held].into(), repeated: false });
         }
         self.check_uids(claims, known)?;
         self.check_allocation_room(claims)?;
@@ -195,12 +195,7 @@ impl Change<'_> {
     }
 
     /// Carries out a decision, and returns the new allocations in the order of the claims. This cannot fail.
-    fn commit(
-        &mut self,
-        decision: Decision,
-        claims: &[Arc<Claim>],
-        to: &Grantee,
-    ) -> Vec<Arc<Allocation>> {
+    fn commit(&mut self, decision: Decision, claims: &[Arc<Claim>], to: &Grantee) -> Granted {
         match decision {
             Decision::Detour(places) => self.grant_places(claims, places, to),
             Decision::Plan(plan) => {
@@ -216,7 +211,7 @@ impl Change<'_> {
         claims: &[Arc<Claim>],
         places: Vec<Place>,
         to: &Grantee,
-    ) -> Vec<Arc<Allocation>> {
+    ) -> Granted {
         let grant = |(claim, place): (&Arc<Claim>, Place)| {
             let hold = |worker: &mut Worker| {
                 worker.free_kept_ports(&place.ports);
@@ -234,11 +229,8 @@ impl Change<'_> {
     ///
     /// The request is refused if one of its names is allocated for another request. The whole gang must match:
     /// all of its claims are allocated, and by the same grant.
-    fn find_repeated(
-        &self,
-        claims: &[Arc<Claim>],
-    ) -> Result<Option<Vec<Arc<Allocation>>>, Refusal> {
-        let mut found: Vec<Arc<Allocation>> = Vec::new();
+    fn find_repeated(&self, claims: &[Arc<Claim>]) -> Result<Option<Granted>, Refusal> {
+        let mut found = Granted::new();
         for claim in claims {
             let Some(held) = self.state.allocation(&claim.name) else { continue };
             let is_other_grant = found.first().is_some_and(|first| first.token != held.token);
@@ -295,7 +287,7 @@ impl Change<'_> {
         let mut allocation = Allocation {
             claim: claim.clone(),
             worker,
-            ports: ports.into(),
+            ports,
             gpus: gpus.into(),
             token: Token(self.revision.0),
             version: self.revision,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::change::Change;
 use super::release::check_not_released;
 use crate::allocation::{
-    Allocation, Cause, ChangeKind, HeldPort, LastChange, Liveness, Phase, ReleaseReason,
+    Allocation, Cause, ChangeKind, HeldPort, HeldPorts, LastChange, Liveness, Phase, ReleaseReason,
     Replacement,
 };
 use crate::claim::{PortRequest, Ports};
@@ -181,7 +181,7 @@ impl Change<'_> {
             Ok(ports) => Outcome::Swapped(self.put_changed_allocation(Allocation {
                 replaced: self.replacements(&held, &ports),
                 loopback_ports: Box::default(),
-                ports: ports.into(),
+                ports,
                 phase: Phase::Reserved,
                 confirmed: false,
                 seen_open: false,
@@ -246,7 +246,7 @@ fn replace_port(
     held: &Allocation,
     reported: &HeldPort,
     closing: Option<Revision>,
-) -> Result<Vec<HeldPort>, String> {
+) -> Result<HeldPorts, String> {
     let HeldPort { request, range, number } = reported;
     let asked = &held.claim.ports[usize::from(*request)];
     let (moved, wanted): (Vec<&HeldPort>, Ports) = match asked.ports {
@@ -267,7 +267,7 @@ fn replace_port(
     }
     // A request without a range means the worker's first one, which may have changed since the grant.
     let wanted = PortRequest { range: Some(range.clone()), ports: wanted, ..asked.clone() };
-    let mut given = Vec::with_capacity(moved.len());
+    let mut given = HeldPorts::with_capacity(moved.len());
     let taken = take_ports(worker, held.name(), *request, &wanted, &mut given);
     for port in &moved {
         if let Some(since) = closing

@@ -18,7 +18,7 @@ fn repeated_request_returns_the_same_allocation() {
     assert_eq!((first.token.0, first.version), (t.state.revision.0, t.state.revision));
     match t.noop(allocate(&[claim("a", "w").count(2)])) {
         Outcome::Allocated { allocations, repeated: true } => {
-            assert_eq!(allocations, std::slice::from_ref(&first))
+            assert_eq!(&*allocations, std::slice::from_ref(&first))
         }
         other => panic!("{other:?}"),
     }
@@ -100,7 +100,7 @@ fn repeated_gang_must_match_completely() {
     let claims = [claim("a", "w").count(1), claim("b", "w").count(1)];
     let gang = t.gang(&claims);
     match t.noop(allocate(&claims)) {
-        Outcome::Allocated { allocations, repeated: true } => assert_eq!(allocations, gang),
+        Outcome::Allocated { allocations, repeated: true } => assert_eq!(*allocations, gang),
         other => panic!("{other:?}"),
     }
     let wider = [claims[0].clone(), claims[1].clone(), claim("c", "w").count(1)];

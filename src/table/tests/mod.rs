@@ -116,7 +116,7 @@ impl Table {
     /// Grants several claims with one command.
     fn gang(&mut self, claims: &[Claim]) -> Vec<std::sync::Arc<Allocation>> {
         match self.ok(allocate(claims)) {
-            Outcome::Allocated { allocations, repeated: false } => allocations,
+            Outcome::Allocated { allocations, repeated: false } => allocations.into_vec(),
             other => panic!("not a new grant: {other:?}"),
         }
     }

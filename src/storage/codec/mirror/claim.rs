@@ -135,8 +135,8 @@ impl<'a> From<&'a table::Claim> for Claim<'a> {
     }
 }
 
-pub(super) fn restore_claims(claims: Vec<Claim<'_>>) -> Checked<Vec<Arc<table::Claim>>> {
-    each(claims, |claim| claim.restore().map(Arc::new))
+pub(super) fn restore_claims(claims: SmallList<Claim<'_>>) -> Checked<table::ClaimList> {
+    claims.into_iter().map(|claim| claim.restore().map(Arc::new)).collect()
 }
 
 impl Claim<'_> {

@@ -11,9 +11,11 @@ use super::claim::{Claim, Liveness, restore_claims};
 use super::convert::{Checked, each, ms, optional, port};
 use super::queue::{Quota, Terms};
 use super::worker::{WorkerIdentity, WorkerPatch, WorkerPhase, WorkerSpec};
+use crate::codec::small_list::SmallList;
 use crate::codec::version::Since;
 
 #[derive(Debug, Encode, BorrowDecode)]
+#[allow(clippy::large_enum_variant)] // one exists at a time
 pub enum Command<'a> {
     RegisterWorker {
         name: &'a str,
@@ -37,7 +39,7 @@ pub enum Command<'a> {
         force: Option<&'a str>,
     },
     Allocate {
-        claims: Vec<Claim<'a>>,
+        claims: SmallList<Claim<'a>>,
         confirm_within: u64,
         known: u64,
     },
@@ -138,7 +140,7 @@ pub enum Command<'a> {
         name: &'a str,
     },
     Submit {
-        claims: Vec<Claim<'a>>,
+        claims: SmallList<Claim<'a>>,
         confirm_within: u64,
         known: u64,
         terms: Terms,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bincode::{BorrowDecode, Encode};
 use portwarden_table::{self as table, LeaseId, Millis, Owner, Revision, WorkerName};
 
-use super::claim::{Claim, HeldGpu, restore_claims};
+use super::claim::{Claim, HeldGpu};
 use super::convert::{Checked, each, mirror_enum, ms};
 use crate::codec::version::Since;
 
@@ -271,7 +271,7 @@ impl<'a> From<&'a table::Request> for Request<'a> {
 impl Request<'_> {
     fn restore(self) -> Checked<table::Request> {
         Ok(table::Request {
-            claims: restore_claims(self.claims)?,
+            claims: each(self.claims, |claim| claim.restore().map(Arc::new))?,
             confirm_within: Millis(self.confirm_within),
             priority: self.priority,
             preemptible: self.preemptible,
@@ -317,7 +317,7 @@ impl Place<'_> {
         };
         Ok(table::Place {
             worker: WorkerName::parse(self.worker)?,
-            ports: each(self.ports, port)?,
+            ports: each(self.ports, port)?.into(),
             gpus: self.gpus.into_iter().map(HeldGpu::restore).collect(),
         })
     }
