@@ -83,29 +83,7 @@ enum GpuChoice {
     Indexes(Vec<u32>),
 }
 
-#[derive(Debug, Encode, BorrowDecode)]
-enum GpuShare {
-    MemoryBytes(u64),
-    Exclusive,
-}
-
-impl From<table::GpuShare> for GpuShare {
-    fn from(share: table::GpuShare) -> Self {
-        match share {
-            table::GpuShare::MemoryBytes(bytes) => GpuShare::MemoryBytes(bytes),
-            table::GpuShare::Exclusive => GpuShare::Exclusive,
-        }
-    }
-}
-
-impl From<GpuShare> for table::GpuShare {
-    fn from(share: GpuShare) -> Self {
-        match share {
-            GpuShare::MemoryBytes(bytes) => table::GpuShare::MemoryBytes(bytes),
-            GpuShare::Exclusive => table::GpuShare::Exclusive,
-        }
-    }
-}
+mirror_enum!(GpuShare { MemoryBytes(bytes: u64), Exclusive });
 
 impl<'a> From<&'a table::Claim> for Claim<'a> {
     fn from(claim: &'a table::Claim) -> Self {

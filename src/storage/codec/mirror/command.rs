@@ -8,7 +8,7 @@ use portwarden_table::{self as table, LeaseId, Millis, Port, Revision, Token};
 
 use super::certificates::CertificateRecord;
 use super::claim::{Claim, Liveness, restore_claims};
-use super::convert::{Checked, each, ms, optional, port};
+use super::convert::{Checked, each, mirror_enum, ms, optional, port};
 use super::queue::{Quota, Terms};
 use super::worker::{WorkerIdentity, WorkerPatch, WorkerPhase, WorkerSpec};
 use crate::codec::small_list::SmallList;
@@ -282,7 +282,7 @@ impl Guard {
 }
 
 /// The term and the node id of a leader.
-#[derive(Debug, Encode, BorrowDecode)]
+#[derive(Debug, PartialEq, Encode, BorrowDecode)]
 pub struct Leader {
     term: u64,
     node: u64,
@@ -300,29 +300,7 @@ impl From<Leader> for table::Leader {
     }
 }
 
-#[derive(Debug, Encode, BorrowDecode)]
-pub enum Actor {
-    Operator,
-    Leader(Leader),
-}
-
-impl From<table::Actor> for Actor {
-    fn from(actor: table::Actor) -> Self {
-        match actor {
-            table::Actor::Operator => Actor::Operator,
-            table::Actor::Leader(leader) => Actor::Leader(leader.into()),
-        }
-    }
-}
-
-impl From<Actor> for table::Actor {
-    fn from(actor: Actor) -> Self {
-        match actor {
-            Actor::Operator => table::Actor::Operator,
-            Actor::Leader(leader) => table::Actor::Leader(leader.into()),
-        }
-    }
-}
+mirror_enum!(Actor { Operator, Leader(leader: Leader) });
 
 #[derive(Debug, Encode, BorrowDecode)]
 pub enum ReclaimReason<'a> {

@@ -2,18 +2,19 @@
 
 use portwarden_table::{Invalid, Millis, Port};
 
-/// Defines the mirror of an enum without data, and the conversions in both directions.
+/// Defines the mirror of an enum, and the conversions in both directions. A variant can have one value, whose type
+/// converts in both directions too.
 macro_rules! mirror_enum {
-    ($name:ident { $($variant:ident),* }) => {
-        #[derive(Debug, PartialEq, bincode::Encode, bincode::Decode)]
+    ($name:ident { $($variant:ident $(($value:ident: $mirror:ty))?),* }) => {
+        #[derive(Debug, PartialEq, bincode::Encode, bincode::BorrowDecode)]
         pub enum $name {
-            $($variant,)*
+            $($variant $(($mirror))?,)*
         }
 
         impl From<portwarden_table::$name> for $name {
             fn from(value: portwarden_table::$name) -> Self {
                 match value {
-                    $(portwarden_table::$name::$variant => $name::$variant,)*
+                    $(portwarden_table::$name::$variant $(($value))? => Self::$variant $(($value.into()))?,)*
                 }
             }
         }
@@ -21,7 +22,7 @@ macro_rules! mirror_enum {
         impl From<$name> for portwarden_table::$name {
             fn from(value: $name) -> Self {
                 match value {
-                    $($name::$variant => portwarden_table::$name::$variant,)*
+                    $($name::$variant $(($value))? => Self::$variant $(($value.into()))?,)*
                 }
             }
         }
