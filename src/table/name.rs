@@ -57,7 +57,7 @@ pub fn check_text(field: &str, value: &str, max_bytes: usize) -> Result<(), Inva
 }
 
 /// Checks that a list has at most `max` entries.
-pub(super) fn check_count(field: &str, count: usize, max: usize) -> Result<(), Invalid> {
+pub fn check_count(field: &str, count: usize, max: usize) -> Result<(), Invalid> {
     match count > max {
         true => Err(Invalid::new(field, count, format!("at most {max}"))),
         false => Ok(()),

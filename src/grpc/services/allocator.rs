@@ -192,28 +192,7 @@ impl Write for Release {
     fn command(request: &v1::ReleaseRequest) -> Result<Command, Status> {
         let authority = match &request.authority {
             Some(v1::release_request::Authority::Token(token)) => {
-                let token = Token(*token);
-                match (request.closed, request.exit_code, request.may_run) {
-                    (closed, None, false) if request.now => {
-                        Authority::HolderSawEnded { token, closed }
-                    }
-                    (_, _, true) if request.now => {
-                        let error = Invalid::new("now", true, "false with may_run");
-                        return Err(errors::invalid(error));
-                    }
-                    (false, None, false) => Authority::Holder(token),
-                    (true, None, false) => Authority::HolderSawClosed(token),
-                    (closed, Some(code), false) => Authority::HolderSawExit { token, closed, code },
-                    (false, None, true) => Authority::HolderMayRun(token),
-                    (true, _, true) => {
-                        let error = Invalid::new("closed", true, "false with may_run");
-                        return Err(errors::invalid(error));
-                    }
-                    (false, Some(code), true) => {
-                        let error = Invalid::new("exit_code", code, "absent with may_run");
-                        return Err(errors::invalid(error));
-                    }
-                }
+                holder_authority(Token(*token), request).map_err(errors::invalid)?
             }
             Some(v1::release_request::Authority::Force(force)) if request.now => {
                 Authority::OperatorSawEnded { reason: force.reason.clone() }
@@ -238,6 +217,20 @@ impl Write for Release {
             revision,
             lingering,
         })
+    }
+}
+
+/// Parses what the holder of an allocation states about its instance in a release.
+fn holder_authority(token: Token, request: &v1::ReleaseRequest) -> Result<Authority, Invalid> {
+    match (request.closed, request.exit_code, request.may_run) {
+        (closed, None, false) if request.now => Ok(Authority::HolderSawEnded { token, closed }),
+        (_, _, true) if request.now => Err(Invalid::new("now", true, "false with may_run")),
+        (false, None, false) => Ok(Authority::Holder(token)),
+        (true, None, false) => Ok(Authority::HolderSawClosed(token)),
+        (closed, Some(code), false) => Ok(Authority::HolderSawExit { token, closed, code }),
+        (false, None, true) => Ok(Authority::HolderMayRun(token)),
+        (true, _, true) => Err(Invalid::new("closed", true, "false with may_run")),
+        (false, Some(code), true) => Err(Invalid::new("exit_code", code, "absent with may_run")),
     }
 }
 

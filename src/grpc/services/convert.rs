@@ -21,7 +21,7 @@ use portwarden_table::{
     GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId, Liveness,
     Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports, RangeName,
     RangeSpec, Revision, Selector, Source, Specs, State, Token, Uid, Worker, WorkerIdentity,
-    WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_text, limits,
+    WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_count, check_text, limits,
 };
 use tonic::Status;
 
@@ -241,10 +241,6 @@ fn required_spec(spec: Option<&v1::WorkerSpec>) -> Result<&v1::WorkerSpec, Statu
 
 /// Parses the sample in an agent's report.
 pub fn sample(request: &v1::ReportRequest) -> Result<Sample, Invalid> {
-    let check_count = |field: &str, n: usize, max: usize| match n > max {
-        true => Err(Invalid::new(field, n, format!("at most {max}"))),
-        false => Ok(()),
-    };
     check_count("ports", request.ports.len(), REPORTED_PORTS_MAX)?;
     check_count("handles", request.handles.len(), REPORTED_HANDLES_MAX)?;
     check_count("closed", request.closed.len(), REPORTED_HANDLES_MAX)?;

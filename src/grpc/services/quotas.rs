@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 
 use portwarden_proto::{methods, v1};
 use portwarden_server::Node;
-use portwarden_table::{Command, Invalid, Millis, Outcome, Owner, Quota, State, limits};
+use portwarden_table::{
+    Command, Invalid, Millis, Outcome, Owner, Quota, State, check_count, limits,
+};
 use tonic::Status;
 
 use super::convert::Lookup;
@@ -84,13 +86,9 @@ impl Method for SetTeam {
     const METHOD: methods::Method<Self::Request, Self::Response> = methods::TEAM_SET;
 
     fn parse(request: &Self::Request) -> Result<Self::Parsed, Status> {
-        let (count, most) = (request.members.len(), limits::TEAM_MEMBERS_MAX);
-        match count <= most {
-            true => Ok(request.clone()),
-            false => {
-                Err(errors::invalid(Invalid::new("members", count, format!("at most {most}"))))
-            }
-        }
+        check_count("members", request.members.len(), limits::TEAM_MEMBERS_MAX)
+            .map_err(errors::invalid)?;
+        Ok(request.clone())
     }
 
     async fn run(services: &Services, request: &Self::Parsed, context: &Context) -> Reply<Self> {
