@@ -86,7 +86,7 @@ fn claim(name: &str, placement: Placement) -> Claim {
         name: name.parse().expect("a name"),
         uid: Uid::parse("uid-1").expect("a uid"),
         placement,
-        ports: vec![PortRequest { name: None, range: None, ports: Ports::Count(1) }],
+        ports: [PortRequest { name: None, range: None, ports: Ports::Count(1) }].into(),
         gpus: None,
         memory_bytes: 0,
         lease: None,

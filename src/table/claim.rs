@@ -26,7 +26,7 @@ pub struct Claim {
     pub name: InstanceName,
     pub uid: Uid,
     pub placement: Placement,
-    pub ports: Vec<PortRequest>,
+    pub ports: PortRequests,
     pub gpus: Option<Box<GpuRequest>>,
     /// Host memory; 0 if the claim requests none.
     pub memory_bytes: u64,
@@ -44,6 +44,9 @@ pub struct Claim {
 
 /// The claims of one request. Most requests have one, which needs no heap allocation.
 pub type ClaimList = SmallVec<[Arc<Claim>; 1]>;
+
+/// The port requests of one claim. A single one needs no heap allocation.
+pub type PortRequests = SmallVec<[PortRequest; 1]>;
 
 /// The workers on which an instance may run.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -44,8 +44,8 @@ impl Workload {
     /// The recorded heap allocations, and the recorded instructions of an unoptimised build for x86-64.
     fn recorded(self) -> (u64, u64) {
         match self {
-            Workload::Batch => (69, 1_709_000),
-            Workload::Unary => (218, 3_669_000),
+            Workload::Batch => (66, 1_723_000),
+            Workload::Unary => (215, 3_683_000),
         }
     }
 }

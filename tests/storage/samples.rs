@@ -70,7 +70,7 @@ pub fn claim(name: &str, on: Placement, ports: Ports, gpus: Option<GpuRequest>) 
         name: instance(name),
         uid: Uid::parse(&format!("uid-{name}")).unwrap(),
         placement: on,
-        ports: vec![PortRequest { name: PortName::parse("http").ok(), range: None, ports }],
+        ports: [PortRequest { name: PortName::parse("http").ok(), range: None, ports }].into(),
         gpus: gpus.map(Box::new),
         memory_bytes: 0,
         lease: None,

@@ -23,6 +23,7 @@ use portwarden_table::{
     RangeSpec, Revision, Selector, Source, Specs, State, Token, Uid, Worker, WorkerIdentity,
     WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_count, check_text, limits,
 };
+use smallvec::SmallVec;
 use tonic::Status;
 
 use crate::address::check_host;
@@ -76,12 +77,7 @@ pub fn claims(claims: &[v1::Claim]) -> Result<ClaimList, Status> {
         let limit = format!("1 to {} claims", limits::CLAIMS_MAX);
         return Err(errors::invalid(Invalid::new("claims", claims.len(), limit)));
     }
-    let parsed = claims.iter().enumerate().map(|(i, claim)| {
-        parse_claim(claim)
-            .map(Arc::new)
-            .map_err(|e| errors::invalid(e.within(format!("claims[{i}]"))))
-    });
-    parsed.collect()
+    parse_each("claims", claims, |claim| parse_claim(claim).map(Arc::new)).map_err(errors::invalid)
 }
 
 /// Returns the smallest `known_revision` of the claims, ignoring claims without one. 0 if no claim
@@ -342,7 +338,7 @@ fn parse_spec(spec: &v1::WorkerSpec) -> Result<WorkerSpec, Invalid> {
         address: spec.address.clone(),
         advertise_address: spec.advertise_address.clone(),
         labels: parse_labels(&spec.labels)?,
-        ranges: parse_each("ranges", &spec.ranges, parse_range)?,
+        ranges: parse_each("ranges", &spec.ranges, parse_range)?.to_vec(),
         reserved: parse_reserved(&spec.reserved)?,
         gpus: spec.gpus.iter().map(parse_gpu_spec).collect(),
         gpu_links: parse_gpu_links(&spec.gpu_links)?,
@@ -423,7 +419,7 @@ pub fn worker_patch(
             "labels" => patch.labels = Some(parse_labels(&spec.labels).map_err(within)?),
             "ranges" => {
                 patch.ranges =
-                    Some(parse_each("ranges", &spec.ranges, parse_range).map_err(within)?);
+                    Some(parse_each("ranges", &spec.ranges, parse_range).map_err(within)?.to_vec());
             }
             "reserved" => patch.reserved = Some(parse_reserved(&spec.reserved).map_err(within)?),
             "gpus" => patch.gpus = Some(spec.gpus.iter().map(parse_gpu_spec).collect()),
@@ -471,12 +467,12 @@ pub fn phase_filter(phase: i32) -> Result<v1::Phase, Status> {
 
 /// Parses all items of a repeated field. The result has no spare capacity, because most results are
 /// stored in the table.
-fn parse_each<T, U>(
+pub(super) fn parse_each<T, U>(
     field: &str,
     items: &[T],
     parse: impl Fn(&T) -> Result<U, Invalid>,
-) -> Result<Vec<U>, Invalid> {
-    let mut all = Vec::with_capacity(items.len());
+) -> Result<SmallVec<[U; 1]>, Invalid> {
+    let mut all = SmallVec::with_capacity(items.len());
     for (i, item) in items.iter().enumerate() {
         all.push(parse(item).map_err(|e| e.within(format!("{field}[{i}]")))?);
     }

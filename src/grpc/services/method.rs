@@ -110,7 +110,8 @@ impl<M: Method> ParsedCall<Services> for MethodCall<M> {
     }
 
     async fn run(&self, services: &Services, context: &Context) -> Result<Bytes, Failure> {
-        Ok(M::run(services, &self.0, context).await?.bytes.into())
+        // The limits on responses count their length, so a buffer that has grown must not keep spare capacity.
+        Ok(M::run(services, &self.0, context).await?.bytes.into_boxed_slice().into())
     }
 }
 

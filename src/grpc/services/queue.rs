@@ -54,8 +54,7 @@ pub(crate) fn claim_ids(claims: &[v1::ClaimId]) -> Result<ClaimIds, Status> {
         return Err(errors::invalid(Invalid::new("claims", &twice.name, "named only once")));
     }
     let parse = |id: &v1::ClaimId| Ok((InstanceName::parse(&id.name)?, Uid::parse(&id.uid)?));
-    let invalid = |i, error: Invalid| errors::invalid(error.within(format!("claims[{i}]")));
-    claims.iter().enumerate().map(|(i, id)| parse(id).map_err(|e| invalid(i, e))).collect()
+    Ok(convert::parse_each("claims", claims, parse).map_err(errors::invalid)?.into_vec())
 }
 
 /// Converts a request, without its position and its reason.

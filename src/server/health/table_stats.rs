@@ -252,7 +252,7 @@ mod tests {
             name: name.parse::<InstanceName>().unwrap(),
             uid: Uid::parse("u").unwrap(),
             placement: Placement::Worker(worker.parse().unwrap()),
-            ports: vec![PortRequest { name: None, range: None, ports: Ports::Count(ports) }],
+            ports: [PortRequest { name: None, range: None, ports: Ports::Count(ports) }].into(),
             gpus: None,
             memory_bytes: 0,
             lease: None,

@@ -100,6 +100,7 @@ fn port_periods(held: &Allocation, end_ms: u64, old: Vec<v1::PortPeriod>) -> Vec
         Ports::Count(_) => 1,
         block => block.count(),
     };
+    // A port that was granted alone is a block of one. `at` is the position of the first port of a block.
     let next_block = |&at: &usize| Some(at + count_at(held.ports.get(at)?) as usize);
     let blocks = successors(Some(0), next_block).map_while(|at| Some((at, held.ports.get(at)?)));
     let periods = blocks.flat_map(|(at, port)| {

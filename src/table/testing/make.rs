@@ -147,7 +147,7 @@ pub fn claim(name: &str, worker_name: &str) -> Claim {
         name: instance(name),
         uid: Uid::parse("u1").unwrap(),
         placement: Placement::Worker(worker(worker_name)),
-        ports: Vec::new(),
+        ports: Default::default(),
         gpus: None,
         memory_bytes: 0,
         lease: None,

@@ -127,7 +127,7 @@ fn claim_can_combine_all_kinds_of_port_requests() {
         ports,
     };
     let a = t.grant(with(claim("a", "w"), |c| {
-        c.ports = vec![
+        c.ports = smallvec::smallvec![
             named("http", None, Ports::Count(1)),
             named("dist", Some("ray"), Ports::Contiguous(4)),
             named("metrics", None, Ports::Specific(port(41009), 1)),

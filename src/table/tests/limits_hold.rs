@@ -132,7 +132,7 @@ fn claim_limits_are_enforced() {
         allocate(&(0..n).map(|i| claim(&format!("a{i}"), "w").count(1)).collect::<Vec<_>>())
     });
     holds("claims[0].ports", PORT_REQUESTS_MAX, |n| {
-        one_claim(|c| c.ports = vec![c.ports[0].clone(); n])
+        one_claim(|c| c.ports = vec![c.ports[0].clone(); n].into())
     });
     for (field, ports) in
         [("count", Ports::Count as fn(u32) -> Ports), ("contiguous", Ports::Contiguous)]

@@ -774,7 +774,7 @@ impl Model {
     pub fn follow(&mut self, gang: &[Arc<Allocation>]) -> ShortResult {
         self.revision += 1;
         for granted in gang {
-            let mut exact = Claim { ports: vec![], ..Claim::clone(&granted.claim) };
+            let mut exact = Claim { ports: Default::default(), ..Claim::clone(&granted.claim) };
             exact = granted.ports.iter().fold(exact, |exact, port| exact.specific(port.number));
             if let Some(gpus) = &mut exact.gpus {
                 let share = |gpu: &HeldGpu| Some((gpu.index, share_of(&gpus.which, gpu.index)?));

@@ -453,7 +453,7 @@ fn any_claim() -> impl Strategy<Value = Claim> {
         .prop_map(|((name, uid), placement, ports, gpus, memory_gib, bound)| {
             with(claim(name, "w0").uid(&format!("u{uid}")), |c| {
                 (c.placement, c.ports, c.gpus, c.bound) =
-                    (placement, ports, gpus.map(Box::new), bound);
+                    (placement, ports.into(), gpus.map(Box::new), bound);
                 c.memory_bytes = memory_gib * GIB;
             })
         })

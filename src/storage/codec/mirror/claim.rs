@@ -124,6 +124,9 @@ impl Claim<'_> {
             let selector = table::Selector::new(terms)?;
             Ok::<_, InvalidData>(table::Placement::Select { selector, policy })
         };
+        let ports = self.ports.into_iter().map(PortRequest::restore);
+        let mut ports: table::PortRequests = ports.collect::<Checked<_>>()?;
+        ports.shrink_to_fit(); // the claim stays in the table
         Ok(table::Claim {
             name: table::InstanceName::parse(self.name)?,
             uid: table::Uid::parse(self.uid)?,
@@ -134,7 +137,7 @@ impl Claim<'_> {
                 Placement::Binpack(terms) => select(terms, table::Policy::Binpack)?,
                 Placement::Spread(terms) => select(terms, table::Policy::Spread)?,
             },
-            ports: each(self.ports, PortRequest::restore)?,
+            ports,
             gpus: self.gpus.map(GpuRequest::restore).map(Box::new),
             memory_bytes: self.memory_bytes,
             lease: self.lease.map(LeaseId),
