@@ -86,7 +86,7 @@ fn claim(name: &str, placement: Placement) -> Claim {
         name: name.parse().expect("a name"),
         uid: Uid::parse("uid-1").expect("a uid"),
         placement,
-        ports: vec![PortRequest { name: None, range: None, ports: Ports::Count(1) }],
+        ports: [PortRequest { name: None, range: None, ports: Ports::Count(1) }].into(),
         gpus: None,
         memory_bytes: 0,
         lease: None,
@@ -106,7 +106,7 @@ fn allocate(claims: Vec<Claim>) -> Command {
 fn allocate_all(state: &mut State, claims: Vec<Claim>) -> Vec<Arc<Allocation>> {
     let applied = done(state, &allocate(claims));
     let Ok(Outcome::Allocated { allocations, .. }) = applied.outcome else { panic!("granted") };
-    allocations
+    allocations.into_vec()
 }
 
 fn release(state: &mut State, held: Vec<Arc<Allocation>>) {

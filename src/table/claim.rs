@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Either;
+use smallvec::SmallVec;
 
 use super::allocation::Liveness;
 use super::gpu_filter::{GpuFilter, GpuKind};
@@ -25,7 +26,7 @@ pub struct Claim {
     pub name: InstanceName,
     pub uid: Uid,
     pub placement: Placement,
-    pub ports: Vec<PortRequest>,
+    pub ports: PortRequests,
     pub gpus: Option<Box<GpuRequest>>,
     /// Host memory; 0 if the claim requests none.
     pub memory_bytes: u64,
@@ -40,6 +41,12 @@ pub struct Claim {
     /// The handle of an instance that already runs on the requested ports and GPUs (see `rules::adopt`).
     pub adopt: Option<Arc<Liveness>>,
 }
+
+/// The claims of one request. Most requests have one, which needs no heap allocation.
+pub type ClaimList = SmallVec<[Arc<Claim>; 1]>;
+
+/// The port requests of one claim. A single one needs no heap allocation.
+pub type PortRequests = SmallVec<[PortRequest; 1]>;
 
 /// The workers on which an instance may run.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -70,7 +70,7 @@ pub fn claim(name: &str, on: Placement, ports: Ports, gpus: Option<GpuRequest>) 
         name: instance(name),
         uid: Uid::parse(&format!("uid-{name}")).unwrap(),
         placement: on,
-        ports: vec![PortRequest { name: PortName::parse("http").ok(), range: None, ports }],
+        ports: [PortRequest { name: PortName::parse("http").ok(), range: None, ports }].into(),
         gpus: gpus.map(Box::new),
         memory_bytes: 0,
         lease: None,
@@ -140,7 +140,7 @@ pub fn commands() -> Vec<Command> {
 
 fn with_known_revision() -> Vec<Command> {
     let late = claim("late", on("w1"), Ports::Count(1), None);
-    let claims = vec![late.into()];
+    let claims = [late.into()].into();
     vec![Command::Allocate { claims, confirm_within: Millis(600_000), known: Revision(40) }]
 }
 

@@ -83,29 +83,7 @@ enum GpuChoice {
     Indexes(Vec<u32>),
 }
 
-#[derive(Debug, Encode, BorrowDecode)]
-enum GpuShare {
-    MemoryBytes(u64),
-    Exclusive,
-}
-
-impl From<table::GpuShare> for GpuShare {
-    fn from(share: table::GpuShare) -> Self {
-        match share {
-            table::GpuShare::MemoryBytes(bytes) => GpuShare::MemoryBytes(bytes),
-            table::GpuShare::Exclusive => GpuShare::Exclusive,
-        }
-    }
-}
-
-impl From<GpuShare> for table::GpuShare {
-    fn from(share: GpuShare) -> Self {
-        match share {
-            GpuShare::MemoryBytes(bytes) => table::GpuShare::MemoryBytes(bytes),
-            GpuShare::Exclusive => table::GpuShare::Exclusive,
-        }
-    }
-}
+mirror_enum!(GpuShare { MemoryBytes(bytes: u64), Exclusive });
 
 impl<'a> From<&'a table::Claim> for Claim<'a> {
     fn from(claim: &'a table::Claim) -> Self {
@@ -135,8 +113,8 @@ impl<'a> From<&'a table::Claim> for Claim<'a> {
     }
 }
 
-pub(super) fn restore_claims(claims: Vec<Claim<'_>>) -> Checked<Vec<Arc<table::Claim>>> {
-    each(claims, |claim| claim.restore().map(Arc::new))
+pub(super) fn restore_claims(claims: SmallList<Claim<'_>>) -> Checked<table::ClaimList> {
+    claims.into_iter().map(|claim| claim.restore().map(Arc::new)).collect()
 }
 
 impl Claim<'_> {
@@ -146,6 +124,9 @@ impl Claim<'_> {
             let selector = table::Selector::new(terms)?;
             Ok::<_, InvalidData>(table::Placement::Select { selector, policy })
         };
+        let ports = self.ports.into_iter().map(PortRequest::restore);
+        let mut ports: table::PortRequests = ports.collect::<Checked<_>>()?;
+        ports.shrink_to_fit(); // the claim stays in the table
         Ok(table::Claim {
             name: table::InstanceName::parse(self.name)?,
             uid: table::Uid::parse(self.uid)?,
@@ -156,7 +137,7 @@ impl Claim<'_> {
                 Placement::Binpack(terms) => select(terms, table::Policy::Binpack)?,
                 Placement::Spread(terms) => select(terms, table::Policy::Spread)?,
             },
-            ports: each(self.ports, PortRequest::restore)?,
+            ports,
             gpus: self.gpus.map(GpuRequest::restore).map(Box::new),
             memory_bytes: self.memory_bytes,
             lease: self.lease.map(LeaseId),
