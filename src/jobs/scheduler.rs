@@ -19,7 +19,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Filter, Keeper};
-use portwarden_proto::v1;
+use portwarden_proto::v1::{self, stop::Cause};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -241,13 +241,16 @@ impl Scheduler {
         let [index] = submission.spec.select(&held.name)[..] else { return Ok(()) };
         line.queued.remove(&index);
         let record = &submission.jobs[&index];
-        let is_stopped = held.stop.iter().any(|stop| stop.cause() == v1::stop::Cause::Requested);
+        let is_stopped = held.stop.iter().any(|stop| stop.cause() == Cause::Requested);
         let can_stop = record.state.is_active() && !record.is_stopping;
         if is_stopped && can_stop && record.is_current(&held.uid) {
             submission.advance(index, record.stopping())?;
         }
         let record = &submission.jobs[&index];
-        if record.has_started_in(held) || self.busy.contains(&held.worker) {
+        // A grant that was released already lingers until the agent frees it. Giving it back would change nothing.
+        let is_released =
+            held.stop.iter().any(|stop| matches!(stop.cause(), Cause::Released | Cause::Forced));
+        if is_released || record.has_started_in(held) || self.busy.contains(&held.worker) {
             return Ok(());
         }
         let is_usable = held.phase() == v1::Phase::Reserved
