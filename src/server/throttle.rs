@@ -55,7 +55,7 @@ impl Throttle {
             Some(guard(buckets).get_mut(name)?.take(0)).filter(|debt| !debt.is_zero())
         };
         let allocates = matches!(command, Command::Allocate { .. } | Command::Submit { .. });
-        // The other commands confirm or end something, so they cannot be repeated without one of these.
+        // The other commands count, but are never refused: running programs need them to keep or release their grants.
         let is_repeatable =
             allocates || matches!(command, Command::Attach { .. } | Command::Update { .. });
         let (why, remaining) = if allocates && let Some(debt) = debt(&self.buckets) {
