@@ -247,7 +247,7 @@ impl Scheduler {
             submission.advance(index, record.stopping())?;
         }
         let record = &submission.jobs[&index];
-        // A grant that was released already lingers until the agent frees it. Giving it back would change nothing.
+        // A released grant lingers until the agent frees it, so giving it back would change nothing.
         let is_released =
             held.stop.iter().any(|stop| matches!(stop.cause(), Cause::Released | Cause::Forced));
         if is_released || record.has_started_in(held) || self.busy.contains(&held.worker) {

@@ -1,7 +1,7 @@
 //! The parts that the API's message of an allocation shares with its record in the history.
 //!
-//! Both are built by the thousand, only to be encoded. So each can take over the strings and lists of the previous one,
-//! whose content it replaces: see [`reuse`] and [`reuse_list`].
+//! A batch builds thousands of these messages, and drops each one after encoding it. To save heap allocations, each message
+//! overwrites the strings and lists of the previous one: see [`reuse`] and [`reuse_list`].
 
 use std::collections::BTreeMap;
 use std::iter::zip;

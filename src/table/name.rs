@@ -179,7 +179,7 @@ pub type Labels = std::collections::BTreeMap<LabelKey, LabelValue>;
 /// An estimate of the memory for an item of a list, without its text. Limits depend on it, so it must be the same on all
 /// replicas, which `size_of` is not.
 pub(super) const ITEM_BYTES: usize = 48;
-/// The same for a label, which has two texts with reference counts, and a place in a B-tree.
+/// An estimate of the memory for a label without its texts: their reference counts, and its place in a B-tree.
 const LABEL_BYTES: usize = 128;
 
 /// An estimate of the memory for these labels.

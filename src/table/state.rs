@@ -503,7 +503,7 @@ impl State {
 
     /// Adds or replaces an allocation, and updates the indexes and its lease.
     pub(super) fn put_allocation(&mut self, mut allocation: Allocation) -> Arc<Allocation> {
-        allocation.ports.shrink_to_fit();
+        allocation.ports.shrink_to_fit(); // the allocation stays in the table
         let allocation = Arc::new(allocation);
         let old = self.allocations.insert(allocation.name().clone(), allocation.clone());
         self.update_allocation_indexes(old.as_deref(), Some(&allocation));

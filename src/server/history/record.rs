@@ -33,6 +33,7 @@ pub(super) struct Ended {
 }
 
 impl Ended {
+    /// Builds the record in the memory of an `old` one.
     fn into_record(self, mut old: v1::HistoryRecord) -> v1::HistoryRecord {
         let (cause, reason) = match self.why {
             ReleaseReason::ByHolder => ("released", String::new()),
