@@ -63,7 +63,7 @@ const ROUND_OPS: usize = 1024;
 /// Keys that a purge removes before the writer checks its queue again.
 const PURGE_SLICE_KEYS: usize = 1024;
 /// Limit for flushed entries that stay in memory, in bytes of their payloads.
-const TAIL_BYTES: usize = 8 << 20;
+const TAIL_BYTES: usize = 4 << 20;
 /// Limit for entries that wait for the disk, in bytes of their payloads. Above it, this node accepts no
 /// entries from a leader and should not be the leader itself.
 const UNFLUSHED_FOLLOWER_MAX_BYTES: usize = 32 << 20;
