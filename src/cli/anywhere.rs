@@ -30,9 +30,9 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(120);
 pub async fn plan(globals: &Globals, job: &Job, anywhere: bool) -> anyhow::Result<Plan> {
     let mut spec = Spec {
         claim: job.claim.clone(),
-        priority: job.priority,
-        preemptible: job.preemptible,
-        time_ms: job.time.map_or(0, parse::ms),
+        priority: job.terms.priority,
+        preemptible: job.terms.preemptible,
+        time_ms: job.terms.time_ms,
         wait: job.wait,
         requeue: job.requeue,
         directory: std::env::current_dir()?,

@@ -24,10 +24,8 @@ pub struct Job {
     /// How long to wait for the ports and GPUs, in the queue and after transient errors. `None`: the wait in the queue
     /// has no limit.
     pub wait: Option<Duration>,
-    pub priority: i32,
-    pub preemptible: bool,
-    /// The time limit of each allocation of the job. `None`: that of the quota.
-    pub time: Option<Duration>,
+    /// The priority, the preemptibility and the time limit of each request. `run` adds the claim and the waiting lease.
+    pub terms: v1::AllocateRequest,
     /// Whether the program starts again after a preemption.
     pub requeue: bool,
     /// How many port conflicts to report before giving up. After each one, the cluster grants another port.

@@ -166,7 +166,7 @@ pub async fn run_in(
         "allocated ports and GPUs"
     );
     // A hold has its own limit, and a leader of version 0.2.0 ignores the field.
-    if job.time.is_some() && (held.is_hold() || held.time_ms == 0) {
+    if job.terms.time_ms > 0 && (held.is_hold() || held.time_ms == 0) {
         warn!("--time has no effect in an existing hold, or with a leader of version 0.2");
     }
     let may_see_foreign_use = has_agent && !held.gpus.is_empty();

@@ -12,7 +12,7 @@
 //! A supervisor such as systemd restarts a service after 100 ms, and gives up after five attempts. All conditions in
 //! the table last longer. So `run` itself retries, for as long as [`Job::retry_timeout`] allows.
 //!
-//! A claim that lacks ports, GPUs or a ready worker waits in the queue instead ([`waiting`]).
+//! A claim that lacks ports, GPUs or a ready worker waits in the queue instead ([`super::waiting`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use tracing::{info, warn};
 
 use super::hold::{self, Grant};
 use super::predecessor::{self, Predecessor, find_remains};
-use super::waiting::{self, Pending};
+use super::waiting::Pending;
 use super::{Job, RunError, check_host, reuse};
 use crate::host::Host;
 
@@ -117,7 +117,8 @@ async fn attempt(
     let known_revision = client.known_revision().await?;
     let uid = predecessor::uid(client.new_uid(), job.contained.is_some());
     let claim = v1::Claim { lease: lease.id(), uid, known_revision, ..job.claim.clone() };
-    let request = waiting::request(job, claim);
+    let wait_lease = if job.wait == Some(Duration::ZERO) { 0 } else { claim.lease };
+    let request = v1::AllocateRequest { claims: vec![claim], wait_lease, ..job.terms.clone() };
     let (held, requested_at) =
         pending.allocate(client, keeper, request, &mut lease, deadline).await?;
     let has_agent = match has_agent {

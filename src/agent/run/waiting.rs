@@ -10,7 +10,7 @@ use portwarden_proto::v1;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info};
 
-use super::{Job, RunError, SUMMARY_TARGET, hold};
+use super::{RunError, SUMMARY_TARGET, hold};
 
 /// Longest delay of the line that shows a changed position in the queue.
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(600);
@@ -93,19 +93,6 @@ impl Pending {
         if let Some(lease) = self.lease.take() {
             let _ = timeout(LEAVE_TIMEOUT, hold::revoke(client, lease)).await;
         }
-    }
-}
-
-/// Creates the request for a claim of the job, which waits on the lease of the claim.
-pub fn request(job: &Job, claim: v1::Claim) -> v1::AllocateRequest {
-    let waits = job.wait != Some(Duration::ZERO);
-    v1::AllocateRequest {
-        wait_lease: if waits { claim.lease } else { 0 },
-        claims: vec![claim],
-        priority: job.priority,
-        preemptible: job.preemptible,
-        time_ms: job.time.map_or(0, portwarden_proto::ms),
-        dry_run: false,
     }
 }
 
