@@ -10,7 +10,7 @@ use std::time::Duration;
 use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::host::signals::{self, Signals, raise_with_default_action};
 use portwarden_agent::host::{Host as _, Linux, wall_clock_ms};
-use portwarden_agent::run::{self, Ended, Grant, Job, PlaceReport, RunError, SUMMARY_TARGET};
+use portwarden_agent::run::{self, Grant, Job, PlaceReport, RunError, SUMMARY_TARGET};
 use portwarden_client::{Client, ClientError, Keeper};
 use portwarden_jobs::{Action, Plan, Sender, Spec, State, Submission};
 use portwarden_proto::v1;
@@ -72,9 +72,9 @@ pub async fn run(client: &Client, job: &Job, mut plan: Plan) -> anyhow::Result<u
         if plan.spec.local.contains(&held.worker) {
             let has_agent = run::check_host(client, &*host(), &held.worker).await?;
             let grant = Grant::take_over(client, &held, has_agent, job.lease_ttl).await?;
-            match run::run_in(client.clone(), host(), job, &mut signals, grant).await? {
-                Ended::Exited(code) => break code,
-                Ended::Requeue(why) => warn!("{why}; waiting again"),
+            match run::run_in(client.clone(), host(), job, &mut signals, grant).await {
+                Err(RunError::Requeue(why)) => warn!("{why}; waiting again"),
+                ended => break ended?,
             }
             continue;
         }

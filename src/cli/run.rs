@@ -411,7 +411,7 @@ pub(super) fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
         | RunError::AgentBehind(_) => timed_out(text),
         RunError::NotStarted { code, .. } => failure(code, text),
         RunError::Stopped(signal) => failure((128 + signal.as_raw()).try_into().unwrap_or(1), text),
-        RunError::Preempted(_) => failure(PREEMPTED, text),
+        RunError::Preempted(_) | RunError::Requeue(_) => failure(PREEMPTED, text),
         RunError::Expired(_) => failure(EXPIRED, text),
         RunError::Host(_) => anyhow::anyhow!(text),
     })

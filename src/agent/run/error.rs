@@ -53,6 +53,10 @@ pub enum RunError {
     /// The program was stopped, because a waiting request needs its ports or GPUs.
     #[error("{0}")]
     Preempted(String),
+    /// The program was preempted, all its processes have ended, and it should wait again
+    /// ([`Job::requeue`](super::Job::requeue)).
+    #[error("{0}")]
+    Requeue(String),
     /// The program was stopped at the end of its time limit.
     #[error("{0}")]
     Expired(String),

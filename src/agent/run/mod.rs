@@ -89,9 +89,10 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
     let mut signals = Signals::listen()?;
     let ended = loop {
         match run_job(client.clone(), host.clone(), &job, &mut signals).await {
-            Ok(Ended::Requeue(why)) => warn!("{why}; the program starts again at its next turn"),
-            Ok(Ended::Exited(code)) => break Ok(code),
-            Err(error) => break Err(error),
+            Err(RunError::Requeue(why)) => {
+                warn!("{why}; the program starts again at its next turn")
+            }
+            ended => break ended,
         }
     };
     // A shell leaves its loop or script after Ctrl-C only if the command has died of the signal.
@@ -117,20 +118,12 @@ pub async fn variables_of_hold(client: &Client, held: &v1::Allocation) -> Vec<(S
     env
 }
 
-/// The end of one allocation of a job.
-pub enum Ended {
-    Exited(u8),
-    /// The program was preempted, all its processes have ended, and it should wait again ([`Job::requeue`]). The text
-    /// has the details.
-    Requeue(String),
-}
-
 async fn run_job(
     client: Client,
     host: Arc<dyn Host>,
     job: &Job,
     signals: &mut Signals,
-) -> Result<Ended, RunError> {
+) -> Result<u8, RunError> {
     let keeper = Keeper::start_with(client.clone(), boot_clock());
     // `reserve` has its own retry loop, and logs why.
     let impatient = client.failing_fast();
@@ -146,14 +139,14 @@ async fn run_job(
 }
 
 /// Like [`run`], in an allocation that exists already. It starts the program again only after a port conflict, and returns
-/// also after Ctrl-C.
+/// also after Ctrl-C. After [`RunError::Requeue`], the caller must wait for the next grant.
 pub async fn run_in(
     client: Client,
     host: Arc<dyn Host>,
     job: &Job,
     signals: &mut Signals,
     grant: Grant,
-) -> Result<Ended, RunError> {
+) -> Result<u8, RunError> {
     let (held, has_agent) = (&grant.held, grant.has_agent);
     let default = if has_agent { OnLeaseLost::Keep } else { OnLeaseLost::Stop };
     let on_lease_lost = job.on_lease_lost.unwrap_or(default);
@@ -181,7 +174,7 @@ pub async fn run_in(
     };
     if supervisor.processes_left {
         warn!("cannot end all processes of the program; its allocation is not released");
-        return ended.map(Ended::Exited);
+        return ended;
     }
     let exit_code = supervisor.exit_code;
     let is_stopped = ended.as_ref().is_err_and(RunError::is_stop)
@@ -190,7 +183,7 @@ pub async fn run_in(
         if let Err(error) = hold.leave().await {
             warn!("the hold counts as in use until the lease expires: {error}");
         }
-        return ended.map(Ended::Exited);
+        return ended;
     }
     let last_reason = release(hold, exit_code, signals).await;
     match (ended, last_reason) {
@@ -203,9 +196,9 @@ pub async fn run_in(
         (Err(RunError::Preempted(why)), _)
             if job.requeue && signals.last_termination().is_none() =>
         {
-            Ok(Ended::Requeue(why))
+            Err(RunError::Requeue(why))
         }
-        (ended, _) => ended.map(Ended::Exited),
+        (ended, _) => ended,
     }
 }
 

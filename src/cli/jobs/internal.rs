@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use clap::Parser;
 use portwarden_agent::host::signals::Signals;
-use portwarden_agent::run::{Ended, Grant, Job, RunError, check_executable, check_host, run_in};
+use portwarden_agent::run::{Grant, Job, RunError, check_executable, check_host, run_in};
 use portwarden_jobs::{
     Action, INDEX, Order, Service, State, Submission, accept, schedule, with_index,
 };
@@ -83,10 +83,6 @@ async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
             submission.start(index, version, held)?;
             log.iter().try_for_each(|log| accept(Some(log)))?;
             let ended = run_in(client.clone(), host(), &job, &mut signals, grant).await;
-            let ended = ended.and_then(|ended| match ended {
-                Ended::Exited(code) => Ok(code),
-                Ended::Requeue(why) => Err(RunError::Preempted(why)),
-            });
             // At the end of a session, systemd sends SIGHUP after SIGTERM.
             let is_terminated = log.is_some() && signals.last_termination().is_some();
             let (state, reason, code) = describe_end(&submission, ended, is_terminated);
@@ -124,7 +120,7 @@ fn describe_end(
     let interrupted = submission.spec.state_after_interruption();
     let (state, reason) = match &ended {
         Err(RunError::Requested(why) | RunError::Gone(why)) => (State::Stopped, why.clone()),
-        Err(RunError::Preempted(why)) => (interrupted, why.clone()),
+        Err(RunError::Preempted(why) | RunError::Requeue(why)) => (interrupted, why.clone()),
         _ if is_terminated => (interrupted, "a signal, for example from a shutdown".into()),
         Ok(0) => (State::Succeeded, String::new()),
         Ok(_) => (State::Failed, String::new()),
