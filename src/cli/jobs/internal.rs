@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
-use clap::Parser;
+use anyhow::{Context as _, anyhow, bail};
+use clap::Parser as _;
 use portwarden_agent::host::signals::Signals;
 use portwarden_agent::run::{Grant, Job, RunError, check_executable, check_host, run_in};
 use portwarden_jobs::{
@@ -19,22 +19,7 @@ use crate::error::{self, usage};
 use crate::globals::Globals;
 use crate::output::Format;
 use crate::run::{start_log, to_exit_code, to_job};
-use crate::{account, submit};
-
-// The stored command line of a job.
-#[derive(Parser)]
-struct Stored {
-    #[command(flatten)]
-    _globals: Globals,
-    #[command(subcommand)]
-    command: StoredCommand,
-}
-
-#[derive(clap::Subcommand)]
-enum StoredCommand {
-    Run(crate::run::Args),
-    Submit(submit::Args),
-}
+use crate::{Cli, Command, Everyday, account};
 
 pub async fn run(role: &Path, file: &Path, globals: Globals) -> anyhow::Result<()> {
     match role.to_str() {
@@ -97,10 +82,11 @@ async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
 /// Parses the stored command line. Another machine that lacks the program is unusable, so that it does not make a whole
 /// array fail.
 fn load_job(submission: &Submission, order: &Order, globals: &Globals) -> anyhow::Result<Job> {
-    let stored = Stored::try_parse_from(submission.program()?.words);
-    let stored = stored.ok().context("its version of portwarden lacks a flag of the job")?;
-    let (StoredCommand::Run(args) | StoredCommand::Submit(submit::Args { run: args, .. })) =
-        stored.command;
+    let args = match Cli::try_parse_from(submission.program()?.words).map(|cli| cli.command) {
+        Ok(Command::Everyday(Everyday::Run(args))) => *args,
+        Ok(Command::Everyday(Everyday::Submit(args))) => args.run,
+        _ => bail!("its version of portwarden lacks a flag of the job"),
+    };
     start_log(&args, globals)?;
     let job = to_job(args, globals)?;
     let directory = &submission.spec.directory;
