@@ -6,8 +6,7 @@
 mod files;
 mod gateway;
 
-use std::io::ErrorKind;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use anyhow::Context as _;
@@ -55,7 +54,14 @@ pub struct Console {
 impl Console {
     /// `secret` is a random text that can stand in a URL. A browser that has it can act with the identity of `client`.
     pub async fn bind(client: Client, port: Option<u16>, secret: &str) -> anyhow::Result<Console> {
-        let listener = listen(port.map_or(PORTS, |port| port..=port)).await?;
+        let ports = port.map_or(PORTS, |port| port..=port);
+        let on_loopback = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let addresses: Vec<_> = ports.clone().map(on_loopback).collect();
+        // tokio takes the first free address, or returns the error of the last one.
+        let listener = TcpListener::bind(addresses.as_slice()).await.with_context(|| {
+            let last = ports.end();
+            format!("cannot listen on 127.0.0.1:{last}; choose another one with `ui --port`")
+        })?;
         let port = listener.local_addr()?.port();
         // The link does not use `localhost`, because another user can listen on the same port of ::1.
         let link = format!("http://127.0.0.1:{port}/#secret={secret}");
@@ -68,21 +74,6 @@ impl Console {
         let app = Router::new().fallback(move |request: Request| respond(gateway.clone(), request));
         // Without TCP_NODELAY, the kernel would delay the small updates of a watch.
         axum::serve(listener.tap_io(|tcp| drop(tcp.set_nodelay(true))), app).await
-    }
-}
-
-/// Listens on the first free port.
-async fn listen(ports: RangeInclusive<u16>) -> anyhow::Result<TcpListener> {
-    let mut port = *ports.start();
-    loop {
-        match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && port < *ports.end() => port += 1,
-            bound => {
-                let advice = "choose another one with `ui --port`";
-                return bound
-                    .with_context(|| format!("cannot listen on 127.0.0.1:{port}; {advice}"));
-            }
-        }
     }
 }
 
