@@ -119,9 +119,7 @@ async fn wait_for_grant(
 ) -> Result<v1::Allocation, RunError> {
     let mut waiter = Keeper::start(client.clone()).wait_for(request);
     let mut report = PlaceReport::default();
-    let show = |place: &_| {
-        report.update(place).iter().for_each(|text| info!(target: SUMMARY_TARGET, "{text}"))
-    };
+    let show = |place: &_| report.update(place, |text| info!(target: SUMMARY_TARGET, "{text}"));
     let granted = tokio::select! {
         granted = waiter.granted_before(wait.map(|wait| Instant::now() + wait), show) => granted.map_err(RunError::from),
         signal = signals.next_termination() => Err(RunError::Stopped(signal)),

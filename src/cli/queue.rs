@@ -139,9 +139,7 @@ pub(super) async fn wait_for_grant(
     let interrupted = stop_signals(1)?;
     let mut waiter = Keeper::start(client.clone()).wait_for(request);
     let mut report = PlaceReport::default();
-    let show = |place: &v1::WaitingRequest| {
-        report.update(place).iter().for_each(|text| output::note(text))
-    };
+    let show = |place: &v1::WaitingRequest| report.update(place, output::note);
     let granted = tokio::select! {
         granted = waiter.granted_before(wait.map(|wait| Instant::now() + wait), show) => granted.map_err(to_cli_error),
         () = interrupted => Err(failure(INTERRUPTED, "stopped by a signal".into())),

@@ -27,18 +27,17 @@ pub struct PlaceReport {
 }
 
 impl PlaceReport {
-    /// Returns the text of a place if the user should see it now.
-    pub fn update(&mut self, place: &v1::WaitingRequest) -> Option<String> {
+    /// Passes the text of a place to `show` if the user should see it now.
+    pub fn update(&mut self, place: &v1::WaitingRequest, show: impl FnOnce(&str)) {
         let (text, now) = (place.to_string(), Instant::now());
         let is_digit = |c: char| c.is_ascii_digit();
         let ageless: String =
             text.split(" for ").map(|part| part.trim_start_matches(is_digit)).collect();
         let (first, next) = self.times.get_or_insert((now, now));
-        if ageless == self.shown || now < *next {
-            return None;
+        if ageless != self.shown && now >= *next {
+            (*next, self.shown) = (now + (now - *first).min(REPORT_INTERVAL_MAX), ageless);
+            show(&text);
         }
-        (*next, self.shown) = (now + (now - *first).min(REPORT_INTERVAL_MAX), ageless);
-        Some(text)
     }
 }
 
@@ -71,9 +70,7 @@ impl Pending {
         let (mut report, mut has_waited) = (PlaceReport::default(), false);
         let show = |place: &v1::WaitingRequest| {
             has_waited = true;
-            if let Some(text) = report.update(place) {
-                info!(target: SUMMARY_TARGET, "{text}");
-            }
+            report.update(place, |text| info!(target: SUMMARY_TARGET, "{text}"));
         };
         let held = first(waiter.granted_before(deadline, show).await?);
         if has_waited && !wait_until_renewed(lease, keeper).await {
@@ -129,7 +126,7 @@ mod tests {
         for seconds in (0..200).step_by(5) {
             let (position, reason) = (1 + seconds.min(50), format!("held by a for {seconds} s"));
             let place = v1::WaitingRequest { position, reason, ..Default::default() };
-            shown_at.extend(report.update(&place).map(|_| seconds));
+            report.update(&place, |_| shown_at.push(seconds));
             tokio::time::advance(Duration::from_secs(5)).await;
         }
         assert_eq!(shown_at, [0, 5, 10, 20, 40, 80]);
