@@ -2,7 +2,7 @@
 //!
 //! The normal path:
 //!
-//! 1. Grant a new lease, and allocate the ports and GPUs on it ([`reserve`](mod@reserve)). If they are busy, wait in
+//! 1. Grant a new lease, and allocate the ports and GPUs on it ([`reserve`]). If they are busy, wait in
 //!    the queue ([`waiting`]).
 //! 2. Probe each port by binding it ([`ports`]), then start the program with the ports in its environment and
 //!    arguments ([`program`]).
@@ -13,7 +13,7 @@
 //!
 //! Exceptions:
 //!
-//! - The allocation fails with a transient error: `run` retries ([`reserve`](mod@reserve)).
+//! - The allocation fails with a transient error: `run` retries ([`reserve`]).
 //! - A port is in use: `run` reports the conflict, and tries the next port. [`supervisor`] has the rule for a program
 //!   that was already started.
 //! - The program is the client of a container engine, such as `docker run`: see [`container`].
@@ -66,7 +66,7 @@ use self::hold::Hold;
 pub use self::job::{Job, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
 pub(crate) use self::predecessor::{requester_handle, supervisor_handle};
 pub use self::program::{check as check_command, check_executable, names_cidfile, summary};
-use self::reserve::reserve;
+use self::reserve::Reserver;
 pub use self::reuse::find_hold;
 use self::supervisor::Supervisor;
 use self::waiting::Pending;
@@ -126,14 +126,14 @@ async fn run_job(
 ) -> Result<u8, RunError> {
     let keeper = Keeper::start_with(client.clone(), boot_clock());
     // `reserve` has its own retry loop, and logs why.
-    let impatient = client.failing_fast();
-    let mut pending = Pending::default();
+    let (impatient, pending) = (client.failing_fast(), Pending::default());
+    let mut reserver = Reserver { client: &impatient, host: &host, keeper: &keeper, job, pending };
     let reserved = tokio::select! {
-        reserved = reserve(&impatient, &host, &keeper, job, &mut pending) => reserved,
+        reserved = reserver.reserve() => reserved,
         signal = signals.next_termination() => Err(RunError::Stopped(signal)),
     };
     if reserved.is_err() {
-        pending.leave(&impatient).await;
+        reserver.pending.leave(&impatient).await;
     }
     run_in(client, host, job, signals, reserved?).await
 }
