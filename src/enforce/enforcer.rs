@@ -25,7 +25,7 @@ use crate::error::cannot;
 use crate::filters::Filters;
 use crate::job::Job;
 use crate::policy::{Machine, Observation, Scope};
-use crate::socket::{self, DriverCheck};
+use crate::socket::{self, DriverCheck, Handler};
 use crate::state::{Grant, State};
 use crate::store::{self, Owner};
 
@@ -95,9 +95,8 @@ impl Enforcer {
         tasks.spawn(self.clone().repeat(REVIEW_INTERVAL, 1, Enforcer::review_jobs));
         tasks.spawn(self.clone().repeat(REFRESH_INTERVAL, 1, Enforcer::refresh_accounts));
         tasks.spawn(self.clone().repeat(REFRESH_INTERVAL, SCAN_PAUSE_FACTOR, Enforcer::scan));
-        tasks.spawn(async move {
-            socket::serve(&self.listener, &self.callers, &self.state, check_driver).await
-        });
+        let handler = Handler { state: self.state.clone(), check_driver };
+        tasks.spawn(async move { socket::serve(&self.listener, &self.callers, handler).await });
         let ended = tasks.join_next().await;
         panic!("a task of the enforcement has ended: {ended:?}")
     }

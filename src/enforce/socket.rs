@@ -51,12 +51,7 @@ pub fn listen_for_all_users(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-pub async fn serve(
-    listener: &UnixListener,
-    callers: &Callers,
-    state: &Arc<Mutex<State>>,
-    check_driver: DriverCheck,
-) -> Infallible {
+pub async fn serve(listener: &UnixListener, callers: &Callers, handler: Handler) -> Infallible {
     let _root = callers.admit(0);
     loop {
         let Ok((mut stream, _)) = listener.accept().await else {
@@ -70,11 +65,11 @@ pub async fn serve(
             })?;
             Ok((caller, slot))
         });
-        let (state, check_driver) = (state.clone(), check_driver.clone());
+        let handler = handler.clone();
         match admitted {
             Err(error) => respond(&stream, Err(error)),
             Ok((caller, slot)) => drop(tokio::spawn(async move {
-                if let Err(error) = answer(&mut stream, &caller, state, check_driver).await {
+                if let Err(error) = answer(&mut stream, &caller, handler).await {
                     respond(&stream, Err(error));
                 }
                 drop(slot);
@@ -83,48 +78,47 @@ pub async fn serve(
     }
 }
 
-async fn answer(
-    stream: &mut UnixStream,
-    caller: &Caller,
-    state: Arc<Mutex<State>>,
-    check_driver: DriverCheck,
-) -> io::Result<()> {
+async fn answer(stream: &mut UnixStream, caller: &Caller, handler: Handler) -> io::Result<()> {
     let (pid, uid) = (stream.peer_cred()?.pid().unwrap_or(0), caller.uid);
     let mut line = String::new();
     let mut reader = BufReader::new(stream.take(REQUEST_MAX_BYTES as u64));
     timeout(REQUEST_TIMEOUT, reader.read_line(&mut line)).await??;
     let _turn = caller.turn.lock().await;
     let request = serde_json::from_str(&line)?;
-    let handled = spawn_blocking(move || handle(&state, &check_driver, request, pid, uid));
+    let handled = spawn_blocking(move || handler.handle(request, pid, uid));
     respond(stream, handled.await?);
     sleep(TURN_DELAY).await;
     Ok(())
 }
 
-fn handle(
-    state: &Mutex<State>,
-    check_driver: &DriverCheck,
-    request: Request,
-    pid: i32,
-    uid: u32,
-) -> io::Result<VisibleGpus> {
-    let visible = guard(state).authorize(&request, uid)?;
-    match request.action {
-        Action::Check => {}
-        Action::Share(cgroups) => guard(state).share(&request.key, cgroups)?,
-        Action::Enter(settings) => {
-            guard(state).admit_job(&request.key, uid)?;
-            // The kernel takes milliseconds to move a process, so the state is not locked meanwhile.
-            let job = Job::create(request.key, pid, uid, settings)?;
-            guard(state).add_job(job)?;
+/// Executes the requests of all connections.
+#[derive(Clone)]
+pub struct Handler {
+    pub state: Arc<Mutex<State>>,
+    pub check_driver: DriverCheck,
+}
+
+impl Handler {
+    fn handle(&self, request: Request, pid: i32, uid: u32) -> io::Result<VisibleGpus> {
+        let Handler { state, check_driver } = self;
+        let visible = guard(state).authorize(&request, uid)?;
+        match request.action {
+            Action::Check => {}
+            Action::Share(cgroups) => guard(state).share(&request.key, cgroups)?,
+            Action::Enter(settings) => {
+                guard(state).admit_job(&request.key, uid)?;
+                // The kernel takes milliseconds to move a process, so the state is not locked meanwhile.
+                let job = Job::create(request.key, pid, uid, settings)?;
+                guard(state).add_job(job)?;
+            }
+            Action::Finish => {
+                // The driver can take seconds, too.
+                let held = guard(state).finish_job(&request.key)?;
+                held.map_or(Ok(()), |held| check_driver(&held))?;
+            }
         }
-        Action::Finish => {
-            // The driver can take seconds, too.
-            let held = guard(state).finish_job(&request.key)?;
-            held.map_or(Ok(()), |held| check_driver(&held))?;
-        }
+        Ok(visible)
     }
-    Ok(visible)
 }
 
 /// A response fits into the buffer of a new connection, so this never waits. The caller may be gone.
