@@ -19,7 +19,8 @@ use super::error::fenced_by;
 use super::globals::Globals;
 use super::list::{self, SELECTION, Selection};
 use super::output::{Format, json_objects};
-use super::{account, output, parse, question};
+use super::targets::Found;
+use super::{account, output, parse};
 
 /// Number of release requests in flight at the same time.
 const RELEASES_AT_ONCE_MAX: usize = 32;
@@ -133,22 +134,20 @@ async fn release_selected(
     Args { selection, dry_run, yes, now, .. }: Args,
     format: Format,
 ) -> anyhow::Result<()> {
-    let found = selection.changeable(client, false).await?;
+    let found = Found { held: selection.changeable(client, false).await?, ..Found::default() };
     if dry_run {
-        return list::print(format, &found);
+        return list::print(format, &found.held);
     }
-    if !yes && !found.is_empty() {
-        let table = output::allocations(&found).render(format);
-        output::note(&format!("these allocations are selected:\n{table}"));
-        question::ask(&format!("{} allocations are selected", found.len()), "Release them?")?;
+    if !yes {
+        found.ask("Release them?", format)?;
     }
-    let calls = found.iter().map(|held| async move {
+    let calls = found.held.iter().map(|held| async move {
         Ok::<_, ClientError>((held.name.clone(), release_as_listed(client, held, now).await?))
     });
     let mut done = ReleasedMany::default();
     let mut results = stream::iter(calls).buffered(RELEASES_AT_ONCE_MAX);
     while let Some((name, released)) = results.try_next().await.inspect_err(|_| {
-        let (released, all) = (done.released.len(), found.len());
+        let (released, all) = (done.released.len(), found.held.len());
         output::note(&format!("{released} of {all} allocations were released before the error"));
     })? {
         if released.as_ref().is_some_and(|response| response.lingering) {

@@ -118,7 +118,8 @@ impl Found {
         jobs.filter(|name| !known.contains(name)).collect()
     }
 
-    fn ask(&self, question: &str, format: Format) -> anyhow::Result<()> {
+    /// Shows the targets, and fails unless the user agrees to `question`. Without targets, it asks nothing.
+    pub fn ask(&self, question: &str, format: Format) -> anyhow::Result<()> {
         let (unqueued, rows) = (self.unqueued(), queue::rows(&self.waiting));
         let mut parts = vec![
             (self.waiting.len(), "waiting requests", queue::table(&rows).render(format)),
