@@ -54,8 +54,7 @@ pub struct Args {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     globals.wait_for_up(args.wait.unwrap_or(run::RETRY_TIMEOUT)).await?;
     let client = globals.client()?;
-    let random = uuid::Uuid::new_v4().as_fields().0;
-    let name = args.name.unwrap_or_else(|| generated_name(HOLD_PROGRAM.as_ref(), random));
+    let name = args.name.unwrap_or_else(|| generated_name(HOLD_PROGRAM.as_ref()));
     let claim = args.claim.or_worker(|| globals.own_worker())?.claim(name.clone())?;
     let mut claim = v1::Claim { program: HOLD_PROGRAM.into(), ..claim };
     // The caller may have a token in place of a Unix account, and a hold has no process that shows its user.

@@ -269,8 +269,7 @@ async fn mention_other_machines(client: Client, claim: v1::Claim) {
 
 pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
     let confirm_within = args.claim.confirm_within;
-    let random = uuid::Uuid::new_v4().as_fields().0;
-    let name = args.name.unwrap_or_else(|| generated_name(&args.command[0], random));
+    let name = args.name.unwrap_or_else(|| generated_name(&args.command[0]));
     let flags =
         if args.anywhere { args.claim } else { args.claim.or_worker(|| globals.own_worker())? };
     let mut claim = flags.claim(name)?;
@@ -372,13 +371,13 @@ pub(super) fn program_name(program: &OsStr) -> String {
 }
 
 /// A name such as `python3-5f3a9c01`. It has nothing of the arguments, which can contain secrets.
-pub(super) fn generated_name(program: &OsStr, random: u32) -> String {
+pub(super) fn generated_name(program: &OsStr) -> String {
     let file = Path::new(program).file_name().unwrap_or_default().to_string_lossy();
     let words = file.split(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c));
     let words = words.map(|word| word.trim_matches(['.', '_'])).filter(|word| !word.is_empty());
     let stem = words.collect::<Vec<_>>().join("-");
     let stem = if stem.is_empty() { "run" } else { &stem };
-    format!("{stem:.NAME_STEM_BYTES$}-{random:08x}")
+    format!("{stem:.NAME_STEM_BYTES$}-{:08x}", uuid::Uuid::new_v4().as_fields().0)
 }
 
 pub(super) fn start_log(args: &Args, globals: &Globals) -> anyhow::Result<()> {
@@ -450,8 +449,9 @@ mod tests {
             ("", "run"),
             (&long, &long[..NAME_STEM_BYTES]),
         ] {
-            let name = generated_name(OsStr::new(program), 0xab);
-            assert_eq!(name, format!("{stem}-000000ab"));
+            let name = generated_name(OsStr::new(program));
+            let (start, random) = name.rsplit_once('-').unwrap();
+            assert_eq!((start, random.len()), (stem, 8));
             InstanceName::parse(&name).unwrap();
         }
     }
