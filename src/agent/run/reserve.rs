@@ -160,10 +160,7 @@ impl Reserver<'_> {
             }
             _ => false,
         };
-        match is_transient {
-            true => AfterRefusal::Wait(refused),
-            false => AfterRefusal::GiveUp(refused),
-        }
+        if is_transient { AfterRefusal::Wait(refused) } else { AfterRefusal::GiveUp(refused) }
     }
 
     /// Whether one of these allocations may end soon: it lingers, or it belongs to a `run` whose processes have all

@@ -137,8 +137,13 @@ impl Machine {
         Plan::new(&machine.settings)?;
         if let Some(file) =
             options.join_token_file.as_deref().filter(|_| has_cluster || !needs_token)
+            && join::is_of_other_cluster(file, &machine.credentials.of_node().ca)
         {
-            machine.check_token(file)?;
+            let shown = machine.data_dir.display();
+            return Err(conflict(format!(
+                "this machine belongs to another cluster than the one that has created the join token: to join that one, \
+                 delete {shown}, or pass another --data-dir"
+            )));
         }
         Ok(machine)
     }
@@ -173,18 +178,6 @@ impl Machine {
         settings.backup_every = stored.backup_every_ms.map(|ms| Duration::from_millis(ms.max(1)));
         settings.data_dir = Some(data_dir.clone());
         settings.voters.get_or_insert(VOTERS);
-        Ok(())
-    }
-
-    /// Fails if this machine has joined another cluster than the one that has created the token.
-    fn check_token(&self, file: &Path) -> anyhow::Result<()> {
-        if join::is_of_other_cluster(file, &self.credentials.of_node().ca) {
-            let shown = self.data_dir.display();
-            return Err(conflict(format!(
-                "this machine belongs to another cluster than the one that has created the join token: to join that one, \
-                 delete {shown}, or pass another --data-dir"
-            )));
-        }
         Ok(())
     }
 
