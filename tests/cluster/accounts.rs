@@ -64,8 +64,8 @@ impl Machine {
         durations
     }
 
-    /// Starts a flood, and checks that the others can use the machine during it. Also returns the growth of `up` in MB.
-    fn measure(&self, up: &Spawned, name: &str, effect: &str) -> (Spawned, u64) {
+    /// Starts a flood, and checks that the others can use the machine during it, and that `up` stays small.
+    fn withstand(&self, up: &Spawned, name: &str, effect: &str) -> Spawned {
         let [usual_run, usual_stop] = self.assert_usable(&format!("before-{name}"));
         let usual_mb = peak_resident_mb(up);
         let mut flood = self.flood(name, effect);
@@ -76,12 +76,6 @@ impl Machine {
         );
         flood.assert_running();
         assert!(!up.stderr().contains("Too many open files"), "{name}");
-        (flood, growth_mb)
-    }
-
-    /// Like [`Machine::measure`], and checks the growth.
-    fn withstand(&self, up: &Spawned, name: &str, effect: &str) -> Spawned {
-        let (flood, growth_mb) = self.measure(up, name, effect);
         assert!(growth_mb <= GROWTH_MAX_MB, "{name}: up has grown by {growth_mb} MB");
         flood
     }
@@ -106,8 +100,7 @@ fn flood_of_leases_ends_at_the_share_of_its_account() {
 fn flood_of_labels_ends_at_the_share_of_its_account() {
     let _turn = processor_bound();
     let (machine, up) = Machine::with_gpus("");
-    // This flood exceeds `GROWTH_MAX_MB`, as docs/security.md states.
-    machine.measure(&up, "labels", "bob has reached its limit of bytes in claims");
+    machine.withstand(&up, "labels", "bob has reached its limit of bytes in claims");
 }
 
 #[test]
