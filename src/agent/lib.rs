@@ -438,7 +438,17 @@ impl Agent {
         let (host, inquiries) = (self.host.clone(), std::mem::take(&mut self.inquiries));
         let gpus = view.spec().map(|spec| spec.gpus.clone()).unwrap_or_default();
         let found = spawn_blocking(move || findings::answer(&*host, &gpus, inquiries)).await;
-        found.ok().and_then(Result::ok).unwrap_or_default()
+        let mut found = found.ok().and_then(Result::ok).unwrap_or_default();
+        // On an enforced worker, a process without a grant has kept its GPU from an earlier one. An adoption would renew
+        // that grant ahead of the queue, after any time limit or stop. After a restore, the worker is not `READY`.
+        let is_ready = view.worker.as_ref().is_some_and(|it| it.phase() == v1::WorkerPhase::Ready);
+        if is_ready && self.enforcer.as_ref().is_some_and(|it| it.scope().has_gpus()) {
+            for finding in found.iter_mut().filter(|finding| !finding.gpus.is_empty()) {
+                finding.conflict =
+                    "GPUs are enforced, so only an operator can adopt one in use".into();
+            }
+        }
+        found
     }
 
     /// Writes the links that the driver shows to the worker's record, if the driver's links have changed or the record

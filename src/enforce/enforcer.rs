@@ -129,6 +129,10 @@ impl Enforcer {
         state.jobs.values().filter(|job| job.cgroups.has_ended).filter_map(describe).collect()
     }
 
+    pub fn scope(&self) -> Scope {
+        guard(&self.state).machine.scope
+    }
+
     /// Whether a job has a deadline that only its holder has chosen.
     pub fn needs_graces(&self) -> bool {
         guard(&self.state).jobs.values().any(|job| job.needs_grace_of.is_some())

@@ -356,6 +356,20 @@ fn ended_hold_denies_new_opens_and_kills_nothing() {
 
 #[test]
 #[ignore = "needs root"]
+fn only_an_operator_can_adopt_a_gpu_that_was_kept_beyond_its_grant() {
+    let machine = Machine::new(GPUS);
+    let _up = machine.up("--enforce=gpus");
+    let user = machine.spawn("bob", "sleep 600");
+    let uses_gpu = format!("a 8192 4096 {} 4096", user.pid());
+    machine.driver.shows(&GPUS.replace("a 1000 0", &uses_gpu));
+    machine.wait_for("bob", "portwarden gpus -o wide | grep -om1 quarantined", "quarantined");
+    let adopt = format!("portwarden adopt kept --pid {} --gpu 0", user.pid());
+    machine.try_sh("bob", &adopt).refused(1, "only an operator can adopt one in use");
+    machine.sh("root", &adopt);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn job_with_a_mig_slice_shares_it_only_with_its_container() {
     let machine = Machine::new("mig GPU-a\nslice MIG-a 500 0\nslice MIG-b 500 0\n");
     let _up = machine.up("--enforce");
