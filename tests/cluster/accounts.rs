@@ -148,6 +148,7 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
         ("responses", "the results of the batch are too large"),
         ("watches", "watches"),
         ("metrics", "metrics"),
+        ("hellos", "hellos"),
     ] {
         let (machine, up) = Machine::with_gpus("");
         machine.withstand(&up, name, effect);

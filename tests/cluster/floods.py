@@ -235,6 +235,26 @@ def handshakes():
         time.sleep(0.002)
 
 
+def hellos():
+    """Repeats one ClientHello, which costs the node a key exchange and a signature."""
+    hello = ssl.MemoryBIO()
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(
+        ssl.MemoryBIO(), hello, server_hostname="localhost"
+    )
+    with contextlib.suppress(ssl.SSLWantReadError):
+        tls.do_handshake()
+    hello, held = hello.read(), []
+    for number in NUMBERS:
+        with contextlib.suppress(OSError):
+            held = [
+                *held[-1000:],
+                socket.create_connection(("127.0.0.1", [7601, 7701][number % 2]), 0.02),
+            ]
+            held[-1].send(hello)
+        if number == 1000:
+            print("1000 hellos")
+
+
 signal.alarm(300)
 resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
 globals()[sys.argv[1]]()
