@@ -1,12 +1,13 @@
 //! Paged listings, with all pages at one revision.
 //!
 //! The first page comes from a fresh view of the table. If there are more pages, the node caches
-//! this view under its revision, and the later pages come from it. A view is dropped in three
+//! this view under its revision, and the later pages come from it. A view is dropped in these
 //! cases, and the next page then fails with `PAGE_EXPIRED`:
 //!
 //! - nothing has used it for [`VIEW_IDLE_TTL`]
 //! - its listing had its last page [`VIEW_ENDED_TTL`] ago
 //! - more than [`VIEWS_MAX`] views would be cached, and its caller has the most of them
+//! - its caller is an ordinary Unix account, and has [`ACCOUNT_VIEWS_MAX`] newer ones
 //!
 //! Views must be dropped because they keep all data in memory that changes after them.
 //!
@@ -36,6 +37,8 @@ pub const PAGE_SOFT_BYTES: usize = 2 << 20;
 pub const SCAN_MAX: usize = 20_000;
 /// Maximum number of cached views.
 pub const VIEWS_MAX: usize = 64;
+/// The same for one account, which can change its allocations between its listings, so that the views share nothing.
+const ACCOUNT_VIEWS_MAX: usize = 4;
 /// How long an unfinished listing may pause between two pages.
 pub const VIEW_IDLE_TTL: Duration = Duration::from_secs(120);
 /// How long a view is kept after the last page, for a client that requests this page again.
@@ -76,6 +79,9 @@ impl Views {
                     sleep(VIEW_EXPIRY_INTERVAL).await;
                 }
             });
+        }
+        if context.caller.is_account() {
+            guard(&self.0).limit_account(caller);
         }
         format!("{}.{after}", view.revision)
     }
@@ -127,6 +133,13 @@ impl Cache {
         }
         self.cached.push_back(CachedView::new(view.clone(), caller, VIEW_IDLE_TTL));
         !mem::replace(&mut self.is_expiry_running, true)
+    }
+
+    /// Drops the oldest view of an account that has one too many.
+    fn limit_account(&mut self, caller: Option<&str>) {
+        let own = self.cached.iter().positions(|cached| cached.caller.as_deref() == caller);
+        let oldest = own.rev().nth(ACCOUNT_VIEWS_MAX);
+        drop(BackgroundDrop::from(oldest.and_then(|at| self.cached.remove(at))));
     }
 
     /// Returns the view of a revision and extends its time.
@@ -253,4 +266,23 @@ pub fn fill<T: Message>(
         }
     }
     page
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn account_keeps_only_its_newest_views() {
+        let (mut cache, mut view) = (Cache::default(), State::default());
+        let _ = cache.keep(&view, Some("unix:alice"));
+        for revision in 0..=ACCOUNT_VIEWS_MAX {
+            view.revision = Revision(revision as u64);
+            let _ = cache.keep(&view, Some("unix:bob"));
+            cache.limit_account(Some("unix:bob"));
+        }
+        assert!(cache.find(Revision(0), Some("unix:bob")).is_none());
+        assert!(cache.find(Revision(1), Some("unix:bob")).is_some());
+        assert!(cache.find(Revision(0), Some("unix:alice")).is_some());
+    }
 }
