@@ -37,7 +37,8 @@ pub const PAGE_SOFT_BYTES: usize = 2 << 20;
 pub const SCAN_MAX: usize = 20_000;
 /// Maximum number of cached views.
 pub const VIEWS_MAX: usize = 64;
-/// The same for one account, which can change its allocations between its listings, so that the views share nothing.
+/// Maximum number of cached views of an ordinary Unix account. Each view can hold its own copy of all the account's
+/// allocations.
 const ACCOUNT_VIEWS_MAX: usize = 4;
 /// How long an unfinished listing may pause between two pages.
 pub const VIEW_IDLE_TTL: Duration = Duration::from_secs(120);
@@ -72,16 +73,14 @@ impl Views {
             from.into_iter().for_each(|token| guard(&self.0).end(token.revision, caller));
             return String::new();
         };
-        if guard(&self.0).keep(view, caller) {
+        let caller_max = if context.caller.is_account() { ACCOUNT_VIEWS_MAX } else { VIEWS_MAX };
+        if guard(&self.0).keep(view, caller, caller_max) {
             let cache = Arc::downgrade(&self.0);
             tokio::spawn(async move {
                 while cache.upgrade().is_some_and(|cache| guard(&cache).expire()) {
                     sleep(VIEW_EXPIRY_INTERVAL).await;
                 }
             });
-        }
-        if context.caller.is_account() {
-            guard(&self.0).limit_account(caller);
         }
         format!("{}.{after}", view.revision)
     }
@@ -118,28 +117,25 @@ impl CachedView {
 }
 
 impl Cache {
-    /// Caches a view. If it returns true, the caller must start a task that calls
-    /// [`Cache::expire`].
+    /// Caches a view, and keeps at most `caller_max` views of this caller. Returns true if a task must be started that
+    /// calls [`Cache::expire`].
     #[must_use]
-    fn keep(&mut self, view: &State, caller: Option<&str>) -> bool {
+    fn keep(&mut self, view: &State, caller: Option<&str>, caller_max: usize) -> bool {
         // Another listing may have cached a view of the same revision.
         let replaced = self.position(view.revision, caller).and_then(|at| self.cached.remove(at));
-        if replaced.is_none() && self.cached.len() == VIEWS_MAX {
+        let own = self.cached.iter().positions(|cached| cached.caller.as_deref() == caller);
+        let mut evicted = own.rev().nth(caller_max - 1);
+        if evicted.is_none() && replaced.is_none() && self.cached.len() == VIEWS_MAX {
             let counts = self.cached.iter().map(|cached| &cached.caller).counts();
             let most = counts.values().max().copied();
             let is_of_largest = |cached: &CachedView| counts.get(&cached.caller).copied() == most;
-            let oldest = self.cached.iter().position(is_of_largest);
-            drop(BackgroundDrop::from(oldest.and_then(|at| self.cached.remove(at))));
+            evicted = self.cached.iter().position(is_of_largest);
+        }
+        if let Some(at) = evicted {
+            drop(BackgroundDrop::from(self.cached.remove(at)));
         }
         self.cached.push_back(CachedView::new(view.clone(), caller, VIEW_IDLE_TTL));
         !mem::replace(&mut self.is_expiry_running, true)
-    }
-
-    /// Drops the oldest view of an account that has one too many.
-    fn limit_account(&mut self, caller: Option<&str>) {
-        let own = self.cached.iter().positions(|cached| cached.caller.as_deref() == caller);
-        let oldest = own.rev().nth(ACCOUNT_VIEWS_MAX);
-        drop(BackgroundDrop::from(oldest.and_then(|at| self.cached.remove(at))));
     }
 
     /// Returns the view of a revision and extends its time.
@@ -275,11 +271,10 @@ mod tests {
     #[tokio::test]
     async fn account_keeps_only_its_newest_views() {
         let (mut cache, mut view) = (Cache::default(), State::default());
-        let _ = cache.keep(&view, Some("unix:alice"));
+        let _ = cache.keep(&view, Some("unix:alice"), ACCOUNT_VIEWS_MAX);
         for revision in 0..=ACCOUNT_VIEWS_MAX {
             view.revision = Revision(revision as u64);
-            let _ = cache.keep(&view, Some("unix:bob"));
-            cache.limit_account(Some("unix:bob"));
+            let _ = cache.keep(&view, Some("unix:bob"), ACCOUNT_VIEWS_MAX);
         }
         assert!(cache.find(Revision(0), Some("unix:bob")).is_none());
         assert!(cache.find(Revision(1), Some("unix:bob")).is_some());
