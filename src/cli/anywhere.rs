@@ -7,7 +7,6 @@ use std::io::{self, IsTerminal as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::OptionFuture;
 use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::host::signals::{self, Signals, raise_with_default_action};
 use portwarden_agent::host::{Host as _, Linux, wall_clock_ms};
@@ -70,12 +69,10 @@ pub async fn run(client: &Client, job: &Job, mut plan: Plan) -> anyhow::Result<u
     let code = loop {
         let held = wait_for_grant(client, plan.request()?, job.wait, &mut signals).await?;
         let id = [v1::ClaimId { name: held.name.clone(), uid: held.uid.clone() }];
-        // After an error before the start, the grant would otherwise stay until its confirm deadline.
-        let cancel_if = |failed: bool| OptionFuture::from(failed.then(|| client.cancel(&id)));
         if plan.spec.local.contains(&held.worker) {
             let has_agent = run::check_host(client, &*host(), &held.worker).await;
-            cancel_if(has_agent.is_err()).await;
-            let grant = Grant::take_over(client, &held, has_agent?, job.lease_ttl).await?;
+            let has_agent = cancel_on_error(client, &id, has_agent).await?;
+            let grant = Grant::take_over(client, &held, has_agent, job.lease_ttl).await?;
             match run::run_in(client.clone(), host(), job, &mut signals, grant).await {
                 Err(RunError::Requeue(why)) => warn!("{why}; waiting again"),
                 ended => break ended?,
@@ -83,9 +80,9 @@ pub async fn run(client: &Client, job: &Job, mut plan: Plan) -> anyhow::Result<u
             continue;
         }
         let draft = account::store().and_then(|store| Ok(store.draft(&plan.spec)?));
+        let (_guard, mut draft) = cancel_on_error(client, &id, draft).await?;
         let found = client.worker_get(&held.worker, None).await;
-        cancel_if(draft.is_err() || found.is_err()).await;
-        let ((_guard, mut draft), worker) = (draft?, found?.worker.unwrap_or_default());
+        let worker = cancel_on_error(client, &id, found).await?.worker.unwrap_or_default();
         let attached = attach(&mut draft, &worker, held, &mut signals).await;
         if draft.withdraw_start()? {
             client.cancel(&id).await?;
@@ -115,6 +112,18 @@ pub async fn run(client: &Client, job: &Job, mut plan: Plan) -> anyhow::Result<u
         raise_with_default_action(Signal::INT);
     }
     Ok(code)
+}
+
+/// Cancels a grant if a step before the start has failed. If that fails too, the grant ends at its confirm deadline.
+async fn cancel_on_error<T, E>(
+    client: &Client,
+    id: &[v1::ClaimId],
+    step: Result<T, E>,
+) -> Result<T, E> {
+    if step.is_err() {
+        let _ = client.cancel(id).await;
+    }
+    step
 }
 
 async fn wait_for_grant(
