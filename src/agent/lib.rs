@@ -439,8 +439,9 @@ impl Agent {
         let gpus = view.spec().map(|spec| spec.gpus.clone()).unwrap_or_default();
         let found = spawn_blocking(move || findings::answer(&*host, &gpus, inquiries)).await;
         let mut found = found.ok().and_then(Result::ok).unwrap_or_default();
-        // On an enforced worker, a process without a grant has kept its GPU from an earlier one. An adoption would renew
-        // that grant ahead of the queue, after any time limit or stop. After a restore, the worker is not `READY`.
+        // A process can keep a GPU open after its grant has ended. Its adoption would be a new grant that passes the
+        // queue, and so defeat time limits and stops. Programs can still reclaim their GPUs after a restore, because the
+        // worker is then `UNVERIFIED`.
         let is_ready = view.worker.as_ref().is_some_and(|it| it.phase() == v1::WorkerPhase::Ready);
         if is_ready && self.enforcer.as_ref().is_some_and(|it| it.scope().has_gpus()) {
             for finding in found.iter_mut().filter(|finding| !finding.gpus.is_empty()) {

@@ -109,8 +109,9 @@ impl Machine {
     pub fn observe(&mut self, seen: Observation) {
         self.has_all_devices = seen.has_all_devices;
         let is_offered = |uuid: &String| seen.gpus.values().any(|offered| offered == uuid);
-        let mut of_missing = self.managed_nodes();
-        of_missing.retain(|_, index| !seen.devices.contains_key(&self.gpus[index]));
+        // These device nodes belong to offered GPUs that the driver no longer shows.
+        let mut missing_nodes = self.managed_nodes();
+        missing_nodes.retain(|_, index| !seen.devices.contains_key(&self.gpus[index]));
         if seen.has_all_devices {
             // An offered GPU may return to the driver, unless another one has its nodes by now.
             self.devices.retain(|uuid, _| is_offered(uuid));
@@ -118,7 +119,7 @@ impl Machine {
         }
         // After a change of the MIG mode, the driver shows new GPUs before the worker offers them. They must not open
         // the node of the GPU that they replace.
-        let replaces = |gpu: &GpuDevices| gpu.nodes.iter().any(|it| of_missing.contains_key(it));
+        let replaces = |gpu: &GpuDevices| gpu.nodes.iter().any(|it| missing_nodes.contains_key(it));
         let shown = seen.devices.into_iter();
         self.devices.extend(shown.filter(|(uuid, gpu)| is_offered(uuid) || !replaces(gpu)));
         self.gpus = if self.scope.has_gpus() { seen.gpus } else { BTreeMap::new() };
