@@ -347,7 +347,6 @@ fn idle_connections_do_not_separate_the_members() {
     block_on(async {
         let mut idle = Vec::new();
         for node in &scene.cluster.nodes {
-            let silent: Vec<_> = (0..IDLE).map(|_| TcpStream::connect(node.peer())).collect();
             let known = (0..IDLE).map(|_| async {
                 let mut peer = scene.connect("outsider", node);
                 let header = Header { from: 99, to: node.id, ..Header::default() };
@@ -357,6 +356,8 @@ fn idle_connections_do_not_separate_the_members() {
             });
             let known: Vec<_> = join_all(known).await.into_iter().flatten().collect();
             assert!(!known.is_empty(), "the node accepts some of them");
+            // These come last: while they stall all handshakes, the node refuses every connection from their address.
+            let silent: Vec<_> = (0..IDLE).map(|_| TcpStream::connect(node.peer())).collect();
             idle.push((silent, known));
         }
         let leader = wait_for("a leader", || {
