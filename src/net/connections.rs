@@ -201,9 +201,6 @@ fn accept(listener: TcpListener, kind: Kind) -> impl Stream<Item = TcpStream> {
         TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE_IDLE));
     stream::unfold(incoming, move |mut incoming| async move {
         loop {
-            // One task performs all TLS handshakes of a listener. It yields before each connection, because it would
-            // otherwise compute dozens of handshakes during a flood before any other task runs.
-            tokio::task::yield_now().await;
             match incoming.next().await? {
                 Ok(tcp) => {
                     // This fails only if the client has already gone.

@@ -11,17 +11,22 @@
 //! While a connection waits for a slot, the listener accepts no others. So a source that stalls its handshakes would slow
 //! down every client. If no slot is free, a connection beyond the share is closed at once if the oldest handshake of its
 //! source has taken longer than [`EVICTION_DELAY`].
+//!
+//! The handshakes of all listeners are computed on one thread of their own. So a flood of them delays neither Raft nor the
+//! requests on open connections.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use portwarden_identity::Principal;
 use portwarden_runtime::guard;
 use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,6 +43,10 @@ const EVICTION_DELAY: Duration = Duration::from_millis(250);
 
 /// The first byte of every TLS connection: the type of a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
+
+/// The thread for handshakes. Their sockets remain registered with the runtime that has accepted them.
+static THREAD: LazyLock<io::Result<Runtime>> =
+    LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).thread_name("tls").build());
 
 /// A connection after its handshake, with the identity in the certificate of the client, or the Unix user for whom the
 /// client relays the connection.
@@ -165,7 +174,11 @@ async fn accept(tls: &ServerTls, tcp: TcpStream, first_byte: u8) -> io::Result<A
     if tls.is_optional && first_byte != TLS_HANDSHAKE {
         return Ok((Socket::Left(tcp), None));
     }
-    let (mut stream, principal) = tls.accept(tcp).await?;
+    let (thread, tls) = (THREAD.as_ref().map_err(io::Error::other)?, tls.clone());
+    // The task ends when its handle is dropped, for example after an eviction.
+    let (task, handshake) = async move { tls.accept(tcp).await }.remote_handle();
+    thread.spawn(task);
+    let (mut stream, principal) = handshake.await?;
     let user = read_user(&mut stream, principal.as_ref()).await?;
     Ok((Socket::Right(Box::new(stream.into())), user.or(principal)))
 }
@@ -176,8 +189,6 @@ fn overtaken() -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]
