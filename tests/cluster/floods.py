@@ -151,8 +151,10 @@ def churn():
 
 
 def watches():
-    """Reads none of its watches, which all begin with the same large events."""
+    """Reads none of its watches, which all begin with the same events: small ones, which grow most as JSON, and large ones."""
     api = Api()
+    for _ in range(32):
+        api.allocate(64, gpus={"count": 1, "memoryBytes": 1})
     for _ in range(8):
         api.allocate(64, gpus={"count": 1, "memoryBytes": 1}, labels=LABELS)
     held = []

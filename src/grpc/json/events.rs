@@ -2,20 +2,22 @@
 //!
 //! Each change is one event. The `id` of an event is the last revision whose changes the client has received
 //! completely. When a client connects again, it sends this id in the header `Last-Event-ID`, and gets all later
-//! revisions. If it has received a part of a revision, it gets that part again.
+//! revisions. If it has received a part of a revision, it gets that part again. Events of progress arrive every few
+//! seconds, so proxies do not close the connection.
+//!
+//! The events of one message are converted into one text, which counts towards the limit of unsent responses. That is
+//! why this module does not use `axum::response::Sse`, which takes one event at a time.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::ready;
 use std::mem::replace;
-use std::time::Duration;
 
 use axum::http;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::IntoResponse as _;
-use axum::response::sse::{Event, KeepAlive, Sse};
 use futures::FutureExt as _;
 use futures::StreamExt as _;
-use futures::stream;
 use portwarden_proto::v1;
 use prost::Message as _;
 use prost::bytes::Bytes;
@@ -32,9 +34,6 @@ use crate::call::Call;
 use crate::deadline::LONGEST_TIMEOUT;
 use crate::errors;
 use crate::services::watch;
-
-/// The node sends a comment after this time without an event, so that proxies do not close the connection.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves a watch. The query has the fields of the request.
 pub async fn watch(
@@ -54,7 +53,7 @@ pub async fn watch(
                 let response = response?;
                 let (bytes, deadline) = (response.len(), Instant::now() + LONGEST_TIMEOUT);
                 let events = convert(&api, bytes, deadline, move || events_of(response));
-                events.await.map_err(errors::call)?
+                Ok(Account::current().count(events.await.map_err(errors::call)??))
             })
             .remote_handle();
         tokio::spawn(task);
@@ -63,12 +62,9 @@ pub async fn watch(
     let mut has_ended = false;
     // The stream ends at its first error. If it continued, the client would not notice that changes are missing.
     let events = events.take_while(move |events| ready(!replace(&mut has_ended, events.is_err())));
-    let events = events.flat_map(|events: Result<Vec<Event>, Status>| {
-        let events = events.unwrap_or_else(|status| vec![end(&status)]);
-        stream::iter(events.into_iter().map(Ok::<_, Infallible>))
-    });
-    let events = Sse::new(events).keep_alive(KeepAlive::new().interval(KEEPALIVE_INTERVAL));
-    Ok(events.into_response().map(Body::new))
+    let events = events.map(|events| Ok::<_, Infallible>(events.unwrap_or_else(end)));
+    let headers = [(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache")];
+    Ok((headers, axum::body::Body::from_stream(events)).into_response().map(Body::new))
 }
 
 /// Reads the request from the query and the header `Last-Event-ID`.
@@ -117,19 +113,19 @@ fn decode_text(text: &str) -> Option<String> {
 }
 
 /// Converts a message of the watch into events. A progress message becomes an event, too.
-fn events_of(response: Bytes) -> Result<Vec<Event>, Status> {
+fn events_of(response: Bytes) -> Result<Bytes, Status> {
     let response = v1::WatchResponse::decode(response)
         .map_err(|error| Status::internal(format!("cannot decode the changes: {error}")))?;
     if response.events.is_empty() {
         let data = json!({ "revision": response.revision.to_string() });
-        return Ok(vec![event(response.revision, "progress", &data)]);
+        return Ok(event(response.revision, "progress", &data).into());
     }
     let converted = response.events.iter().enumerate().map(|(at, change)| {
         let encoded = change.encode_to_vec();
         let data = messages::decode("portwarden.v1.WatchEvent", &encoded, Defaults::Included);
         event(last_complete(&response, at), &change.r#type, &data.unwrap_or_default())
     });
-    Ok(converted.collect())
+    Ok(converted.collect::<Vec<_>>().concat().into())
 }
 
 /// Returns the last revision that a client has received completely with the change at this index.
@@ -144,11 +140,12 @@ pub(super) fn last_complete(response: &v1::WatchResponse, at: usize) -> u64 {
     }
 }
 
-fn event(complete: u64, kind: &str, data: &serde_json::Value) -> Event {
-    Event::default().id(complete.to_string()).event(kind).data(data.to_string())
+/// Formats an event. Compact JSON has no line breaks, so the data needs only one line.
+fn event(complete: u64, kind: &str, data: &Value) -> String {
+    format!("id: {complete}\nevent: {kind}\ndata: {data}\n\n")
 }
 
 /// The last event of a watch that the node ends. It has no id, so the client keeps the previous one.
-fn end(status: &Status) -> Event {
-    Event::default().event("end").data(error_json(status).to_string())
+fn end(status: Status) -> Bytes {
+    format!("event: end\ndata: {}\n\n", error_json(&status)).into()
 }
