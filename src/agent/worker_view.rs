@@ -2,8 +2,8 @@
 //!
 //! The copy starts with a listing, and then applies each event of the watch. If the nodes no longer keep the events
 //! that are missing, for example after a long interruption, the copy starts again with a new listing. It may lag
-//! behind the cluster. [`WorkerView::revision`] is the last revision that it contains, and each report of the agent
-//! carries that revision.
+//! behind the cluster. [`WorkerView::revision`] is the last revision that it contains completely, and each report of the
+//! agent carries that revision.
 //!
 //! An event changes one entry in place. Each sample takes a [`WorkerView::snapshot`], which shares the allocations. The
 //! copy omits the labels that the agent does not use, because they are most of the size that a user can choose.
@@ -134,7 +134,9 @@ async fn follow_from_listing(
     let allocations = items.into_iter().collect();
     shown.send_replace(WorkerView { revision, worker, allocations, last_release: 0 });
     let (from_revision, worker) = (revision + 1, name.into());
-    let mut watch = client.watch(v1::WatchRequest { from_revision, worker, ..Default::default() });
+    let request = v1::WatchRequest { from_revision, worker, ..Default::default() };
+    // One revision can change all allocations. Each event replaces a whole entry, so a repeated one does no harm.
+    let mut watch = client.watch(request).in_parts();
     let mut watch_failure = RepeatedWarning::default();
     loop {
         match watch.next().await {

@@ -38,8 +38,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 pub struct WatchUpdate {
     /// The watch has returned all changes up to this revision.
     pub revision: u64,
-    /// The changes in the order in which the cluster made them. Changes of one revision are never
-    /// split.
+    /// The changes in the order in which the cluster made them. Changes of one revision are
+    /// split only after [`Watch::in_parts`].
     ///
     /// An empty list means that nothing that matches the filters has changed up to `revision`.
     pub events: Vec<v1::WatchEvent>,
@@ -75,6 +75,7 @@ pub struct Watch {
     stream: Option<Streaming<v1::WatchResponse>>,
     /// Events of a revision that the node splits over several messages.
     partial: Vec<v1::WatchEvent>,
+    returns_parts: bool,
     /// The first `COMPACTED` refusal, and the endpoints that have failed since then. The refusal
     /// becomes final when no endpoint has the requested revisions.
     compacted: Option<(Box<Refused>, BTreeSet<String>)>,
@@ -94,12 +95,19 @@ impl Client {
             rotation: self.rotation(),
             stream: None,
             partial: Vec::new(),
+            returns_parts: false,
             compacted: None,
         }
     }
 }
 
 impl Watch {
+    /// Returns the events of a large revision as they arrive, so that the watch needs little memory. An update can then have
+    /// events beyond its revision, and these are repeated after an interruption.
+    pub fn in_parts(self) -> Watch {
+        Watch { returns_parts: true, ..self }
+    }
+
     /// The last revision up to which the watch has returned all changes. `None` before the first
     /// message of a watch that started with `from_revision` 0.
     pub fn seen(&self) -> Option<u64> {
@@ -220,7 +228,7 @@ impl Watch {
         // Nodes send no event twice, but the watch also filters duplicates itself.
         let seen = self.seen.unwrap_or(0);
         self.partial.extend(events.into_iter().filter(|event| event.revision > seen));
-        if partial {
+        if partial && !self.returns_parts {
             return None;
         }
         let revision = revision.max(seen);
@@ -251,6 +259,15 @@ mod tests {
 
     fn update(update: Option<WatchUpdate>) -> Option<(u64, Vec<u64>)> {
         update.map(|h| (h.revision, h.events.iter().map(|event| event.revision).collect()))
+    }
+
+    #[tokio::test]
+    async fn watch_in_parts_resumes_at_the_start_of_an_unfinished_revision() {
+        let mut watch = watch(5).in_parts();
+        assert_eq!(update(watch.take(message(5, &[5, 6], true))), Some((5, vec![5, 6])));
+        watch.close_stream();
+        assert_eq!(watch.seen(), Some(5));
+        assert_eq!(update(watch.take(message(6, &[6, 6], false))), Some((6, vec![6, 6])));
     }
 
     #[tokio::test]
