@@ -33,7 +33,7 @@ impl History {
             let last = guard(&self.pending).last_revision();
             let opens = guard(&self.store).is_none() && Instant::now() >= open_at;
             let history = self.clone();
-            if blocking(move || history.write_once(opens)).await.is_err() {
+            if blocking(move || history.write_once(opens)).await.is_err_and(|why| why.is_panic()) {
                 self.fail("the writer has panicked");
             }
             if opens {
