@@ -93,7 +93,11 @@ pub fn observation(
 ) -> Observation {
     let look = seen.gpus.clone().unwrap_or_default();
     let with_uuid = |v1::GpuSpec { index, uuid, .. }: &v1::GpuSpec| {
-        (*index, gpu_record::find(&look, *index, uuid).map_or(uuid, |gpu| &gpu.uuid).clone())
+        // A slice that has replaced a held one is offered only after the release, and must not be open until then.
+        let at_index = gpu_record::find(&look, *index, "");
+        let slice = at_index.filter(|it| it.slice_of.is_some() && !look.hidden.contains(&it.uuid));
+        let shown = gpu_record::find(&look, *index, uuid).or(slice);
+        (*index, shown.map_or(uuid, |gpu| &gpu.uuid).clone())
     };
     let devices = look.gpus.iter().filter_map(|gpu| Some((gpu.uuid.clone(), gpu.devices.clone()?)));
     let has_responded = seen.gpus.is_some() && look.failed.is_empty() && look.pending.is_empty();
@@ -106,5 +110,24 @@ pub fn observation(
         ports: ports.filter(|port| !spec.reserved.contains(port)).chain(of_node).collect(),
         ports_in_use: seen.sockets.iter().map(|(socket, _)| socket.port.into()).collect(),
         ephemeral_overlap: kernel.warning(&spec.ranges),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::gpus::{GpuSeen, Look};
+
+    #[test]
+    fn only_a_slice_is_managed_in_place_of_a_missing_gpu() {
+        let old = v1::GpuSpec { uuid: "old".into(), ..Default::default() };
+        let spec = v1::WorkerSpec { gpus: vec![old], ..Default::default() };
+        let kernel = LocalPorts { first: 32768, last: 60999, reserved: vec![] };
+        for (slice_of, managed) in [(Some("GPU".into()), "new"), (None, "old")] {
+            let new = GpuSeen { uuid: "new".into(), slice_of, ..GpuSeen::default() };
+            let look = Look { gpus: vec![new], ..Look::default() };
+            let seen = Seen { gpus: Some(look), ..Seen::default() };
+            assert_eq!(observation(&spec, &[], &kernel, &seen).gpus[&0], managed);
+        }
     }
 }

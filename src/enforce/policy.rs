@@ -207,7 +207,9 @@ impl Machine {
         }
         // A rootless engine leaves the job, and prepares the GPUs before its container exists.
         let is_for_account = held.is_hold() || cgroups.is_none() || container.is_some();
-        for node in held.gpus.iter().flat_map(|gpu| self.nodes_of(gpu.index)) {
+        let is_same =
+            |gpu: &&v1::Gpu| gpu.uuid.is_empty() || self.gpus.get(&gpu.index) == Some(&gpu.uuid);
+        for node in held.gpus.iter().filter(is_same).flat_map(|gpu| self.nodes_of(gpu.index)) {
             match held.request_to_end() {
                 None => rules.extend(rights(*node, uid.filter(|_| is_for_account))),
                 // Only the job keeps its right, because its deadline ends it.
@@ -258,6 +260,17 @@ mod tests {
         for seen in [whole(&["GPU"]), slices(&["GPU"]), slices(&both), whole(&both), whole(&both)] {
             machine.observe(seen);
             assert!(machine.rules().contains(&Rule::Managed(node(0))), "{machine:?}");
+        }
+    }
+
+    #[test]
+    fn grant_does_not_open_the_slice_that_has_replaced_its_own() {
+        let mut machine = Machine::default();
+        machine.observe(slices(&["A", "B"]));
+        for (uuid, rights) in [("A", 2), ("replaced", 0)] {
+            let gpus = vec![v1::Gpu { uuid: uuid.into(), ..Default::default() }];
+            let held = v1::Allocation { gpus, ..Default::default() };
+            assert_eq!(machine.rules_of(&held, Some(1001), None).len(), rights);
         }
     }
 
