@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use clap::ValueEnum;
+use clap::{ValueEnum, builder::RangedI64ValueParser};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use portwarden_client::{Client, ClientError, Options, v1};
 use uuid::Uuid;
@@ -25,7 +25,7 @@ pub struct Args {
     #[arg(long, value_enum, default_value_t = Workload::Allocate)]
     pub workload: Workload,
     /// Number of concurrent clients; each has one request, or one batch, in flight
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(long, default_value_t = 64, value_parser = up_to(10_000))]
     pub clients: u32,
     /// Duration of the measurement in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
@@ -34,43 +34,28 @@ pub struct Args {
     #[arg(long)]
     pub hot: bool,
     /// Number of workers to spread the claims over
-    #[arg(long, default_value_t = 16, conflicts_with = "hot", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(long, default_value_t = 16, conflicts_with = "hot", value_parser = up_to(10_000))]
     pub workers: u32,
     /// Let the cluster choose the worker of each claim, by a label that a tenth of the workers have
     #[arg(long, conflicts_with = "hot", help_heading = "Advanced")]
     pub by_label: bool,
     /// Number of claims in each request; more than one is a gang
-    #[arg(
-        long,
-        default_value_t = 1,
-        value_parser = clap::value_parser!(u32).range(1..=64),
-        help_heading = "Advanced"
-    )]
+    #[arg(long, default_value_t = 1, value_parser = up_to(64), help_heading = "Advanced")]
     pub gang: u32,
     /// Number of ports in each claim
-    #[arg(
-        long,
-        default_value_t = 1,
-        value_parser = clap::value_parser!(u32).range(1..=64),
-        help_heading = "Advanced"
-    )]
+    #[arg(long, default_value_t = 1, value_parser = up_to(64), help_heading = "Advanced")]
     pub ports: u32,
     /// With --workload batch: number of commands that each client has in flight
-    #[arg(
-        long,
-        default_value_t = 64,
-        value_parser = clap::value_parser!(u32).range(1..=4096),
-        help_heading = "Advanced"
-    )]
+    #[arg(long, default_value_t = 64, value_parser = up_to(4096), help_heading = "Advanced")]
     pub batch: u32,
     /// Number of connections that the clients share
-    #[arg(
-        long,
-        default_value_t = 4,
-        value_parser = clap::value_parser!(u32).range(1..=64),
-        help_heading = "Advanced"
-    )]
+    #[arg(long, default_value_t = 4, value_parser = up_to(64), help_heading = "Advanced")]
     pub connections: u32,
+}
+
+/// Parses a number from 1 to `max`.
+fn up_to(max: i64) -> RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(1..=max)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
