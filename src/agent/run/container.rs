@@ -174,7 +174,8 @@ fn engine(program: &OsStr) -> OsString {
 
 /// A running program, and its container if it has one.
 pub struct Running {
-    child: Child,
+    /// The processes that were started, without the container.
+    pub process: Child,
     host: Arc<dyn Host>,
     lookup: Option<ContainerLookup>,
     found: Option<Handle>,
@@ -184,7 +185,7 @@ pub struct Running {
     /// have to be sent to the container.
     termination_signal: Option<Signal>,
     /// The program or its container was still running when `run` sent it a signal to end.
-    was_terminated: bool,
+    pub was_terminated: bool,
     /// The engine was asked to kill the container.
     has_asked_engine: bool,
     check_failure: RepeatedWarning,
@@ -206,7 +207,7 @@ impl Running {
         let program = program(dir.as_ref().map(|dir| dir.path().join(CIDFILE)).as_deref());
         let engine = engine(&program.path);
         Ok(Running {
-            child: start(program)?,
+            process: start(program)?,
             host,
             lookup: how.zip(dir).map(|(how, dir)| ContainerLookup { how, engine, dir }),
             found: None,
@@ -251,15 +252,10 @@ impl Running {
         Ok(seen.alive.first().copied().flatten())
     }
 
-    /// The processes that were started, without the container.
-    pub fn process(&mut self) -> &mut Child {
-        &mut self.child
-    }
-
     /// A handle by which the worker's agent can check whether the program is alive, or a text that says why there is
     /// none.
     pub fn liveness(&self) -> Result<v1::Liveness, String> {
-        let program = || Handle::Process(self.child.handle());
+        let program = || Handle::Process(self.process.handle());
         liveness_of(self.found.clone().unwrap_or_else(program))
     }
 
@@ -268,7 +264,7 @@ impl Running {
     /// The wait continues after a failed check, unless the job has to end anyway: it was asked to, or the program has
     /// failed before its container was found.
     pub async fn next_event(&mut self) -> ChildEvent {
-        let event = self.child.next_event().await;
+        let event = self.process.next_event().await;
         if let ChildEvent::Ended(code) = event {
             let is_ending =
                 self.termination_signal.is_some() || (code != 0 && self.found.is_none());
@@ -285,7 +281,7 @@ impl Running {
     pub async fn wait_until_all_ended(&mut self) {
         // The `inspect` commands of this task would count as processes of the program.
         self.sharing.abort_all();
-        self.child.wait_until_all_ended().await;
+        self.process.wait_until_all_ended().await;
         self.wait_for_container(|lives| !matches!(lives, Ok(Some(false)))).await;
     }
 
@@ -329,19 +325,15 @@ impl Running {
         if TERMINATING.contains(&received.signal) {
             self.termination_signal = Some(received.signal);
         }
-        self.child.forward(received);
+        self.process.forward(received);
     }
 
     /// Sends SIGTERM as [`Child::terminate`] does, and later to the container.
     pub fn terminate(&mut self, grace: Duration) -> bool {
         self.termination_signal = Some(Signal::TERM);
-        let has_processes = self.child.terminate(grace);
-        self.was_terminated |= !self.child.has_ended();
+        let has_processes = self.process.terminate(grace);
+        self.was_terminated |= !self.process.has_ended();
         has_processes
-    }
-
-    pub fn was_terminated(&self) -> bool {
-        self.was_terminated
     }
 
     /// Sends SIGKILL to all processes of the program, and later to the container.
@@ -349,7 +341,7 @@ impl Running {
         self.termination_signal = Some(Signal::KILL);
         // Once the engine was asked, another signal would end its `kill` command.
         if !self.has_asked_engine {
-            self.child.signal_all(Signal::KILL);
+            self.process.signal_all(Signal::KILL);
             self.kill_through_engine();
         }
     }
@@ -357,17 +349,17 @@ impl Running {
     /// Whether the program may have sockets whose owners this user cannot see. The processes of an engine usually
     /// belong to root.
     pub fn hides_sockets(&self, all: &Processes) -> bool {
-        (self.is_contained() && !geteuid().is_root()) || self.child.hides_sockets(all)
+        (self.is_contained() && !geteuid().is_root()) || self.process.hides_sockets(all)
     }
 
     pub fn has_ended(&self) -> bool {
-        self.child.has_ended() && !self.container_outlives
+        self.process.has_ended() && !self.container_outlives
     }
 
     /// Whether a process is part of the program or of its container, or publishes the container's ports.
     pub fn has_started(&self, pid: u32, all: &Processes) -> bool {
         let in_container = |container| all.belongs(pid, container);
-        self.child.has_started(pid, all) || self.found.as_ref().is_some_and(in_container)
+        self.process.has_started(pid, all) || self.found.as_ref().is_some_and(in_container)
     }
 }
 

@@ -83,7 +83,7 @@ impl Grant {
 
 /// An allocation, the lease that it is on, and the deadlines that follow from both.
 pub struct Hold {
-    client: Client,
+    pub client: Client,
     keeper: Keeper,
     lease: Holding,
     on_lease_lost: OnLeaseLost,
@@ -120,10 +120,6 @@ impl Hold {
     /// Restarts the time for the confirmation, because other ports are requested now.
     pub fn restart_confirm_time(&mut self) {
         self.requested_at = self.keeper.now();
-    }
-
-    pub fn client(&self) -> Client {
-        self.client.clone()
     }
 
     pub fn lease(&self) -> u64 {

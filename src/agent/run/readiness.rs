@@ -46,7 +46,8 @@ pub struct ReadinessCheck {
     held: v1::Allocation,
     /// The ports on which the program listened only at a loopback address when it became ready.
     pub loopback_ports: Vec<u32>,
-    pause: Duration,
+    /// The time until the next check.
+    pub pause: Duration,
     /// The ports on which any check has seen the program listen.
     used: BTreeSet<u16>,
     warn_of_unused_at: Option<Instant>,
@@ -71,11 +72,6 @@ impl ReadinessCheck {
     /// Whether the program is ready without listening.
     pub fn is_needless(&self) -> bool {
         self.ready == Ready::Started || self.ports.is_empty()
-    }
-
-    /// The time until the next check.
-    pub fn pause(&self) -> Duration {
-        self.pause
     }
 
     /// The ports on which the program has not been seen listening.
@@ -131,7 +127,7 @@ impl ReadinessCheck {
     }
 
     async fn look(&self, child: &mut Running) -> io::Result<Seen> {
-        let program = Handle::Process(child.process().handle());
+        let program = Handle::Process(child.process.handle());
         let handles: Vec<_> = std::iter::once(program).chain(child.find().await?).collect();
         let ports: Vec<_> = self.ports.iter().map(|port| *port..=*port).collect();
         let host = self.host.clone();

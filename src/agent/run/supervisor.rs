@@ -73,7 +73,7 @@ impl<'a> Supervisor<'a> {
             host,
             job,
             signals,
-            drain: Drain::new(hold.client(), hold.held.clone()),
+            drain: Drain::new(hold.client.clone(), hold.held.clone()),
             replaced,
             restart_reason,
             processes_left: false,
@@ -84,7 +84,7 @@ impl<'a> Supervisor<'a> {
     /// Runs the program and returns its exit code. Afterwards none of its processes is left, or `processes_left` is
     /// set.
     pub async fn supervise(&mut self, hold: &mut Hold) -> Result<u8, RunError> {
-        let (client, held) = (hold.client(), hold.held.clone());
+        let (client, held) = (hold.client.clone(), hold.held.clone());
         let ended = client.start_on(held, self.job.retries, async |held| {
             hold.held = held.clone();
             let Conflict { port, why, is_tolerable } = match self.attempt(hold).await? {
@@ -110,7 +110,7 @@ impl<'a> Supervisor<'a> {
 
     /// Runs the program on the current ports. Returns its exit code, or a port that must be replaced.
     async fn attempt(&mut self, hold: &mut Hold) -> Result<Result<u8, Conflict>, RunError> {
-        let (client, held) = (hold.client(), hold.held.clone());
+        let (client, held) = (hold.client.clone(), hold.held.clone());
         let lost = hold.wait_until_lost();
         let has_container = self.job.contained.is_some();
         let prepare = async {
@@ -148,14 +148,14 @@ impl<'a> Supervisor<'a> {
             Ok(None) => self.keep_running(&mut child, hold).await.map(Outcome::Exited),
             Err(error) => Err(error),
         };
-        if let Some(status) = child.process().unexpected_death() {
+        if let Some(status) = child.process.unexpected_death() {
             warn!("the program was killed: {status}");
         }
         self.end_all(&mut child, hold, was_ready).await;
-        self.exit_code = child.process().exit_code();
+        self.exit_code = child.process.exit_code();
         let outcome = match (outcome, self.exit_code) {
             // The program has finished between the stop mark and its signal, so it must not be requeued.
-            (Err(error), Some(code)) if error.is_stop() && !child.was_terminated() => {
+            (Err(error), Some(code)) if error.is_stop() && !child.was_terminated => {
                 Ok(Outcome::Exited(code))
             }
             (outcome, _) => outcome,
@@ -163,7 +163,7 @@ impl<'a> Supervisor<'a> {
         if self.processes_left {
             // The remaining processes run as another user, as below `sudo`, or wait for a device. The oldest becomes
             // the handle, so the allocation stays after `run` has exited.
-            let oldest = child.process().oldest_process();
+            let oldest = child.process.oldest_process();
             replace_handle(&child, hold, oldest, HANDLE_TIMEOUT).await;
         }
         let may_restart = !self.processes_left && self.signals.last_termination().is_none();
@@ -194,7 +194,7 @@ impl<'a> Supervisor<'a> {
         match (self.start(hold, indexes, Some(entry.clone())), entry.response()) {
             // The agent may have received a stop mark before this process has.
             (Err(RunError::NotStarted { .. }), Err(refusal)) => {
-                let found = find_again(&hold.client(), &hold.held).await.ok().flatten();
+                let found = find_again(&hold.client, &hold.held).await.ok().flatten();
                 let stopped = found.and_then(|found| stop_reason(&hold.held, &found));
                 Err(stopped.unwrap_or(RunError::Host(refusal)))
             }
@@ -273,7 +273,7 @@ impl<'a> Supervisor<'a> {
                 () = hold.wait_until_ending() => return Err(announce(RunError::LeaseEnds)),
                 lost = &mut lost => return Err(announce(lost)),
                 () = &mut healthy, if listens => break,
-                () = sleep(readiness.pause()), if !listens => match readiness.run(child).await {
+                () = sleep(readiness.pause), if !listens => match readiness.run(child).await {
                     Ok(Stage::Ready) => listens = true,
                     Ok(Stage::Foreign { port, pid }) => {
                         let why = format!("process {pid} listens on it");
@@ -363,7 +363,7 @@ impl<'a> Supervisor<'a> {
 
     /// Forwards a signal, unless it is a SIGTERM that [`Drain`] holds back.
     fn forward(&mut self, child: &mut Running, received: Received) {
-        let is_sigterm = received.signal == Signal::TERM && !child.process().has_sent(received);
+        let is_sigterm = received.signal == Signal::TERM && !child.process.has_sent(received);
         if !(is_sigterm && self.drain.hold_back(received)) {
             child.forward(received);
         }
@@ -378,9 +378,9 @@ impl<'a> Supervisor<'a> {
 
     /// Stops this process with its suspended program, and returns after `fg` or `bg`. The lease is not renewed meanwhile.
     async fn suspend(&mut self, child: &mut Running, hold: &mut Hold) -> Result<(), RunError> {
-        let Some(signal) = child.process().suspended_by() else { return Ok(()) };
+        let Some(signal) = child.process.suspended_by() else { return Ok(()) };
         if !hold.stops_without_lease() {
-            child.process().stop_supervisor(signal);
+            child.process.stop_supervisor(signal);
             self.resume(child);
             return Ok(());
         }
@@ -389,8 +389,8 @@ impl<'a> Supervisor<'a> {
              allocation and is killed",
             hold.lease_remaining().as_secs()
         );
-        let _frozen = child.process().freeze()?;
-        child.process().stop_supervisor(signal);
+        let _frozen = child.process.freeze()?;
+        child.process.stop_supervisor(signal);
         let checked = hold.check_after_suspension().await;
         match checked {
             // Another program may already have the ports and GPUs.
@@ -405,7 +405,7 @@ impl<'a> Supervisor<'a> {
     fn resume(&mut self, child: &mut Running) {
         let mut received: Vec<_> = std::iter::from_fn(|| self.signals.try_next()).collect();
         received.retain(|received| received.signal != Signal::CONT);
-        child.process().resume();
+        child.process.resume();
         received.into_iter().for_each(|received| self.forward(child, received));
     }
 
