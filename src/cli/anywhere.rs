@@ -10,7 +10,7 @@ use std::time::Duration;
 use portwarden_agent::host::gpus::NoGpus;
 use portwarden_agent::host::signals::{self, Signals, raise_with_default_action};
 use portwarden_agent::host::{Host as _, Linux, wall_clock_ms};
-use portwarden_agent::run::{self, Grant, Job, PlaceReport, RunError, SUMMARY_TARGET};
+use portwarden_agent::run::{self, Grant, Job, RunError, SUMMARY_TARGET};
 use portwarden_client::{Client, ClientError, Keeper};
 use portwarden_jobs::{Action, Plan, Sender, Spec, State, Submission};
 use portwarden_proto::v1;
@@ -133,8 +133,7 @@ async fn wait_for_grant(
     signals: &mut Signals,
 ) -> Result<v1::Allocation, RunError> {
     let mut waiter = Keeper::start(client.clone()).wait_for(request);
-    let mut report = PlaceReport::default();
-    let show = |place: &_| report.update(place, |text| info!(target: SUMMARY_TARGET, "{text}"));
+    let show = run::report_places(|text| info!(target: SUMMARY_TARGET, "{text}"));
     let granted = tokio::select! {
         granted = waiter.granted_before(wait.map(|wait| Instant::now() + wait), show) => granted.map_err(RunError::from),
         signal = signals.next_termination() => Err(RunError::Stopped(signal)),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use portwarden_agent::run::PlaceReport;
+use portwarden_agent::run::report_places;
 use portwarden_client::{Client, ClientError, Keeper, WaitError};
 use portwarden_jobs::array_of;
 use portwarden_machine::service::stop_signals;
@@ -138,8 +138,7 @@ pub(super) async fn wait_for_grant(
 ) -> anyhow::Result<Vec<v1::Allocation>> {
     let interrupted = stop_signals(1)?;
     let mut waiter = Keeper::start(client.clone()).wait_for(request);
-    let mut report = PlaceReport::default();
-    let show = |place: &v1::WaitingRequest| report.update(place, output::note);
+    let show = report_places(output::note);
     let granted = tokio::select! {
         granted = waiter.granted_before(wait.map(|wait| Instant::now() + wait), show) => granted.map_err(to_cli_error),
         () = interrupted => Err(failure(INTERRUPTED, "stopped by a signal".into())),

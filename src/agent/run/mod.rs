@@ -70,7 +70,7 @@ use self::reserve::Reserver;
 pub use self::reuse::find_hold;
 use self::supervisor::Supervisor;
 use self::waiting::Pending;
-pub use self::waiting::PlaceReport;
+pub use self::waiting::report_places;
 use super::host::signals::{Received, Sender, Signals, raise_with_default_action};
 use super::host::{Host, TOKEN_VARIABLE, boot_clock};
 

@@ -17,25 +17,19 @@ const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// Timeout of each call with which a request leaves the queue. Otherwise it leaves when its lease expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Decides when to show the place of a request. The lines become rarer as the wait gets longer.
-#[derive(Default)]
-pub struct PlaceReport {
-    /// The last line, without the ages of the holders.
-    shown: String,
-    /// The time of the first line, and the earliest time of the next one.
-    times: Option<(Instant, Instant)>,
-}
-
-impl PlaceReport {
-    /// Passes the text of a place to `show` if the user should see it now.
-    pub fn update(&mut self, place: &v1::WaitingRequest, show: impl FnOnce(&str)) {
+/// Returns a function that passes the text of a place to `show` if the user should see it now. The lines become rarer as
+/// the wait gets longer.
+pub fn report_places(mut show: impl FnMut(&str)) -> impl FnMut(&v1::WaitingRequest) {
+    // The last line without the ages of the holders, the time of the first line, and the earliest time of the next one.
+    let (mut shown, mut times) = (String::new(), None);
+    move |place| {
         let (text, now) = (place.to_string(), Instant::now());
         let is_digit = |c: char| c.is_ascii_digit();
         let ageless: String =
             text.split(" for ").map(|part| part.trim_start_matches(is_digit)).collect();
-        let (first, next) = self.times.get_or_insert((now, now));
-        if ageless != self.shown && now >= *next {
-            (*next, self.shown) = (now + (now - *first).min(REPORT_INTERVAL_MAX), ageless);
+        let (first, next) = times.get_or_insert((now, now));
+        if ageless != shown && now >= *next {
+            (*next, shown) = (now + (now - *first).min(REPORT_INTERVAL_MAX), ageless);
             show(&text);
         }
     }
@@ -67,11 +61,11 @@ impl Pending {
             return Ok((first(client.submit(request).await?.allocations), requested_at));
         }
         let waiter = self.waiter.insert(keeper.wait_for(request));
-        let (mut report, mut has_waited) = (PlaceReport::default(), false);
-        let show = |place: &v1::WaitingRequest| {
+        let mut has_waited = false;
+        let show = report_places(|text| {
             has_waited = true;
-            report.update(place, |text| info!(target: SUMMARY_TARGET, "{text}"));
-        };
+            info!(target: SUMMARY_TARGET, "{text}");
+        });
         let held = first(waiter.granted_before(deadline, show).await?);
         if has_waited && !wait_until_renewed(lease, keeper).await {
             hold::release_allocation(client, &held, None).await?;
@@ -122,13 +116,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn changes_of_the_place_are_shown_at_doubling_intervals() {
-        let (mut report, mut shown_at) = (PlaceReport::default(), Vec::new());
+        let (began, mut shown_at) = (Instant::now(), Vec::new());
+        let mut report = report_places(|_| shown_at.push(began.elapsed().as_secs()));
         for seconds in (0..200).step_by(5) {
             let (position, reason) = (1 + seconds.min(50), format!("held by a for {seconds} s"));
             let place = v1::WaitingRequest { position, reason, ..Default::default() };
-            report.update(&place, |_| shown_at.push(seconds));
+            report(&place);
             tokio::time::advance(Duration::from_secs(5)).await;
         }
+        drop(report);
         assert_eq!(shown_at, [0, 5, 10, 20, 40, 80]);
     }
 }
