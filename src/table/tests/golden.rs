@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use super::*;
 
 /// The feature level of the last release. The recordings up to this level are never overwritten.
-const RELEASED_LEVEL: u32 = 4;
+const RELEASED_LEVEL: u32 = 5;
 
 /// The file with the recording of a level.
 fn recorded(level: u32) -> PathBuf {
