@@ -46,7 +46,7 @@ impl Cluster {
     pub fn start(mut settings: Settings, nodes: u16) -> Starting {
         settings.data_dir.get_or_insert("portwarden-dev".into());
         settings.listen_http.get_or_insert(HostPort::new(LOOPBACK, PORTS[2]));
-        Box::pin(Cluster::start_nodes(settings, nodes, None))
+        Box::pin(Cluster::start_nodes(settings, nodes))
     }
 
     /// Starts a cluster in a temporary directory. By default it uses free ports, so it can run beside any other.
@@ -56,15 +56,12 @@ impl Cluster {
             settings.data_dir = Some(dir.path().into());
             settings.listen.get_or_insert(HostPort::new(LOOPBACK, 0));
             settings.listen_peer.get_or_insert(HostPort::new(LOOPBACK, 0));
-            Cluster::start_nodes(settings, nodes, Some(dir)).await
+            let cluster = Cluster::start_nodes(settings, nodes).await?;
+            Ok(Cluster { _temporary: Some(dir), ..cluster })
         })
     }
 
-    async fn start_nodes(
-        settings: Settings,
-        nodes: u16,
-        temporary: Option<TempDir>,
-    ) -> anyhow::Result<Cluster> {
+    async fn start_nodes(settings: Settings, nodes: u16) -> anyhow::Result<Cluster> {
         // `PORTWARDEN_DATA_DIR` may be set for `up`.
         if let Some(dir) = settings.data_dir.as_ref().filter(|dir| DataDir::owner(dir).is_ok()) {
             let dir = dir.display();
@@ -99,7 +96,7 @@ impl Cluster {
         try_join_all(servers.iter().map(Server::enter_cluster)).await?;
         fs::write(&peer_file, &members[&1])
             .with_context(|| format!("cannot write {}", peer_file.display()))?;
-        let cluster = Cluster { servers, settings, _temporary: temporary };
+        let cluster = Cluster { servers, settings, _temporary: None };
         cluster.leader().await?;
         Ok(cluster)
     }
