@@ -258,18 +258,6 @@ commands! {
     }
 }
 
-impl Command {
-    /// Whether the subcommand runs nodes or generates load.
-    fn needs_all_cores(&self) -> bool {
-        matches!(
-            self,
-            Command::Everyday(Everyday::Up(_))
-                | Command::Operator(Operator::Serve(_))
-                | Command::Trial(_)
-        )
-    }
-}
-
 /// Builds the tokio runtime of a client. Its one worker thread renews leases even while the main thread blocks, for
 /// example on a stderr that nobody reads.
 fn client_runtime() -> std::io::Result<tokio::runtime::Runtime> {
@@ -282,7 +270,13 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(code) => return code,
     };
-    let runtime = if cli.command.needs_all_cores() { runtime::build() } else { client_runtime() };
+    let runtime = match cli.command {
+        // These subcommands run nodes or generate load, so they need all cores.
+        Command::Everyday(Everyday::Up(_))
+        | Command::Operator(Operator::Serve(_))
+        | Command::Trial(_) => runtime::build(),
+        _ => client_runtime(),
+    };
     match runtime {
         // The future is large, and each move would touch more pages of the stack.
         Ok(runtime) => runtime.block_on(Box::pin(run(cli))),
