@@ -11,7 +11,7 @@ use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Result};
 use portwarden_jobs::{State, Submission};
 use portwarden_proto::{Precondition, v1};
-use serde::Serialize;
+use serde_json::json;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
@@ -60,14 +60,6 @@ pub struct Args {
     targets: Targets,
 }
 
-/// The JSON of the command: the names of the allocations, grouped by the result.
-#[derive(Serialize)]
-struct Stopped {
-    stopped: Vec<String>,
-    /// These were asked to end, and still exist.
-    stopping: Vec<String>,
-}
-
 /// Allocations that were asked to end, by name.
 type Marked = BTreeMap<String, v1::Allocation>;
 
@@ -100,14 +92,13 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         submission.settle(&client).await?;
     }
     let jobs = submitted.iter().flat_map(|it| it.names_in(State::Stopped)).collect();
-    let (stopping, stopped) =
+    let (stopping, stopped): (Vec<_>, Vec<_>) =
         found.into_iter().map(|held| held.name).partition(|name| left.contains_key(name));
-    let stopped = [jobs, dequeued, stopped].concat().into_iter().unique().collect();
-    let done = Stopped { stopped, stopping };
-    output::print(globals.output, &done, || {
-        let stopped = summarize(&done.stopped, &submitted).map(|name| format!("stopped {name}"));
-        let stopping =
-            summarize(&done.stopping, &submitted).map(|name| format!("asked {name} to stop"));
+    let stopped = [jobs, dequeued, stopped].concat().into_iter().unique().collect_vec();
+    // The JSON groups the names by the result. Those in `stopping` were asked to end, and still exist.
+    output::print(globals.output, &json!({ "stopped": stopped, "stopping": stopping }), || {
+        let stopped = summarize(&stopped, &submitted).map(|name| format!("stopped {name}"));
+        let stopping = summarize(&stopping, &submitted).map(|name| format!("asked {name} to stop"));
         let lines = stopped.chain(stopping).join("\n");
         if lines.is_empty() { "no allocation is selected".into() } else { lines }
     })
