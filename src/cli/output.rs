@@ -57,12 +57,8 @@ pub fn print<T: Serialize>(
     value: &T,
     table: impl FnOnce() -> String,
 ) -> anyhow::Result<()> {
-    let mut text = match format {
-        Format::Json => serde_json::to_string_pretty(value)?,
-        Format::Table | Format::Wide | Format::Csv => table(),
-    };
-    text.push('\n');
-    emit(&text)
+    let text = if format == Format::Json { serde_json::to_string_pretty(value)? } else { table() };
+    emit(&(text + "\n"))
 }
 
 /// Formats one line of a stream: `value` as compact JSON, or the text that `text` returns.
