@@ -32,6 +32,8 @@ use super::services::{SERVICES, Services};
 
 /// Maximum number of concurrent calls on a connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
+/// Maximum size of the head of a request with HTTP/1.1, and of the buffer in which it arrives.
+const HEAD_MAX_BYTES: usize = 32 << 10;
 /// The buffers of a connection take about as much memory as this many streams.
 const CONNECTION_STREAMS: usize = 16;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -138,7 +140,7 @@ async fn run_within_share<F: Future>(client: &Client, connection: F) -> Option<F
 fn http_server(http2_only: bool) -> auto::Builder<TokioExecutor> {
     let mut server = auto::Builder::new(TokioExecutor::new());
     // The timer enables hyper's limit of 30 s for the head of a request.
-    server.http1().timer(TokioTimer::new());
+    server.http1().timer(TokioTimer::new()).max_buf_size(HEAD_MAX_BYTES);
     server
         .http2()
         .timer(TokioTimer::new())

@@ -149,6 +149,7 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
         ("watches", "watches"),
         ("metrics", "metrics"),
         ("hellos", "hellos"),
+        ("heads", "heads"),
     ] {
         let (machine, up) = Machine::with_gpus("");
         machine.withstand(&up, name, effect);

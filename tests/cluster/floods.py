@@ -158,7 +158,7 @@ def watches():
     for _ in range(8):
         api.allocate(64, gpus={"count": 1, "memoryBytes": 1}, labels=LABELS)
     held = []
-    for number in NUMBERS:
+    for number in itertools.count():
         held = [*held[-800:], Api()]
         with contextlib.suppress(ConnectionError):
             held[-1].request("GET", "/portwarden.v1.Allocator/Watch?fromRevision=1")
@@ -200,11 +200,26 @@ def headers():
     open_streams(connect, 20, b"\x90" * 250)
 
 
-def anonymous():
+def connect_anonymously(protocol):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-    tls.set_alpn_protocols(["h2"])
-    open_streams(lambda: tls.wrap_socket(socket.create_connection(("127.0.0.1", 7601))), 1000)
+    tls.set_alpn_protocols([protocol])
+    return tls.wrap_socket(socket.create_connection(("127.0.0.1", 7601)))
+
+
+def anonymous():
+    open_streams(lambda: connect_anonymously("h2"), 1000)
+
+
+def heads():
+    """Never ends the heads of its requests."""
+    held = []
+    for number in NUMBERS:
+        with contextlib.suppress(OSError):
+            held = [*held[-500:], connect_anonymously("http/1.1")]
+            held[-1].sendall(b"POST / HTTP/1.1\r\nx: " + b"x" * 390_000)
+        if number == 500:
+            print("500 heads")
 
 
 def descriptors():
