@@ -12,7 +12,7 @@ use std::os::fd::AsFd as _;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request, State};
@@ -32,13 +32,14 @@ use portwarden_net::connections::{
 use portwarden_net::tls::{NodeTls, ServerTls};
 use portwarden_net::turns::Turns;
 use portwarden_proto::{Precondition, methods, v1};
+use portwarden_runtime::blocking;
 use portwarden_server::{LocalCalls as _, Node, NodeConfig, StartError, formation, telemetry};
 use portwarden_storage::bootstrap_secret;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval, sleep, timeout, timeout_at};
 use tonic::transport::server::Connected;
@@ -413,28 +414,31 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
             }
         }
     };
+    // Rendering takes milliseconds, so it runs outside the runtime, for one request at a time.
+    let renderer = Arc::new(Mutex::new(metrics));
     let render = move |ConnectInfo(connection): ConnectInfo<connections::ConnectInfo>,
                        headers: HeaderMap| {
         let user = token_of(&headers).and_then(|token| known.token_caller(&token));
         let is_revoked = connection.certificate.as_ref().is_some_and(|shown| !known.accepts(shown));
         let shown = if is_revoked { Caller::Anonymous } else { connection.caller.clone() };
         let caller = user.map_or(shown, Caller::Known);
-        let response = match caller.is_allowed(Role::Reader) {
-            true => {
-                connection.set_proven(&caller);
-                let expires_at = tls.as_ref().map_or(f64::INFINITY, |tls| {
-                    tls.expires_at().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
-                });
-                gauge!("portwarden_certificate_expires_timestamp_seconds").set(expires_at);
-                metrics_process::Collector::default().collect();
-                (StatusCode::OK, metrics.render())
-            }
-            false => {
+        let (expires_at, renderer) = (tls.as_ref().map(ServerTls::expires_at), renderer.clone());
+        async move {
+            if !caller.is_allowed(Role::Reader) {
                 let why = "the metrics need a client certificate or an access token with the role reader\n";
-                (StatusCode::UNAUTHORIZED, why.into())
+                return Err((StatusCode::UNAUTHORIZED, why));
             }
-        };
-        async move { response }
+            connection.set_proven(&caller);
+            let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default();
+            gauge!("portwarden_certificate_expires_timestamp_seconds")
+                .set(expires_at.map_or(f64::INFINITY, |at| seconds(at).as_secs_f64()));
+            let metrics = renderer.lock_owned().await;
+            let rendered = blocking(move || {
+                metrics_process::Collector::default().collect();
+                metrics.render()
+            });
+            rendered.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n"))
+        }
     };
     // Any local user can reach this listener, and must not delay the other ones.
     let turns = Arc::new(Turns::default());
