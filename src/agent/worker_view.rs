@@ -13,9 +13,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError, Listing};
-use portwarden_enforce::{Enforcer, USER_LABEL};
+use portwarden_enforce::{AllocationKey, Enforcer, USER_LABEL};
 use portwarden_proto::v1::stop::Cause;
 use portwarden_proto::{PRIVATE_LABEL, v1};
 use tokio::sync::watch;
@@ -139,25 +140,31 @@ async fn follow_from_listing(
     let mut watch = client.watch(request).in_parts();
     let mut watch_failure = RepeatedWarning::default();
     loop {
-        match watch.next().await {
-            Ok(update) => {
-                watch_failure.resolve("receiving changes of the worker again");
-                let mut changes = Vec::new();
-                shown.send_modify(|view| {
-                    view.revision = update.revision;
-                    changes.extend(update.events.into_iter().filter_map(|it| view.apply(it)));
-                });
-                let Some(enforcer) = enforcer else { continue };
-                for (held, has_ended) in changes {
-                    enforcer.update(held, has_ended).await;
+        // The enforcer gets only the last state of each allocation in all updates that have arrived. So a flood of changes
+        // cannot make it fall behind.
+        let mut changes = BTreeMap::new();
+        let mut next = Some(watch.next().await);
+        while let Some(Ok(update)) = next {
+            watch_failure.resolve("receiving changes of the worker again");
+            shown.send_modify(|view| {
+                view.revision = update.revision;
+                for (held, has_ended) in update.events.into_iter().filter_map(|it| view.apply(it)) {
+                    changes.insert(AllocationKey::from(&*held), (held, has_ended));
                 }
-            }
+            });
+            next = watch.next().now_or_never();
+        }
+        if let Some(enforcer) = enforcer {
+            enforcer.update(changes.into_values().collect()).await;
+        }
+        match next {
             // The view keeps its revision during the interruption. So the leader does not apply the agent's reports
             // to newer changes.
-            Err(error @ ClientError::Unavailable { .. }) => {
+            Some(Err(error @ ClientError::Unavailable { .. })) => {
                 watch_failure.warn(&format!("cannot receive changes of the worker: {error}"));
             }
-            Err(error) => return Err(error),
+            Some(Err(error)) => return Err(error),
+            _ => {}
         }
     }
 }

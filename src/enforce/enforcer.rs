@@ -153,14 +153,15 @@ impl Enforcer {
         self.blocking(relist).await;
     }
 
-    /// Applies an event of the worker's watch.
-    pub async fn update(self: &Arc<Self>, held: Arc<v1::Allocation>, has_ended: bool) {
+    /// Applies the allocations in events of the worker's watch, each with whether it has ended.
+    pub async fn update(self: &Arc<Self>, changes: Vec<(Arc<v1::Allocation>, bool)>) {
         let update = move |this: &Self| {
-            if has_ended {
-                return guard(&this.state).attempt(|state| state.end(&held));
+            let (ended, current): (Vec<_>, _) = changes.into_iter().partition(|it| it.1);
+            for (held, _) in ended {
+                guard(&this.state).attempt(|state| state.end(&held));
             }
-            let grant = this.grant(held);
-            guard(&this.state).attempt(|state| state.put(grant));
+            let grants = current.into_iter().map(|(held, _)| this.grant(held)).collect();
+            guard(&this.state).put_all(grants);
         };
         self.blocking(update).await;
     }

@@ -32,7 +32,7 @@ mod store;
 pub use self::accounts::USER_LABEL;
 pub use self::cgroup::root as cgroup_root;
 pub use self::enforcer::Enforcer;
-pub use self::policy::{GpuDevices, Observation, Scope};
+pub use self::policy::{AllocationKey, GpuDevices, Observation, Scope};
 pub use self::protocol::{Action, CONTAINER_CGROUPS_MAX, JobSettings, VisibleGpus};
 pub use self::rule::Resource;
 pub use self::socket::listen_for_all_users;

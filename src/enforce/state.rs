@@ -83,14 +83,21 @@ impl State {
     pub fn put(&mut self, Grant { held, account }: Grant) -> io::Result<()> {
         let key = AllocationKey::from(&*held);
         let account = account.or_else(|| self.grants.remove(&key)?.account);
-        let has_changed = self.machine.record_ports(&held);
         let followed = self.jobs.get_mut(&key).map_or(Ok(()), |job| job.follow(&held, false));
         self.grants.insert(key.clone(), Grant { held, account });
-        self.update(&key)?;
-        if has_changed && self.filters.is_attached {
-            self.update_machine()?;
+        self.update(&key).and(followed)
+    }
+
+    /// Adds or updates several allocations. The rules of the machine, which may number thousands, are updated only once.
+    pub fn put_all(&mut self, grants: Vec<Grant>) {
+        let mut has_changed = false;
+        for grant in grants {
+            has_changed |= self.machine.record_ports(&grant.held);
+            self.attempt(|state| state.put(grant));
         }
-        followed
+        if has_changed && self.filters.is_attached {
+            self.attempt(State::update_machine);
+        }
     }
 
     /// Removes an allocation whose end the watch has delivered.
@@ -103,11 +110,9 @@ impl State {
 
     /// Replaces all allocations by a listing. The job of a missing one loses its rights, but gets no deadline.
     pub fn relist(&mut self, listed: Vec<Grant>) {
-        let mut missing: BTreeSet<_> = self.grants.keys().cloned().collect();
-        for grant in listed {
-            missing.remove(&AllocationKey::from(&*grant.held));
-            self.attempt(|state| state.put(grant));
-        }
+        let keys = listed.iter().map(|grant| AllocationKey::from(&*grant.held)).collect();
+        let missing = &BTreeSet::from_iter(self.grants.keys().cloned()) - &keys;
+        self.put_all(listed);
         for key in missing {
             self.grants.remove(&key);
             self.attempt(|state| state.update(&key));
