@@ -85,26 +85,28 @@ fn user_of_process(held: &v1::Allocation) -> Option<u32> {
 
 /// The ports of the machine's `node` count as managed. Otherwise a user could bind one while the node restarts.
 /// The node could then not start, and so could not end the grants of that user.
+///
+/// If the record `follows_driver`, the GPUs are those that it will have once nothing is held. So a new GPU or MIG slice is
+/// closed before it is offered, and the grant of a slice that no longer exists does not open its GPU.
 pub fn observation(
     spec: &v1::WorkerSpec,
+    follows_driver: bool,
     node: &[u16],
     kernel: &LocalPorts,
     seen: &Seen,
 ) -> Observation {
+    let shown = seen.gpus.as_ref().filter(|_| follows_driver);
+    let future = shown.and_then(|look| gpu_record::follow(&spec.gpus, &[].into(), look, false));
     let look = seen.gpus.clone().unwrap_or_default();
     let with_uuid = |v1::GpuSpec { index, uuid, .. }: &v1::GpuSpec| {
-        // A slice that has replaced a held one is offered only after the release, and must not be open until then.
-        let at_index = gpu_record::find(&look, *index, "");
-        let slice = at_index.filter(|it| it.slice_of.is_some() && !look.hidden.contains(&it.uuid));
-        let shown = gpu_record::find(&look, *index, uuid).or(slice);
-        (*index, shown.map_or(uuid, |gpu| &gpu.uuid).clone())
+        (*index, gpu_record::find(&look, *index, uuid).map_or(uuid, |gpu| &gpu.uuid).clone())
     };
     let devices = look.gpus.iter().filter_map(|gpu| Some((gpu.uuid.clone(), gpu.devices.clone()?)));
     let has_responded = seen.gpus.is_some() && look.failed.is_empty() && look.pending.is_empty();
     let ports = spec.ranges.iter().flat_map(|range| range.first..=range.last);
     let of_node = node.iter().filter(|port| **port != 0).map(|port| u32::from(*port));
     Observation {
-        gpus: spec.gpus.iter().map(with_uuid).collect(),
+        gpus: future.as_ref().unwrap_or(&spec.gpus).iter().map(with_uuid).collect(),
         devices: devices.collect(),
         has_all_devices: has_responded && look.gpus.iter().all(|gpu| gpu.devices.is_some()),
         ports: ports.filter(|port| !spec.reserved.contains(port)).chain(of_node).collect(),
@@ -119,15 +121,22 @@ mod tests {
     use crate::host::gpus::{GpuSeen, Look};
 
     #[test]
-    fn only_a_slice_is_managed_in_place_of_a_missing_gpu() {
-        let old = v1::GpuSpec { uuid: "old".into(), ..Default::default() };
-        let spec = v1::WorkerSpec { gpus: vec![old], ..Default::default() };
+    fn change_of_the_mig_mode_takes_effect_before_the_record_follows() {
         let kernel = LocalPorts { first: 32768, last: 60999, reserved: vec![] };
-        for (slice_of, managed) in [(Some("GPU".into()), "new"), (None, "old")] {
-            let new = GpuSeen { uuid: "new".into(), slice_of, ..GpuSeen::default() };
-            let look = Look { gpus: vec![new], ..Look::default() };
+        let (whole, slice, successor) = ((0, "GPU-a"), (16, "MIG-a"), (16, "MIG-b"));
+        for (recorded, shown) in [(whole, slice), (slice, whole), (slice, successor)] {
+            let gpu =
+                v1::GpuSpec { index: recorded.0, uuid: recorded.1.into(), ..Default::default() };
+            let spec = v1::WorkerSpec { gpus: vec![gpu], ..Default::default() };
+            let slice_of = (shown != whole).then(|| whole.1.into());
+            let gpu =
+                GpuSeen { index: shown.0, uuid: shown.1.into(), slice_of, ..GpuSeen::default() };
+            let look = Look { gpus: vec![gpu], ..Look::default() };
             let seen = Seen { gpus: Some(look), ..Seen::default() };
-            assert_eq!(observation(&spec, &[], &kernel, &seen).gpus[&0], managed);
+            for (follows_driver, (index, uuid)) in [(true, shown), (false, recorded)] {
+                let managed = observation(&spec, follows_driver, &[], &kernel, &seen).gpus;
+                assert_eq!(managed, [(index, uuid.into())].into());
+            }
         }
     }
 }

@@ -62,7 +62,7 @@ pub struct GpuDevices {
 /// The parts of an agent's sample on which the rules depend.
 #[derive(Default)]
 pub struct Observation {
-    /// The UUIDs of the worker's GPUs, by their indexes.
+    /// The UUIDs of the GPUs that the worker offers, or is about to offer, by their indexes.
     pub gpus: BTreeMap<u32, String>,
     /// The GPUs of the driver by their UUIDs, including those that the worker does not offer.
     pub devices: BTreeMap<String, GpuDevices>,
@@ -109,19 +109,12 @@ impl Machine {
     pub fn observe(&mut self, seen: Observation) {
         self.has_all_devices = seen.has_all_devices;
         let is_offered = |uuid: &String| seen.gpus.values().any(|offered| offered == uuid);
-        // These device nodes belong to offered GPUs that the driver no longer shows.
-        let mut missing_nodes = self.managed_nodes();
-        missing_nodes.retain(|_, index| !seen.devices.contains_key(&self.gpus[index]));
         if seen.has_all_devices {
             // An offered GPU may return to the driver, unless another one has its nodes by now.
             self.devices.retain(|uuid, _| is_offered(uuid));
             self.devices.retain(|_, old| seen.devices.values().all(|new| new.nodes != old.nodes));
         }
-        // After a change of the MIG mode, the driver shows new GPUs before the worker offers them. They must not open
-        // the node of the GPU that they replace.
-        let replaces = |gpu: &GpuDevices| gpu.nodes.iter().any(|it| missing_nodes.contains_key(it));
-        let shown = seen.devices.into_iter();
-        self.devices.extend(shown.filter(|(uuid, gpu)| is_offered(uuid) || !replaces(gpu)));
+        self.devices.extend(seen.devices);
         self.gpus = if self.scope.has_gpus() { seen.gpus } else { BTreeMap::new() };
         let ports = if self.scope.has_ports() { seen.ports } else { BTreeSet::new() };
         self.open_ports.extend(seen.ports_in_use.difference(&self.ports));
@@ -248,19 +241,6 @@ mod tests {
         machine.observe(slices(&["A", "B"]));
         assert_eq!(machine.rules(), [0, 1, 2].map(node).map(Rule::Managed).into());
         assert!(machine.isolates_jobs());
-    }
-
-    #[test]
-    fn change_of_the_mig_mode_does_not_open_the_gpu() {
-        let whole = |offered: &[&str]| {
-            let gpu = GpuDevices { nodes: vec![node(0)], drives_display: false };
-            Observation { devices: [("GPU".into(), gpu)].into(), ..slices(offered) }
-        };
-        let (mut machine, both) = (Machine::default(), ["A", "B"]);
-        for seen in [whole(&["GPU"]), slices(&["GPU"]), slices(&both), whole(&both), whole(&both)] {
-            machine.observe(seen);
-            assert!(machine.rules().contains(&Rule::Managed(node(0))), "{machine:?}");
-        }
     }
 
     #[test]
