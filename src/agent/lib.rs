@@ -87,6 +87,8 @@ const REPORTS_AFTER_RELEASE: u32 = 3;
 /// Number of consecutive samples with an unknown after which the agent reports and logs it. A single one is normal: a
 /// process that is just exiting can be unreadable for a moment.
 const UNKNOWN_SAMPLES_MAX: u32 = 3;
+/// How long after a restore users can adopt enforced GPUs.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Watches one worker host and reports it to the cluster. [`Agent::run`] drives it until it is stopped or has no
 /// worker any more.
@@ -109,6 +111,8 @@ pub struct Agent {
     idle_periods: IdlePeriods,
     /// The inquiries in the last response, for the next report.
     inquiries: Vec<v1::Inquiry>,
+    /// When the worker was last `UNVERIFIED`, which it is after a restore.
+    restored_at: Option<Instant>,
     range_warning: Option<String>,
     report_failure: RepeatedWarning,
     ignored_reports: RepeatedWarning,
@@ -151,6 +155,7 @@ impl Agent {
             seen_open: Arc::default(),
             idle_periods: IdlePeriods::default(),
             inquiries: Vec::new(),
+            restored_at: None,
             range_warning: None,
             report_failure: RepeatedWarning::default(),
             ignored_reports: RepeatedWarning::default(),
@@ -410,7 +415,13 @@ impl Agent {
         self.warn_of_exposed_ranges(view, &kernel);
         self.idle_periods.count(&mut report.gpus, view, Instant::now());
         if let Some((enforcer, spec)) = self.enforcer.as_ref().zip(view.spec()) {
-            let observed = enforcement::observation(spec, &self.node_ports, &kernel, &seen);
+            let observed = enforcement::observation(
+                spec,
+                !self.lists_gpus(),
+                &self.node_ports,
+                &kernel,
+                &seen,
+            );
             let problems = enforcer.observe(observed).await;
             report.enforcement_problems = problems.map_err(AgentError::Enforcement)?;
             report.emptied = sample::emptied(ended_jobs, &report.handles);
@@ -432,6 +443,9 @@ impl Agent {
     /// Answers the inquiries of the last response. If the host cannot be sampled, there are no findings, and the leader
     /// repeats its inquiries.
     async fn answer_inquiries(&mut self, view: &WorkerView) -> Vec<v1::Finding> {
+        if view.worker.as_ref().is_some_and(|it| it.phase() == v1::WorkerPhase::Unverified) {
+            self.restored_at = Some(Instant::now());
+        }
         if self.inquiries.is_empty() {
             return Vec::new();
         }
@@ -440,10 +454,10 @@ impl Agent {
         let found = spawn_blocking(move || findings::answer(&*host, &gpus, inquiries)).await;
         let mut found = found.ok().and_then(Result::ok).unwrap_or_default();
         // A process can keep a GPU open after its grant has ended. Its adoption would be a new grant that passes the
-        // queue, and so defeat time limits and stops. Programs can still reclaim their GPUs after a restore, because the
-        // worker is then `UNVERIFIED`.
-        let is_ready = view.worker.as_ref().is_some_and(|it| it.phase() == v1::WorkerPhase::Ready);
-        if is_ready && self.enforcer.as_ref().is_some_and(|it| it.scope().has_gpus()) {
+        // queue, and so defeat time limits and stops. After a restore, programs must adopt their GPUs. The worker may be
+        // verified before they do, because a quarantine also accounts for a GPU in use.
+        let was_restored = self.restored_at.is_some_and(|at| at.elapsed() < ADOPTION_TIMEOUT);
+        if !was_restored && self.enforcer.as_ref().is_some_and(|it| it.scope().has_gpus()) {
             for finding in found.iter_mut().filter(|finding| !finding.gpus.is_empty()) {
                 finding.conflict =
                     "GPUs are enforced, so only an operator can adopt one in use".into();

@@ -356,9 +356,10 @@ fn ended_hold_denies_new_opens_and_kills_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn only_an_operator_can_adopt_a_gpu_that_was_kept_beyond_its_grant() {
+fn user_can_adopt_a_gpu_in_use_only_after_a_restore() {
     let machine = Machine::new(GPUS);
-    let _up = machine.up("--enforce=gpus");
+    let mut up = machine.up("--enforce=gpus --data-dir /var/up");
+    machine.sh("root", "portwarden snapshot save /var/backup");
     let user = machine.spawn("bob", "sleep 600");
     let uses_gpu = format!("a 8192 4096 {} 4096", user.pid());
     machine.driver.shows(&GPUS.replace("a 1000 0", &uses_gpu));
@@ -366,6 +367,12 @@ fn only_an_operator_can_adopt_a_gpu_that_was_kept_beyond_its_grant() {
     let adopt = format!("portwarden adopt kept --pid {} --gpu 0", user.pid());
     machine.try_sh("bob", &adopt).refused(1, "only an operator can adopt one in use");
     machine.sh("root", &adopt);
+
+    up.kill();
+    machine.sh("root", "rm -r /var/up");
+    let _up = machine.up("--enforce=gpus --data-dir /var/up --restore /var/backup");
+    machine.wait_for("bob", "portwarden worker get w | grep -om1 READY", "READY");
+    machine.sh("bob", &adopt);
 }
 
 #[test]
