@@ -168,6 +168,15 @@ fn floods_of_streams_lose_their_connections() {
 
 #[test]
 #[ignore = "needs root, ip and python3"]
+fn unread_watches_count_with_the_size_of_their_json() {
+    let _turn = processor_bound();
+    let (machine, up) = Machine::with_gpus("");
+    let _flood = machine.withstand(&up, "small_events", "watches");
+    wait_for("the limit", || up.stderr().contains("unread responses").then_some(()));
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
 fn socket_refuses_descriptors() {
     let (machine, _up) = Machine::with_gpus("");
     CliOutput::of(&["descriptors"], &mut machine.flood_command("descriptors")).ok();

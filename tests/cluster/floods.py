@@ -151,10 +151,8 @@ def churn():
 
 
 def watches():
-    """Reads none of its watches, which all begin with the same events: small ones, which grow most as JSON, and large ones."""
+    """Reads none of its watches, which all begin with the same large events."""
     api = Api()
-    for _ in range(32):
-        api.allocate(64, gpus={"count": 1, "memoryBytes": 1})
     for _ in range(8):
         api.allocate(64, gpus={"count": 1, "memoryBytes": 1}, labels=LABELS)
     held = []
@@ -165,6 +163,17 @@ def watches():
         if number == 800:
             print("800 watches")
         time.sleep(0.002)
+
+
+def small_events():
+    """Reads none of a few watches of small events, which are several times as large in JSON."""
+    api, held = Api(), [Api() for _ in range(20)]
+    for _ in range(64):
+        api.allocate(64, gpus={"indexes": [0], "memoryBytes": 1})
+    for watch in held:
+        watch.request("GET", "/portwarden.v1.Allocator/Watch?fromRevision=1")
+    print("20 watches")
+    signal.pause()
 
 
 def open_streams(connect, count, more_headers=b""):
