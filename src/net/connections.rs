@@ -201,6 +201,8 @@ fn accept(listener: TcpListener, kind: Kind) -> impl Stream<Item = TcpStream> {
         TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE_IDLE));
     stream::unfold(incoming, move |mut incoming| async move {
         loop {
+            // During a flood, this task would otherwise accept and refuse a hundred connections before any other task runs.
+            tokio::task::yield_now().await;
             match incoming.next().await? {
                 Ok(tcp) => {
                     // This fails only if the client has already gone.
