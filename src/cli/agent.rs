@@ -17,7 +17,7 @@ use portwarden_table::WorkerName;
 use super::error::usage;
 use super::globals::Globals;
 use super::parse;
-use super::worker::SpecFlags;
+use super::worker::{Cleared, SpecFlags};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -94,11 +94,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let Some(worker) = args.worker else {
         return Err(usage("--worker is required (see portwarden agent --help)"));
     };
-    let mut fields = args.spec.fields();
-    if no_gpus {
-        // clap refuses --gpu beside this flag, so the worker gets an empty list.
-        fields.push("gpus".into());
-    }
+    let fields = args.spec.fields(&Cleared { no_gpus, ..Cleared::default() });
     let options = WorkerOptions { spec: args.spec.spec()?, fields, gpus_of_driver, take_over };
     let host = Arc::new(Linux::new(Box::new(driver)));
     let interval = args.interval.unwrap_or(INTERVAL);

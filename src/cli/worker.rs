@@ -191,13 +191,13 @@ impl SpecFlags {
     }
 
     /// Names of the fields of the spec that have a flag on the command line.
-    pub fn fields(&self) -> Vec<String> {
+    pub fn fields(&self, cleared: &Cleared) -> Vec<String> {
         let named = [
             ("address", self.address.is_some()),
-            ("labels", !self.label.is_empty()),
+            ("labels", !self.label.is_empty() || cleared.no_labels),
             ("ranges", !self.range.is_empty()),
-            ("reserved", !self.reserve.is_empty()),
-            ("gpus", !self.gpu.is_empty()),
+            ("reserved", !self.reserve.is_empty() || cleared.no_reserve),
+            ("gpus", !self.gpu.is_empty() || cleared.no_gpus),
             ("gpu_links", !self.gpu_link.is_empty()),
             ("advertise_address", self.advertise.is_some()),
             ("gpu_overcommit_percent", self.gpu_overcommit.is_some()),
@@ -273,16 +273,16 @@ pub struct Apply {
 
 /// Flags that remove a setting. `worker apply NAME` keeps each setting that has no flag.
 #[derive(Debug, Default, clap::Args)]
-struct Cleared {
+pub struct Cleared {
     /// Remove all labels
     #[arg(long, conflicts_with = "label", help_heading = "Advanced")]
-    no_labels: bool,
+    pub no_labels: bool,
     /// Remove all port reservations
     #[arg(long, conflicts_with = "reserve", help_heading = "Advanced")]
-    no_reserve: bool,
+    pub no_reserve: bool,
     /// Remove all GPUs; refused while one is allocated
     #[arg(long, conflicts_with = "gpu", help_heading = "Advanced")]
-    no_gpus: bool,
+    pub no_gpus: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -352,11 +352,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             client.worker_register(&name, spec.spec()?).await
         }
         Args::Apply(Apply { name: Some(name), spec, cleared, .. }) => {
-            let Cleared { no_labels, no_reserve, no_gpus } = cleared;
-            let given = [("labels", no_labels), ("reserved", no_reserve), ("gpus", no_gpus)];
-            let cleared = given.into_iter().filter(|(_, given)| *given);
-            let fields: Vec<String> =
-                spec.fields().into_iter().chain(cleared.map(|(field, _)| field.into())).collect();
+            let fields = spec.fields(&cleared);
             if fields.is_empty() {
                 return Err(usage("nothing to change: pass a flag such as --label or --range"));
             }
