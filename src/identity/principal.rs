@@ -9,7 +9,8 @@ pub const PRINCIPAL_TEXT_MAX_BYTES: usize = 253;
 ///
 /// Each role of a client includes the roles before it. Roles matter only where a node uses TLS: without TLS, every
 /// caller can use all methods.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Role {
     /// Another node of the cluster. Only the listener for nodes accepts this role.
     Node,
@@ -43,16 +44,7 @@ impl Role {
     ];
 
     pub fn name(self) -> &'static str {
-        match self {
-            Role::Node => "node",
-            Role::Bootstrap => "bootstrap",
-            Role::Join => "join",
-            Role::Reader => "reader",
-            Role::Scheduler => "scheduler",
-            Role::Agent => "agent",
-            Role::Operator => "operator",
-            Role::Admin => "admin",
-        }
+        self.into()
     }
 
     pub fn from_name(name: &str) -> Option<Role> {
