@@ -12,7 +12,7 @@ use std::os::fd::AsFd as _;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request, State};
@@ -429,9 +429,9 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
                 return Err((StatusCode::UNAUTHORIZED, why));
             }
             connection.set_proven(&caller);
-            let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default();
+            let expiry = expires_at.map(|at| at.duration_since(UNIX_EPOCH).unwrap_or_default());
             gauge!("portwarden_certificate_expires_timestamp_seconds")
-                .set(expires_at.map_or(f64::INFINITY, |at| seconds(at).as_secs_f64()));
+                .set(expiry.map_or(f64::INFINITY, |since_epoch| since_epoch.as_secs_f64()));
             let metrics = renderer.lock_owned().await;
             let rendered = blocking(move || {
                 metrics_process::Collector::default().collect();
