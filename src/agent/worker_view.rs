@@ -136,35 +136,35 @@ async fn follow_from_listing(
     shown.send_replace(WorkerView { revision, worker, allocations, last_release: 0 });
     let (from_revision, worker) = (revision + 1, name.into());
     let request = v1::WatchRequest { from_revision, worker, ..Default::default() };
-    // One revision can change all allocations. Each event replaces a whole entry, so a repeated one does no harm.
+    // A revision can have an event for every allocation, which would take much memory at once. The watch may then repeat
+    // events. That does no harm, because each one replaces a whole entry.
     let mut watch = client.watch(request).in_parts();
     let mut watch_failure = RepeatedWarning::default();
     loop {
-        // The enforcer gets only the last state of each allocation in all updates that have arrived. So a flood of changes
-        // cannot make it fall behind.
+        // This takes all updates that have arrived, and keeps only the last state of each allocation. So the work of the
+        // enforcer does not grow with a flood of changes.
         let mut changes = BTreeMap::new();
         let mut next = Some(watch.next().await);
         while let Some(Ok(update)) = next {
             watch_failure.resolve("receiving changes of the worker again");
             shown.send_modify(|view| {
                 view.revision = update.revision;
-                for (held, has_ended) in update.events.into_iter().filter_map(|it| view.apply(it)) {
-                    changes.insert(AllocationKey::from(&*held), (held, has_ended));
-                }
+                let applied = update.events.into_iter().filter_map(|event| view.apply(event));
+                changes.extend(applied.map(|change| (AllocationKey::from(&*change.0), change)));
             });
             next = watch.next().now_or_never();
         }
         if let Some(enforcer) = enforcer {
             enforcer.update(changes.into_values().collect()).await;
         }
-        match next {
+        match next.and_then(Result::err) {
             // The view keeps its revision during the interruption. So the leader does not apply the agent's reports
             // to newer changes.
-            Some(Err(error @ ClientError::Unavailable { .. })) => {
+            Some(error @ ClientError::Unavailable { .. }) => {
                 watch_failure.warn(&format!("cannot receive changes of the worker: {error}"));
             }
-            Some(Err(error)) => return Err(error),
-            _ => {}
+            Some(error) => return Err(error),
+            None => {}
         }
     }
 }

@@ -153,10 +153,12 @@ impl Enforcer {
         self.blocking(relist).await;
     }
 
-    /// Applies the allocations in events of the worker's watch, each with whether it has ended.
+    /// Applies changes from the worker's watch. Each is the last state of an allocation, and whether it has ended. The ends
+    /// come first, so that a port or GPU is closed to its old holder before it opens to the next one.
     pub async fn update(self: &Arc<Self>, changes: Vec<(Arc<v1::Allocation>, bool)>) {
         let update = move |this: &Self| {
-            let (ended, current): (Vec<_>, _) = changes.into_iter().partition(|it| it.1);
+            let (ended, current): (Vec<_>, _) =
+                changes.into_iter().partition(|(_, has_ended)| *has_ended);
             for (held, _) in ended {
                 guard(&this.state).attempt(|state| state.end(&held));
             }

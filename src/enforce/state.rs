@@ -79,7 +79,8 @@ impl State {
         Ok(())
     }
 
-    /// Adds or updates an allocation. It keeps its account if a later lookup has failed.
+    /// Adds or updates an allocation. It keeps its account if a later lookup has failed. If the allocation may have new
+    /// ports, use [`State::put_all`].
     pub fn put(&mut self, Grant { held, account }: Grant) -> io::Result<()> {
         let key = AllocationKey::from(&*held);
         let account = account.or_else(|| self.grants.remove(&key)?.account);
@@ -110,8 +111,8 @@ impl State {
 
     /// Replaces all allocations by a listing. The job of a missing one loses its rights, but gets no deadline.
     pub fn relist(&mut self, listed: Vec<Grant>) {
-        let keys = listed.iter().map(|grant| AllocationKey::from(&*grant.held)).collect();
-        let missing = &BTreeSet::from_iter(self.grants.keys().cloned()) - &keys;
+        let keys: BTreeSet<_> = listed.iter().map(|it| AllocationKey::from(&*it.held)).collect();
+        let missing: Vec<_> = self.grants.keys().filter(|it| !keys.contains(it)).cloned().collect();
         self.put_all(listed);
         for key in missing {
             self.grants.remove(&key);
