@@ -83,11 +83,14 @@ fn user_of_process(held: &v1::Allocation) -> Option<u32> {
     (start_ticks(process.pid).ok()? == process.start_ticks).then_some(uid)
 }
 
+/// Selects from a sample of the host what the rules depend on.
+///
 /// The ports of the machine's `node` count as managed. Otherwise a user could bind one while the node restarts.
 /// The node could then not start, and so could not end the grants of that user.
 ///
-/// If the record `follows_driver`, the GPUs are those that it will have once nothing is held. So a new GPU or MIG slice is
-/// closed before it is offered, and the grant of a slice that no longer exists does not open its GPU.
+/// `follows_driver` says that the agent updates the GPUs in `spec` to match the driver. That update comes later, and waits
+/// for the release of held GPUs. The rules anticipate it. So a new GPU or MIG slice is closed before it is offered, and the
+/// grant of a destroyed slice does not open its GPU.
 pub fn observation(
     spec: &v1::WorkerSpec,
     follows_driver: bool,
@@ -96,7 +99,7 @@ pub fn observation(
     seen: &Seen,
 ) -> Observation {
     let shown = seen.gpus.as_ref().filter(|_| follows_driver);
-    let future = shown.and_then(|look| gpu_record::follow(&spec.gpus, &[].into(), look, false));
+    let updated = shown.and_then(|look| gpu_record::follow(&spec.gpus, &[].into(), look, false));
     let look = seen.gpus.clone().unwrap_or_default();
     let with_uuid = |v1::GpuSpec { index, uuid, .. }: &v1::GpuSpec| {
         (*index, gpu_record::find(&look, *index, uuid).map_or(uuid, |gpu| &gpu.uuid).clone())
@@ -106,7 +109,7 @@ pub fn observation(
     let ports = spec.ranges.iter().flat_map(|range| range.first..=range.last);
     let of_node = node.iter().filter(|port| **port != 0).map(|port| u32::from(*port));
     Observation {
-        gpus: future.as_ref().unwrap_or(&spec.gpus).iter().map(with_uuid).collect(),
+        gpus: updated.as_ref().unwrap_or(&spec.gpus).iter().map(with_uuid).collect(),
         devices: devices.collect(),
         has_all_devices: has_responded && look.gpus.iter().all(|gpu| gpu.devices.is_some()),
         ports: ports.filter(|port| !spec.reserved.contains(port)).chain(of_node).collect(),

@@ -87,7 +87,7 @@ const REPORTS_AFTER_RELEASE: u32 = 3;
 /// Number of consecutive samples with an unknown after which the agent reports and logs it. A single one is normal: a
 /// process that is just exiting can be unreadable for a moment.
 const UNKNOWN_SAMPLES_MAX: u32 = 3;
-/// How long after a restore users can adopt enforced GPUs.
+/// For this long after a restore from a backup, ordinary users can adopt GPUs that are enforced.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Watches one worker host and reports it to the cluster. [`Agent::run`] drives it until it is stopped or has no
@@ -454,10 +454,10 @@ impl Agent {
         let found = spawn_blocking(move || findings::answer(&*host, &gpus, inquiries)).await;
         let mut found = found.ok().and_then(Result::ok).unwrap_or_default();
         // A process can keep a GPU open after its grant has ended. Its adoption would be a new grant that passes the
-        // queue, and so defeat time limits and stops. After a restore, programs must adopt their GPUs. The worker may be
-        // verified before they do, because a quarantine also accounts for a GPU in use.
-        let was_restored = self.restored_at.is_some_and(|at| at.elapsed() < ADOPTION_TIMEOUT);
-        if !was_restored && self.enforcer.as_ref().is_some_and(|it| it.scope().has_gpus()) {
+        // queue, and so defeat time limits and stops. But programs that are missing in a restored backup must adopt their
+        // GPUs. That can happen after the worker is `READY` again, because it becomes so once these GPUs are quarantined.
+        let is_allowed = self.restored_at.is_some_and(|at| at.elapsed() < ADOPTION_TIMEOUT);
+        if !is_allowed && self.enforcer.as_ref().is_some_and(|it| it.scope().has_gpus()) {
             for finding in found.iter_mut().filter(|finding| !finding.gpus.is_empty()) {
                 finding.conflict =
                     "GPUs are enforced, so only an operator can adopt one in use".into();

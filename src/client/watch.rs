@@ -38,8 +38,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 pub struct WatchUpdate {
     /// The watch has returned all changes up to this revision.
     pub revision: u64,
-    /// The changes in the order in which the cluster made them. Changes of one revision are
-    /// split only after [`Watch::in_parts`].
+    /// The changes in the order in which the cluster made them. All changes of one revision are in
+    /// the same update, unless the watch was created with [`Watch::in_parts`].
     ///
     /// An empty list means that nothing that matches the filters has changed up to `revision`.
     pub events: Vec<v1::WatchEvent>,
@@ -75,6 +75,7 @@ pub struct Watch {
     stream: Option<Streaming<v1::WatchResponse>>,
     /// Events of a revision that the node splits over several messages.
     partial: Vec<v1::WatchEvent>,
+    /// Set by [`Watch::in_parts`].
     returns_parts: bool,
     /// The first `COMPACTED` refusal, and the endpoints that have failed since then. The refusal
     /// becomes final when no endpoint has the requested revisions.

@@ -32,7 +32,7 @@ use super::services::{SERVICES, Services};
 
 /// Maximum number of concurrent calls on a connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
-/// Maximum size of the head of a request with HTTP/1.1, and of the buffer in which it arrives.
+/// Maximum size of the request line and the headers with HTTP/1.1. It also limits the read buffer of the connection.
 const HEAD_MAX_BYTES: usize = 32 << 10;
 /// The buffers of a connection take about as much memory as this many streams.
 const CONNECTION_STREAMS: usize = 16;

@@ -44,8 +44,9 @@ const EVICTION_DELAY: Duration = Duration::from_millis(250);
 /// The first byte of every TLS connection: the type of a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// The thread for handshakes. Their sockets remain registered with the runtime that has accepted them.
-static THREAD: LazyLock<io::Result<Runtime>> =
+/// The runtime of the thread for handshakes. It needs no I/O driver, because each socket stays registered with the runtime
+/// that has accepted it.
+static RUNTIME: LazyLock<io::Result<Runtime>> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).thread_name("tls").build());
 
 /// A connection after its handshake, with the identity in the certificate of the client, or the Unix user for whom the
@@ -174,10 +175,10 @@ async fn accept(tls: &ServerTls, tcp: TcpStream, first_byte: u8) -> io::Result<A
     if tls.is_optional && first_byte != TLS_HANDSHAKE {
         return Ok((Socket::Left(tcp), None));
     }
-    let (thread, tls) = (THREAD.as_ref().map_err(io::Error::other)?, tls.clone());
+    let (runtime, tls) = (RUNTIME.as_ref().map_err(io::Error::other)?, tls.clone());
     // The task ends when its handle is dropped, for example after an eviction.
     let (task, handshake) = async move { tls.accept(tcp).await }.remote_handle();
-    thread.spawn(task);
+    runtime.spawn(task);
     let (mut stream, principal) = handshake.await?;
     let user = read_user(&mut stream, principal.as_ref()).await?;
     Ok((Socket::Right(Box::new(stream.into())), user.or(principal)))

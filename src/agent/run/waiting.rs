@@ -17,8 +17,8 @@ const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// Timeout of each call with which a request leaves the queue. Otherwise it leaves when its lease expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns a function that passes the text of a place to `show` if the user should see it now. The lines become rarer as
-/// the wait gets longer.
+/// Returns a function that takes each place of a request in the queue, and passes some of them to `show` as text. The
+/// lines become rarer as the wait gets longer.
 pub fn report_places(mut show: impl FnMut(&str)) -> impl FnMut(&v1::WaitingRequest) {
     // The last line without the ages of the holders, the time of the first line, and the earliest time of the next one.
     let (mut shown, mut times) = (String::new(), None);
@@ -61,6 +61,7 @@ impl Pending {
             return Ok((first(client.submit(request).await?.allocations), requested_at));
         }
         let waiter = self.waiter.insert(keeper.wait_for(request));
+        // The first place is always shown.
         let mut has_waited = false;
         let show = report_places(|text| {
             has_waited = true;
