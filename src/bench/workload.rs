@@ -53,9 +53,9 @@ pub struct Args {
     pub connections: u32,
 }
 
-/// Parses a number from 1 to `max`.
-fn up_to(max: i64) -> RangedI64ValueParser<u32> {
-    clap::value_parser!(u32).range(1..=max)
+/// Parses a number from 1 to `max`. The other subcommands use it too.
+pub fn up_to(max: u32) -> RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(1..=i64::from(max))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

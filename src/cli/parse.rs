@@ -12,6 +12,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, RangedU64ValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use itertools::Itertools as _;
+pub use portwarden_bench::workload::up_to;
 use portwarden_client::TOKEN_PREFIX;
 use portwarden_identity::Role;
 pub use portwarden_machine::parse::*;
@@ -225,11 +226,6 @@ pub fn with_negative_numbers(flag: clap::Arg) -> clap::Arg {
     let has_value = flag.get_action().takes_values();
     let is_size = flag.get_value_names().is_some_and(|names| names == ["SIZE"]);
     flag.allow_negative_numbers(has_value).allow_hyphen_values(is_size)
-}
-
-/// Parses a number from 1 to `max`.
-pub fn up_to(max: u32) -> impl TypedValueParser<Value = u32> {
-    clap::value_parser!(u32).range(1..=i64::from(max))
 }
 
 pub fn gpu_index(text: &str) -> Result<u32, String> {
