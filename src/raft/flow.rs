@@ -30,6 +30,9 @@
 //!   send. So a stream that is busy for [`BUSY_STREAM_TIMEOUT`] ends normally, and openraft opens a new one.
 //! - When the reader of the responses is dropped, openraft's requests are dropped at once. HTTP/2 would otherwise keep
 //!   sending them. openraft notifies only one stream of each follower about changes, and it could be this old one.
+//! - After the first request, openraft is not asked for another one until the call is open. Its task does not notice
+//!   the end of the leadership while it opens the call, so the stream would read a log that the next leader has truncated.
+//!   openraft 0.10.2 checks that itself.
 //! - Under load, new entries follow a commit at once, and they carry the new commit index too. So a request without
 //!   entries waits for up to [`COMMIT_DELAY`], and is dropped if entries follow. This halves the number of messages.
 
@@ -82,7 +85,7 @@ struct InFlight {
     /// yet. Each has the log index at which it ends, and its number. Both rise. Responses that reach such an index
     /// are held back.
     empty_requests: VecDeque<(Option<u64>, u64)>,
-    /// openraft may not have processed the last released responses yet.
+    /// openraft may not have processed the last released responses yet, or does not read responses yet.
     delivering: bool,
     /// Wakes the sender of the requests.
     sender: Option<Waker>,
@@ -193,6 +196,11 @@ impl Flow {
         }
         in_flight.delivering = !released.is_empty();
         released
+    }
+
+    /// Asks openraft for no further request until [`Flow::delivered`] is called.
+    pub fn pause(&self) {
+        guard(&self.0).delivering = true;
     }
 
     /// Records that openraft has processed all released responses.
@@ -328,6 +336,17 @@ mod tests {
             self.received.push_back((sent, sent.last.unwrap_or(0)));
             self.flow.release(&mut self.received)
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_second_request_is_produced_until_the_responses_are_read() {
+        let (mut sent, flow) = paced(stream::iter([request(0, 0, 1), request(0, 1, 1)]));
+        assert!(sent.next().await.is_some());
+        flow.pause();
+        advance(PIPELINE_DELAY * 2).await;
+        assert!(sent.next().now_or_never().is_none());
+        flow.delivered();
+        assert!(sent.next().await.is_some());
     }
 
     #[tokio::test(start_paused = true)]

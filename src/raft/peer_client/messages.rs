@@ -285,6 +285,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             // openraft's backoff after a failure is in its stream of requests. So wait for the first request before the
             // call. Otherwise this node would call an unreachable peer in a busy loop.
             let first = requests.next().await;
+            flow.pause();
             let requests = stream::iter(first).chain(requests);
             let limit = option.soft_ttl().max(CONNECT_TIMEOUT);
             let failed = |why: &Rejected| client.network.append_failed(client.target, why);
