@@ -53,10 +53,10 @@ impl CallBudget {
     }
 
     /// Counts a stream, such as a watch, until the permits are dropped.
-    pub fn start_stream(&self) -> Result<ResponsePermits, Status> {
+    pub fn start_stream(&self, weight: u32) -> Result<ResponsePermits, Status> {
         let permits = ResponsePermits::default();
         if let Some(budget) = &self.0 {
-            permits.set(budget.start_stream().ok_or_else(overloaded)?);
+            permits.set(budget.start_stream(weight).ok_or_else(overloaded)?);
         }
         Ok(permits)
     }

@@ -40,6 +40,8 @@ use super::services::{self, Services, cluster, queue, watch};
 
 /// This many headers take about as much memory as a request, although HPACK needs only one byte for each.
 const HEADERS_PER_REQUEST: usize = 16;
+/// A call of reflection counts as this many streams. Its service buffers large responses, which no other limit counts.
+const REFLECTION_WEIGHT: u32 = 8;
 
 /// Passes each request of the client listener to its method.
 pub(super) struct Router {
@@ -233,7 +235,9 @@ impl Router {
         budget: &CallBudget,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        let (api, permits) = (&self.services.api, budget.start_stream()?);
+        let is_reflection = request.uri().path().starts_with("/grpc.reflection.");
+        let permits = budget.start_stream(if is_reflection { REFLECTION_WEIGHT } else { 1 })?;
+        let api = &self.services.api;
         let limited = |request: Request<Body>| request.map(|body| budget.limit(body));
         let response = match request.uri().path() {
             path if path == methods::WATCH.info.path && protocol == Protocol::Json => {

@@ -15,7 +15,7 @@
 //! All connections with the same name in their certificate or access token belong to one caller. Without TLS callers
 //! have no names, so each connection is a caller of its own.
 //!
-//! An ordinary Unix account has an eighth of the calls and large responses of a caller. Root on a
+//! An ordinary Unix account has an eighth of a caller's calls, bytes of requests and large responses. Root on a
 //! worker's machine can create any number of accounts, so those of one machine together also count as one caller. That leaves
 //! a reserve for operators. Each `run` has a stream or a held call, so an account has 1 024 of each, and a machine 4 096.
 //!
@@ -283,10 +283,10 @@ impl ConnectionBudget {
         once(&self.large_responses).chain(self.callers().map(|it| &it.large_responses)).collect()
     }
 
-    /// Starts a stream, which lasts until the permits are dropped. Returns `None` if there are too many streams.
-    pub fn start_stream(&self) -> Option<Vec<OwnedSemaphorePermit>> {
+    /// Starts a stream that counts as `weight` streams, until the permits are dropped. Returns `None` if there are too many.
+    pub fn start_stream(&self, weight: u32) -> Option<Vec<OwnedSemaphorePermit>> {
         let levels = once(&self.streams).chain(self.callers().map(|caller| &caller.streams));
-        levels.map(|level| level.clone().try_acquire_owned().ok()).collect()
+        levels.map(|level| level.clone().try_acquire_many_owned(weight).ok()).collect()
     }
 
     /// Closes the connection.
@@ -299,10 +299,13 @@ impl ConnectionBudget {
         poll_fn(|cx| self.closing.poll_closed(cx)).await;
     }
 
-    /// The size of all requests in progress, with its limit: of the connection, the caller and the node.
+    /// The size of all requests in progress, with its limit: of the account or else the connection, of the caller, and of
+    /// the node.
     fn request_bytes(&self) -> [(&AtomicUsize, usize); 3] {
+        let share = REQUESTS_PER_CALLER_MAX_BYTES / ACCOUNT_DIVISOR;
+        let of_account = self.account.get().map(|account| (&account.request_bytes, share));
         [
-            (&self.request_bytes, REQUESTS_PER_CONNECTION_MAX_BYTES),
+            of_account.unwrap_or((&self.request_bytes, REQUESTS_PER_CONNECTION_MAX_BYTES)),
             (&self.caller().request_bytes, REQUESTS_PER_CALLER_MAX_BYTES),
             (&self.node.request_bytes, REQUESTS_MAX_BYTES),
         ]
@@ -559,12 +562,12 @@ mod tests {
         let budgets: Vec<_> = (0..count).map(|_| connections.open("a").1).collect();
         let mut held = Vec::new();
         for budget in &budgets {
-            held.extend((0..WATCHES_PER_CONNECTION_MAX).map(|_| budget.start_stream()));
-            assert!(budget.start_stream().is_none());
+            held.extend((0..WATCHES_PER_CONNECTION_MAX).map(|_| budget.start_stream(1)));
+            assert!(budget.start_stream(1).is_none());
         }
         assert!(held.iter().all(Option::is_some));
-        assert!(connections.open("a").1.start_stream().is_none());
-        assert!(connections.open("b").1.start_stream().is_some());
+        assert!(connections.open("a").1.start_stream(1).is_none());
+        assert!(connections.open("b").1.start_stream(1).is_some());
     }
 
     #[test]
@@ -648,6 +651,16 @@ mod tests {
         }
         assert!(open(ACCOUNT_DIVISOR).start_call(false).is_none());
         assert!(connections.open("operator").1.start_call(false).is_some());
+    }
+
+    #[test]
+    fn accounts_have_a_part_of_the_request_bytes_of_their_machine() {
+        let connections = Connections::new();
+        let request = |name| RequestBytes::new(connections.open(name).1);
+        let [mut first, mut second, mut other] = ["unix:bob", "unix:bob", "unix:ann"].map(request);
+        assert!(first.add(REQUESTS_PER_CALLER_MAX_BYTES / ACCOUNT_DIVISOR));
+        assert!(!second.add(UNCOUNTED_MAX_BYTES + 1));
+        assert!(other.add(UNCOUNTED_MAX_BYTES + 1));
     }
 
     #[test]

@@ -150,6 +150,9 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
         ("metrics", "metrics"),
         ("hellos", "hellos"),
         ("heads", "heads"),
+        ("reflection", "calls"),
+        ("pipelined_metrics", "metrics"),
+        ("grants", "released"),
     ] {
         let (machine, up) = Machine::with_gpus("");
         machine.withstand(&up, name, effect);

@@ -128,6 +128,18 @@ def attachments(held):
     return [{"name": held["name"], "token": held["token"], "lease": lease} for lease in leases]
 
 
+def grants():
+    """Allocates and releases 1000 ports at once. With `--enforce`, each port has a rule."""
+
+    def step(api):
+        for held in api.allocate(1, ports=[{"count": 1000}]).get("allocations", []):
+            api.call("Allocator/Release", name=held["name"], token=held["token"])
+            print("released")
+        return {}
+
+    repeat(1, step)
+
+
 def events():
     """Sends small requests that cause large events, in batches."""
     commands = [{"attach": attach} for attach in attachments(large_allocation())] * 128
@@ -176,16 +188,35 @@ def small_events():
     signal.pause()
 
 
+def frame(kind, flags, stream, data):
+    return len(data).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + data
+
+
+# The start of an HTTP/2 connection. The window of each stream is 0, so no response can be sent.
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, struct.pack(">HI", 4, 0))
+
+
+def reflection():
+    """Sends queries of a few bytes, whose responses each describe a whole file of the API."""
+    path = b"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+    # HPACK for POST, http, the authority, the path and the content type.
+    headers = b"\x83\x86\x01\x09localhost\x04%c%s\x5f\x10application/grpc" % (len(path), path)
+    query = b"\x22\x17portwarden.v1.Allocator"
+    queries = (struct.pack(">BI", 0, len(query)) + query) * 4
+    calls = b"".join(frame(1, 4, i, headers) + frame(0, 0, i, queries) for i in range(1, 128, 2))
+    held = [connect() for _ in range(16)]
+    for connection in held:
+        connection.sendall(PREFACE + calls)
+        connection.recv(1)
+    print("1024 calls")
+    signal.pause()
+
+
 def open_streams(connect, count, more_headers=b""):
     """Keeps 300 HTTP/2 connections busy with calls of an unknown method, and reads no error."""
-
-    def frame(kind, flags, stream, data):
-        return len(data).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + data
-
-    # HPACK for POST, http, the path / and the authority localhost. The window of each stream is 0.
+    # HPACK for POST, http, the path / and the authority localhost.
     headers = b"\x83\x86\x84\x01\x09localhost" + more_headers
-    data = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, struct.pack(">HI", 4, 0))
-    data += b"".join(frame(1, 5, 2 * i + 1, headers) for i in range(count))
+    data = PREFACE + b"".join(frame(1, 5, 2 * i + 1, headers) for i in range(count))
 
     def run():
         while True:
@@ -249,6 +280,15 @@ def metrics():
     for host in range(200):
         threading.Thread(target=run, args=[f"127.0.1.{host + 1}"]).start()
     print("200 readers of the metrics")
+
+
+def pipelined_metrics():
+    scraper = socket.create_connection(("127.0.0.1", 7801))
+    request = b"GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n"
+    threading.Thread(target=scraper.sendall, args=[request * 1_000_000]).start()
+    print("a million requests for the metrics")
+    while scraper.recv(1 << 20):
+        pass
 
 
 def handshakes():
