@@ -85,7 +85,7 @@ mod tests {
             peer: String::new(),
             client_endpoint: String::new(),
         };
-        let network = PeerNetwork::new(local, ClusterCell::default());
+        let network = PeerNetwork::new(local, ClusterCell::default(), Default::default());
         let (log, snapshots) = (data.log().unwrap(), data.snapshots().unwrap());
         let (machine, _) = StateMachine::open(snapshots, Arc::new(NoObserver)).unwrap();
         let raft = Raft::new(2, raft_config(100).unwrap(), network, log.clone(), machine);

@@ -132,12 +132,8 @@ pub struct PeerNetwork {
 }
 
 impl PeerNetwork {
-    pub fn new(local: LocalIdentity, cluster: ClusterCell) -> PeerNetwork {
-        PeerNetwork::over(local, cluster, Dial::default())
-    }
-
-    /// Like [`PeerNetwork::new`], but with connections that `dial` makes. Simulations use it.
-    pub fn over(local: LocalIdentity, cluster: ClusterCell, dial: Dial) -> PeerNetwork {
+    /// Creates a network whose connections `dial` makes: over TCP, or in a simulation.
+    pub fn new(local: LocalIdentity, cluster: ClusterCell, dial: Dial) -> PeerNetwork {
         PeerNetwork {
             dial,
             identities: Identities::new(local, cluster),
@@ -483,7 +479,7 @@ mod tests {
             peer: String::new(),
             client_endpoint: String::new(),
         };
-        let network = PeerNetwork::new(local, ClusterCell::default());
+        let network = PeerNetwork::new(local, ClusterCell::default(), Default::default());
         let fails = |why: &str| network.append_failed(3, &Unreachable::from_string(why).into());
         let latest = || network.failing().pop().map(|(member, _, why)| (member, why));
         for accepts in [true, false] {

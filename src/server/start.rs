@@ -107,7 +107,7 @@ impl Node {
             peer: config.advertise_peer.clone(),
             client_endpoint: config.advertise.clone(),
         };
-        let network = PeerNetwork::over(local, cluster.clone(), dial);
+        let network = PeerNetwork::new(local, cluster.clone(), dial);
         network.enter_through(match &config.entry {
             ClusterStart::Join(peer) => [(0, peer.clone())].into(),
             entry => entry.initial_cluster(),

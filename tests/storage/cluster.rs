@@ -115,7 +115,7 @@ impl Node {
             peer: String::new(),
             client_endpoint: String::new(),
         };
-        let network = PeerNetwork::new(local, cluster);
+        let network = PeerNetwork::new(local, cluster, Default::default());
         let cell = RaftCell::default();
         let (log, snapshots) = (dir.log().unwrap(), dir.snapshots().unwrap());
         let service = peer_service(

@@ -182,7 +182,7 @@ impl<'a> ClusterFinder<'a> {
         };
         let joining = LocalIdentity { node_id: data.node_id(), ..local.clone() };
         let connect =
-            |local| PeerNetwork::over(local, ClusterCell::default(), Dial::tcp(tls.clone()));
+            |local| PeerNetwork::new(local, ClusterCell::default(), Dial::tcp(tls.clone()));
         let (network, joining) = (connect(local), connect(joining));
         ClusterFinder { config, seeds, data, client_port, network, joining, shown }
     }
