@@ -46,10 +46,9 @@ const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 const PROOF_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A watch ends if its client reads nothing for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
-/// A message ends once it is this large. An event has at most about 1.6 MiB, and a response 4 MiB.
+/// A message ends once its events take this much memory, which is more than their encoding. An event has at most about
+/// 1.6 MiB, and a response 4 MiB.
 const MESSAGE_SOFT_BYTES: usize = 256 << 10;
-/// Size of the tag and the length in front of an event.
-const EVENT_OVERHEAD_BYTES: usize = 4;
 /// Batches with at least this many events are converted on the threads for large responses. A watch
 /// that starts at an old revision receives such batches.
 const LARGE_EVENTS: usize = 512;
@@ -308,7 +307,7 @@ fn next_message(
                     return (message(events, at.sent, true), at);
                 }
                 let event = shown_event(group, event, caller, lookup);
-                bytes += event.encoded_len() + EVENT_OVERHEAD_BYTES;
+                bytes += size_of_val(&event) + event.encoded_len();
                 events.push(event);
             }
             at.event += 1;
@@ -446,7 +445,9 @@ mod tests {
                 itertools::Either::Right(vec![Event::WorkerRemoved(name.clone()); weight].into());
             Group { revision: Revision(revision), at: Millis(0), by: None, events, weight }
         };
-        let groups = [group(4, 1), group(5, 3_000), group(6, 1), group(7, 1)];
+        let per_message = MESSAGE_SOFT_BYTES / (size_of::<v1::WatchEvent>() + 200);
+        let large = per_message * 5 / 2;
+        let groups = [group(4, 1), group(5, large), group(6, 1), group(7, 1)];
         let (filter, from) = (Filter::parse("", "", "").unwrap(), Revision(5));
         let mut at = Position { sent: Revision(4), group: 0, event: 0, is_split: false };
         let (mut messages, mut events) = (Vec::new(), 0);
@@ -461,7 +462,7 @@ mod tests {
             at = next;
         }
         assert_eq!(messages, [(4, true), (4, true), (5, false), (7, false)]);
-        assert_eq!((events, at.sent), (3_002, Revision(7)));
+        assert_eq!((events, at.sent), (large + 2, Revision(7)));
     }
 
     #[tokio::test(start_paused = true)]
