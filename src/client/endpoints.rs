@@ -8,16 +8,14 @@
 //! If no endpoint in the list answers, there are further candidates: the members that an earlier run has
 //! saved, and the other addresses of a DNS name.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
 use portwarden_proto::v1::ListMembersResponse;
-use portwarden_runtime::guard;
+use portwarden_runtime::{guard, spawn_blocking};
 use smallvec::SmallVec;
-use tokio::net::lookup_host;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
@@ -217,7 +215,9 @@ impl Endpoints {
             if name.parse::<SocketAddr>().is_ok() {
                 return Vec::new();
             }
-            let found: Vec<_> = lookup_host(name).await.into_iter().flatten().collect();
+            let host = name.to_string();
+            let found = spawn_blocking(move || host.to_socket_addrs()).await;
+            let found: Vec<_> = found.into_iter().flatten().flatten().collect();
             let usable = found.iter().take(CANDIDATES_MAX).filter(|_| found.len() > 1);
             usable.filter_map(|address| self.connect(name, Some(*address))).collect()
         });

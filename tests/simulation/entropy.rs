@@ -8,12 +8,14 @@
 //! Until [`start_simulation`] is called they pass each call on to the kernel. Afterwards the clock shows the
 //! simulated time, and the random bytes come from a generator with the seed of the run. This requires that the
 //! process has one thread and executes one run.
+//!
+//! The names of simulated hosts must not reach the resolver of the machine, so `getaddrinfo` is replaced too.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use libc::{c_int, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
+use libc::{addrinfo, c_char, c_int, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
 
 static SIMULATED: AtomicBool = AtomicBool::new(false);
 static NOW: AtomicU64 = AtomicU64::new(0);
@@ -100,6 +102,17 @@ pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) ->
     // SAFETY: the caller guarantees that `time` is valid.
     unsafe { time.write(value) };
     0
+}
+
+/// Replaces `getaddrinfo` of the C library. No name has an address.
+#[unsafe(no_mangle)]
+pub extern "C" fn getaddrinfo(
+    _host: *const c_char,
+    _service: *const c_char,
+    _hints: *const addrinfo,
+    _found: *mut *mut addrinfo,
+) -> c_int {
+    libc::EAI_NONAME
 }
 
 /// The real monotonic clock, even during a simulation.

@@ -109,6 +109,8 @@ pub fn run_one(args: &Args, seed: u64) -> ExitCode {
             eprintln!("{}: {why}", kept.display());
         }
     }
+    let threads = std::fs::read_dir("/proc/self/task").expect("the threads are listed").count();
+    assert_eq!(threads, 1, "a run with a second thread cannot be repeated");
     println!("{}", serde_json::to_string(&summary).expect("a summary can be serialized"));
     drop(dir);
     // Skip the destructors: taking the whole simulation apart would only cost time.
