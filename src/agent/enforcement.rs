@@ -10,12 +10,11 @@ use std::time::Duration;
 use portwarden_client::Client;
 use portwarden_enforce::{Enforcer, Observation, Owner, Scope};
 use portwarden_proto::v1;
-use portwarden_proto::v1::liveness::Handle;
 
 use crate::gpu_record;
 use crate::host::{Host, SampleRequest, Seen, pid_namespace, start_ticks};
 use crate::ranges::LocalPorts;
-use crate::run::{graces, requester_handle};
+use crate::run::{graces, local_requester};
 
 /// The interval at which the agent checks whether a job needs the grace of its owner.
 const GRACE_INTERVAL: Duration = Duration::from_millis(500);
@@ -75,10 +74,10 @@ fn check_driver(host: &dyn Host, held: &v1::Allocation) -> io::Result<()> {
     Ok(())
 }
 
-/// The user of the allocation's `run`, or else of the process in its handle.
+/// The user of the allocation's `run`. A liveness handle cannot tell the user: it may be from another PID namespace, and
+/// any user can start a process with the same pid and start time in this one.
 fn user_of_process(held: &v1::Allocation) -> Option<u32> {
-    let liveness = requester_handle(&held.uid).or_else(|| held.liveness.clone())?;
-    let Handle::Process(process) = liveness.handle? else { return None };
+    let process = local_requester(&held.uid)?;
     let uid = std::fs::metadata(format!("/proc/{}", process.pid)).ok()?.uid();
     (start_ticks(process.pid).ok()? == process.start_ticks).then_some(uid)
 }

@@ -12,7 +12,7 @@ pub const USER_LABEL: &str = "portwarden/user";
 /// The members of this group can open all GPUs outside of jobs.
 const EXEMPT_GROUP: &str = "portwarden-exempt";
 
-/// Returns the user id of the living process that an allocation names, if there is one.
+/// Returns the user id of the `run` that has requested an allocation, if it is alive.
 pub type UserOfProcess = fn(&v1::Allocation) -> Option<u32>;
 
 pub struct Accounts {
@@ -26,7 +26,7 @@ impl Accounts {
     ///
     /// 1. The Unix user that has requested it, unless that is root.
     /// 2. The account in [`USER_LABEL`].
-    /// 3. The user of its process.
+    /// 3. The user of its `run`.
     pub fn uid_of(&mut self, held: &v1::Allocation) -> Option<u32> {
         let caller = unix_account(&held.granted_by).map(|name| self.look_up(&name));
         match (caller, held.labels.get(USER_LABEL)) {

@@ -270,7 +270,9 @@ fn refuse<T>(why: &str) -> io::Result<T> {
 }
 
 pub fn not_the_account(uid: u32) -> io::Error {
-    io::Error::other(format!("the agent has no such allocation for user {uid}"))
+    io::Error::other(format!(
+        "the agent has no such allocation for user {uid}; with a token, pass --label {USER_LABEL}={uid}"
+    ))
 }
 
 fn notice(machine: &Machine) -> String {

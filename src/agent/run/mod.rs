@@ -64,7 +64,7 @@ pub use self::error::RunError;
 pub use self::hold::Grant;
 use self::hold::Hold;
 pub use self::job::{Job, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
-pub(crate) use self::predecessor::{requester_handle, supervisor_handle};
+pub(crate) use self::predecessor::{local_requester, supervisor_handle};
 pub use self::program::{check as check_command, check_executable, names_cidfile, summary};
 use self::reserve::Reserver;
 pub use self::reuse::find_hold;

@@ -43,6 +43,10 @@ impl Supervisor {
         Ok(Supervisor { process, pid_namespace: pid_namespace()?, boot_id: boot_id()? })
     }
 
+    fn is_beside(&self, other: &Supervisor) -> bool {
+        self.pid_namespace == other.pid_namespace && self.boot_id == other.boot_id
+    }
+
     /// The uid of an allocation of this process. `fresh` makes it unique among them.
     fn uid(&self, fresh: &str) -> String {
         let Supervisor { process: v1::Process { pid, start_ticks }, pid_namespace, boot_id } = self;
@@ -70,13 +74,14 @@ pub fn uid(fresh: String, is_contained: bool) -> String {
 
 /// The `run` from which all processes of an unconfirmed instance descend, according to its uid.
 pub fn supervisor_handle(uid: &str) -> Option<v1::Liveness> {
-    requester_handle(uid.strip_suffix(DESCENDS)?)
+    let Supervisor { process, boot_id, .. } = Supervisor::of(uid.strip_suffix(DESCENDS)?)?;
+    Some(v1::Liveness { boot_id, handle: Some(Handle::Process(process)) })
 }
 
-/// The `run` that has requested an allocation, according to its uid.
-pub fn requester_handle(uid: &str) -> Option<v1::Liveness> {
-    let Supervisor { process, boot_id, .. } = Supervisor::of(uid)?;
-    Some(v1::Liveness { boot_id, handle: Some(Handle::Process(process)) })
+/// The `run` that has requested an allocation, if its uid names this boot and PID namespace.
+pub fn local_requester(uid: &str) -> Option<v1::Process> {
+    let requester = Supervisor::of(uid)?;
+    requester.is_beside(&Supervisor::this_process().ok()?).then_some(requester.process)
 }
 
 /// The processes that remain of an allocation's holder.
@@ -107,11 +112,9 @@ pub async fn find_remains(held: v1::Allocation, host: &Arc<dyn Host>) -> Predece
 /// The blocking part of [`find_remains`], which reads `/proc`.
 fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor> {
     let (this, supervisor) = (Supervisor::this_process()?, Supervisor::of(&held.uid));
-    let is_here =
-        |it: &Supervisor| (it.pid_namespace, &it.boot_id) == (this.pid_namespace, &this.boot_id);
     let supervisor = match supervisor {
         Some(supervisor) if supervisor == this => return Ok(Predecessor::Own),
-        Some(supervisor) if is_here(&supervisor) => Some(supervisor.process),
+        Some(supervisor) if supervisor.is_beside(&this) => Some(supervisor.process),
         // The uid of a hold names no `run`. Its handle is the last `run` in it, or the program of that one.
         None if held.is_hold() => None,
         _ => return Ok(Predecessor::Unknown),
@@ -225,6 +228,8 @@ mod tests {
             Supervisor { pid_namespace: 1, ..ended },
         ] {
             assert_eq!(left(&elsewhere, 1), Predecessor::Unknown);
+            assert_eq!(local_requester(&elsewhere.uid("x")), None);
         }
+        assert_eq!(local_requester(&this.uid("x")), Some(this.process));
     }
 }
