@@ -178,13 +178,13 @@ def watches():
 
 
 def small_events():
-    """Reads none of a few watches of small events, which are several times as large in JSON."""
-    api, held = Api(), [Api() for _ in range(20)]
+    """Reads none of its watches of small events, which are several times as large in JSON."""
+    api, held = Api(), [Api() for _ in range(150)]
     for _ in range(64):
         api.allocate(64, gpus={"indexes": [0], "memoryBytes": 1})
     for watch in held:
         watch.request("GET", "/portwarden.v1.Allocator/Watch?fromRevision=1")
-    print("20 watches")
+    print("150 watches")
     signal.pause()
 
 
