@@ -131,6 +131,10 @@ impl Sim {
 
         // The node acknowledges entries that the older copy does not have. The next leader has not seen this.
         self.wait_until_available()?;
+        // A late request of the operator may have made it the leader, and a leader acknowledges nothing.
+        if self.cluster.leader() == Some(at) {
+            return Ok(());
+        }
         self.kill(at, usize::MAX, false);
         if let Some(next) = followers.iter().find(|next| **next != at) {
             let (client, to) = (self.operator(), self.cluster.nodes[*next].id);
