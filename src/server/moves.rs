@@ -10,7 +10,7 @@
 //! 2. The node refuses to start if a voter has seen it acknowledge an entry that its directory does not have. The leader
 //!    checks its own term again after rule 1, because the original may have continued until then.
 //! 3. The new address is an entry of the log. The moving node does not take part, so the majority that stores this entry
-//!    consists of *other* voters: two of three, or three of five.
+//!    consists of *other* voters: two of three, or three of five. The leader writes it only while so many are live.
 //! 4. A voter that has stored the entry accepts calls only from the process at the new address, and the leader ignores
 //!    responses from the old one ([`PeerNetwork::relocate`]).
 //!
@@ -249,6 +249,12 @@ impl Node {
         if old.is_some_and(|old| old.session != session) {
             return Err(Status::failed_precondition(still_runs(id, from)));
         }
+        // The entry cuts off the original even if it is never committed, and the cluster may need that one for its majority.
+        let membership_view = self.membership_view();
+        let others = &membership_view.voters() - &[id].into();
+        if membership_view.live(&others) * 2 <= membership_view.voters().len() {
+            return Err(Status::unavailable("too few of the other voters are live"));
+        }
         match new.filter(|new| new.session == session) {
             None => Err(Status::unavailable(format!("node {id} does not respond at {to}"))),
             // The node then checks its directory again, and exits with the details.
@@ -279,6 +285,10 @@ impl Node {
         moved: Member,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
+        // The original may have acknowledged further entries since the check. Only `relocate` ends that.
+        if probe_at(self, id, &moved.peer).await.is_none_or(|new| self.is_outdated(id, &new)) {
+            return Err(NotChanged::UnderWay);
+        }
         info!(id, to = moved.peer, "a member has moved");
         let network = &self.inner.network;
         let to = (membership_view.leader_id(), moved.peer.clone());

@@ -225,6 +225,23 @@ fn leader_refuses_an_outdated_copy_that_has_passed_its_own_check() {
     });
 }
 
+/// The original is only slow, and the cluster needs it. A move in the log would cut it off for ever.
+#[test]
+#[ignore = "slow"]
+fn leader_begins_no_move_that_the_other_voters_cannot_commit() {
+    let mut cluster = Cluster::start(3);
+    cluster.worker("w", 40_063);
+    let leader = cluster.leader();
+    let (original, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.kill(third);
+    cluster.pause(original);
+    let copy = on_copy(&cluster, original, &copy_data(&cluster, original));
+    let copy = Spawned::start(&cluster, "the copy".into(), copy);
+    copy.wait_for_stderr("too few of the other voters are live");
+    cluster.resume(original);
+    allocate(&cluster, "a");
+}
+
 /// A machine is frozen, and its disk continues on another machine. When the first one wakes up, it must not vote.
 #[test]
 #[ignore = "slow"]
