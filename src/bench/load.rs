@@ -13,9 +13,6 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Upper limit of the latency histogram. Longer calls are counted as this long.
-const LONGEST: Duration = Duration::from_secs(120);
-
 /// A client that makes one call after the other. Other systems than portwarden can implement it too.
 #[tonic::async_trait]
 pub trait Caller: Send + 'static {
@@ -80,21 +77,13 @@ impl Measured {
     fn record(&mut self, done: Done, took: Duration) {
         self.operations += done.operations;
         self.ports += done.ports;
-        let histogram = self.by_kind.entry(done.kind).or_insert_with(histogram);
-        histogram.saturating_record(took.as_micros() as u64);
-    }
-
-    /// Deletes the results of the warm-up. The histograms keep their memory, so that it is not allocated again.
-    fn begin(&mut self) {
-        self.by_kind.values_mut().for_each(Histogram::reset);
-        let by_kind = std::mem::take(&mut self.by_kind);
-        *self = Measured { by_kind, ..Measured::default() };
+        *self.by_kind.entry(done.kind).or_insert_with(histogram) += took.as_micros() as u64;
     }
 }
 
-/// Creates a histogram in microseconds, with three significant digits.
+/// Creates a histogram in microseconds, with three significant digits. It grows with its largest value.
 fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LONGEST.as_micros() as u64, 3).expect("the bounds are valid")
+    Histogram::new(3).expect("the precision is valid")
 }
 
 /// Runs the callers for `warm_up`, and then measures until `over` resolves.
@@ -115,7 +104,7 @@ pub async fn drive(
         running.spawn(call_repeatedly(caller, measured.clone()));
     }
     tokio::time::sleep(warm_up).await;
-    guard(&measured).iter_mut().for_each(Measured::begin);
+    *guard(&measured) = Some(Measured::default());
     let began = Instant::now();
     over.await;
     let seconds = began.elapsed().as_secs_f64();

@@ -102,13 +102,12 @@ pub fn host_memory(text: &str) -> Result<u64, String> {
 }
 
 fn memory_up_to(max: u64, shown: &str, text: &str) -> Result<u64, String> {
-    let wanted = format!("must be 1 to {max} bytes ({shown}), such as 8GiB or 24000MB");
     match text.parse::<bytesize::ByteSize>() {
         Ok(size) if size < BARE_MIN && text.trim().parse::<u64>().is_ok_and(|bare| bare > 0) => {
             Err(format!("would be {text} bytes: add a unit, such as {text}GiB or {text}B"))
         }
         Ok(size) if (1..=max).contains(&size.as_u64()) => Ok(size.as_u64()),
-        _ => Err(wanted),
+        _ => Err(format!("must be 1 to {max} bytes ({shown}), such as 8GiB or 24000MB")),
     }
 }
 
