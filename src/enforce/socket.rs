@@ -28,6 +28,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const TURN_DELAY: Duration = Duration::from_millis(1);
 /// The pause after a failure to accept a connection. The usual reason is a lack of descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A flood keeps the backlog full, and each connection of another user then waits behind this many.
+const BACKLOG: i32 = 256;
 
 /// Fails if the GPU driver shows a process on the GPUs of an allocation, or does not respond.
 pub type DriverCheck = Arc<dyn Fn(&v1::Allocation) -> io::Result<()> + Send + Sync>;
@@ -47,17 +49,29 @@ pub fn listen_for_all_users(path: &Path) -> io::Result<UnixListener> {
     let (value, size) = ((&raw const off).cast(), size_of_val(&off) as libc::socklen_t);
     // SAFETY: the descriptor is open, and `value` points to `size` bytes.
     unsafe { libc::setsockopt(listener.as_raw_fd(), libc::SOL_SOCKET, SO_PASSRIGHTS, value, size) };
+    rustix::net::listen(&listener, BACKLOG)?;
     fs::set_permissions(path, Permissions::from_mode(0o666))?;
     Ok(listener)
+}
+
+/// Waits for the next connection, and lets the other tasks run first.
+///
+/// Otherwise tokio would accept 128 connections of a flood before each step of another user's request.
+pub async fn accept_in_turn(listener: &UnixListener) -> UnixStream {
+    loop {
+        tokio::task::yield_now().await;
+        match listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(error) => tracing::warn!(%error, "cannot accept the connection of a local user"),
+        }
+        sleep(ACCEPT_RETRY_DELAY).await;
+    }
 }
 
 pub async fn serve(listener: &UnixListener, callers: &Callers, handler: Handler) -> Infallible {
     let _root = callers.admit(0);
     loop {
-        let Ok((mut stream, _)) = listener.accept().await else {
-            sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
+        let mut stream = accept_in_turn(listener).await;
         let admitted = stream.peer_cred().and_then(|peer| {
             let caller = callers.get(peer.uid()).ok_or_else(|| not_the_account(peer.uid()))?;
             let slot = caller.connections.clone().try_acquire_owned().map_err(|_| {

@@ -22,6 +22,7 @@ use anyhow::{Context as _, bail, ensure};
 use nix::unistd::Uid;
 use portwarden_agent::host::accounts::administers;
 use portwarden_client::{Client, ClientTls};
+use portwarden_enforce::{accept_in_turn, listen_for_all_users};
 use portwarden_identity::{CertificateId, Principal, Role, Scope};
 use portwarden_net::connections::{Entrance, raise_file_limit};
 use portwarden_net::relay::{ByteStream, Tunnels};
@@ -31,7 +32,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::accounts::{Account, Accounts, SENT_PER_SECOND_MAX_BYTES};
 use crate::paths;
@@ -53,8 +54,6 @@ const RESPONSE_DISCOUNT: usize = 32;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the socket checks whether a node still qualifies.
 const NODE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Pause after a failure to accept a connection. The usual reason is a lack of descriptors.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The node in this process.
 pub struct OwnNode {
@@ -79,7 +78,7 @@ impl LocalSocket {
                 std::os::unix::fs::symlink(worker, link)?;
             }
             let _ = fs::remove_file(path); // if this fails, so does the next step
-            Ok(LocalSocket(portwarden_enforce::listen_for_all_users(path)?))
+            Ok(LocalSocket(listen_for_all_users(path)?))
         };
         bind().with_context(|| {
             format!("cannot listen on {}; --client-config moves the socket", path.display())
@@ -127,23 +126,15 @@ struct Relay {
 impl Relay {
     async fn accept(self: Arc<Self>, listener: UnixListener) -> Infallible {
         loop {
-            match listener.accept().await {
-                Ok((client, _)) => {
-                    let relay = self.clone();
-                    let mut serve = Box::pin(async move {
-                        if let Err(error) = relay.serve(client).await {
-                            debug!("closed the connection of a local user: {error:#}");
-                        }
-                    });
-                    // The first poll counts the connection or closes it. Otherwise a flood could take all descriptors.
-                    if futures::poll!(&mut serve).is_pending() {
-                        tokio::spawn(serve);
-                    }
+            let (relay, client) = (self.clone(), accept_in_turn(&listener).await);
+            let mut serve = Box::pin(async move {
+                if let Err(error) = relay.serve(client).await {
+                    debug!("closed the connection of a local user: {error:#}");
                 }
-                Err(error) => {
-                    warn!(%error, "cannot accept the connection of a local user");
-                    sleep(ACCEPT_RETRY_DELAY).await;
-                }
+            });
+            // The first poll counts the connection or closes it. Otherwise a flood could take all descriptors.
+            if futures::poll!(&mut serve).is_pending() {
+                tokio::spawn(serve);
             }
         }
     }

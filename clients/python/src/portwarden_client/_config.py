@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import sys
@@ -83,7 +84,8 @@ def _find_socket() -> Path | None:
         if os.path.exists(path) and not _is_forged(path):
             with socket.socket(socket.AF_UNIX) as probe:
                 probe.setblocking(False)
-                if probe.connect_ex(str(path)) == 0:
+                # EAGAIN means that a process listens, and its backlog is full.
+                if probe.connect_ex(str(path)) in (0, errno.EAGAIN):
                     return path
     return None
 
