@@ -12,7 +12,7 @@ use portwarden_net::connections::Connection;
 use portwarden_raft::{Dial, Vote};
 use portwarden_storage::{DataDir, SimulatedDisk};
 use portwarden_table::make::{self, Ask as _};
-use portwarden_table::{Claim, Command, Millis, State, Terms};
+use portwarden_table::{Claim, Command, Millis, Outcome, State, Terms, WorkerPhase, WorkerSpec};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -128,4 +128,24 @@ async fn tick_with_an_unknown_outcome_counts_once() {
     let blocked = sleep(Duration::from_secs(12));
     node.inner.raft.external_state_machine_request(move |_| Box::pin(blocked)).await.unwrap();
     assert_ends_at(&node, granted + time).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_serves_a_queue_that_is_too_long_for_one_entry() {
+    let (node, _dir) = start_leader().await;
+    let commit = async |command| node.propose(command, deadline()).await.unwrap().applied.outcome;
+    let spec = make::spec(&[("service", 1_000, 1_999)], &[]);
+    commit(make::register("w", WorkerSpec { memory_bytes: 1 << 50, ..spec })).await.unwrap();
+    commit(make::phase("w", WorkerPhase::Cordoned)).await.unwrap();
+    let Ok(Outcome::Lease(lease)) = commit(make::grant_lease(60_000)).await else { panic!() };
+    // Each request has its own shape, so each grant moves the turns of all others.
+    for gib in 1..=200 {
+        let claim = make::claim(&format!("job-{gib}"), "w").count(1).memory_gib(gib);
+        commit(make::submit(&[claim], make::waiting(lease.id))).await.unwrap();
+    }
+
+    commit(make::phase("w", WorkerPhase::Ready)).await.unwrap();
+    assert!(node.with_state(State::needs_dispatch), "one entry has served the whole queue");
+    sleep(Duration::from_millis(500)).await;
+    assert_eq!(node.with_state(State::queue_len), 0);
 }
