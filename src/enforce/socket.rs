@@ -28,7 +28,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const TURN_DELAY: Duration = Duration::from_millis(1);
 /// The pause after a failure to accept a connection. The usual reason is a lack of descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// A flood keeps the backlog full, and each connection of another user then waits behind this many.
+/// Length of the kernel's queue of unaccepted connections. It is short, because a flood keeps it full, and the
+/// connections of other users then wait behind all of it.
 const BACKLOG: i32 = 256;
 
 /// Fails if the GPU driver shows a process on the GPUs of an allocation, or does not respond.
@@ -54,9 +55,9 @@ pub fn listen_for_all_users(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Waits for the next connection, and lets the other tasks run first.
+/// Yields to the other tasks, and then waits for the next connection. Failures are logged and retried.
 ///
-/// Otherwise tokio would accept 128 connections of a flood before each step of another user's request.
+/// Without the yield, tokio would accept 128 connections of a flood before each step of another user's request.
 pub async fn accept_in_turn(listener: &UnixListener) -> UnixStream {
     loop {
         tokio::task::yield_now().await;

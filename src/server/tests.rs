@@ -138,7 +138,7 @@ async fn leader_serves_a_queue_that_is_too_long_for_one_entry() {
     commit(make::register("w", WorkerSpec { memory_bytes: 1 << 50, ..spec })).await.unwrap();
     commit(make::phase("w", WorkerPhase::Cordoned)).await.unwrap();
     let Ok(Outcome::Lease(lease)) = commit(make::grant_lease(60_000)).await else { panic!() };
-    // Each request has its own shape, so each grant moves the turns of all others.
+    // The requests differ in their memory, so each grant reorders all others. That exceeds the work of one entry.
     for gib in 1..=200 {
         let claim = make::claim(&format!("job-{gib}"), "w").count(1).memory_gib(gib);
         commit(make::submit(&[claim], make::waiting(lease.id))).await.unwrap();

@@ -232,8 +232,8 @@ impl Watcher {
 
     /// Sends the events of a batch that match the filter.
     ///
-    /// Each message is built after the client has taken earlier ones. So an unread watch needs at most
-    /// 1 MiB, however many events wait: one message here, one in the channel, and two in the HTTP
+    /// Each message is built after the client has taken earlier ones. So an unread watch holds only
+    /// four messages, however many events wait: one here, one in the channel, and two in the HTTP
     /// library.
     async fn send_batch(&mut self, batch: EventBatch) -> Result<(), Status> {
         let is_large = batch.event_count() >= LARGE_EVENTS;
