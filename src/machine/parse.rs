@@ -4,11 +4,11 @@
 //! starts with "must be", and names the limits: `must be 1, 3, 5 or 7`.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
+use derive_more::Display;
 use itertools::Itertools as _;
 use portwarden_grpc::check_host_port;
 use portwarden_net::host_of;
@@ -98,7 +98,8 @@ pub fn host(text: &str) -> Result<String, String> {
 }
 
 /// The address of a node, whose host can be a name.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{}:{port}", self.url_host())]
 pub struct HostPort {
     pub host: String,
     pub port: u16,
@@ -125,14 +126,9 @@ impl FromStr for HostPort {
     }
 }
 
-impl fmt::Display for HostPort {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.url_host(), self.port)
-    }
-}
-
 /// The nodes that bootstrap a cluster, with their peer addresses: `1=HOST:PORT,2=HOST:PORT`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{}", _0.iter().map(|(id, address)| format!("{id}={address}")).join(","))]
 pub struct InitialCluster(pub BTreeMap<NodeId, String>);
 
 impl FromStr for InitialCluster {
@@ -157,11 +153,5 @@ impl FromStr for InitialCluster {
             ..=INITIAL_NODES_MAX => Ok(InitialCluster(nodes)),
             count => Err(format!("{count} nodes given, at most {INITIAL_NODES_MAX} are allowed")),
         }
-    }
-}
-
-impl fmt::Display for InitialCluster {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().map(|(id, address)| format!("{id}={address}")).format(",").fmt(f)
     }
 }

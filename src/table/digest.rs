@@ -9,6 +9,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use derive_more::Display;
+use itertools::Itertools as _;
 use portwarden_identity::{Principal, Scope};
 use sha2::{Digest as _, Sha256};
 
@@ -34,14 +36,9 @@ use super::time::{Clock, TimeLimit};
 use super::worker::{GpuShare, GpuSpec, RangeSpec, Worker, WorkerIdentity, WorkerSpec};
 
 /// A SHA-256 digest. Equal tables have equal digests.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
+#[display("{:02x}", _0.iter().format(""))]
 pub struct Digest(pub [u8; 32]);
-
-impl fmt::Display for Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
 
 impl fmt::Debug for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use derive_more::Display;
 use smol_str::SmolStr;
 
 use super::limits::*;
@@ -95,7 +96,7 @@ fn check_name(
 macro_rules! name_type {
     ($(#[$doc:meta])* $name:ident, $field:literal, $max:expr, $inner:literal, $empty:literal) => {
         $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
         pub struct $name(SmolStr);
 
         impl $name {
@@ -113,12 +114,6 @@ macro_rules! name_type {
             #[allow(dead_code)]
             pub(super) fn lowest() -> Self {
                 $name(SmolStr::default())
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.pad(&self.0)
             }
         }
 
@@ -188,15 +183,9 @@ pub(super) fn label_bytes(labels: &Labels) -> usize {
     labels.len() * LABEL_BYTES + text.sum::<usize>()
 }
 
-/// Shows a type as its number, also in debug output.
-macro_rules! show_as_number {
+/// Shows a type as its bare number in debug output.
+macro_rules! debug_as_number {
     ($name:ident) => {
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.fmt(f)
-            }
-        }
-
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 self.0.fmt(f)
@@ -208,10 +197,10 @@ macro_rules! show_as_number {
 macro_rules! number_type {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Display)]
         pub struct $name(pub u64);
 
-        show_as_number!($name);
+        debug_as_number!($name);
     };
 }
 
@@ -233,20 +222,16 @@ number_type!(
 );
 
 /// A leader of the cluster. No two leaders have the same term and node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Display)]
+#[display("node {node} in term {term}")]
 pub struct Leader {
     pub term: u64,
     pub node: u64,
 }
 
-impl fmt::Display for Leader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "node {} in term {}", self.node, self.term)
-    }
-}
-
 /// A time span in milliseconds, or a Unix time in milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Display)]
+#[display("{}", humantime::format_duration(std::time::Duration::from_millis(*_0)))]
 pub struct Millis(pub u64);
 
 impl Millis {
@@ -264,17 +249,11 @@ impl Millis {
     }
 }
 
-impl fmt::Display for Millis {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        humantime::format_duration(std::time::Duration::from_millis(self.0)).fmt(f)
-    }
-}
-
 /// A port number from 1 to 65535. An allocation holds it for both TCP and UDP.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct Port(u16);
 
-show_as_number!(Port);
+debug_as_number!(Port);
 
 impl Port {
     pub fn new(field: &str, number: u64) -> Result<Self, Invalid> {

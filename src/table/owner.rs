@@ -1,7 +1,6 @@
 //! Owners, which take turns in the queue, have quotas, and get their kept ports again.
 
-use std::fmt;
-
+use derive_more::Display;
 use portwarden_identity::{Principal, Role, Scope, USERS};
 use smol_str::SmolStr;
 
@@ -11,7 +10,7 @@ pub(crate) const TEAM: char = '@';
 
 /// The name of a caller, such as `unix:alice` or that of a token, or a team such as `@vision`. The name of a caller
 /// cannot contain `@`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub struct Owner(SmolStr);
 
 impl Owner {
@@ -56,11 +55,5 @@ impl Owner {
 
     pub fn is_team(&self) -> bool {
         self.0.starts_with(TEAM)
-    }
-}
-
-impl fmt::Display for Owner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
     }
 }

@@ -18,6 +18,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use derive_more::Display;
+use itertools::Itertools as _;
 use winnow::ascii::multispace0;
 use winnow::combinator::{alt, delimited, opt, preceded, separated, terminated};
 use winnow::prelude::*;
@@ -57,7 +59,8 @@ impl Term {
 /// A list of terms that must all hold. Without terms, it matches every worker.
 ///
 /// Only [`Selector::parse`] and [`Selector::new`] create selectors, and they check the limits.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Display)]
+#[display("{}", terms.iter().format(","))]
 pub struct Selector {
     pub(super) terms: Vec<Term>,
 }
@@ -132,23 +135,9 @@ impl Selector {
     }
 }
 
-impl fmt::Display for Selector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, term) in self.terms.iter().enumerate() {
-            if i > 0 {
-                f.write_str(",")?;
-            }
-            write!(f, "{term}")?;
-        }
-        Ok(())
-    }
-}
-
 impl fmt::Display for Term {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |values: &BTreeSet<LabelValue>| {
-            values.iter().map(LabelValue::as_str).collect::<Vec<_>>().join(",")
-        };
+        let list = |values: &BTreeSet<LabelValue>| values.iter().join(",");
         match self {
             Term::In(key, values) if values.len() == 1 => write!(f, "{key}={}", list(values)),
             Term::In(key, values) => write!(f, "{key} in ({})", list(values)),

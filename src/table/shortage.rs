@@ -438,8 +438,7 @@ fn describe_selection(
         }
         _ => format!("{looked_at} workers were tried"),
     };
-    let reasons = reasons.iter().map(|(kind, count)| format!("{} on {count}", kind.text()));
-    let reasons = reasons.collect::<Vec<_>>().join(", ");
+    let reasons = reasons.iter().map(|(kind, n)| format!("{} on {n}", kind.text())).join(", ");
     if !reasons.is_empty() {
         text = format!("{text}: {reasons}");
     }

@@ -1,27 +1,23 @@
 //! Raft's own data, independent of the types of openraft: log positions, votes, memberships and snapshot heads.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
+use bincode::{Decode, Encode};
+use derive_more::Display;
 use portwarden_identity::KeyFingerprint;
 
 /// Identifies a log entry: its index, and the term and the node id of the leader that proposed it. It is
 /// encoded as it is, so its fields never change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Display)]
+#[display("{index} (term {term}, node {node})")]
 pub struct Position {
     pub term: u64,
     pub node: u64,
     pub index: u64,
 }
 
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (term {}, node {})", self.index, self.term, self.node)
-    }
-}
-
 /// The vote of a node for a leader in one term. It is encoded as it is, so its fields never change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Ballot {
     pub term: u64,
     pub node: u64,

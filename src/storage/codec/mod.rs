@@ -37,6 +37,7 @@ use std::iter::{repeat, repeat_n};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use derive_more::Display;
 use portwarden_identity::Principal;
 use portwarden_table::{Command, Millis};
 
@@ -59,7 +60,8 @@ pub enum Payload {
 
 /// The commands of one log entry, in the order in which they are applied, together with their encoded
 /// form. Clones share both, so a node encodes or decodes each entry only once.
-#[derive(Clone)]
+#[derive(Clone, Display)]
+#[display("{} commands", self.commands().len())]
 pub struct Batch(Arc<BatchParts>);
 
 struct BatchParts {
@@ -132,12 +134,6 @@ impl fmt::Debug for Batch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (at, commands) = (self.at(), self.commands());
         f.debug_struct("Batch").field("at", &at).field("commands", &commands).finish()
-    }
-}
-
-impl fmt::Display for Batch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} commands", self.commands().len())
     }
 }
 
