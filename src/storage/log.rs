@@ -243,7 +243,7 @@ impl LogStore {
         })?;
         let (mark, marked) = HighWaterMark::open(&path.join("mark"))?;
         let disk = Arc::new(disk);
-        let state = LogStore::load(path, &*disk, standalone, &marked)?;
+        let state = catch_panics(path, || scan(path, &*disk, standalone, &marked))?;
         coverage.log_opened(state.index().purged)?;
         sync_all_files(path)?;
         let writer = Writer::new(path, disk.clone(), Some(mark), state.clone(), lock);
@@ -267,7 +267,7 @@ impl LogStore {
         coverage: Arc<Coverage>,
         lock: Arc<DirLock>,
     ) -> Result<LogStore, StoreError> {
-        let state = LogStore::load(path, &disk, false, &LogEnd::default())?;
+        let state = scan(path, &disk, false, &LogEnd::default())?;
         coverage.log_opened(state.index().purged)?;
         let disk = Arc::new(disk);
         let writer = Writer::new(path, disk.clone(), None, state.clone(), lock);
@@ -277,18 +277,6 @@ impl LogStore {
         let path = path.to_path_buf();
         let shared = Shared { path, disk, state, coverage, standalone: false, queue, writer };
         Ok(LogStore { shared: Arc::new(shared) })
-    }
-
-    /// Reads and checks the log, and compares it with the high-water mark.
-    fn load(
-        path: &Path,
-        disk: &dyn Disk,
-        standalone: bool,
-        marked: &LogEnd,
-    ) -> Result<Arc<LogState>, StoreError> {
-        let state = catch_panics(path, || scan(path, disk, standalone, marked))?;
-        marked.check_vote(path, state.index().vote)?;
-        Ok(Arc::new(state))
     }
 
     /// Returns whether no entry and no vote was ever written.
@@ -872,13 +860,13 @@ fn failed(path: &Path, error: &dyn std::fmt::Display) -> ! {
     fatal(&format!("the log in {} cannot be written", path.display()), &error)
 }
 
-/// Reads the whole log and checks it.
+/// Reads the whole log, checks it, and compares it with the high-water mark.
 fn scan(
     path: &Path,
     disk: &dyn Disk,
     standalone: bool,
     marked: &LogEnd,
-) -> Result<LogState, StoreError> {
+) -> Result<Arc<LogState>, StoreError> {
     let get = |key| disk.get(key).map_err(StoreError::sled(path, "cannot be read"));
     let position = |key| {
         let bytes = get(key)?;
@@ -917,8 +905,10 @@ fn scan(
         last = Some(at);
     }
     marked.check_end(path, last)?;
+    marked.check_vote(path, vote)?;
     let index = Index { purged, first_index, last, vote, appended_bytes, ..Index::default() };
-    Ok(LogState { index: index.into(), committed: committed.into(), flushed: Notify::new() })
+    let (index, committed) = (index.into(), committed.into());
+    Ok(Arc::new(LogState { index, committed, flushed: Notify::new() }))
 }
 
 #[cfg(test)]
