@@ -49,12 +49,12 @@ pub enum TimerKey {
 }
 
 /// A running timer.
-#[derive(Debug, Clone)]
 struct Deadline {
     /// When the timer expires, on the leader's own clock.
     at: Duration,
-    /// The command to propose then.
-    command: Command,
+    /// Builds the command to propose then. Each allocation can have a timer, and a [`Command`] is several times as large as
+    /// the values that a timer needs for it.
+    command: Box<dyn Fn() -> Command + Send>,
     /// The command is being proposed, so the timer can no longer be reset.
     ending: bool,
     /// A proposal of the command had an unknown outcome, so it may still be applied.
@@ -156,10 +156,13 @@ impl TimerQueue {
     }
 
     /// Starts a timer, and replaces an earlier one with the same key.
-    fn start(&mut self, key: TimerKey, within: Millis, command: impl FnOnce(Leader) -> Command) {
-        let Some(leader_term) = &self.leader_term else { return };
-        let at = leader_term.now() + Duration::from_millis(within.0);
-        let command = command(leader_term.leader);
+    fn start<F>(&mut self, key: TimerKey, within: Millis, command: F)
+    where
+        F: Fn(Leader) -> Command + Send + 'static,
+    {
+        let Some(term) = &self.leader_term else { return };
+        let (at, leader) = (term.now() + Duration::from_millis(within.0), term.leader);
+        let command = Box::new(move || command(leader));
         self.stop(&key);
         self.queue.insert((at, key.clone()));
         self.deadlines.insert(
@@ -177,22 +180,20 @@ impl TimerQueue {
 
     fn start_lease(&mut self, lease: &Lease) {
         let id = lease.id;
-        self.start(TimerKey::Lease(id), lease.ttl, |under| Command::ExpireLease { id, under });
+        self.start(TimerKey::Lease(id), lease.ttl, move |under| Command::ExpireLease { id, under });
     }
 
     /// Starts or stops the confirmation timer for the current version of an allocation. Each version gets a new
     /// timer.
     fn track(&mut self, allocation: &Allocation) {
-        let key = TimerKey::Confirm(allocation.name().clone());
+        let (name, &Allocation { token, version, .. }) = (allocation.name().clone(), allocation);
+        let key = TimerKey::Confirm(name.clone());
         if allocation.phase != Phase::Reserved {
             return self.stop(&key);
         }
-        self.start(key, allocation.confirm_within, |under| Command::Reclaim {
-            name: allocation.name().clone(),
-            token: allocation.token,
-            version: allocation.version,
-            ground: ReclaimReason::Unconfirmed,
-            under,
+        self.start(key, allocation.confirm_within, move |under| {
+            let ground = ReclaimReason::Unconfirmed;
+            Command::Reclaim { name: name.clone(), token, version, ground, under }
         });
     }
 
@@ -205,7 +206,8 @@ impl TimerQueue {
             self.stop(&key);
         } else if !self.deadlines.contains_key(&key) {
             let within = Millis(grace(allocation).unwrap_or_default().0 + OVERDUE_TIMEOUT.0);
-            self.start(key, within, |under| Command::MarkOverdue { name, token, under });
+            let mark = move |under| Command::MarkOverdue { name: name.clone(), token, under };
+            self.start(key, within, mark);
         }
     }
 
@@ -237,15 +239,11 @@ impl TimerQueue {
         for (number, seen) in suspects {
             let key = TimerKey::Quarantine(name.clone(), number);
             let Ok(port) = Port::new("port", u64::from(number)) else { continue };
-            let lift = |leader| {
-                let (worker, ports) = (name.clone(), vec![port]);
-                Command::LiftQuarantine { worker, ports, by: Actor::Leader(leader), seen }
-            };
             let timed = self.deadlines.get(&key).is_some_and(|deadline| {
-                matches!(deadline.command, Command::LiftQuarantine { seen: timed, .. } if timed == seen)
+                matches!((deadline.command)(), Command::LiftQuarantine { seen: timed, .. } if timed == seen)
             });
             if !timed {
-                self.start(key, millis(within), lift);
+                self.start(key, millis(within), lift_quarantine(name, vec![port], seen));
             }
         }
     }
@@ -262,16 +260,13 @@ impl TimerQueue {
         }
         // The table would refuse the whole command if one of its ports has left the ranges of the worker.
         let is_valid = |deadline: &Deadline| {
-            matches!(&deadline.command, Command::LiftQuarantine { ports, .. }
+            matches!((deadline.command)(), Command::LiftQuarantine { ports, .. }
                 if ports.iter().all(|port| worker.pool_of(port.get()).is_some()))
         };
         for (seen, ports) in ports_by_revision {
             let key = TimerKey::Kept(worker.name.clone(), seen);
             if !self.deadlines.get(&key).is_some_and(is_valid) {
-                self.start(key, KEPT_PORT_TTL, |leader| {
-                    let (worker, by) = (worker.name.clone(), Actor::Leader(leader));
-                    Command::LiftQuarantine { worker, ports, by, seen }
-                });
+                self.start(key, KEPT_PORT_TTL, lift_quarantine(&worker.name, ports, seen));
             }
         }
     }
@@ -282,15 +277,11 @@ impl TimerQueue {
     }
 
     fn start_silence(&mut self, worker: &Worker) {
-        let name = worker.name.clone();
-        self.start(
-            TimerKey::Silent(name.clone()),
-            millis(self.lifecycle.worker_lost_after),
-            |leader| {
-                let (phase, by) = (WorkerPhase::Lost, Actor::Leader(leader));
-                Command::SetWorkerPhase { name, phase, by }
-            },
-        );
+        let (name, within) = (worker.name.clone(), millis(self.lifecycle.worker_lost_after));
+        self.start(TimerKey::Silent(name.clone()), within, move |leader| {
+            let (phase, by) = (WorkerPhase::Lost, Actor::Leader(leader));
+            Command::SetWorkerPhase { name: name.clone(), phase, by }
+        });
     }
 
     /// Restarts the silence timer of a worker, unless its loss is already being proposed.
@@ -462,7 +453,7 @@ impl TimerQueue {
             self.queue.pop_first();
             if let Some(deadline) = self.deadlines.get_mut(&key) {
                 deadline.ending = true;
-                due.push((key, deadline.command.clone()));
+                due.push((key, (deadline.command)()));
             }
         }
         due
@@ -476,7 +467,7 @@ impl TimerQueue {
         answer: &Result<Applied, CallError>,
     ) {
         let Some(deadline) = self.deadlines.get_mut(key) else { return };
-        if deadline.command != *command || !deadline.ending {
+        if (deadline.command)() != *command || !deadline.ending {
             return;
         }
         match answer {
@@ -497,6 +488,18 @@ impl TimerQueue {
 /// comes from a backup and its agent has not reported yet.
 fn expects_reports(worker: &Worker) -> bool {
     worker.has_agent() && !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified)
+}
+
+fn lift_quarantine(
+    worker: &WorkerName,
+    ports: Vec<Port>,
+    seen: Revision,
+) -> impl Fn(Leader) -> Command + use<> {
+    let worker = worker.clone();
+    move |leader| {
+        let (worker, ports) = (worker.clone(), ports.clone());
+        Command::LiftQuarantine { worker, ports, by: Actor::Leader(leader), seen }
+    }
 }
 
 fn grace(allocation: &Allocation) -> Option<Millis> {
