@@ -20,7 +20,7 @@ use portwarden_client::{Client, ClientError, Watch, WatchUpdate};
 use portwarden_grpc::{Defaults, REQUEST_MAX_BYTES, decode_response, encode_request, error_json};
 use portwarden_proto::methods::{self, MethodInfo};
 use portwarden_proto::v1;
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
@@ -90,7 +90,8 @@ fn status_of(error: ClientError) -> Status {
 
 /// Converts a response on another thread, because a page of a listing can have 2 MiB.
 async fn to_json(method: MethodInfo, response: Bytes) -> Result<Vec<u8>, Status> {
-    let json = blocking(move || decode_response(method.path, &response, Defaults::Omitted)).await;
+    let json =
+        spawn_blocking(move || decode_response(method.path, &response, Defaults::Omitted)).await;
     json.ok().flatten().ok_or_else(|| Status::internal("cannot convert the response to JSON"))
 }
 

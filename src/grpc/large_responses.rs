@@ -14,7 +14,7 @@
 
 use std::sync::Arc;
 
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use portwarden_server::{CallError, Deadline, RETRY_AFTER};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout_at;
@@ -66,7 +66,7 @@ impl Turn {
         self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        let done = blocking(move || {
+        let done = spawn_blocking(move || {
             let result = work();
             drop(self);
             result

@@ -32,7 +32,7 @@ use portwarden_net::connections::{
 use portwarden_net::tls::{NodeTls, ServerTls};
 use portwarden_net::turns::Turns;
 use portwarden_proto::{Precondition, methods, v1};
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use portwarden_server::{LocalCalls as _, Node, NodeConfig, StartError, formation, telemetry};
 use portwarden_storage::bootstrap_secret;
 use prost::Message;
@@ -433,7 +433,7 @@ fn http(node: Node, metrics: PrometheusHandle, tls: Option<ServerTls>) -> axum::
             gauge!("portwarden_certificate_expires_timestamp_seconds")
                 .set(expiry.map_or(f64::INFINITY, |since_epoch| since_epoch.as_secs_f64()));
             let metrics = renderer.lock_owned().await;
-            let rendered = blocking(move || {
+            let rendered = spawn_blocking(move || {
                 metrics_process::Collector::default().collect();
                 metrics.render()
             });

@@ -30,7 +30,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use portwarden_identity::Principal;
 use portwarden_planted::{self as planted, Bug};
-use portwarden_runtime::{BackgroundDrop, blocking};
+use portwarden_runtime::{BackgroundDrop, spawn_blocking};
 use portwarden_storage::{SnapshotFile, SnapshotStore, StoreError, fatal};
 use portwarden_table::{self as table, Applied, Checkpoint, Command, Event, Leader, Origin, Specs};
 use tokio::sync::watch;
@@ -315,7 +315,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         loop {
             let (head, state, snapshots) =
                 (convert::head(&meta), self.table.state.clone(), self.snapshots.clone());
-            let written = blocking(move || snapshots.write(&head, &state));
+            let written = spawn_blocking(move || snapshots.write(&head, &state));
             match written.await.map_err(io::Error::other)? {
                 Ok(snapshot) => {
                     let seconds = began.elapsed().as_secs_f64();
@@ -391,7 +391,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         let snapshots = self.snapshots.clone();
         // Load the snapshot before it replaces the others, so that a damaged one does no harm.
-        let installed = blocking(move || {
+        let installed = spawn_blocking(move || {
             let table = load(&snapshot)?;
             snapshots.install(&snapshot)?;
             Ok::<_, StoreError>(table)

@@ -57,13 +57,6 @@ impl<T> Future for BlockingTask<T> {
     }
 }
 
-/// Runs `work` on a thread for blocking work, and waits for its result. Fails if it panics or the runtime ends.
-pub async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, JoinError> {
-    spawn_blocking(work).await
-}
-
 /// Frees a value on a separate thread when it is dropped. An old copy of the table needs this: it is the only owner
 /// of all data that has changed since, so it takes long to free.
 pub struct BackgroundDrop<T: Send + 'static>(Option<T>);

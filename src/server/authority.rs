@@ -17,7 +17,7 @@ use portwarden_net::tls::{
     CertificateAuthority, MachineCertificates, MachineRequest, SigningError, TlsError, unique_name,
 };
 use portwarden_proto::peer;
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use portwarden_table::{
     CertificateRecord, Certificates, Command, RecordKey, TokenHash, WORKER_JOIN_TOKENS, WorkerName,
 };
@@ -79,7 +79,7 @@ impl Node {
         use_ca: impl FnOnce(CertificateAuthority) -> Result<T, SigningError> + Send + 'static,
     ) -> Result<T, CertifyError> {
         let (dir, id) = (self.ca_dir(), self.id());
-        let used = blocking(move || Ok(use_ca(load(&dir, id)?)?));
+        let used = spawn_blocking(move || Ok(use_ca(load(&dir, id)?)?));
         used.await.unwrap_or(Err(CertifyError::NoKey(id)))
     }
 

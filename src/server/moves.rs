@@ -36,7 +36,7 @@ use openraft::{ChangeMembers, ServerState};
 use portwarden_planted::{self as planted, Bug};
 use portwarden_proto::peer;
 use portwarden_raft::{JoinError, Member, read_log_id};
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::{info, warn};
@@ -115,7 +115,8 @@ async fn is_same_place(first: &str, second: &str) -> bool {
     let addresses = [first.to_string(), second.to_string()];
     let resolve =
         |address: &String| address.to_socket_addrs().map(|found| found.collect::<Vec<_>>());
-    let found = blocking(move || addresses.each_ref().map(|address| resolve(address).ok())).await;
+    let found =
+        spawn_blocking(move || addresses.each_ref().map(|address| resolve(address).ok())).await;
     matches!(&found, Ok([Some(first), Some(second)]) if first.iter().any(|at| second.contains(at)))
 }
 

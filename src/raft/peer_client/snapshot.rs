@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::snapshot_request::Part;
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use portwarden_storage::{SnapshotFile, fatal};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -18,7 +18,7 @@ pub(super) const SNAPSHOT_CHUNKS_AHEAD: usize = 4;
 /// Exits the process if the snapshot file is damaged. Otherwise this node would send it to the peer forever. At the
 /// next start, the node renames the file to `*.damaged` and uses the older snapshot.
 pub(super) async fn check_snapshot(file: SnapshotFile) {
-    if let Ok(Err(error)) = blocking(move || file.check()).await {
+    if let Ok(Err(error)) = spawn_blocking(move || file.check()).await {
         fatal("a snapshot that a member needs is damaged", &error);
     }
 }
@@ -64,7 +64,7 @@ pub(super) async fn send_file(
 /// Reads the chunk at `offset`. Empty at the end of the file.
 async fn read_chunk(file: &SnapshotFile, offset: u64) -> std::io::Result<Vec<u8>> {
     let file = file.clone();
-    let read = blocking(move || {
+    let read = spawn_blocking(move || {
         let mut chunk = vec![0; SNAPSHOT_CHUNK_BYTES];
         loop {
             match file.read_at(&mut chunk, offset) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::snapshot_request::Part;
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use portwarden_storage::codec::SnapshotHead;
 use portwarden_storage::{SnapshotFile, SnapshotStore, StoreError};
 use tokio::time::Instant;
@@ -63,7 +63,7 @@ async fn on_disk<T: Send + 'static>(
     step: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, Status> {
     let failed = |why: &dyn std::fmt::Display| Status::internal(format!("a snapshot: {why}"));
-    blocking(step).await.map_err(|error| failed(&error))?.map_err(|error| {
+    spawn_blocking(step).await.map_err(|error| failed(&error))?.map_err(|error| {
         tracing::error!(%error, "cannot store a snapshot from the leader");
         failed(&error)
     })

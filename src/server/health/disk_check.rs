@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use metrics::gauge;
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use tokio::time::Instant;
 
 use super::disk_space::DiskSpace;
@@ -25,7 +25,7 @@ pub(crate) async fn run(node: Node) {
     while node.runs() {
         every.tick().await;
         let space = node.inner.health.space.clone();
-        let _ = blocking(move || space.check()).await; // it logs errors itself
+        let _ = spawn_blocking(move || space.check()).await; // it logs errors itself
         if let Some(room) = node.inner.health.space.own() {
             gauge!("portwarden_low_space", "node" => id.clone()).set(f64::from(u8::from(room.low)));
             gauge!("portwarden_disk_free_bytes", "node" => id.clone()).set(room.free_bytes as f64);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use metrics::gauge;
 use portwarden_proto::v1;
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use portwarden_table::{Gpu, Pool, Quarantine, Revision, State, Usage, WorkerName, WorkerPhase};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -201,7 +201,7 @@ impl StatsCache {
         let still_valid = large && at.is_some_and(|at| at.elapsed() < LARGE_TABLE_TTL);
         if known.revision < last_change.min(state.revision)
             && !still_valid
-            && let Ok(stats) = blocking(move || TableStats::of(&state)).await
+            && let Ok(stats) = spawn_blocking(move || TableStats::of(&state)).await
         {
             *newest = (stats, Some(Instant::now()));
         }

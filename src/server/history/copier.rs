@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use portwarden_proto::peer;
 use portwarden_raft::NodeId;
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use portwarden_table::Revision;
 use tokio::time::sleep;
 use tracing::{debug, info};
@@ -163,7 +163,7 @@ impl Node {
         work: impl FnOnce(&History) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
         let history = self.history().clone();
-        blocking(move || work(&history)).await.map_err(|error| error.to_string())?
+        spawn_blocking(move || work(&history)).await.map_err(|error| error.to_string())?
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use metrics::gauge;
 use portwarden_history::{Error, Record, Span, Store, is_damage};
-use portwarden_runtime::{blocking, guard};
+use portwarden_runtime::{guard, spawn_blocking};
 use portwarden_storage::free_bytes;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
@@ -33,7 +33,8 @@ impl History {
             let last = guard(&self.pending).last_revision();
             let opens = guard(&self.store).is_none() && Instant::now() >= open_at;
             let history = self.clone();
-            if blocking(move || history.write_once(opens)).await.is_err_and(|why| why.is_panic()) {
+            let written = spawn_blocking(move || history.write_once(opens)).await;
+            if written.is_err_and(|why| why.is_panic()) {
                 self.fail("the writer has panicked");
             }
             if opens {
@@ -46,7 +47,7 @@ impl History {
             }
         }
         let store = guard(&self.store).take();
-        let _ = blocking(move || drop(store)).await;
+        let _ = spawn_blocking(move || drop(store)).await;
     }
 
     async fn wait_until_due(&self) {

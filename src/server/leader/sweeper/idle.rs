@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use humantime::format_duration;
 use itertools::Itertools as _;
-use portwarden_runtime::blocking;
+use portwarden_runtime::spawn_blocking;
 use portwarden_table::{Allocation, Command, InstanceName, LEVEL_TIME, Leader, State};
 use tokio::time::{Instant, sleep};
 use tracing::info;
@@ -144,7 +144,8 @@ pub(crate) async fn run(node: Node) {
         }
         let (began, mut state) = (Instant::now(), node.with_state(State::clone));
         let samples = node.inner.leader.sweeper.sweeps().measurements(node.worker_lost_after());
-        let reviewed = blocking(move || (review(&mut state, &samples, &mut warned, under), warned));
+        let reviewed =
+            spawn_blocking(move || (review(&mut state, &samples, &mut warned, under), warned));
         let (commands, still_warned) = match reviewed.await {
             Ok(result) => result,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
