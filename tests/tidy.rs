@@ -60,6 +60,7 @@ const PROBES: &[&str] = &[
     "sockets(",
     "published(",
     "owners(",
+    "with_ancestors(",
     ".look(",
     ".spawn(",
     ".stat(",
@@ -97,6 +98,7 @@ const MAY_DISCARD: &[(&str, &[&str])] = &[
         &["host/cgroups.rs processes", "host/processes.rs environment_of", "lib.rs find_gpus"],
     ),
     ("each user id is read as an account of its own", &["host/bounded.rs by_account"]),
+    ("only a name in /proc that is no pid is discarded", &["host/processes.rs with_ancestors"]),
     ("only a warning depends on it", &["host/firewall.rs blind_spot"]),
     (
         "only job control and the order of signals depend on it",

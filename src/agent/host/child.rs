@@ -27,7 +27,7 @@ use rustix::io::Errno;
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, WaitIdStatus, WaitOptions, getpgrp, getpid,
     getppid, kill_process, kill_process_group, pidfd_open, pidfd_send_signal, set_child_subreaper,
-    set_parent_process_death_signal, wait, waitid,
+    set_parent_process_death_signal, test_kill_process, wait, waitid,
 };
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, timeout};
@@ -149,7 +149,7 @@ impl Child {
 
     /// The living process of the program that was started first.
     pub fn oldest_process(&self) -> Option<v1::Process> {
-        let all = scan();
+        let all = scan(|_| true);
         let known = self.members(&all).filter(|process| process.start_ticks != UNKNOWN_START);
         let oldest = known.min_by_key(|process| process.start_ticks)?;
         Some(v1::Process { pid: oldest.pid, start_ticks: oldest.start_ticks })
@@ -175,7 +175,7 @@ impl Child {
             self.reap();
             let is_last =
                 |all: Processes| all.unread.is_none() && self.members(&all).next().is_none();
-            let only_siblings = || self.has_siblings && is_last(scan());
+            let only_siblings = || self.has_siblings && is_last(scan(|_| true));
             if self.has_ended() && (!has_children() || only_siblings()) {
                 return;
             }
@@ -251,7 +251,8 @@ impl Child {
         }
         self.is_suspending |= SUSPENDING.contains(&signal);
         let Sender::Process(sender) = sender else { return };
-        let all = scan();
+        // SIGCONT also reaches the processes of other users in the same session.
+        let all = scan(|pid| *pid == sender || signal == Signal::CONT || may_signal(pid));
         if self.has_started(sender, &all) {
             return;
         }
@@ -264,7 +265,8 @@ impl Child {
 
     /// Whether a process of the program has sent the signal.
     pub fn has_sent(&self, received: Received) -> bool {
-        matches!(received.sender, Sender::Process(pid) if self.has_started(pid, &scan()))
+        let Sender::Process(sender) = received.sender else { return false };
+        self.has_started(sender, &scan(|pid| *pid == sender))
     }
 
     /// Sends SIGTERM to every process, and returns whether there was one.
@@ -272,7 +274,7 @@ impl Child {
     /// If the program has ended within `grace` after a termination signal, the processes that got this signal are
     /// skipped. They are still shutting down, and many programs abort at a second signal.
     pub fn terminate(&mut self, grace: Duration) -> bool {
-        let all = scan();
+        let all = scan(may_signal);
         // The caller can then tell whether the program had ended before this signal.
         self.reap();
         let recent = self.termination.filter(|(_, at)| self.has_ended() && at.elapsed() < grace);
@@ -293,7 +295,7 @@ impl Child {
 
     /// Sends a signal once to every process of the program.
     pub fn signal_all(&self, signal: Signal) {
-        self.signal_members(signal, &scan());
+        self.signal_members(signal, &scan(|_| true));
     }
 
     fn signal_members(&self, signal: Signal, all: &Processes) {
@@ -352,10 +354,16 @@ fn has_children() -> bool {
     !matches!(waitid(WaitId::All, options), Err(Errno::CHILD))
 }
 
-/// Lists all processes, with the start times of those below this one. These reads have no timeout, because a signal
-/// needs the start time, and only the program itself can delay them.
-fn scan() -> Processes {
-    let mut all = processes::processes().unwrap_or_else(|error| {
+/// Whether this process has the right to signal another one. A scan of only such processes stays fast while another user
+/// runs thousands.
+fn may_signal(number: &u32) -> bool {
+    pid(*number).is_some_and(|pid| test_kill_process(pid) != Err(Errno::PERM))
+}
+
+/// Lists the wanted processes and their ancestors, with the start times of those below this one. These reads have no
+/// timeout, because a signal needs the start time, and only the program itself can delay them.
+fn scan(is_wanted: impl Fn(&u32) -> bool) -> Processes {
+    let mut all = processes::with_ancestors(is_wanted).unwrap_or_else(|error| {
         tracing::warn!("cannot find the processes of the program: {error}");
         Processes::unknown(error.to_string())
     });

@@ -39,18 +39,24 @@ pub type AllocationId = (String, u64);
 
 /// Lists all processes, without their start times.
 pub fn processes() -> io::Result<Processes> {
-    let (mut found, mut unread) = (Vec::new(), None);
+    with_ancestors(|_| true)
+}
+
+/// Lists the processes with the wanted pids, and their ancestors. The others are not read, and so cost little.
+pub fn with_ancestors(is_wanted: impl Fn(&u32) -> bool) -> io::Result<Processes> {
+    let (mut found, mut unread) = (BTreeMap::new(), None);
     // Processes that `hidepid` protects are a blind spot, and no error.
     let hidden = if sees_other_users() { &[] } else { FORBIDDEN };
-    let entries = fs::read_dir("/proc")?;
-    for entry in entries {
-        let Ok(pid) = entry?.file_name().to_string_lossy().parse() else { continue };
-        match absent_if(&[GONE, hidden], read(pid)) {
-            Ok(process) => found.extend(process),
-            Err(error) => unread = Some(format!("process {pid}: {error}")),
+    for entry in fs::read_dir("/proc")? {
+        let mut next = entry?.file_name().to_string_lossy().parse().ok().filter(&is_wanted);
+        while let Some(pid) = next.take().filter(|pid| !found.contains_key(pid)) {
+            match absent_if(&[GONE, hidden], read(pid)) {
+                Ok(process) => next = process.map(|it| found.entry(pid).or_insert(it).parent),
+                Err(error) => unread = Some(format!("process {pid}: {error}")),
+            }
         }
     }
-    let mut all = Processes::from_iter(found);
+    let mut all = Processes::from_iter(found.into_values());
     all.unread = unread;
     Ok(all)
 }
