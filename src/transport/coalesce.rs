@@ -25,6 +25,7 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint};
 use tower::{ServiceExt as _, service_fn};
 
+use super::tcp::or_from_privileged_port;
 use super::tls::{ClientTls, Socket};
 
 /// Size of the write buffer. Larger writes bypass it.
@@ -122,7 +123,9 @@ pub fn channel_to(
         async move {
             let host = uri.host().unwrap_or_default().to_string();
             let to = address.map_or(Ok(uri), |address| format!("http://{address}").parse())?;
-            let tcp = tcp.oneshot(to).await?.into_inner();
+            let attempt = tcp.oneshot(to.clone()).await.map(TokioIo::into_inner);
+            let authority = to.authority().map_or("", |authority| authority.as_str());
+            let tcp = or_from_privileged_port(attempt, authority).await?;
             let socket = match tls {
                 Some(tls) => match timeout(limit, secure(&tls, &host, tcp)).await {
                     Ok(secured) => secured?,

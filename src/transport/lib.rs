@@ -1,6 +1,7 @@
 //! Connections to a node, as clients and other nodes open them.
 //!
 //! - [`coalesce`] opens gRPC channels, and combines small writes into larger ones.
+//! - [`tcp`] connects from a privileged port if all ephemeral ports are in use.
 //! - [`tls`] encrypts connections, and verifies the certificate of the server.
 //! - [`reloaded`] reloads certificates and access tokens after their files have changed.
 //! - [`error`] finds the cause of a failed call.
@@ -11,4 +12,5 @@
 pub mod coalesce;
 pub mod error;
 pub mod reloaded;
+pub mod tcp;
 pub mod tls;

@@ -436,11 +436,13 @@ fn check_address(host: &str) -> anyhow::Result<()> {
             "has the address {ip} on this machine, which others cannot reach: pass an IP address, or correct /etc/hosts"
         )));
     }
-    TcpListener::bind((ip, 0)).map(drop).map_err(|error| match error.kind() {
+    TcpListener::bind((ip, 0)).map(drop).or_else(|error| match error.kind() {
+        // The kernel has accepted the address, but a user has bound all ephemeral ports.
+        io::ErrorKind::AddrInUse => Ok(()),
         io::ErrorKind::AddrNotAvailable => {
-            bad("is not an address of this machine; `ip address` lists them".into())
+            Err(bad("is not an address of this machine; `ip address` lists them".into()))
         }
-        _ => bad(format!("cannot be used: {error}")),
+        _ => Err(bad(format!("cannot be used: {error}"))),
     })
 }
 
