@@ -161,6 +161,22 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
 
 #[test]
 #[ignore = "needs root, ip and python3"]
+fn flood_of_processes_leaves_the_machine_to_the_others() {
+    let _turn = processor_bound();
+    let (machine, up) = Machine::with_gpus("");
+    machine.withstand(&up, "processes", "processes");
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn flood_of_allocations_can_end_at_once() {
+    let _turn = processor_bound();
+    let (machine, up) = Machine::with_gpus("");
+    machine.withstand(&up, "revocation", "revoked");
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
 fn floods_of_streams_lose_their_connections() {
     let _turn = processor_bound();
     for name in ["streams", "headers", "anonymous"] {
@@ -206,6 +222,22 @@ fn preemptible_allocation_without_a_program_ends_after_its_grace_although_it_cha
     machine.cli("root", "quota set --default --max-grace 1s").ok();
     let _churn = machine.flood("churn", "changed");
     machine.cli("alice", "run --port 20000 --wait 2m -- true").ok();
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn worker_restarts_although_a_user_has_bound_all_ephemeral_ports() {
+    let (_switch, hosts) = Host::network(2);
+    let machines: Vec<_> = hosts.into_iter().map(|host| Machine::new(host, 2001)).collect();
+    let [node, worker] = &machines[..] else { unreachable!() };
+    let _node = node.up("root", "--address 10.65.0.1 --worker w1");
+    worker.join(node, "worker", "--address 10.65.0.2 --worker w2").terminate();
+    worker.sh("root", "echo 61000 61099 >/proc/sys/net/ipv4/ip_local_port_range").ok();
+    let _flood = worker.flood("ephemeral_ports", "all ephemeral ports");
+
+    let _worker = worker.up("root", "");
+    worker.cli("alice", "run --ports 1 -- true").ok();
+    assert_eq!(node.cli("root", "worker get w2 -o json").ok()["phase"], "READY");
 }
 
 #[test]

@@ -75,6 +75,29 @@ def labels():
     shares(LABELS)
 
 
+def revocation():
+    """Makes nearly all allocations that an account can have, and ends them at once."""
+    api, share = Api(), {"indexes": [0], "memoryBytes": 1}
+    leases = [api.call("Leases/Grant", ttlMs=3_600_000)["lease"]["id"] for _ in range(5)]
+    for lease in leases * 62:
+        while "allocations" not in api.allocate(64, gpus=share, bound=True, lease=lease):
+            pass
+    for lease in leases:
+        while "revoked" not in api.call("Leases/Revoke", id=lease):
+            pass
+    print("revoked")
+    signal.pause()
+
+
+def processes():
+    """Each child ends when its parent has ended, which closes the pipe."""
+    reader, writer = os.pipe()
+    for _ in range(12_000):
+        os.posix_spawnp("cat", ["cat"], {}, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)])
+    print("12000 processes")
+    signal.pause()
+
+
 def history():
     def step(api):
         response = api.allocate(16, gpus={"count": 1, "memoryBytes": 1}, labels=LABELS)
@@ -96,6 +119,20 @@ def connections():
             print("1100 connections")
         if number >= 1100:
             time.sleep(0.01)
+
+
+def ephemeral_ports():
+    """Binds all of them for TCP and UDP, also those that become free later."""
+    held = []
+    while True:
+        for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+            with contextlib.suppress(OSError):
+                while True:
+                    bound = socket.socket(type=kind)
+                    bound.bind(("", 0))
+                    held.append(bound)
+        print("all ephemeral ports")
+        time.sleep(0.01)
 
 
 def storm():
