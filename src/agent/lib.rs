@@ -259,7 +259,7 @@ impl Agent {
             if std::mem::replace(&mut last_release, known.last_release) < known.last_release {
                 reports_owed = REPORTS_AFTER_RELEASE;
             }
-            self.report_once(&known).await?;
+            self.report_once(known).await?;
             reports_owed = reports_owed.saturating_sub(1);
             // After a release or the end of a job, the next holder of the GPUs waits for reports.
             let pause = REPORT_INTERVAL_MIN.max(started.elapsed() * EARLY_REPORT_FACTOR);
@@ -342,7 +342,10 @@ impl Agent {
 
     /// Takes one sample of the host and reports it. A transient error is logged, and the next interval
     /// retries.
-    async fn report_once(&mut self, view: &Arc<WorkerView>) -> Result<(), AgentError> {
+    ///
+    /// The snapshot is dropped afterwards. Until then, it keeps the old version of each allocation that has changed.
+    async fn report_once(&mut self, snapshot: Arc<WorkerView>) -> Result<(), AgentError> {
+        let view = &snapshot;
         if view.worker.is_none() {
             return Err(AgentError::Removed { worker: self.worker.clone() });
         }
