@@ -98,6 +98,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let options = WorkerOptions { spec: args.spec.spec()?, fields, gpus_of_driver, take_over };
     let host = Arc::new(Linux::new(Box::new(driver)));
     let interval = args.interval.unwrap_or(INTERVAL);
+    args.enforcement.remember_hosts();
     let client = globals.agent_client()?;
     let agent = Agent::new(client, host, worker, interval, options).map_err(classify)?;
     let agent = agent.enforcing(args.enforcement.enforce, None, vec![]).map_err(classify)?;

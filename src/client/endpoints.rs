@@ -8,13 +8,14 @@
 //! If no endpoint in the list answers, there are further candidates: the members that an earlier run has
 //! saved, and the other addresses of a DNS name.
 
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
 use portwarden_proto::v1::ListMembersResponse;
 use portwarden_runtime::{guard, spawn_blocking};
+use portwarden_transport::hosts::resolve;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -215,9 +216,7 @@ impl Endpoints {
             if name.parse::<SocketAddr>().is_ok() {
                 return Vec::new();
             }
-            let host = name.to_string();
-            let found = spawn_blocking(move || host.to_socket_addrs()).await;
-            let found: Vec<_> = found.into_iter().flatten().flatten().collect();
+            let found = resolve(name.into()).await.unwrap_or_default();
             let usable = found.iter().take(CANDIDATES_MAX).filter(|_| found.len() > 1);
             usable.filter_map(|address| self.connect(name, Some(*address))).collect()
         });

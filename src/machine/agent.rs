@@ -5,11 +5,14 @@ use std::time::Duration;
 use portwarden_agent::AgentError;
 use portwarden_agent::host::host_name;
 use portwarden_enforce::Scope;
+use portwarden_transport::hosts;
 
 use crate::error::{conflict, not_found};
 
 /// The default time between two reports.
 pub const INTERVAL: Duration = Duration::from_secs(5);
+/// `deploy/systemd/enforce.conf` makes this directory writable.
+const HOSTS_DIR: &str = "/var/cache/portwarden/hosts";
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Enforcement {
@@ -17,6 +20,15 @@ pub struct Enforcement {
     #[arg(long, value_name = "WHAT", num_args = 0..=1, default_missing_value = "all")]
     #[arg(require_equals = true, help_heading = "Enforcement")]
     pub enforce: Option<Scope>,
+}
+
+impl Enforcement {
+    /// With `--enforce`, this process uses the last addresses of the nodes from now on if DNS fails.
+    pub fn remember_hosts(&self) {
+        if self.enforce.is_some() {
+            hosts::remember_in(HOSTS_DIR.into());
+        }
+    }
 }
 
 /// The name of this host, as the name of its worker.

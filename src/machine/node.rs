@@ -7,7 +7,7 @@
 //! - if the node fails, or cannot create or join its cluster;
 //! - if the node was removed from the cluster.
 
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::{LocalBoxFuture, join_all, select_all, try_join_all};
@@ -16,6 +16,7 @@ use portwarden_grpc::startup::{Listeners, Server, find_cluster};
 use portwarden_net::tls::NodeTls;
 use portwarden_server::{ClusterStart, NodeConfig};
 use portwarden_storage::{FATAL_EXIT, exit_at_once};
+use portwarden_transport::hosts::resolve_blocking;
 use tracing::{info, warn};
 
 use crate::error::usage;
@@ -98,10 +99,9 @@ impl Plan {
 
 /// Returns the first IP address of a host. `flag` is for the error.
 pub fn resolve(flag: &str, address: &HostPort) -> anyhow::Result<SocketAddr> {
-    let found = (address.host.as_str(), address.port).to_socket_addrs();
-    let mut found =
-        found.map_err(|e| usage(format!("{flag}: {address} cannot be resolved: {e}")))?;
-    found.next().ok_or_else(|| usage(format!("{flag}: {address} resolves to no address")))
+    let found = resolve_blocking(&address.to_string());
+    let found = found.map_err(|e| usage(format!("{flag}: {address} cannot be resolved: {e}")))?;
+    found.first().copied().ok_or_else(|| usage(format!("{flag}: {address} resolves to no address")))
 }
 
 /// Starts a node, once it has found its cluster. This can take long, if the node waits for others. `None`: SIGTERM or

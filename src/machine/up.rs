@@ -115,6 +115,7 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
     if let Some(socket) = running.or_else(|| find_other().filter(|_| !paths::is_root())) {
         return report(runs_for_another(&socket, options)?);
     }
+    options.enforcement.remember_hosts();
     let machine = Machine::new(settings, options, data_dir)?;
     let config_path =
         options.client_config.clone().or_else(|| paths::client_configs().into_iter().next());

@@ -18,6 +18,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, client, server, upgrade};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use portwarden_identity::{PRINCIPAL_TEXT_MAX_BYTES, Principal, Role};
+use portwarden_transport::hosts::resolve;
 use portwarden_transport::tcp::or_from_privileged_port;
 use portwarden_transport::tls::{ClientTls, TUNNEL_PROTOCOL};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite};
@@ -49,7 +50,8 @@ pub struct Tunnels(client::conn::http2::SendRequest<String>);
 impl Tunnels {
     /// Connects to the node at `endpoint`. The caller must set a timeout.
     pub async fn connect(tls: &ClientTls, endpoint: &str) -> io::Result<Tunnels> {
-        let tcp = or_from_privileged_port(TcpStream::connect(endpoint).await, endpoint).await?;
+        let attempt = TcpStream::connect(&*resolve(endpoint.into()).await?).await;
+        let tcp = or_from_privileged_port(attempt, endpoint).await?;
         tcp.set_nodelay(true)?;
         let stream = tls.connect_for(TUNNEL_PROTOCOL, host_of(endpoint), tcp).await?;
         let (sender, connection) = client::conn::http2::Builder::new(TokioExecutor::new())

@@ -16,6 +16,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
@@ -25,6 +26,7 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint};
 use tower::{ServiceExt as _, service_fn};
 
+use super::hosts::resolve;
 use super::tcp::or_from_privileged_port;
 use super::tls::{ClientTls, Socket};
 
@@ -113,7 +115,10 @@ pub fn channel_to(
     address: Option<SocketAddr>,
     tls: Option<&ClientTls>,
 ) -> Channel {
-    let mut tcp = HttpConnector::new();
+    // The connector sets the port.
+    let resolver =
+        |host: Name| async move { resolve(format!("{host}:0")).await.map(Vec::into_iter) };
+    let mut tcp = HttpConnector::new_with_resolver(service_fn(resolver));
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(endpoint.get_connect_timeout());
     let limit = endpoint.get_connect_timeout().unwrap_or(Duration::MAX);

@@ -9,7 +9,9 @@ use std::iter::successors;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
 
-use tokio::net::{TcpSocket, TcpStream, lookup_host};
+use tokio::net::{TcpSocket, TcpStream};
+
+use super::hosts::resolve;
 
 /// The local ports of the fallback. Linux's NFS client uses the same range, which few servers need.
 const PRIVILEGED_PORTS: Range<u16> = 665..1024;
@@ -33,7 +35,7 @@ fn lacks_local_port(error: &(dyn Error + 'static)) -> bool {
 }
 
 async fn connect(endpoint: &str) -> Option<TcpStream> {
-    for address in lookup_host(endpoint).await.ok()? {
+    for address in resolve(endpoint.into()).await.ok()? {
         for port in PRIVILEGED_PORTS {
             match connect_from(port, address).await {
                 Ok(stream) => return Some(stream),

@@ -217,6 +217,22 @@ fn separate_agent_serves_callers_without_an_identity_and_outlasts_its_cluster() 
 
 #[test]
 #[ignore = "needs root"]
+fn grant_ends_although_the_name_of_the_node_no_longer_resolves() {
+    let machine = Machine::new(GPUS);
+    machine.sh("root", "echo 10.66.0.1 node.example >/etc/hosts");
+    let mut up = machine.up("--enforce --address node.example");
+    machine.sh("bob", "portwarden hold --name h --gpu 0");
+    up.terminate();
+    machine.sh("root", "rm /etc/hosts");
+
+    let _up = machine.up("--enforce");
+    assert_eq!(machine.sh("bob", PROBE), "gpu1");
+    machine.sh("bob", "portwarden release h --force --now");
+    machine.wait_for("bob", PROBE, "");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn only_the_owner_connects_to_a_private_port() {
     let machine = Machine::new(GPUS);
     let _up = machine.up("--enforce=ports");

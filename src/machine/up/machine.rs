@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::net::{IpAddr, TcpListener, ToSocketAddrs as _};
+use std::net::{IpAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use portwarden_proto::{ms, v1};
 use portwarden_server::formation::Seeds;
 use portwarden_server::{ClusterStart, Credentials};
 use portwarden_storage::DataDir;
+use portwarden_transport::hosts::resolve_blocking;
 use tracing::warn;
 
 use super::options::Options;
@@ -236,8 +237,9 @@ impl Machine {
     pub async fn start(&self, options: &Options) -> anyhow::Result<Option<Started>> {
         let data = self.open(options.join_token_file.as_deref()).await?;
         let flags = options.node_flags();
-        if self.is_worker() && !flags.is_empty() {
-            warn!(?flags, "these settings have no effect, because this machine runs no node");
+        let unused = flags.iter().filter(|flag| !flag.starts_with("--enforce")).collect_vec();
+        if self.is_worker() && !unused.is_empty() {
+            warn!(flags = ?unused, "these settings have no effect, because this machine runs no node");
         }
         // A full disk must not stop the machine.
         if let Err(error) = UpToml::update(&self.data_dir, |file| file.flags = flags) {
@@ -426,8 +428,9 @@ impl Machine {
 /// Checks that the host is an address of this machine which others can use.
 fn check_address(host: &str) -> anyhow::Result<()> {
     let bad = |why: String| usage(format!("--address: {host} {why}"));
-    let mut found = (host, 0).to_socket_addrs().map_err(|e| bad(format!("has no address: {e}")))?;
-    let ip = found.next().ok_or_else(|| bad("has no address".into()))?.ip();
+    let found = resolve_blocking(&HostPort::new(host, 0).to_string());
+    let found = found.map_err(|e| bad(format!("has no address: {e}")))?;
+    let ip = found.first().ok_or_else(|| bad("has no address".into()))?.ip();
     if ip.is_unspecified() {
         return Err(bad("must be the address at which other machines reach this one".into()));
     }
