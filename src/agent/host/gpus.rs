@@ -246,10 +246,10 @@ impl Open {
         }
         if call.is_started() {
             match call.wait(at_most) {
-                CallResult::Returned(Ok(links)) => self.links = Some(links),
+                Ok(Ok(links)) => self.links = Some(links),
                 // A GPU has failed meanwhile. A later sample tries again.
-                CallResult::Returned(Err(_)) => self.linked.clear(),
-                CallResult::Pending(_) | CallResult::Panicked => {}
+                Ok(Err(_)) => self.linked.clear(),
+                Err(CallError::Pending(_) | CallError::Panicked) => {}
             }
         }
         self.links.clone()
@@ -285,26 +285,17 @@ impl Gpus for Nvidia {
                     Ok((nvml, count))
                 })?;
             }
-            *open = match opening.wait(self.answer_max) {
-                CallResult::Returned(Ok((nvml, count))) => {
-                    let (nvml, since) = (Arc::new(nvml), Instant::now());
-                    Some(Open {
-                        nvml,
-                        count,
-                        since,
-                        has_failed: false,
-                        linked: Vec::new(),
-                        links: None,
-                    })
-                }
-                CallResult::Returned(Err(NvmlError::DriverNotLoaded)) => return Ok(None),
-                CallResult::Returned(Err(NvmlError::LibloadingError(_))) if !*was_open => {
-                    return Ok(None);
-                }
-                CallResult::Returned(Err(error)) => return Err(error.to_string()),
-                CallResult::Pending(since) => return Err(no_response(since)),
-                CallResult::Panicked => return Err(PANICKED.into()),
+            let returned = opening.wait(self.answer_max).map_err(|why| why.to_string())?;
+            let (nvml, count) = match returned {
+                Ok(opened) => opened,
+                Err(NvmlError::DriverNotLoaded) => return Ok(None),
+                Err(NvmlError::LibloadingError(_)) if !*was_open => return Ok(None),
+                Err(error) => return Err(error.to_string()),
             };
+            let (nvml, since) = (Arc::new(nvml), Instant::now());
+            let opened =
+                Open { nvml, count, since, has_failed: false, linked: Vec::new(), links: None };
+            *open = Some(opened);
         }
         let Some(open) = open else { return Ok(None) };
         *was_open = true;
@@ -332,27 +323,20 @@ pub(super) fn collect<E: Display + Send + 'static>(
     let mut look = Look::default();
     for (index, call) in calls {
         let why = match call.wait(answer_max) {
-            CallResult::Returned(Ok(seen)) => {
+            Ok(Ok(seen)) => {
                 look.gpus.extend(seen);
                 continue;
             }
-            CallResult::Pending(since) if since < hang_max => {
+            Err(CallError::Pending(since)) if since < hang_max => {
                 look.pending.insert(*index);
                 continue;
             }
-            CallResult::Returned(Err(error)) => error.to_string(),
-            CallResult::Pending(since) => no_response(since),
-            CallResult::Panicked => PANICKED.into(),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
         };
         look.failed.insert(*index, why);
     }
     look
-}
-
-const PANICKED: &str = "the code that reads the GPU panicked";
-
-fn no_response(since: Duration) -> String {
-    format!("no response for {} s", since.as_secs())
 }
 
 /// Index of a MIG slice: those of GPU 0 are 16, 17, …, those of GPU 1 are 32, 33, …
@@ -369,7 +353,8 @@ pub(crate) fn gpu_of_slice(index: u32) -> Option<u32> {
 fn seen(nvml: &Nvml, index: u32) -> Result<Vec<GpuSeen>, NvmlError> {
     let device = nvml.device_by_index(index)?;
     if if_supported(device.mig_mode())?.is_none_or(|mode| mode.current != MIG_ENABLED) {
-        return Ok(vec![seen_one(&device, index, devices::of_nvidia(&device))?]);
+        let devices = devices::of_nvidia(&device);
+        return Ok(vec![GpuSeen { devices, ..seen_one(&device, index)? }]);
     }
     let parent = device.uuid()?;
     let mut slices = Vec::new();
@@ -377,8 +362,8 @@ fn seen(nvml: &Nvml, index: u32) -> Result<Vec<GpuSeen>, NvmlError> {
         match device.mig_device_by_index(slice) {
             Ok(part) => {
                 let devices = devices::of_slice(&device, &part);
-                let seen = seen_one(&part, slice_index(index, slice), devices)?;
-                slices.push(GpuSeen { slice_of: Some(parent.clone()), ..seen });
+                let seen = seen_one(&part, slice_index(index, slice))?;
+                slices.push(GpuSeen { slice_of: Some(parent.clone()), devices, ..seen });
             }
             // `mig_device_count` is the maximum number of slices, and this one does not exist.
             Err(NvmlError::NotFound | NvmlError::InvalidArg) => {}
@@ -390,11 +375,7 @@ fn seen(nvml: &Nvml, index: u32) -> Result<Vec<GpuSeen>, NvmlError> {
 
 const MIG_ENABLED: u32 = 1;
 
-fn seen_one(
-    device: &Device<'_>,
-    index: u32,
-    devices: Option<GpuDevices>,
-) -> Result<GpuSeen, NvmlError> {
+fn seen_one(device: &Device<'_>, index: u32) -> Result<GpuSeen, NvmlError> {
     let mut processes = BTreeMap::new();
     let (compute, graphics) =
         (device.running_compute_processes()?, device.running_graphics_processes()?);
@@ -427,8 +408,7 @@ fn seen_one(
         utilization_percent: device.utilization_rates().ok().map(|rates| rates.gpu),
         processes,
         graphics_only,
-        slice_of: None,
-        devices,
+        ..GpuSeen::default()
     })
 }
 
@@ -439,10 +419,13 @@ pub(super) type GpuCalls<E> = BTreeMap<u32, Call<Result<Vec<GpuSeen>, E>>>;
 /// thread has ended. So a call that hangs costs one thread.
 pub(super) struct Call<T>(Option<(Instant, Receiver<T>)>);
 
-enum CallResult<T> {
-    Returned(T),
+/// The reason why a [`Call`] has no result.
+#[derive(Debug, thiserror::Error)]
+enum CallError {
     /// The call has been running for this long.
+    #[error("no response for {} s", .0.as_secs())]
     Pending(Duration),
+    #[error("the code that reads the GPU panicked")]
     Panicked,
 }
 
@@ -478,12 +461,12 @@ impl<T: Send + 'static> Call<T> {
     }
 
     /// Waits for the result until `at_most` after the start of the call.
-    fn wait(&mut self, at_most: Duration) -> CallResult<T> {
-        let Some((since, answered)) = &self.0 else { return CallResult::Panicked };
+    fn wait(&mut self, at_most: Duration) -> Result<T, CallError> {
+        let Some((since, answered)) = &self.0 else { return Err(CallError::Panicked) };
         let answer = match answered.recv_timeout(at_most.saturating_sub(since.elapsed())) {
-            Ok(answer) => CallResult::Returned(answer),
-            Err(RecvTimeoutError::Timeout) => return CallResult::Pending(since.elapsed()),
-            Err(RecvTimeoutError::Disconnected) => CallResult::Panicked,
+            Ok(answer) => Ok(answer),
+            Err(RecvTimeoutError::Timeout) => return Err(CallError::Pending(since.elapsed())),
+            Err(RecvTimeoutError::Disconnected) => Err(CallError::Panicked),
         };
         self.0 = None;
         answer
@@ -670,8 +653,8 @@ mod tests {
         let mut call = Call::default();
         let long = Duration::from_secs(60);
         call.start(|| -> u32 { panic!("a fault in the library") }).unwrap();
-        assert!(matches!(call.wait(long), CallResult::Panicked));
+        assert!(matches!(call.wait(long), Err(CallError::Panicked)));
         call.start(|| 9).unwrap();
-        assert!(matches!(call.wait(long), CallResult::Returned(9)));
+        assert!(matches!(call.wait(long), Ok(9)));
     }
 }
