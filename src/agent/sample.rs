@@ -23,7 +23,7 @@ use super::host::sockets::SocketState;
 use super::host::{GpuProgram, SampleRequest, Seen, is_instance};
 use super::loopback::Listeners;
 use super::ranges::LocalPorts;
-use super::run::supervisor_handle;
+use super::run::{port_numbers, supervisor_handle};
 use super::worker_view::WorkerView;
 
 /// Maximum number of drift entries in one report. More of them have a single cause, such as a wrong range.
@@ -92,9 +92,7 @@ impl SeenOpen {
     /// have none now.
     fn newly_closed(&mut self, view: &WorkerView, in_use: &BTreeMap<u16, PortUse>) -> Vec<String> {
         let ports = |allocation: &v1::Allocation| -> Vec<(u64, u16)> {
-            let numbers =
-                allocation.ports.iter().filter_map(|port| u16::try_from(port.number).ok());
-            numbers.map(|number| (allocation.token, number)).collect()
+            port_numbers(allocation).into_iter().map(|number| (allocation.token, number)).collect()
         };
         let held: BTreeSet<_> = view.held().flat_map(ports).collect();
         self.0.retain(|port| held.contains(port));
@@ -290,7 +288,7 @@ fn drift(view: &WorkerView, ports: &BTreeMap<u16, PortUse>, seen: &Seen) -> Vec<
     let mut held = BTreeSet::new();
     let listeners = Listeners::of(seen);
     for allocation in view.in_fair_order() {
-        for number in allocation.ports.iter().filter_map(|p| u16::try_from(p.number).ok()) {
+        for number in port_numbers(allocation) {
             held.insert(number);
             let port = ports.get(&number);
             drift.extend(drift_of_held_port(allocation, number, port, seen, &listeners));
@@ -322,19 +320,16 @@ fn drift_of_held_port(
     let Some(port) = port else {
         return closed("the allocation is BOUND, and no socket uses the port".into());
     };
+    if let Some(detail) = foreign_use(allocation, port, seen) {
+        return Some(drift_entry(v1::DriftKind::HeldByAnother, &allocation.name, number, detail));
+    }
+    listeners.is_only_local(number.into(), allocation)?.then_some(())?;
     let address = &allocation.address;
-    foreign_use(allocation, number, port, seen).or_else(|| {
-        listeners.is_only_local(number.into(), allocation)?.then_some(())?;
-        closed(format!("the port is open only at a loopback address, and not at {address}"))
-    })
+    closed(format!("the port is open only at a loopback address, and not at {address}"))
 }
 
-fn foreign_use(
-    allocation: &v1::Allocation,
-    number: u16,
-    port: &PortUse,
-    seen: &Seen,
-) -> Option<v1::Drift> {
+/// Describes the use of a held port by a process that does not belong to the allocation.
+fn foreign_use(allocation: &v1::Allocation, port: &PortUse, seen: &Seen) -> Option<String> {
     let handle = allocation.handle()?;
     let is_foreign = |pids: &&BTreeSet<u32>| {
         // A process that has ended may have passed its socket to a child.
@@ -344,8 +339,7 @@ fn foreign_use(
     // A foreign listener is reported even if the holder listens, too: with SO_REUSEPORT, the kernel distributes the
     // connections over all listening sockets.
     let foreign = port.listeners.iter().chain([&port.pids]).find(is_foreign)?;
-    let detail = format!("{}, not by {handle}", describe_users(foreign));
-    Some(drift_entry(v1::DriftKind::HeldByAnother, &allocation.name, number, detail))
+    Some(format!("{}, not by {handle}", describe_users(foreign)))
 }
 
 /// Quarantined and reserved ports. The cluster does not allocate them, so their use is no difference.

@@ -64,6 +64,7 @@ pub use self::error::RunError;
 pub use self::hold::Grant;
 use self::hold::Hold;
 pub use self::job::{Job, OnLeaseLost, RETRY_TIMEOUT, Ready, SUMMARY_TARGET};
+pub(crate) use self::ports::port_numbers;
 pub(crate) use self::predecessor::{local_requester, supervisor_handle};
 pub use self::program::{check as check_command, check_executable, names_cidfile, summary};
 use self::reserve::Reserver;
