@@ -43,8 +43,10 @@ pub fn report<'a>(
                 let reason = "it is not in CUDA_VISIBLE_DEVICES of the agent".into();
                 faults.push(v1::GpuFault { index: *index, reason });
             }
-        } else if let Some(reason) = fault(look, *index, uuid) {
-            faults.push(v1::GpuFault { index: *index, reason: shortened(reason) });
+        } else if let Some(mut reason) = fault(look, *index, uuid) {
+            // A node refuses a report with a longer reason.
+            reason.truncate(reason.floor_char_boundary(REASON_MAX_BYTES));
+            faults.push(v1::GpuFault { index: *index, reason });
         }
     }
     (in_use, faults)
@@ -78,12 +80,6 @@ fn gpu_in_use<'a>(
     }
 }
 
-/// Truncates the reason of a fault, because a node refuses a report with a longer one.
-fn shortened(mut reason: String) -> String {
-    reason.truncate(reason.floor_char_boundary(REASON_MAX_BYTES));
-    reason
-}
-
 /// Finds a GPU by its UUID, or by its index if the record has no UUID.
 pub fn find<'a>(look: &'a Look, index: u32, uuid: &str) -> Option<&'a GpuSeen> {
     look.gpus.iter().find(|seen| match uuid {
@@ -106,8 +102,7 @@ fn fault(look: &Look, index: u32, uuid: &str) -> Option<String> {
     if look.gpus.iter().any(|seen| seen.slice_of.as_deref() == Some(uuid)) {
         return Some("it is divided into MIG slices".into());
     }
-    let other = look.gpus.iter().find(|seen| seen.index == index);
-    Some(match other {
+    Some(match look.gpus.iter().find(|seen| seen.index == index) {
         Some(other) => format!("the driver shows {} in its place", other.uuid),
         None => "the driver does not show it".into(),
     })
@@ -176,13 +171,12 @@ pub fn links(record: &[v1::GpuSpec], look: &Look) -> Option<Vec<v1::GpuLink>> {
 }
 
 fn spec(index: u32, seen: &GpuSeen) -> v1::GpuSpec {
-    let GpuSeen { vendor, uuid, model, memory_bytes, .. } = seen;
     v1::GpuSpec {
         index,
-        uuid: uuid.clone(),
-        model: model.clone(),
-        memory_bytes: *memory_bytes,
-        vendor: (*vendor).into(),
+        uuid: seen.uuid.clone(),
+        model: seen.model.clone(),
+        memory_bytes: seen.memory_bytes,
+        vendor: seen.vendor.into(),
     }
 }
 

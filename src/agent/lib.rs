@@ -181,9 +181,19 @@ impl Agent {
         Ok(Agent { enforcer, node_ports, ..self })
     }
 
-    /// Registers the worker in one attempt, without reporting. Fails if another agent reports for it.
+    /// Registers the worker in one attempt, without reporting.
+    ///
+    /// Fails with [`AgentError::OtherMachine`] if the worker belongs to another machine, or if another agent reports for
+    /// it at the moment. In the second case, two hosts share a machine id: one is a clone of the other, or a container on
+    /// it.
     pub async fn register(mut self) -> Result<(), AgentError> {
-        register::check_owner(&self.client, &self.worker, &self.identity).await?;
+        let worker = register::find(&self.client, &self.worker).await?.unwrap_or_default();
+        let is_in_use = worker.phase() == v1::WorkerPhase::Ready;
+        if let Some(other) = worker.spec.and_then(|spec| spec.identity)
+            && (!other.is_same_machine(&self.identity) || is_in_use && other != self.identity)
+        {
+            return Err(AgentError::OtherMachine { worker: self.worker, machine: other });
+        }
         self.find_gpus().await;
         register::attempt(&self.client, &self.worker, &self.options, &self.identity).await
     }

@@ -46,23 +46,6 @@ pub async fn find(client: &Client, name: &str) -> Result<Option<v1::Worker>, Cli
     }
 }
 
-/// Fails with [`AgentError::OtherMachine`] if the worker belongs to another machine, or if another agent reports for it
-/// at the moment. In the second case, two hosts share a machine id: one is a clone of the other, or a container on it.
-pub(super) async fn check_owner(
-    client: &Client,
-    name: &str,
-    identity: &v1::Identity,
-) -> Result<(), AgentError> {
-    let worker = find(client, name).await?.unwrap_or_default();
-    let is_in_use = worker.phase() == v1::WorkerPhase::Ready;
-    match worker.spec.and_then(|spec| spec.identity) {
-        Some(other) if !other.is_same_machine(identity) || is_in_use && other != *identity => {
-            Err(AgentError::OtherMachine { worker: name.into(), machine: other })
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Registers the worker or updates its record, in one attempt. The caller retries.
 pub async fn attempt(
     client: &Client,

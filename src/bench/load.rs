@@ -73,14 +73,6 @@ struct Measured {
     example_error: Option<String>,
 }
 
-impl Measured {
-    fn record(&mut self, done: Done, took: Duration) {
-        self.operations += done.operations;
-        self.ports += done.ports;
-        *self.by_kind.entry(done.kind).or_insert_with(histogram) += took.as_micros() as u64;
-    }
-}
-
 /// Creates a histogram in microseconds, with three significant digits. It grows with its largest value.
 fn histogram() -> Histogram<u64> {
     Histogram::new(3).expect("the precision is valid")
@@ -140,7 +132,12 @@ async fn call_repeatedly(mut caller: Box<dyn Caller>, measured: Arc<Mutex<Option
         let result = caller.call().await;
         match (&mut *guard(&measured), result) {
             (None, _) => return,
-            (Some(measured), Ok(done)) => measured.record(done, began.elapsed()),
+            (Some(measured), Ok(done)) => {
+                let took_us = began.elapsed().as_micros() as u64;
+                measured.operations += done.operations;
+                measured.ports += done.ports;
+                *measured.by_kind.entry(done.kind).or_insert_with(histogram) += took_us;
+            }
             (Some(measured), Err(error)) => {
                 measured.errors += 1;
                 measured.example_error.get_or_insert(error);

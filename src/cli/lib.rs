@@ -258,12 +258,6 @@ commands! {
     }
 }
 
-/// Builds the tokio runtime of a client. Its one worker thread renews leases even while the main thread blocks, for
-/// example on a stderr that nobody reads.
-fn client_runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()
-}
-
 /// Runs the program: parses its arguments, runs the subcommand, and returns the exit code.
 pub fn main() -> ExitCode {
     let cli = match parse_command_line(std::env::args_os().collect()) {
@@ -275,7 +269,9 @@ pub fn main() -> ExitCode {
         Command::Everyday(Everyday::Up(_))
         | Command::Operator(Operator::Serve(_))
         | Command::Trial(_) => runtime::build(),
-        _ => client_runtime(),
+        // The one worker thread of a client renews leases even while the main thread blocks, for example on a stderr
+        // that nobody reads.
+        _ => tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build(),
     };
     match runtime {
         // The future is large, and each move would touch more pages of the stack.

@@ -20,7 +20,7 @@ pub fn identity() -> io::Result<v1::Identity> {
     Ok(v1::Identity {
         machine_id: machine_id()?,
         boot_id: boot_id()?,
-        namespace: network_namespace()?,
+        namespace: fs::metadata("/proc/self/ns/net")?.ino(),
         cookie: namespace_cookie(),
     })
 }
@@ -49,10 +49,6 @@ pub fn host_name() -> Option<String> {
 
 pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_string())
-}
-
-fn network_namespace() -> io::Result<u64> {
-    Ok(fs::metadata("/proc/self/ns/net")?.ino())
 }
 
 /// The kernel's cookie of this process's network namespace; 0 if the kernel does not support cookies (before Linux
