@@ -65,7 +65,8 @@ pub enum ChildEvent {
 /// A started program.
 pub struct Child {
     pid: Pid,
-    handle: v1::Process,
+    /// A handle that identifies the program among all processes of this boot.
+    pub handle: v1::Process,
     instance: AllocationId,
     exit_status: Option<ExitStatus>,
     child_signals: unix::Signal,
@@ -122,11 +123,6 @@ pub fn start(program: Program) -> io::Result<Child> {
 }
 
 impl Child {
-    /// A handle that identifies the program among all processes of this boot.
-    pub fn handle(&self) -> v1::Process {
-        self.handle
-    }
-
     /// Whether the program itself has ended. Processes that it has started may still run.
     pub fn has_ended(&self) -> bool {
         self.exit_status.is_some()
@@ -134,7 +130,9 @@ impl Child {
 
     /// The exit code of the program as a shell shows it, once the program has ended.
     pub fn exit_code(&self) -> Option<u8> {
-        self.exit_status.map(exit_code)
+        let status = self.exit_status?;
+        let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
+        Some(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1))
     }
 
     /// Returns the exit status if the program was killed by a signal that the supervisor did not forward, as after a
@@ -159,8 +157,8 @@ impl Child {
     pub async fn next_event(&mut self) -> ChildEvent {
         loop {
             self.reap();
-            if let Some(status) = self.exit_status {
-                return ChildEvent::Ended(exit_code(status));
+            if let Some(code) = self.exit_code() {
+                return ChildEvent::Ended(code);
             }
             if self.suspended_by().is_some() {
                 return ChildEvent::Suspended;
@@ -389,9 +387,4 @@ fn send(process: &Process, signal: Signal) {
             Err(_) => kill_process(pid, signal),
         };
     }
-}
-
-fn exit_code(status: ExitStatus) -> u8 {
-    let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
-    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }

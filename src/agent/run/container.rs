@@ -255,7 +255,7 @@ impl Running {
     /// A handle by which the worker's agent can check whether the program is alive, or a text that says why there is
     /// none.
     pub fn liveness(&self) -> Result<v1::Liveness, String> {
-        let program = || Handle::Process(self.process.handle());
+        let program = || Handle::Process(self.process.handle);
         liveness_of(self.found.clone().unwrap_or_else(program))
     }
 

@@ -85,7 +85,7 @@ impl Grant {
 pub struct Hold {
     pub client: Client,
     keeper: Keeper,
-    lease: Holding,
+    pub lease: Holding,
     on_lease_lost: OnLeaseLost,
     /// When the ports were requested, by the keeper's clock. The cluster's deadline for the confirmation counts from
     /// a later moment, so this one is safe.
@@ -120,10 +120,6 @@ impl Hold {
     /// Restarts the time for the confirmation, because other ports are requested now.
     pub fn restart_confirm_time(&mut self) {
         self.requested_at = self.keeper.now();
-    }
-
-    pub fn lease(&self) -> u64 {
-        self.lease.id()
     }
 
     /// The time for which the lease is certainly valid.

@@ -127,7 +127,7 @@ impl ReadinessCheck {
     }
 
     async fn look(&self, child: &mut Running) -> io::Result<Seen> {
-        let program = Handle::Process(child.process.handle());
+        let program = Handle::Process(child.process.handle);
         let handles: Vec<_> = std::iter::once(program).chain(child.find().await?).collect();
         let ports: Vec<_> = self.ports.iter().map(|port| *port..=*port).collect();
         let host = self.host.clone();

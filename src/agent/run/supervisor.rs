@@ -68,14 +68,13 @@ enum Outcome {
 
 impl<'a> Supervisor<'a> {
     pub fn new(host: Arc<dyn Host>, job: &'a Job, signals: &'a mut Signals, hold: &Hold) -> Self {
-        let (replaced, restart_reason) = (Vec::new(), None);
         Supervisor {
             host,
             job,
             signals,
             drain: Drain::new(hold.client.clone(), hold.held.clone()),
-            replaced,
-            restart_reason,
+            replaced: Vec::new(),
+            restart_reason: None,
             processes_left: false,
             exit_code: None,
         }
@@ -522,7 +521,7 @@ async fn confirm_and_keep(hold: &mut Hold, liveness: Option<v1::Liveness>) -> Ru
     info!(
         name = hold.held.name,
         ports = ?port_numbers(&hold.held),
-        lease = hold.lease(),
+        lease = hold.lease.id(),
         "the program listens; its allocation is confirmed"
     );
     hold.keep(liveness).await
