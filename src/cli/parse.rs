@@ -4,7 +4,7 @@
 //! An error is the end of a sentence that the caller begins, such as `invalid value '0' for '--port <PORT>':`. So it
 //! starts with "must be", and names the limits: `must be 1 to 65535`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -243,9 +243,7 @@ pub fn label(text: &str) -> Result<(String, String), String> {
 }
 
 /// Collects the values of `--label`, and rejects duplicate keys.
-pub fn labels<T: FromIterator<(String, String)>>(
-    given: Vec<(String, String)>,
-) -> anyhow::Result<T> {
+pub fn labels(given: Vec<(String, String)>) -> anyhow::Result<BTreeMap<String, String>> {
     match given.iter().duplicates_by(|(key, _)| key).next() {
         Some((key, _)) => Err(usage(format!("--label {key} is given twice"))),
         None => Ok(given.into_iter().collect()),
@@ -334,8 +332,6 @@ pub fn linked_gpus(text: &str) -> Result<LinkedGpus, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
 
     #[test]
@@ -348,7 +344,7 @@ mod tests {
     fn duplicate_labels_are_rejected() {
         let label = |text: &str| label(text).unwrap();
         let given = vec![label("zone=a"), label("model=m"), label("zone=b")];
-        let error = labels::<BTreeMap<_, _>>(given).unwrap_err().to_string();
+        let error = labels(given).unwrap_err().to_string();
         assert!(error.contains("--label zone is given twice"), "{error}");
     }
 }

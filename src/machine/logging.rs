@@ -2,11 +2,10 @@
 
 use clap::ValueEnum;
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::format::Writer;
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
-use tracing_subscriber::registry::LookupSpan;
+use tracing::{Event, Level};
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields as _};
+use tracing_subscriber::{EnvFilter, Registry};
 
 use crate::error::usage;
 use crate::terminal::Escaping;
@@ -43,14 +42,10 @@ pub enum LogFormat {
 /// Formats an event as other command wrappers do: `portwarden: warning: text`.
 struct Plain;
 
-impl<S, N> FormatEvent<S, N> for Plain
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
+impl FormatEvent<Registry, DefaultFields> for Plain {
     fn format_event(
         &self,
-        context: &FmtContext<'_, S, N>,
+        context: &FmtContext<'_, Registry, DefaultFields>,
         mut line: Writer<'_>,
         event: &Event<'_>,
     ) -> std::fmt::Result {
