@@ -116,10 +116,8 @@ async fn get(client: &Client, id: u64, format: Format) -> anyhow::Result<()> {
     let answer = client.lease_get(id, None).await?;
     let lease = answer.lease.unwrap_or_default();
     let names = answer.allocations;
-    let object = json!({
-        "id": lease.id, "ttl_ms": lease.ttl_ms, "allocations": lease.allocations,
-        "owner": lease.owner, "names": names,
-    });
+    let mut object = json!(lease);
+    object["names"] = json!(names);
     output::print(format, &object, || {
         let lines = names.iter().map(|name| format!("\n  {name}"));
         table([&lease], format) + &lines.collect::<String>()
@@ -147,14 +145,13 @@ async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyho
     let stop = stop_signals(1)?;
     let within = if args.once { timeout } else { Duration::MAX };
     tokio::select! {
-        ended = kept.try_collect::<()>() => ended?,
+        ended = kept.try_collect::<()>() => ended,
         () = sleep(within) => {
             let text = format!("not renewed within {}", humantime::format_duration(timeout));
-            return Err(timed_out(text));
+            Err(timed_out(text))
         }
-        () = stop => {}
+        () = stop => Ok(()),
     }
-    Ok(())
 }
 
 /// Prints a line for each renewal of a lease. Returns after the first one with `once`, or if the reader has closed

@@ -1,7 +1,7 @@
 //! The clocks of the host.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use portwarden_client::Clock;
 use rustix::time::{ClockId, clock_gettime};
@@ -13,6 +13,5 @@ pub fn boot_clock() -> Clock {
 
 /// The current Unix time in milliseconds. It is displayed, and decides when new certificates and access tokens expire.
 pub fn wall_clock_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    portwarden_proto::ms(since)
+    portwarden_proto::ms(UNIX_EPOCH.elapsed().unwrap_or_default())
 }
