@@ -170,14 +170,13 @@ async fn follow_from_listing(
 }
 
 /// Applies an event to the record of the worker.
+///
+/// The record may have been fetched after this event happened; then the event is older than the record.
 fn apply_event(worker: &mut Option<v1::Worker>, event: v1::WatchEvent) {
     let Some(changed) = event.worker else { return };
     if event.r#type == "worker_removed" {
         *worker = None;
-        return;
-    }
-    // The record may have been fetched after this event happened; then the event is older than the record.
-    if changed.version >= worker.as_ref().map_or(0, |known| known.version) {
+    } else if changed.version >= worker.as_ref().map_or(0, |known| known.version) {
         *worker = Some(changed);
     }
 }

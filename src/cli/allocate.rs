@@ -259,10 +259,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         if args.dry_run { format!("{table}\ndry run: nothing was changed") } else { table }
     };
     match allocations.as_slice() {
-        [only] if !gang => output::print(globals.output, only, table)?,
-        all => output::print(globals.output, &all, table)?,
+        [only] if !gang => output::print(globals.output, only, table),
+        all => output::print(globals.output, &all, table),
     }
-    Ok(())
 }
 
 /// Whether a request that was refused with this error may be granted later.

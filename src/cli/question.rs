@@ -21,8 +21,7 @@ pub fn ask(what: &str, question: &str) -> anyhow::Result<()> {
     stderr.flush()?;
     let mut answer = String::new();
     stdin.read_line(&mut answer)?;
-    match ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str()) {
-        true => Ok(()),
-        false => anyhow::bail!("canceled; nothing was changed"),
-    }
+    let is_yes = ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str());
+    anyhow::ensure!(is_yes, "canceled; nothing was changed");
+    Ok(())
 }

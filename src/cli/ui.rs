@@ -35,10 +35,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
          note: from another computer, first run `ssh -L {port}:127.0.0.1:{port} THIS_HOST`"
     ));
     tokio::select! {
-        served = console.serve() => served?,
-        () = stopped => {}
+        served = console.serve() => Ok(served?),
+        () = stopped => Ok(()),
     }
-    Ok(())
 }
 
 pub async fn bind_console(client: Client, port: Option<u16>) -> anyhow::Result<Console> {

@@ -91,14 +91,8 @@ impl ClientConfig {
         if config.ca.is_none() && (config.cert.is_some() || config.token_file.is_some()) {
             return Err("ca: is required for cert and token_file, because it turns TLS on".into());
         }
-        let files = [
-            &mut config.socket,
-            &mut config.ca,
-            &mut config.cert,
-            &mut config.key,
-            &mut config.token_file,
-        ];
-        for file in files.into_iter().flatten() {
+        let ClientConfig { socket, ca, cert, key, token_file, .. } = &mut config;
+        for file in [socket, ca, cert, key, token_file].into_iter().flatten() {
             *file = std::path::absolute(dir.join(&*file)).map_err(|error| error.to_string())?;
         }
         if let Some(socket) = config.socket.as_deref().filter(|socket| paths::is_forged(socket)) {

@@ -111,10 +111,9 @@ fn seen(sys: &Path, index: u32, node: &Node) -> io::Result<GpuSeen> {
     if is_lost(&device.join("config"))? {
         return Err(io::Error::other("it has fallen off the bus"));
     }
-    let model = text(&device.join("product_name")).ok().filter(|name| !name.is_empty());
-    let model = match model {
-        Some(model) => model,
-        None => format!("AMD GPU {}", text(&device.join("device"))?),
+    let model = match text(&device.join("product_name")) {
+        Ok(name) if !name.is_empty() => name,
+        _ => format!("AMD GPU {}", text(&device.join("device"))?),
     };
     let busy_percent = number(&device.join("gpu_busy_percent")).ok();
     Ok(GpuSeen {
