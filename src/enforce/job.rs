@@ -40,8 +40,6 @@ pub struct Job {
     kill_at: Option<Duration>,
     /// The owner of the allocation, until its grace limits a deadline that follows from `stop_within`.
     pub needs_grace_of: Option<String>,
-    #[serde(skip)]
-    was_killed: bool,
     /// Whether `run` has asked for the check before its release.
     #[serde(skip)]
     pub is_finished: bool,
@@ -67,14 +65,13 @@ impl Job {
         Ok(Job {
             key,
             uid,
-            cgroups: Cgroups { job: cgroup.id, container, has_ended: false },
+            cgroups: Cgroups { job: cgroup.id, container, ..Cgroups::default() },
             dir,
             run_pid: status.ppid,
             run: Some(run),
             stop_within: asked.stop_within.saturating_add(KILL_DELAY),
             kill_at: None,
             needs_grace_of: None,
-            was_killed: false,
             is_finished: false,
         })
     }
@@ -137,7 +134,7 @@ impl Job {
             return Ok(());
         };
         // A process that waits for a device can take minutes to die, and one log line is enough.
-        if !std::mem::replace(&mut self.was_killed, true) {
+        if !std::mem::replace(&mut self.cgroups.was_killed, true) {
             warn!(name = self.key.name, why, "killing the processes of a job");
         }
         cgroup.kill()

@@ -100,6 +100,9 @@ pub struct Cgroups {
     pub job: u64,
     /// `None` if the program starts no container.
     pub container: Option<Vec<u64>>,
+    /// The agent has begun to kill the job. A process that survives this must not keep the job's rights.
+    #[serde(skip)]
+    pub was_killed: bool,
     /// The job was due to be killed, and its cgroup is now empty.
     #[serde(skip)]
     pub has_ended: bool,
@@ -188,7 +191,8 @@ impl Machine {
         cgroups: Option<&Cgroups>,
     ) -> BTreeSet<Rule> {
         let container = cgroups.filter(|it| !it.has_ended).and_then(|it| it.container.as_ref());
-        let of_job = |resource| cgroups.map(|it| Rule::Cgroup(resource, it.job));
+        let job = cgroups.filter(|it| !it.was_killed).map(|it| it.job);
+        let of_job = |resource| job.map(|id| Rule::Cgroup(resource, id));
         let rights = |resource, uid: Option<u32>| {
             let shared = container.into_iter().flatten().map(move |id| Rule::Shared(resource, *id));
             shared.chain(of_job(resource)).chain(uid.map(|uid| Rule::User(resource, uid)))
@@ -293,11 +297,23 @@ mod tests {
         machine.observe(slices(&["A"]));
         let held = v1::Allocation { gpus: vec![v1::Gpu::default()], ..Default::default() };
         for has_ended in [false, true] {
-            let cgroups = Cgroups { job: 7, container: Some(vec![8]), has_ended };
+            let cgroups =
+                Cgroups { job: 7, container: Some(vec![8]), was_killed: false, has_ended };
             let rules = machine.rules_of(&held, Some(1001), Some(&cgroups));
             for right in [Rule::Shared(node(1), 8), Rule::User(node(1), 1001)] {
                 assert_eq!(rules.contains(&right), !has_ended, "{right:?}");
             }
+        }
+    }
+
+    #[test]
+    fn killed_job_loses_its_gpus_before_it_is_empty() {
+        let mut machine = Machine::default();
+        machine.observe(slices(&["A"]));
+        let held = v1::Allocation { gpus: vec![v1::Gpu::default()], ..Default::default() };
+        for was_killed in [false, true] {
+            let cgroups = Cgroups { job: 7, was_killed, ..Cgroups::default() };
+            assert_eq!(machine.rules_of(&held, Some(1001), Some(&cgroups)).is_empty(), was_killed);
         }
     }
 

@@ -15,7 +15,7 @@ use crate::callers::{Caller, JOBS_PER_ACCOUNT_MAX};
 use crate::error::cannot;
 use crate::filters::Filters;
 use crate::job::Job;
-use crate::policy::{AllocationKey, Machine, Observation};
+use crate::policy::{AllocationKey, Cgroups, Machine, Observation};
 use crate::protocol::{CONTAINER_CGROUPS_MAX, Request, VisibleGpus};
 use crate::rule::Rule;
 use crate::store;
@@ -226,17 +226,18 @@ impl State {
     /// Kills the jobs that are due, and forgets those that have ended with their allocations. Calls `on_end` if a job
     /// has just ended while its allocation remains.
     pub fn review_jobs(&mut self, on_end: impl Fn()) -> io::Result<()> {
-        let (mut result, mut ended) = (Ok(()), Vec::new());
+        let (mut result, mut due) = (Ok(()), Vec::new());
         for (key, job) in &mut self.jobs {
             if !job.cgroups.has_ended || !self.grants.contains_key(key) {
                 result = result.and(job.kill_if_due().map_err(cannot("end a job")));
-                ended.extend(job.cgroups.has_ended.then(|| key.clone()));
+                let Cgroups { was_killed, has_ended, .. } = job.cgroups;
+                due.extend((was_killed || has_ended).then(|| (key.clone(), has_ended)));
             }
         }
-        for key in ended {
-            if self.grants.contains_key(&key) {
+        for (key, has_ended) in due {
+            if has_ended && self.grants.contains_key(&key) {
                 on_end();
-            } else if self.is_observed {
+            } else if has_ended && self.is_observed {
                 result = result.and(self.jobs.remove(&key).as_ref().map_or(Ok(()), Job::delete));
             }
             result = result.and(self.update(&key));
