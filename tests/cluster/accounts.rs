@@ -16,6 +16,8 @@ use crate::users::Machine;
 
 /// The memory that a flood may add to `up`.
 const GROWTH_MAX_MB: u64 = 100;
+/// The size of the flood of processes. The agents of all concurrent tests read them too, so only a measurement has many.
+const PROCESSES: u32 = if cfg!(debug_assertions) { 200 } else { 12_000 };
 
 fn peak_resident_mb(process: &Spawned) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();
@@ -35,7 +37,7 @@ impl Machine {
     /// The command that runs a function of `floods.py` as bob.
     fn flood_command(&self, name: &str) -> Command {
         let mut command = self.command("bob", &format!("exec python3 -uc \"$FLOODS\" {name}"));
-        command.env("FLOODS", include_str!("floods.py"));
+        command.env("FLOODS", include_str!("floods.py")).env("PROCESSES", PROCESSES.to_string());
         command
     }
 

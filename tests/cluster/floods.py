@@ -91,10 +91,10 @@ def revocation():
 
 def processes():
     """Each child ends when its parent has ended, which closes the pipe."""
-    reader, writer = os.pipe()
-    for _ in range(12_000):
+    reader, _writer = os.pipe()
+    for _ in range(int(os.environ["PROCESSES"])):
         os.posix_spawnp("cat", ["cat"], {}, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)])
-    print("12000 processes")
+    print("all processes")
     signal.pause()
 
 

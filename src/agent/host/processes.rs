@@ -273,6 +273,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn selection_has_only_the_wanted_processes_and_their_ancestors() {
+        let own = std::process::id();
+        let found = with_ancestors(|pid| *pid == own).unwrap();
+        assert!(found.lives(own) && found.lives(std::os::unix::process::parent_id()));
+        assert!(found.iter().all(|it| it.pid == own || found.is_below(own, it.pid)));
+    }
+
+    #[test]
     fn pids_are_read_if_the_program_name_is_not_utf8() {
         let status = b"Name:\ta\xe6\xa8\nState:\tS\nPPid:\t1\nUid:\t7\t0\nNSpid:\t9\t5\nNSpgid:\t9\t5\nNSsid:\t8\t0\n";
         let process = parse_status(9, status).unwrap();
