@@ -11,7 +11,7 @@ use crate::error::{conflict, not_found};
 
 /// The default time between two reports.
 pub const INTERVAL: Duration = Duration::from_secs(5);
-/// `deploy/systemd/enforce.conf` makes this directory writable.
+/// The cache of DNS results. `deploy/systemd/enforce.conf` makes it writable.
 const HOSTS_DIR: &str = "/var/cache/portwarden/hosts";
 
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -23,7 +23,7 @@ pub struct Enforcement {
 }
 
 impl Enforcement {
-    /// With `--enforce`, this process uses the last addresses of the nodes from now on if DNS fails.
+    /// With `--enforce`, stores the result of each DNS lookup, and uses it when a later lookup fails.
     pub fn remember_hosts(&self) {
         if self.enforce.is_some() {
             hosts::remember_in(HOSTS_DIR.into());

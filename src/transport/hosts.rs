@@ -14,7 +14,7 @@ use portwarden_runtime::{spawn_blocking, write_file};
 /// The directory has a file for each host name, with one address on each line.
 static CACHE_DIR: OnceLock<PathBuf> = OnceLock::new();
 
-/// Turns the fallback on for this process.
+/// Turns the fallback on for this process. It stores the addresses in `dir`.
 pub fn remember_in(dir: PathBuf) {
     CACHE_DIR.get_or_init(|| dir);
 }

@@ -34,6 +34,7 @@ fn lacks_local_port(error: &(dyn Error + 'static)) -> bool {
     kinds.any(|kind| matches!(kind, ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse))
 }
 
+/// Tries the privileged ports for each address of the endpoint. Returns `None` if no attempt succeeds.
 async fn connect(endpoint: &str) -> Option<TcpStream> {
     for address in resolve(endpoint.into()).await.ok()? {
         for port in PRIVILEGED_PORTS {

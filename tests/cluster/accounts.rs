@@ -16,7 +16,8 @@ use crate::users::Machine;
 
 /// The memory that a flood may add to `up`.
 const GROWTH_MAX_MB: u64 = 100;
-/// The size of the flood of processes. The agents of all concurrent tests read them too, so only a measurement has many.
+/// The number of processes in their flood. The agents of concurrent tests read them too, so it is large only in a release
+/// build, which is used for measurements.
 const PROCESSES: u32 = if cfg!(debug_assertions) { 200 } else { 12_000 };
 
 fn peak_resident_mb(process: &Spawned) -> u64 {

@@ -490,6 +490,7 @@ fn expects_reports(worker: &Worker) -> bool {
     worker.has_agent() && !matches!(worker.phase, WorkerPhase::Lost | WorkerPhase::Unverified)
 }
 
+/// Returns a function that builds the command of a timer for quarantined or kept ports.
 fn lift_quarantine(
     worker: &WorkerName,
     ports: Vec<Port>,
