@@ -151,9 +151,7 @@ pub fn follow(
             gpus.insert(free, spec(free, new));
         }
     }
-    let before: BTreeMap<u32, &v1::GpuSpec> = record.iter().map(|gpu| (gpu.index, gpu)).collect();
-    let changed =
-        gpus.len() != record.len() || gpus.iter().any(|(i, gpu)| before.get(i) != Some(&gpu));
+    let changed = gpus.len() != record.len() || gpus.values().any(|gpu| !record.contains(gpu));
     changed.then(|| gpus.into_values().take(GPUS_PER_WORKER_MAX).collect())
 }
 

@@ -43,7 +43,7 @@ impl LocalPorts {
             exposed.join(", "),
             self.first,
             self.last,
-            show_spans(&merged(all)),
+            merged(all).iter().map(show_span).join(","),
         ))
     }
 
@@ -71,12 +71,11 @@ pub fn parse_spans(text: &str) -> Option<Vec<Span>> {
     parts.map(span).collect()
 }
 
-fn show_spans(spans: &[Span]) -> String {
-    let shown = spans.iter().map(|(first, last)| match first == last {
+fn show_span((first, last): &Span) -> String {
+    match first == last {
         true => first.to_string(),
         false => format!("{first}-{last}"),
-    });
-    shown.collect::<Vec<_>>().join(",")
+    }
 }
 
 /// Merges spans that overlap or are adjacent.

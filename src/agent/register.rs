@@ -14,7 +14,7 @@
 //! cluster refuses a new identity, and this agent waits. It does not touch the record of another machine, unless it
 //! was started with `--take-over`.
 
-use portwarden_client::{Client, ClientError, Refused};
+use portwarden_client::{Client, ClientError};
 use portwarden_proto::{Precondition, Reason, v1};
 use tonic::Code;
 use tracing::{info, warn};
@@ -101,10 +101,9 @@ pub async fn attempt(
 /// - The cluster is low on disk space.
 /// - The change needs an operator, such as that of a label which an operator has set.
 fn can_work_without(error: &ClientError) -> bool {
-    let would_lose = |refused: &Refused| refused.is_for(Precondition::WouldLose);
     error.reason() == Some(Reason::LowSpace)
         || error.code() == Some(Code::PermissionDenied)
-        || matches!(error, ClientError::Refused(refused) if would_lose(refused))
+        || matches!(error, ClientError::Refused(why) if why.is_for(Precondition::WouldLose))
 }
 
 /// Returns the identity in the record if another agent took the worker over from `me`, and `None` if the record has

@@ -74,7 +74,6 @@ fn managed_ranges(view: &WorkerView) -> Vec<RangeInclusive<u16>> {
 /// The sockets on one port, taken together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct PortUse {
-    listening: bool,
     /// The processes that have one of its sockets open.
     pids: BTreeSet<u32>,
     /// The processes of each listening socket. With SO_REUSEPORT, several sockets listen on one port.
@@ -115,7 +114,6 @@ fn in_use(seen: &Seen, kernel: &LocalPorts) -> BTreeMap<u16, PortUse> {
         let port = ports.entry(socket.port).or_default();
         let is_ephemeral_udp = socket.udp && kernel.may_assign(socket.port);
         if socket.state == SocketState::Listening && !is_ephemeral_udp {
-            port.listening = true;
             port.listeners.push(pids.clone());
         }
         port.pids.extend(pids);
@@ -147,7 +145,7 @@ pub fn report(
     });
     let port = |(number, port): (&u16, &PortUse)| v1::PortInUse {
         number: (*number).into(),
-        listening: port.listening,
+        listening: !port.listeners.is_empty(),
         pid: port.pids.first().copied().unwrap_or(0),
     };
     let (gpus, gpu_faults) = gpus(view, seen);
@@ -285,18 +283,17 @@ fn foreign_processes(
 /// - a port in use that no allocation holds.
 fn drift(view: &WorkerView, ports: &BTreeMap<u16, PortUse>, seen: &Seen) -> Vec<v1::Drift> {
     let mut drift = Vec::new();
-    let mut held = BTreeSet::new();
+    let mut known = unallocatable_ports(view);
     let listeners = Listeners::of(seen);
     for allocation in view.in_fair_order() {
         for number in port_numbers(allocation) {
-            held.insert(number);
+            known.insert(number);
             let port = ports.get(&number);
             drift.extend(drift_of_held_port(allocation, number, port, seen, &listeners));
         }
     }
-    let unallocatable = unallocatable_ports(view);
     for (number, port) in ports {
-        if !held.contains(number) && !unallocatable.contains(number) {
+        if !known.contains(number) {
             let detail = describe_users(&port.pids);
             drift.push(drift_entry(v1::DriftKind::OpenButUnknown, "", *number, detail));
         }

@@ -112,30 +112,28 @@ impl Globals {
         Ok(config.without_socket().filter(|_| config.is_socket_down()).unwrap_or(config))
     }
 
-    pub fn or(self, config: ClientConfig) -> Globals {
+    pub fn or(mut self, config: ClientConfig) -> Globals {
         let ClientConfig { socket, endpoints, ca, cert, key, token_file, worker: _ } = config;
-        let mut globals = self;
-        let names_node =
-            !globals.endpoints.is_empty() || globals.ca.is_some() || globals.cert.is_some();
+        let names_node = !self.endpoints.is_empty() || self.ca.is_some() || self.cert.is_some();
         if let Some(socket) = socket.filter(|_| !names_node) {
-            globals.endpoints.push(format!("{UNIX_SCHEME}{}", socket.display()));
+            self.endpoints.push(format!("{UNIX_SCHEME}{}", socket.display()));
         }
-        if globals.uses_socket() {
-            return globals;
+        if self.uses_socket() {
+            return self;
         }
-        globals.ca = globals.ca.or(ca);
-        if globals.endpoints.is_empty() {
-            globals.endpoints = endpoints;
+        self.ca = self.ca.or(ca);
+        if self.endpoints.is_empty() {
+            self.endpoints = endpoints;
         }
-        if globals.endpoints.is_empty() {
-            globals.endpoints.push(DEFAULT_ENDPOINT.into());
+        if self.endpoints.is_empty() {
+            self.endpoints.push(DEFAULT_ENDPOINT.into());
         }
         // A flag for a certificate or a token overrides both in the file. Otherwise the token of the file would take
         // precedence over --cert.
-        if globals.cert.is_none() && globals.key.is_none() && globals.token_file.is_none() {
-            (globals.cert, globals.key, globals.token_file) = (cert, key, token_file);
+        if self.cert.is_none() && self.key.is_none() && self.token_file.is_none() {
+            (self.cert, self.key, self.token_file) = (cert, key, token_file);
         }
-        globals
+        self
     }
 
     /// The options of all clients: the timeout, the certificates and the access token.

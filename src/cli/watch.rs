@@ -141,8 +141,7 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         name_prefix: args.prefix.unwrap_or_default(),
         ticks: false,
     });
-    let stop = stop_signals(1)?;
-    let mut stop = std::pin::pin!(stop);
+    let mut stop = std::pin::pin!(stop_signals(1)?);
     let mut started = false;
     loop {
         let update = tokio::select! {

@@ -502,8 +502,7 @@ pub(super) async fn wait_until_empty(
     while !held.allocations().is_empty() {
         let left = held.allocations().len();
         if printed.replace(left) != Some(left) {
-            let names: Vec<_> = held.allocations().keys().cloned().collect();
-            let names = first_names(&names);
+            let names = first_names(&held.allocations().keys().cloned().collect_vec());
             output::note(&format!("allocations left on worker {worker}: {left} ({names})"));
         }
         match timeout_at(deadline, held.next()).await {

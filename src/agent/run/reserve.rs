@@ -150,10 +150,8 @@ impl Reserver<'_> {
             }
             (_, Some(Reason::NameTaken)) => return self.take_over_name(refused).await,
             (ClientError::Refused(why), Some(Reason::Capacity)) => {
-                let facts = why.details.error_info().map(|info| &info.metadata);
-                let holders =
-                    facts.and_then(|facts| facts.get("holders")).map_or("", String::as_str);
-                self.any_holder_may_end(holders).await
+                let holders = why.details.error_info().and_then(|it| it.metadata.get("holders"));
+                self.any_holder_may_end(holders.map_or("", String::as_str)).await
             }
             (ClientError::Refused(why), _) if why.is_for(Precondition::WorkerNotReady) => {
                 waits_for_agent(self.client, self.job).await
