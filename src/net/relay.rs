@@ -37,6 +37,9 @@ const USER_HEADER: &str = "portwarden-user";
 const TUNNEL_WINDOW_BYTES: u32 = 32 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// After an outage, TCP can wait as long again before it retransmits. The connection must be replaced sooner, because a
+/// waiting request keeps its place for only 10 s after the agent is back.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection of any kind: TCP, TLS, a tunnel, or a pipe within this process.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -57,6 +60,7 @@ impl Tunnels {
         let (sender, connection) = client::conn::http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(TUNNEL_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
