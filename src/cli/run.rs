@@ -138,7 +138,7 @@ pub struct Args {
     /// sets the label portwarden/private=true, and keeps other users out only under `up --enforce`
     #[arg(long, help_heading = "Startup")]
     private: bool,
-    /// Number of other ports to try if a port is in use
+    /// Maximum number of ports to replace in one allocation, and so of restarts
     #[arg(
         long,
         value_name = "N",
@@ -399,7 +399,7 @@ pub(super) fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
             return Ok(STOPPED);
         }
         RunError::Call(error) => error.into(),
-        RunError::NoPortLeft(_) => failure(NOTHING_FITS, text),
+        RunError::NoPortLeft { .. } => failure(NOTHING_FITS, text),
         RunError::NotGranted(_) => not_granted(text),
         RunError::Elsewhere(_) | RunError::Gone(_) | RunError::Held(_) => conflict(text),
         RunError::NotListening { .. }

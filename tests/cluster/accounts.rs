@@ -164,6 +164,13 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
 
 #[test]
 #[ignore = "needs root, ip and python3"]
+fn run_finds_the_ports_that_another_user_has_not_bound() {
+    let (machine, up) = Machine::with_gpus("");
+    machine.withstand(&up, "free_ports", "bound");
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
 fn flood_of_processes_leaves_the_machine_to_the_others() {
     let _turn = processor_bound();
     let (machine, up) = Machine::with_gpus("");
@@ -227,6 +234,23 @@ fn preemptible_allocation_without_a_program_ends_after_its_grace_although_it_cha
     machine.cli("alice", "run --port 20000 --wait 2m -- true").ok();
 }
 
+/// The cluster cannot end this attack, because it frees nothing that a live process may use.
+#[test]
+#[ignore = "needs root and ip"]
+fn preemptible_allocation_with_a_live_handle_is_reported_and_an_operator_can_end_it() {
+    let (machine, up) = Machine::with_gpus("");
+    machine.cli("root", "quota set --default --max-grace 1s").ok();
+    let held = machine.cli("bob", "allocate hog --worker w1 --gpus 2 --preemptible -o json").ok();
+    machine.cli("bob", &format!("confirm hog --token {} --pid {}", held["token"], up.pid())).ok();
+    let mut waiting = machine.spawn("alice", "run --gpus 1 -- true");
+    // `status` reports the holder a minute after its grace.
+    wait_within(Duration::from_secs(180), "the report", || {
+        machine.cli("root", "status").stdout().contains("has not ended in time").then_some(())
+    });
+    machine.cli("root", "release hog --force --now").ok();
+    assert_eq!(waiting.ended(), 0);
+}
+
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn worker_restarts_although_a_user_has_bound_all_ephemeral_ports() {
@@ -265,8 +289,8 @@ fn users_of_a_worker_need_no_new_connection_and_keep_their_places_through_an_out
     waiting.wait_for_stderr("is number 1 in the queue");
 
     block("");
-    // This lease expires after that of the request.
-    let lease = node.cli("root", "lease grant --ttl 14s -o json").ok()["id"].clone();
+    // This lease expires after that of the request, and in a pause of 13 s between two retransmissions of TCP.
+    let lease = node.cli("root", "lease grant --ttl 16s -o json").ok()["id"].clone();
     wait_for("the expiry", || {
         (node.cli("root", &format!("lease get {lease}")).code() == 3).then_some(())
     });

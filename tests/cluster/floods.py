@@ -135,6 +135,16 @@ def ephemeral_ports():
         time.sleep(0.01)
 
 
+def free_ports():
+    """Binds more ports than an allocation can replace, and than the agent quarantines at once."""
+    held = [socket.socket() for _ in range(200)]
+    for port, bound in enumerate(held, 20000):
+        with contextlib.suppress(OSError):
+            bound.bind(("", port))
+    print("bound")
+    signal.pause()
+
+
 def storm():
     for number in NUMBERS:
         connect().close()

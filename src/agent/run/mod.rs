@@ -14,8 +14,8 @@
 //! Exceptions:
 //!
 //! - The allocation fails with a transient error: `run` retries ([`reserve`]).
-//! - A port is in use: `run` reports the conflict, and tries the next port. [`supervisor`] has the rule for a program
-//!   that was already started.
+//! - A port is in use: `run` reports the conflict, and tries the next port. After [`Job::retries`] conflicts, it
+//!   continues with a new allocation. [`supervisor`] has the rule for a program that was already started.
 //! - The program is the client of a container engine, such as `docker run`: see [`container`].
 //! - `run` receives SIGTERM: the instance leaves service discovery before the program gets the signal ([`drain`]).
 //! - The allocation is preempted: `run` stops the program. With [`Job::requeue`], it starts again at step 1.
@@ -48,6 +48,7 @@ mod reuse;
 mod supervisor;
 mod waiting;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,6 +75,7 @@ use self::waiting::Pending;
 pub use self::waiting::report_places;
 use super::host::signals::{Received, Sender, Signals, raise_with_default_action};
 use super::host::{Host, TOKEN_VARIABLE, boot_clock};
+use super::warning::RepeatedWarning;
 
 /// Longest wait of `hold` for an enforcing agent.
 const HOLD_RULES_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,8 +90,16 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
     const CTRL_C: Received = Received { signal: Signal::INT, sender: Sender::Terminal };
     const INTERRUPTED: u8 = 128 + Signal::INT.as_raw() as u8;
     let mut signals = Signals::listen()?;
+    let (mut tried_ports, mut ports_in_use) = (BTreeSet::new(), RepeatedWarning::default());
     let ended = loop {
         match run_job(client.clone(), host.clone(), &job, &mut signals).await {
+            // A reported port is the last one to be granted again, so the search ends when a port repeats.
+            Err(RunError::NoPortLeft { error, may_continue: true })
+                if signals.last_termination().is_none()
+                    && error.tried.iter().all(|(port, _)| tried_ports.insert(*port)) =>
+            {
+                ports_in_use.warn(&error.to_string())
+            }
             Err(RunError::Requeue(why)) => {
                 warn!("{why}; the program starts again at its next turn")
             }
@@ -199,6 +209,7 @@ pub async fn run_in(
         {
             Err(RunError::Requeue(why))
         }
+        (Err(RunError::NoPortLeft { .. }), Some(reason)) => Err(reason),
         (ended, _) => ended,
     }
 }

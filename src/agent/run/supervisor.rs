@@ -103,7 +103,11 @@ impl<'a> Supervisor<'a> {
             Ok((_, code)) => Ok(code),
             Err(StartError::Start(error)) => Err(error),
             Err(StartError::Call(error)) => Err(error.into()),
-            Err(StartError::NoPortLeft(error)) => Err(RunError::NoPortLeft(error)),
+            Err(StartError::NoPortLeft(error)) => {
+                let may_continue =
+                    self.restart_reason.is_none() && !error.reclaimed && !hold.held.is_hold();
+                Err(RunError::NoPortLeft { error, may_continue })
+            }
         }
     }
 
