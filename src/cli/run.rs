@@ -138,7 +138,7 @@ pub struct Args {
     /// sets the label portwarden/private=true, and keeps other users out only under `up --enforce`
     #[arg(long, help_heading = "Startup")]
     private: bool,
-    /// Maximum number of ports to replace in one allocation, and so of restarts
+    /// Maximum number of port conflicts for one allocation; each can restart the program
     #[arg(
         long,
         value_name = "N",

@@ -37,8 +37,8 @@ const USER_HEADER: &str = "portwarden-user";
 const TUNNEL_WINDOW_BYTES: u32 = 32 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// After an outage, TCP can wait as long again before it retransmits. The connection must be replaced sooner, because a
-/// waiting request keeps its place for only 10 s after the agent is back.
+/// The connection is replaced if a ping has no response within this time. TCP's exponential backoff would delay it for
+/// too long after an outage: a waiting request keeps its place for only 10 s after the agent has reconnected.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection of any kind: TCP, TLS, a tunnel, or a pipe within this process.

@@ -289,7 +289,7 @@ fn users_of_a_worker_need_no_new_connection_and_keep_their_places_through_an_out
     waiting.wait_for_stderr("is number 1 in the queue");
 
     block("");
-    // This lease expires after that of the request, and in a pause of 13 s between two retransmissions of TCP.
+    // This lease expires after that of the request. The outage then ends during a backoff of TCP, which lasts 13 s.
     let lease = node.cli("root", "lease grant --ttl 16s -o json").ok()["id"].clone();
     wait_for("the expiry", || {
         (node.cli("root", &format!("lease get {lease}")).code() == 3).then_some(())

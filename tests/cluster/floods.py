@@ -136,7 +136,7 @@ def ephemeral_ports():
 
 
 def free_ports():
-    """Binds more ports than an allocation can replace, and than the agent quarantines at once."""
+    """Binds 200 ports. An allocation can replace 32, and one sample quarantines 64."""
     held = [socket.socket() for _ in range(200)]
     for port, bound in enumerate(held, 20000):
         with contextlib.suppress(OSError):

@@ -93,7 +93,7 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
     let (mut tried_ports, mut ports_in_use) = (BTreeSet::new(), RepeatedWarning::default());
     let ended = loop {
         match run_job(client.clone(), host.clone(), &job, &mut signals).await {
-            // A reported port is the last one to be granted again, so the search ends when a port repeats.
+            // The cluster grants a reported port only after the other free ones. So the search ends when a port repeats.
             Err(RunError::NoPortLeft { error, may_continue: true })
                 if signals.last_termination().is_none()
                     && error.tried.iter().all(|(port, _)| tried_ports.insert(*port)) =>
@@ -209,6 +209,7 @@ pub async fn run_in(
         {
             Err(RunError::Requeue(why))
         }
+        // A stop mark ends the search for a free port.
         (Err(RunError::NoPortLeft { .. }), Some(reason)) => Err(reason),
         (ended, _) => ended,
     }
