@@ -2060,7 +2060,7 @@ components:
           maximum: 4294967295
           minimum: 0
           type: integer
-          description: How many times ReportConflict has replaced ports.
+          description: How many ports ReportConflict has replaced. A block of contiguous ports counts as one.
         reason:
           type: string
           description: 'While LINGERING: why, for example "lease 7 expired" or "not confirmed within 10m".'
@@ -4576,6 +4576,17 @@ components:
           description: |-
             The holder prefers another port but can use this one, for example while old connections on it are in TIME_WAIT. If
             there is no replacement, the call changes nothing and responds with `kept`. Ignored below feature level 5.
+        alsoInUse:
+          items:
+            format: int64
+            maximum: 4294967295
+            minimum: 0
+            type: integer
+          type: array
+          description: |-
+            Further ports of the worker that are in use, at most 65 535. The replacement avoids them, and those of the allocation
+            are replaced too. If that is impossible, the list has no effect. Listed ports are not quarantined, but granted last.
+            A busy or nearly full node refuses such a report like an allocation. Ignored below feature level 6.
     ReportConflictResponse:
       type: object
       required:

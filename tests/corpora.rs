@@ -177,7 +177,7 @@ mod seeds {
             token: 2,
             version: 0,
             port: 40_000,
-            or_keep: false,
+            ..Default::default()
         };
         let release = v1::ReleaseRequest {
             name: name(),

@@ -138,7 +138,7 @@ pub struct Args {
     /// sets the label portwarden/private=true, and keeps other users out only under `up --enforce`
     #[arg(long, help_heading = "Startup")]
     private: bool,
-    /// Maximum number of port conflicts for one allocation; each can restart the program
+    /// Number of other ports to try if a port is in use
     #[arg(
         long,
         value_name = "N",
@@ -399,7 +399,7 @@ pub(super) fn to_exit_code(error: RunError) -> anyhow::Result<u8> {
             return Ok(STOPPED);
         }
         RunError::Call(error) => error.into(),
-        RunError::NoPortLeft { .. } => failure(NOTHING_FITS, text),
+        RunError::NoPortLeft(_) => failure(NOTHING_FITS, text),
         RunError::NotGranted(_) => not_granted(text),
         RunError::Elsewhere(_) | RunError::Gone(_) | RunError::Held(_) => conflict(text),
         RunError::NotListening { .. }

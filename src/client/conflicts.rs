@@ -84,8 +84,22 @@ impl Client {
     /// true. The allocation may have one port more replaced than the last one passed to `start`.
     pub async fn start_on<T, E>(
         &self,
+        held: v1::Allocation,
+        retries: u32,
+        start: impl AsyncFnMut(&v1::Allocation) -> Result<StartAttempt<T>, E>,
+    ) -> Result<(v1::Allocation, T), StartError<E>> {
+        self.start_avoiding(held, retries, || std::future::ready(Vec::new()), start).await
+    }
+
+    /// Like [`Client::start_on`], for a caller that can list the ports which are in use on the worker.
+    ///
+    /// A second conflict suggests that there are many. So that report and all later ones contain the result of
+    /// `ports_in_use`, and the cluster skips these ports. This needs feature level 6.
+    pub async fn start_avoiding<T, E, F: Future<Output = Vec<u32>>>(
+        &self,
         mut held: v1::Allocation,
         retries: u32,
+        ports_in_use: impl Fn() -> F,
         mut start: impl AsyncFnMut(&v1::Allocation) -> Result<StartAttempt<T>, E>,
     ) -> Result<(v1::Allocation, T), StartError<E>> {
         let mut tried = Vec::new();
@@ -95,10 +109,12 @@ impl Client {
                 StartAttempt::InUse { port, why } => (port, why, false),
                 StartAttempt::PrefersOther { port, why } => (port, why, true),
             };
+            let also_in_use = if tried.is_empty() { Vec::new() } else { ports_in_use().await };
             tried.push((port, why));
             // Also report the last port, so that no other instance gets it.
             let (name, token, version) = (held.name.clone(), held.token, held.version);
-            let request = v1::ReportConflictRequest { name, token, version, port, or_keep };
+            let request =
+                v1::ReportConflictRequest { name, token, version, port, or_keep, also_in_use };
             let answer = self.call(methods::REPORT_CONFLICT, request).await?;
             let reclaimed = answer.reclaimed;
             let reason = match reclaimed {

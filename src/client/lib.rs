@@ -581,8 +581,13 @@ impl Client {
         version: u64,
         port: u32,
     ) -> Result<v1::ReportConflictResponse> {
-        let request =
-            v1::ReportConflictRequest { name: name.into(), token, version, port, or_keep: false };
+        let request = v1::ReportConflictRequest {
+            name: name.into(),
+            token,
+            version,
+            port,
+            ..Default::default()
+        };
         self.call_command(methods::REPORT_CONFLICT, Command::ReportConflict(request)).await
     }
 

@@ -687,6 +687,23 @@ async fn start_replaces_ports_in_use() {
 }
 
 #[tokio::test]
+async fn start_skips_the_listed_ports_after_the_second_conflict() {
+    let (_, address) = node().await;
+    let client = patient(&address);
+    let held = client.get("a", None).await.unwrap().allocation.unwrap();
+    let in_use = 40000..40008;
+    let start = async |held: &v1::Allocation| match held.ports[0].number {
+        port if in_use.contains(&port) => {
+            Ok::<_, ()>(StartAttempt::InUse { port, why: String::new() })
+        }
+        port => Ok(StartAttempt::Started(port)),
+    };
+    let list = || async { in_use.clone().collect() };
+    let (held, started) = client.start_avoiding(held, 2, list, start).await.unwrap();
+    assert_eq!((started, held.swaps), (40008, 2));
+}
+
+#[tokio::test]
 async fn start_keeps_a_tolerable_port_if_there_is_no_other() {
     let (_, address) = node().await;
     let client = patient(&address);

@@ -14,10 +14,12 @@ use super::allocation::Liveness;
 use super::certificates::CertificateRecord;
 use super::claim::{Claim, ClaimList};
 use super::levels::{
-    LEVEL_FOREIGN_USE, LEVEL_OPTIONAL_REPLACEMENT, LEVEL_SEEN_OPEN, LEVEL_STATED_END, LEVEL_TIME,
+    LEVEL_ALSO_IN_USE, LEVEL_FOREIGN_USE, LEVEL_OPTIONAL_REPLACEMENT, LEVEL_SEEN_OPEN,
+    LEVEL_STATED_END, LEVEL_TIME,
 };
 use super::limits::{
-    GPUS_PER_WORKER_MAX, IDLE_ALLOCATIONS_MAX, NAME_MAX_BYTES, REASON_MAX_BYTES, TIME_MAX_MS,
+    ALSO_IN_USE_MAX, GPUS_PER_WORKER_MAX, IDLE_ALLOCATIONS_MAX, NAME_MAX_BYTES, REASON_MAX_BYTES,
+    TIME_MAX_MS,
 };
 use super::name::{
     InstanceName, Invalid, Leader, LeaseId, Millis, Port, Revision, Token, Uid, WorkerName,
@@ -132,6 +134,8 @@ pub enum Command {
         port: Port,
         /// If there is no other port, the allocation keeps this one instead of ending.
         or_keep: bool,
+        /// Further ports of the worker that are in use. The allocation avoids them if it can.
+        also_in_use: Vec<Port>,
     },
     /// Takes an allocation back from its holder. The leader proposes this after a missed deadline or on
     /// evidence from an agent. It is refused if the allocation has changed since the leader decided.
@@ -420,6 +424,11 @@ impl Command {
             Command::SetLoopbackPorts { name, ports, .. } => {
                 (5, Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, None, Instance(name, None))
             }
+            // The caller chooses how much work such a report is, so it counts like an allocation.
+            Command::ReportConflict { name, also_in_use, .. } if !also_in_use.is_empty() => {
+                let items = also_in_use.len() / NUMBERS_PER_ITEM;
+                (LEVEL_ALSO_IN_USE, Normal, Grows, items, None, Instance(name, None))
+            }
             Command::ReportConflict { name, or_keep, .. } => {
                 let level = if *or_keep { LEVEL_OPTIONAL_REPLACEMENT } else { 2 };
                 (level, Urgent, Steady, 0, None, Instance(name, None))
@@ -517,6 +526,9 @@ impl Command {
             Command::LiftQuarantine { ports, .. } | Command::SetLoopbackPorts { ports, .. } => {
                 check_port_count(ports)
             }
+            Command::ReportConflict { also_in_use, .. } => {
+                check_count("also_in_use", also_in_use.len(), ALSO_IN_USE_MAX)
+            }
             Command::QuarantineGpus { gpus, .. } => check_suspect_gpus(gpus),
             Command::LiftGpuQuarantine { gpus, .. } => check_gpu_indexes(gpus.iter().copied()),
             Command::MarkForeignUse { gpus, .. } => {
@@ -546,7 +558,6 @@ impl Command {
             | Command::Confirm { .. }
             | Command::Attach { .. }
             | Command::Release { .. }
-            | Command::ReportConflict { .. }
             | Command::Reclaim { .. }
             | Command::RevokeLease { .. }
             | Command::ExpireLease { .. }
@@ -579,8 +590,9 @@ impl Command {
                     };
                 }
             }
-            Command::ReportConflict { or_keep, .. } if level < LEVEL_OPTIONAL_REPLACEMENT => {
-                *or_keep = false;
+            Command::ReportConflict { or_keep, also_in_use, .. } if level < LEVEL_ALSO_IN_USE => {
+                *or_keep &= level >= LEVEL_OPTIONAL_REPLACEMENT;
+                also_in_use.clear();
             }
             _ => {}
         }
@@ -626,8 +638,8 @@ impl Command {
             Command::SetLoopbackPorts { name, token, ports } => {
                 change.set_loopback_ports(name, *token, ports)
             }
-            Command::ReportConflict { name, token, version, port, or_keep } => {
-                change.report_conflict(name, *token, *version, *port, *or_keep)
+            Command::ReportConflict { name, token, version, port, or_keep, also_in_use } => {
+                change.report_conflict(name, *token, *version, *port, *or_keep, also_in_use)
             }
             Command::MarkSeenOpen { name, token, version, under: _ } => {
                 change.mark_seen_open(name, *token, *version)

@@ -374,7 +374,9 @@ fn matches_claim(held: &Allocation) -> bool {
             .zip(shares)
             .all(|(gpu, (index, share))| gpu.index == *index && has_share(gpu, share)),
     };
-    ports.is_empty() && gpus_are_as_requested && held.swaps <= SWAPS_MAX
+    // The last report before the limit may have replaced all ports.
+    let swaps_max = SWAPS_MAX - 1 + held.ports.len() as u32;
+    ports.is_empty() && gpus_are_as_requested && held.swaps <= swaps_max
 }
 
 /// Builds all indexes again and compares them with those of the state, after the index of free capacity is up

@@ -3,7 +3,7 @@
 //! A rule that a later level changes gets a constant here, and a branch on it.
 
 /// The highest feature level that this build supports, and the level of a new table.
-pub const FEATURE_LEVEL: u32 = 5;
+pub const FEATURE_LEVEL: u32 = 6;
 /// The lowest feature level whose rules this build has, which is that of version 0.2.0. A node refuses a snapshot of a
 /// lower level, and a log that begins at one.
 pub const FEATURE_LEVEL_MIN: u32 = 4;
@@ -27,3 +27,5 @@ pub const LEVEL_TIME: u32 = 5;
 /// From this level on, a Unix account can fill only a part of the table, and quotas also bind all reservations and
 /// adoptions (decision 32).
 pub const LEVEL_ACCOUNTS: u32 = 5;
+/// From this level on, a conflict report can list further ports that are in use.
+pub const LEVEL_ALSO_IN_USE: u32 = 6;

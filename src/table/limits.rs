@@ -66,6 +66,8 @@ pub const GPU_OVERCOMMIT_MAX_PERCENT: u32 = 1000;
 pub const MEMORY_MAX_BYTES: usize = 1 << 50;
 /// Most ports in one `Quarantine` or `LiftQuarantine` command.
 pub const QUARANTINE_PORTS_MAX: usize = 1024;
+/// Most further ports in one `ReportConflict` command.
+pub const ALSO_IN_USE_MAX: usize = 65_535;
 /// Most workers in the cluster.
 pub const WORKERS_MAX: usize = 200_000;
 /// Most allocations in the cluster.

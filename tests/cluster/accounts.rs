@@ -59,9 +59,9 @@ impl Machine {
             self.cli(user, line).ok();
             began.elapsed()
         };
+        let run = timed("alice", "run --ports 1 -- true");
         let mut program = self.run("alice", name);
-        let durations =
-            [timed("alice", "run --ports 1 -- true"), timed("root", &format!("stop {name}"))];
+        let durations = [run, timed("root", &format!("stop {name}"))];
         assert_eq!(program.ended(), 128 + 15);
         assert_eq!(self.cli("root", "worker get w1 -o json").ok()["phase"], "READY");
         durations
@@ -156,6 +156,7 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
         ("reflection", "calls"),
         ("pipelined_metrics", "metrics"),
         ("grants", "released"),
+        ("reports", "reported"),
     ] {
         let (machine, up) = Machine::with_gpus("");
         machine.withstand(&up, name, effect);
@@ -164,9 +165,38 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
 
 #[test]
 #[ignore = "needs root, ip and python3"]
-fn run_finds_the_ports_that_another_user_has_not_bound() {
-    let (machine, up) = Machine::with_gpus("");
-    machine.withstand(&up, "free_ports", "bound");
+fn run_finds_the_ports_that_another_user_has_left() {
+    for name in ["bound_ports", "closed_connections"] {
+        let (machine, up) = Machine::with_gpus("");
+        machine.withstand(&up, name, "ports");
+    }
+}
+
+/// Each command has a new machine, because its report makes later grants avoid the bound ports.
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn every_way_to_start_a_program_skips_the_ports_that_another_user_has_bound() {
+    for line in [
+        "run --ports 64 -- true",
+        "run --contiguous 8 -- true",
+        "hold --name h --ports 2 && portwarden run h --ports 2 -- true",
+        "submit j --ports 2 -- true && portwarden logs j --follow",
+    ] {
+        let (machine, _up) = Machine::with_gpus("");
+        let _flood = machine.flood("bound_ports", "ports");
+        machine.cli("alice", line).ok();
+    }
+}
+
+/// Only `--enforce` can prevent this attack.
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn run_fails_without_a_leftover_while_another_user_has_bound_all_ports() {
+    let (machine, _up) = Machine::with_gpus("");
+    let _flood = machine.flood("all_ports", "ports");
+    machine.cli("alice", "run a --ports 1 -- true").refused(5, "no port was free in 10 retries");
+    assert_eq!(machine.cli("alice", "list -o json").ok(), serde_json::json!([]));
+    machine.cli("alice", "run --gpus 1 -- true").ok();
 }
 
 #[test]

@@ -19,6 +19,7 @@ import threading
 import time
 
 SOCKET = "/run/portwarden/portwarden.sock"
+PORTS = range(20000, 24000)
 NUMBERS = itertools.count()
 LABELS = {f"k{i:062}": "v" * 128 for i in range(32)}
 
@@ -135,14 +136,45 @@ def ephemeral_ports():
         time.sleep(0.01)
 
 
-def free_ports():
-    """Binds 200 ports. An allocation can replace 32, and one sample quarantines 64."""
-    held = [socket.socket() for _ in range(200)]
-    for port, bound in enumerate(held, 20000):
+def bound_ports(left=100):
+    """Binds all ports of the range, except for the last ones."""
+    held = [socket.socket() for _ in PORTS[left:]]
+    for port, bound in zip(PORTS, held, strict=False):
         with contextlib.suppress(OSError):
             bound.bind(("", port))
-    print("bound")
+    print("ports")
     signal.pause()
+
+
+def all_ports():
+    bound_ports(left=0)
+
+
+def closed_connections():
+    """Leaves connections in TIME_WAIT. Without SO_REUSEADDR, no server can bind their ports."""
+    for port in PORTS[:-100]:
+        with contextlib.suppress(OSError), socket.socket() as server:
+            server.bind(("", port))
+            server.listen()
+            with socket.create_connection(("127.0.0.1", port)):
+                server.accept()[0].close()
+    print("ports")
+    signal.pause()
+
+
+def reports():
+    """Reports conflicts with the longest list. Its port has no replacement, so it stays."""
+    held = Api().allocate(1, ports=[{"specific": PORTS[-1]}])["allocations"][0]
+    report = {"name": held["name"], "token": held["token"], "port": PORTS[-1], "orKeep": True}
+    listed = list(range(1, 65536))
+
+    def step(api):
+        response = api.call("Allocator/ReportConflict", **report, alsoInUse=listed)
+        if response.get("kept"):
+            print("reported")
+        return response
+
+    repeat(8, step)
 
 
 def storm():

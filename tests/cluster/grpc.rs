@@ -120,7 +120,7 @@ fn every_node_serves_every_method() {
                 token,
                 version: bound.version,
                 port,
-                or_keep: false,
+                ..Default::default()
             };
             let swapped =
                 client.allocator.report_conflict(report.clone()).await.unwrap().into_inner();

@@ -113,7 +113,7 @@ fn run_lists_all_ports_that_it_tried() {
     }
     assert!(error.contains(&format!("by process {me} ")), "{error}");
     assert_nothing_left(&cluster);
-    // With one retry it needs several allocations, gives up when a port repeats, and releases all of them.
+    // With a limit of one retry it gives up earlier, and releases its allocation too.
     cluster.cli(&["worker", "lift", "w", "--port", &format!("{first}-{}", first + 2)]).ok();
     let mut run = run_server(&cluster, "a", &["--ports", "1", "--retries", "1"]);
     assert_eq!(run.ended(), 5);

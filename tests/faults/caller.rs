@@ -342,7 +342,7 @@ impl LibraryCaller {
                 _ => unreachable!("the library workload releases by token"),
             },
             Request::ReportConflict(m) => {
-                let v1::ReportConflictRequest { name, token, version, port, or_keep: _ } = m;
+                let v1::ReportConflictRequest { name, token, version, port, .. } = m;
                 Response::ReportConflict(client.report_conflict(&name, token, version, port).await?)
             }
             Request::Get(m) => Response::Get(client.get(&m.name, m.read).await?),

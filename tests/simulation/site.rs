@@ -567,7 +567,8 @@ impl Supervisor {
                 return Some((held, self.kernel.start(ports, of, None)));
             };
             let (name, token, version) = (held.name.clone(), held.token, held.version);
-            let report = v1::ReportConflictRequest { name, token, version, port, or_keep: false };
+            let report =
+                v1::ReportConflictRequest { name, token, version, port, ..Default::default() };
             match self.call_until_answered(Request::ReportConflict(report), 4).await {
                 Some(Ok(Response::ReportConflict(r))) if !r.reclaimed => held = r.allocation?,
                 _ => break,

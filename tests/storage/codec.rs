@@ -77,6 +77,10 @@ fn later_commands() -> Vec<(Command, &'static str)> {
         (new_terms, "450501fd0068e5cf8b01000001260161070109010100"),
         (notice, "450501fd0068e5cf8b0100000127016107016e010200"),
         (stop_idle, "450501fd0068e5cf8b0100000128016101016207010200"),
+        (
+            make::report_many("a", Token(7), 8, 9, false, &[10]),
+            "450601fd0068e5cf8b0100000109016107080900010a00",
+        ),
     ]
 }
 

@@ -111,7 +111,14 @@ fn attach(name: &str, token: u64, lease: Option<u64>) -> Command {
 
 fn report(name: &str, token: u64, number: u64) -> Command {
     let (name, token, version) = (instance(name), Token(token), Revision(0));
-    Command::ReportConflict { name, token, version, port: port(number), or_keep: false }
+    Command::ReportConflict {
+        name,
+        token,
+        version,
+        port: port(number),
+        or_keep: false,
+        also_in_use: Vec::new(),
+    }
 }
 
 fn reclaim(name: &str, token: u64, version: u64, ground: ReclaimReason) -> Command {

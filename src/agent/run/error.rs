@@ -10,10 +10,8 @@ use rustix::process::Signal;
 pub enum RunError {
     #[error(transparent)]
     Call(#[from] ClientError),
-    /// `may_continue` is true if a new allocation can help: the range has further ports, the program has never started,
-    /// and it does not run in a hold.
-    #[error("{error}")]
-    NoPortLeft { error: Box<NoPortLeft>, may_continue: bool },
+    #[error(transparent)]
+    NoPortLeft(Box<NoPortLeft>),
     /// The allocation is on a worker other than this host.
     #[error("{0}")]
     Elsewhere(String),

@@ -28,7 +28,7 @@ pub struct Job {
     pub terms: v1::AllocateRequest,
     /// Whether the program starts again after a preemption.
     pub requeue: bool,
-    /// How many ports one allocation may replace after conflicts. This also limits the restarts of the program.
+    /// How many port conflicts to report before giving up. After each one, the cluster grants another port.
     pub retries: u32,
     pub lease_ttl: Duration,
     /// `None`: [`OnLeaseLost::Keep`] if the worker has an agent, else [`OnLeaseLost::Stop`].

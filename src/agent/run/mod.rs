@@ -14,8 +14,8 @@
 //! Exceptions:
 //!
 //! - The allocation fails with a transient error: `run` retries ([`reserve`]).
-//! - A port is in use: `run` reports the conflict, and tries the next port. After [`Job::retries`] conflicts, it
-//!   continues with a new allocation. [`supervisor`] has the rule for a program that was already started.
+//! - A port is in use: `run` reports the conflict, and tries the next port. From the second conflict on, it reports all
+//!   ports in use ([`ports::all_in_use`]). [`supervisor`] has the rule for a program that was already started.
 //! - The program is the client of a container engine, such as `docker run`: see [`container`].
 //! - `run` receives SIGTERM: the instance leaves service discovery before the program gets the signal ([`drain`]).
 //! - The allocation is preempted: `run` stops the program. With [`Job::requeue`], it starts again at step 1.
@@ -48,7 +48,6 @@ mod reuse;
 mod supervisor;
 mod waiting;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,7 +74,6 @@ use self::waiting::Pending;
 pub use self::waiting::report_places;
 use super::host::signals::{Received, Sender, Signals, raise_with_default_action};
 use super::host::{Host, TOKEN_VARIABLE, boot_clock};
-use super::warning::RepeatedWarning;
 
 /// Longest wait of `hold` for an enforcing agent.
 const HOLD_RULES_TIMEOUT: Duration = Duration::from_secs(10);
@@ -90,16 +88,8 @@ pub async fn run(client: Client, host: Arc<dyn Host>, job: Job) -> Result<u8, Ru
     const CTRL_C: Received = Received { signal: Signal::INT, sender: Sender::Terminal };
     const INTERRUPTED: u8 = 128 + Signal::INT.as_raw() as u8;
     let mut signals = Signals::listen()?;
-    let (mut tried_ports, mut ports_in_use) = (BTreeSet::new(), RepeatedWarning::default());
     let ended = loop {
         match run_job(client.clone(), host.clone(), &job, &mut signals).await {
-            // The cluster grants a reported port only after the other free ones. So the search ends when a port repeats.
-            Err(RunError::NoPortLeft { error, may_continue: true })
-                if signals.last_termination().is_none()
-                    && error.tried.iter().all(|(port, _)| tried_ports.insert(*port)) =>
-            {
-                ports_in_use.warn(&error.to_string())
-            }
             Err(RunError::Requeue(why)) => {
                 warn!("{why}; the program starts again at its next turn")
             }
@@ -209,8 +199,6 @@ pub async fn run_in(
         {
             Err(RunError::Requeue(why))
         }
-        // A stop mark ends the search for a free port.
-        (Err(RunError::NoPortLeft { .. }), Some(reason)) => Err(reason),
         (ended, _) => ended,
     }
 }

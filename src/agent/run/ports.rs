@@ -7,7 +7,7 @@
 //! 2. Else, if a server with SO_REUSEADDR can bind the port, the program starts at once.
 //! 3. Else no server can bind the port, and `run` waits (field failure vllm-9737).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use portwarden_client::Client;
@@ -18,7 +18,7 @@ use tracing::warn;
 
 use super::{Job, RunError};
 use crate::host::probe::{Probe, probe_each};
-use crate::host::sockets::loopback_clients;
+use crate::host::sockets::{loopback_clients, sockets};
 use crate::warning::RepeatedWarning;
 
 /// Pause between two probes of a port with closing connections. The kernel has no notification for their end.
@@ -72,15 +72,42 @@ pub fn probe_ports(ports: &[u16]) -> Probed {
     probed
 }
 
-/// Finds a port to which another user has begun to connect. An enforced machine checks only the call of `connect`, so a
-/// socket from before the grant would reach a private server.
+/// Lists the loopback ports to which other users have begun to connect, each with the user. An enforced machine checks
+/// only the call of `connect`, so a socket from before the grant would reach a private server.
+fn early_clients() -> std::io::Result<impl Iterator<Item = (u16, u32)>> {
+    let allowed = [0, rustix::process::geteuid().as_raw()];
+    Ok(loopback_clients()?.into_iter().filter(move |(_, uid)| !allowed.contains(uid)))
+}
+
+/// Finds a port of the allocation that has one of the [`early_clients`].
 pub fn find_early_client(held: &v1::Allocation) -> std::io::Result<Option<Conflict>> {
-    let (ports, allowed) = (port_numbers(held), [0, rustix::process::geteuid().as_raw()]);
-    let is_foreign = |(port, uid): &(u16, u32)| ports.contains(port) && !allowed.contains(uid);
-    Ok(loopback_clients()?.into_iter().find(is_foreign).map(|(port, uid)| {
+    let ports = port_numbers(held);
+    Ok(early_clients()?.find(|(port, _)| ports.contains(port)).map(|(port, uid)| {
         let why = format!("user {uid} has connected to it before it became private");
         Conflict { port, why, is_tolerable: false }
     }))
+}
+
+/// Lists the ports in the ranges of an allocation that have a socket, or an early client if it is private.
+///
+/// The list comes from the kernel, because a probe would bind ports that other programs are about to use. It is only a hint,
+/// so it is empty after an error: each granted port is still probed.
+pub async fn all_in_use(client: &Client, held: &v1::Allocation) -> Vec<u32> {
+    let list = async {
+        let worker = client.worker_get(&held.worker, None).await?.worker.unwrap_or_default();
+        let mut ranges = worker.spec.unwrap_or_default().ranges;
+        ranges.retain(|range| held.ports.iter().any(|port| port.range == range.name));
+        let ranges: Vec<_> = ranges.iter().map(|it| it.first as u16..=it.last as u16).collect();
+        let mut ports: BTreeSet<u16> = sockets(&ranges)?.iter().map(|socket| socket.port).collect();
+        if held.is_private() {
+            ports.extend(early_clients()?.map(|(port, _)| port));
+            ports.retain(|port| ranges.iter().any(|range| range.contains(port)));
+        }
+        Ok::<_, RunError>(ports.into_iter().map(u32::from).collect())
+    };
+    list.await
+        .inspect_err(|error| warn!("cannot list the ports in use: {error}"))
+        .unwrap_or_default()
 }
 
 /// Waits until the program can start on its ports, or until one of them must be replaced ([`Probed::in_use`]).

@@ -84,30 +84,28 @@ impl<'a> Supervisor<'a> {
     /// set.
     pub async fn supervise(&mut self, hold: &mut Hold) -> Result<u8, RunError> {
         let (client, held) = (hold.client.clone(), hold.held.clone());
-        let ended = client.start_on(held, self.job.retries, async |held| {
-            hold.held = held.clone();
-            let Conflict { port, why, is_tolerable } = match self.attempt(hold).await? {
-                Ok(code) => return Ok(StartAttempt::Started(code)),
-                Err(conflict) => conflict,
-            };
-            info!(port, why, "port is in use; trying the next one");
-            self.replaced.push(port);
-            if is_tolerable {
-                // If the port stays, so does the cluster's deadline for the confirmation.
-                return Ok(StartAttempt::PrefersOther { port: port.into(), why });
-            }
-            hold.restart_confirm_time();
-            Ok(StartAttempt::InUse { port: port.into(), why })
-        });
+        let ports_in_use = || ports::all_in_use(&client, &held);
+        let ended =
+            client.start_avoiding(held.clone(), self.job.retries, ports_in_use, async |held| {
+                hold.held = held.clone();
+                let Conflict { port, why, is_tolerable } = match self.attempt(hold).await? {
+                    Ok(code) => return Ok(StartAttempt::Started(code)),
+                    Err(conflict) => conflict,
+                };
+                info!(port, why, "port is in use; trying the next one");
+                self.replaced.push(port);
+                if is_tolerable {
+                    // If the port stays, so does the cluster's deadline for the confirmation.
+                    return Ok(StartAttempt::PrefersOther { port: port.into(), why });
+                }
+                hold.restart_confirm_time();
+                Ok(StartAttempt::InUse { port: port.into(), why })
+            });
         match ended.await {
             Ok((_, code)) => Ok(code),
             Err(StartError::Start(error)) => Err(error),
             Err(StartError::Call(error)) => Err(error.into()),
-            Err(StartError::NoPortLeft(error)) => {
-                let may_continue =
-                    self.restart_reason.is_none() && !error.reclaimed && !hold.held.is_hold();
-                Err(RunError::NoPortLeft { error, may_continue })
-            }
+            Err(StartError::NoPortLeft(error)) => Err(RunError::NoPortLeft(error)),
         }
     }
 

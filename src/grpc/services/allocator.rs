@@ -339,6 +339,7 @@ impl Write for ReportConflict {
             version: Revision(request.version),
             port: convert::port("port", request.port)?,
             or_keep: request.or_keep,
+            also_in_use: convert::ports("also_in_use", &request.also_in_use)?,
         })
     }
 

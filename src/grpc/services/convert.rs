@@ -65,7 +65,10 @@ pub fn port(field: &str, number: u32) -> Result<Port, Status> {
 }
 
 pub fn ports(field: &str, numbers: &[u32]) -> Result<Vec<Port>, Status> {
-    numbers.iter().enumerate().map(|(i, n)| port(&format!("{field}[{i}]"), *n)).collect()
+    // A list can be long, so the name of an item is formatted only for an error.
+    let item =
+        |(i, &number)| port(field, number).or_else(|_| port(&format!("{field}[{i}]"), number));
+    numbers.iter().enumerate().map(item).collect()
 }
 
 pub fn selector(text: &str) -> Result<Selector, Status> {

@@ -14,14 +14,14 @@
 //! Until then, nodes of the last release read everything that upgraded nodes write, and each node can be downgraded.
 //! Afterwards, an older program reports an unsupported version or level, and not corruption.
 //!
-//! The bytes of a released version never change; `tests/storage/fixtures` has examples. Feature level 5 can add:
+//! The bytes of a released version never change; `tests/storage/fixtures` has examples. Feature level 6 can add:
 //!
-//! - **A field** to any mirror struct or variant, as one line: `priority: Since<5, u32>`. Older versions have no bytes
-//!   for it. The default of its type must mean "as before level 5", because any other content makes the value one of
-//!   version 5.
+//! - **A field** to any mirror struct or variant, as one line: `priority: Since<6, u32>`. Older versions have no bytes
+//!   for it. The default of its type must mean "as before level 6", because any other content makes the value one of
+//!   version 6.
 //! - **A variant**, at the end of its enum.
 //!
-//! A command that uses the field or the variant must report level 5 as its feature level. The leader then does not
+//! A command that uses the field or the variant must report level 6 as its feature level. The leader then does not
 //! propose it too early, and its log entry has at least this version. A snapshot has the level of its table in its
 //! first record.
 

@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::change::Change;
+use itertools::Itertools as _;
+
+use super::change::{Change, PORTS_PER_UNIT};
 use super::release::check_not_released;
 use crate::allocation::{
     Allocation, Cause, ChangeKind, HeldPort, HeldPorts, LastChange, Liveness, Phase, ReleaseReason,
@@ -129,6 +131,8 @@ impl Change<'_> {
     /// Quarantines a port that is in use by a process outside the table, and gives the allocation another port
     /// of the same range. The allocation becomes `Reserved` again, because the instance has to start on the new
     /// port. If no port is left, the allocation is freed, or with `or_keep` nothing changes.
+    ///
+    /// `also_in_use` is only a hint, which takes no port out of use: see [`replace_avoiding`].
     pub(crate) fn report_conflict(
         &mut self,
         name: &InstanceName,
@@ -136,6 +140,7 @@ impl Change<'_> {
         version: Revision,
         port: Port,
         or_keep: bool,
+        also_in_use: &[Port],
     ) -> Result<Outcome, Refusal> {
         let held = self.changeable_allocation(name, token)?;
         let number = port.get();
@@ -147,9 +152,9 @@ impl Change<'_> {
             return Ok(Outcome::Swapped(held));
         }
         let from = check_version(&held, version)?;
-        let Some(reported) = held.ports.iter().find(|p| p.number == number) else {
+        if !held.ports.iter().any(|p| p.number == number) {
             return Err(Refusal::PortNotHeld { name: name.clone(), port });
-        };
+        }
 
         let mut worker = self.worker_of(&held)?;
         // The table may be wrong about the free ports of such a worker, so it grants none there.
@@ -164,7 +169,13 @@ impl Change<'_> {
         }
         worker.version = self.revision;
         let closing = worker.has_agent().then_some(self.revision);
-        let moved = match replace_port(&mut worker, &held, reported, closing) {
+        let mut avoided = None;
+        if !also_in_use.is_empty() {
+            self.work += 2 * (also_in_use.len() + held.ports.len()) as u64 / PORTS_PER_UNIT;
+            avoided = replace_avoiding(&mut worker, &held, number, also_in_use, closing);
+        }
+        let replace_alone = || replace_ports(&mut worker, &held, number, |_| false, closing);
+        let moved = match avoided.map_or_else(replace_alone, Ok) {
             Err(reason) if or_keep => return Ok(Outcome::NotSwapped { allocation: held, reason }),
             moved => moved,
         };
@@ -178,20 +189,23 @@ impl Change<'_> {
         }
         self.state.put_worker(worker);
         let outcome = match moved {
-            Ok(ports) => Outcome::Swapped(self.put_changed_allocation(Allocation {
-                replaced: self.replacements(&held, &ports),
-                loopback_ports: Box::default(),
-                ports,
-                phase: Phase::Reserved,
-                confirmed: false,
-                seen_open: false,
-                overdue: held.overdue && held.request_to_end().is_some(),
-                reason: None,
-                liveness: None,
-                swaps: held.swaps + 1,
-                last_change: Some(LastChange { from, kind: swapped }),
-                ..Allocation::clone(&held)
-            })),
+            Ok(ports) => {
+                let latest = self.replacements(&held, &ports);
+                Outcome::Swapped(self.put_changed_allocation(Allocation {
+                    swaps: held.swaps + latest.len() as u32,
+                    replaced: [&held.replaced[..], &latest].concat().into(),
+                    loopback_ports: Box::default(),
+                    ports,
+                    phase: Phase::Reserved,
+                    confirmed: false,
+                    seen_open: false,
+                    overdue: held.overdue && held.request_to_end().is_some(),
+                    reason: None,
+                    liveness: None,
+                    last_change: Some(LastChange { from, kind: swapped }),
+                    ..Allocation::clone(&held)
+                }))
+            }
             Err(reason) => {
                 let cause = Cause::Conflict;
                 let why = ReleaseReason::Reclaimed { cause, reason: reason.clone() };
@@ -203,15 +217,16 @@ impl Change<'_> {
         Ok(outcome)
     }
 
-    /// Returns the replacements of an allocation, including the one that gives it these ports.
-    fn replacements(&self, held: &Allocation, ports: &[HeldPort]) -> Box<[Replacement]> {
-        let moved = (0..).zip(&held.ports).zip(ports).find(|((_, old), new)| old != new);
-        let latest = moved.map(|((position, old), _)| Replacement {
-            position,
-            number: old.number,
-            at: self.at,
-        });
-        held.replaced.iter().copied().chain(latest).collect()
+    /// Returns the replacements that give an allocation these ports: one for each single port, and one for each block.
+    fn replacements(&self, held: &Allocation, ports: &[HeldPort]) -> Vec<Replacement> {
+        let is_block = |port: &HeldPort| {
+            matches!(held.claim.ports[usize::from(port.request)].ports, Ports::Contiguous(_))
+        };
+        let moved = (0..).zip(&held.ports).filter(|(at, old)| ports[usize::from(*at)] != **old);
+        moved
+            .dedup_by(|(_, a), (_, b)| a.request == b.request && is_block(a))
+            .map(|(position, old)| Replacement { position, number: old.number, at: self.at })
+            .collect()
     }
 }
 
@@ -233,56 +248,99 @@ pub(super) fn check_handle(worker: &Worker, liveness: &Liveness) -> Result<(), I
     }
 }
 
-/// Replaces the reported port, and returns all ports that the allocation has then. If there is no replacement,
-/// the error describes why.
+/// Replaces the reported port, and those ports of the allocation that are also in use, with ports that are not listed.
+/// Returns `None` and changes nothing if there are none.
+///
+/// The listed ports that are free go to the end of the queue of freed ports, so later grants avoid them too. For example,
+/// a worker without an agent has the ports 40000 to 40005, and the allocation has the first two:
+///
+/// ```text
+/// reported  also in use          new ports     next grants
+/// 40000     40001, 40002, 40004  40003, 40005  40001, 40002, 40004
+/// ```
+fn replace_avoiding(
+    worker: &mut Worker,
+    held: &Allocation,
+    reported: u16,
+    also_in_use: &[Port],
+    closing: Option<Revision>,
+) -> Option<HeldPorts> {
+    let listed: BTreeSet<u16> = also_in_use.iter().map(|port| port.get()).collect();
+    let mut copy = worker.clone();
+    // The listed ports are taken during the search, so that it cannot find them.
+    let mut hidden = Vec::from_iter(listed.iter().copied());
+    hidden.retain(|&port| copy.pool_of_mut(port).is_some_and(|pool| pool.take(port, held.name())));
+    let is_listed = |port| listed.contains(&port);
+    let ports = replace_ports(&mut copy, held, reported, is_listed, closing).ok()?;
+    for port in hidden {
+        copy.free_port(held.name(), port, None);
+    }
+    *worker = copy;
+    Some(ports)
+}
+
+/// Replaces the reported port and those for which `is_also_in_use` holds, and returns all ports that the allocation has
+/// then. If there is no replacement, the error describes why.
 ///
 /// - A port of a counted request is replaced alone.
 /// - Contiguous ports move as one block.
-/// - A port that was requested by its number has no replacement.
+/// - A port that was requested by its number has no replacement. That is an error only for the reported one.
 ///
 /// With `closing`, the ports that the allocation loses are closing from that revision on.
-fn replace_port(
+fn replace_ports(
     worker: &mut Worker,
     held: &Allocation,
-    reported: &HeldPort,
+    reported: u16,
+    is_also_in_use: impl Fn(u16) -> bool,
     closing: Option<Revision>,
 ) -> Result<HeldPorts, String> {
-    let HeldPort { request, range, number } = reported;
-    let asked = &held.claim.ports[usize::from(*request)];
-    let (moved, wanted): (Vec<&HeldPort>, Ports) = match asked.ports {
-        _ if held.swaps >= SWAPS_MAX => {
-            return Err(format!("port {number} is in use, after {SWAPS_MAX} swaps"));
-        }
-        Ports::Specific(..) => {
-            return Err(format!("port {number} is in use, and was asked for by number"));
-        }
-        Ports::Count(_) => (vec![reported], Ports::Count(1)),
-        block @ Ports::Contiguous(_) => {
-            (held.ports.iter().filter(|p| p.request == *request).collect(), block)
-        }
-    };
-    // The old block is freed first, so that the new block may overlap with the old one.
-    for port in &moved {
-        worker.free_port(held.name(), port.number, None);
+    if held.swaps >= SWAPS_MAX {
+        return Err(format!("port {reported} is in use, after {SWAPS_MAX} swaps"));
     }
-    // A request without a range means the worker's first one, which may have changed since the grant.
-    let wanted = PortRequest { range: Some(range.clone()), ports: wanted, ..asked.clone() };
-    let mut given = HeldPorts::with_capacity(moved.len());
-    let taken = take_ports(worker, held.name(), *request, &wanted, &mut given);
-    for port in &moved {
-        if let Some(since) = closing
-            && let Some(pool) = worker.pool_of_mut(port.number)
-            && pool.is_free(port.number)
-        {
-            pool.mark_closing(port.number, since);
+    let is_in_use = |port: &HeldPort| port.number == reported || is_also_in_use(port.number);
+    let mut ports = held.ports.clone();
+    for of_request in ports.chunk_by_mut(|a, b| a.request == b.request) {
+        let Some(HeldPort { request, range, .. }) =
+            of_request.iter().find(|port| is_in_use(port)).cloned()
+        else {
+            continue;
+        };
+        let asked = &held.claim.ports[usize::from(request)];
+        let mut moved = Vec::from_iter(of_request);
+        let wanted = match asked.ports {
+            Ports::Specific(..) if moved.iter().all(|port| port.number != reported) => continue,
+            Ports::Specific(..) => {
+                return Err(format!("port {reported} is in use, and was asked for by number"));
+            }
+            Ports::Count(_) => {
+                moved.retain(|port| is_in_use(port));
+                Ports::Count(moved.len() as u32)
+            }
+            block @ Ports::Contiguous(_) => block,
+        };
+        // The old block is freed first, so that the new block may overlap with the old one.
+        for port in &moved {
+            worker.free_port(held.name(), port.number, None);
+        }
+        // A request without a range means the worker's first one, which may have changed since the grant.
+        let wanted = PortRequest { range: Some(range), ports: wanted, ..asked.clone() };
+        let mut given = HeldPorts::with_capacity(moved.len());
+        let taken = take_ports(worker, held.name(), request, &wanted, &mut given);
+        for port in &moved {
+            if let Some(since) = closing
+                && let Some(pool) = worker.pool_of_mut(port.number)
+                && pool.is_free(port.number)
+            {
+                pool.mark_closing(port.number, since);
+            }
+        }
+        taken
+            .map_err(|lack| format!("port {reported} is in use, and {}", no_replacement(&lack)))?;
+        for (old, new) in moved.into_iter().zip(given) {
+            *old = new;
         }
     }
-    taken.map_err(|lack| format!("port {number} is in use, and {}", no_replacement(&lack)))?;
-    let replacement = |port: &HeldPort| {
-        let at = moved.iter().position(|m| m.number == port.number);
-        at.map_or_else(|| port.clone(), |at| given[at].clone())
-    };
-    Ok(held.ports.iter().map(replacement).collect())
+    Ok(ports)
 }
 
 /// Describes why there is no replacement for a port. The text becomes part of the table, so all replicas must

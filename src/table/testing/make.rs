@@ -413,14 +413,26 @@ pub fn set_loopback_ports(name: &str, token: Token, numbers: &[u16]) -> Command 
 
 /// Reports that another process uses a port of an allocation.
 pub fn report(name: &str, token: Token, version: u64, number: u16) -> Command {
-    let (name, version) = (instance(name), Revision(version));
-    Command::ReportConflict { name, token, version, port: port(number), or_keep: false }
+    report_many(name, token, version, number, false, &[])
 }
 
 /// Requests another port instead of this one, if there is any.
 pub fn replace(name: &str, token: Token, version: u64, number: u16) -> Command {
+    report_many(name, token, version, number, true, &[])
+}
+
+/// Reports a port of an allocation, and further ports that are in use.
+pub fn report_many(
+    name: &str,
+    token: Token,
+    version: u64,
+    number: u16,
+    or_keep: bool,
+    also_in_use: &[u16],
+) -> Command {
     let (name, version) = (instance(name), Revision(version));
-    Command::ReportConflict { name, token, version, port: port(number), or_keep: true }
+    let also_in_use = also_in_use.iter().copied().map(port).collect();
+    Command::ReportConflict { name, token, version, port: port(number), or_keep, also_in_use }
 }
 
 /// Records that the agent has seen a port of an allocation in use.

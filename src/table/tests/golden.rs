@@ -208,6 +208,7 @@ fn added_by(level: u32) -> Vec<(&'static str, Vec<Command>)> {
         with(c, |c| c.gpus.iter_mut().for_each(|gpus| gpus.policy = Some(Policy::Spread)))
     };
     match level {
+        6 => vec![("ports in use", ports_in_use())],
         4 => vec![
             (
                 "addresses",
@@ -421,6 +422,18 @@ fn exclusions_and_quota() -> Vec<Command> {
         set_quota(None, Quota { gpus: Some(64), ..Quota::default() }),
         blocked("rb", 0, 44000),
         blocked("rc", 1, 44001),
+    ]
+}
+
+/// Conflict reports with further ports: one that moves all requests except a specific port, and one that lists too many.
+fn ports_in_use() -> Vec<Command> {
+    let token = Token(141);
+    let all: Vec<u16> = (45000..45016).collect();
+    vec![
+        register("u1", spec(&[("service", 45000, 45015)], &[])),
+        allocate(&[claim("ua", "u1").count(2).contiguous(2).specific(45000)]),
+        report_many("ua", token, 0, 45003, false, &all[..8]),
+        report_many("ua", token, 0, 45008, false, &all),
     ]
 }
 

@@ -35,6 +35,10 @@ fn lower_level_ignores_the_options_that_it_lacks() {
         assert_eq!(command.lowered_to(4), lowered);
         lowered.check_level(4).unwrap();
     }
+    let many = report_many("a", token, 8, 40000, true, &[40001]);
+    assert_eq!(many.clone().lowered_to(FEATURE_LEVEL), many);
+    assert_eq!(many.clone().lowered_to(5), replace("a", token, 8, 40000));
+    assert_eq!(many.lowered_to(4), report("a", token, 8, 40000));
 }
 
 /// The table begins one level below the one that introduced the command. No rule that runs here depends on the level.

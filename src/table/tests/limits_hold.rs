@@ -206,6 +206,7 @@ fn quarantine_and_reason_limits_are_enforced() {
         by: Actor::Operator,
         seen: Revision(0),
     });
+    holds("also_in_use", ALSO_IN_USE_MAX, |n| report_many("a", Token(1), 0, 1, false, &vec![2; n]));
     holds("reason", REASON_MAX_BYTES, |n| Command::Quarantine {
         worker: worker("w"),
         ports: span(1),

@@ -261,9 +261,15 @@ impl Model {
                 held.loopback.retain(|number| held.ports.concat().contains(number));
                 Ok("loopback")
             }
-            Command::ReportConflict { name, token, version, port, or_keep } => {
+            Command::ReportConflict { name, token, version, port, or_keep, also_in_use } => {
                 let before = self.clone();
-                match self.report(name, token.0, version.0, port.get())? {
+                let listed = also_in_use.iter().map(|port| port.get()).collect();
+                let mut short = self.report(name, token.0, version.0, port.get(), &listed)?;
+                if short == "reclaimed" {
+                    *self = before.clone();
+                    short = self.report(name, token.0, version.0, port.get(), &BTreeSet::new())?;
+                }
+                match short {
                     "reclaimed" if *or_keep => {
                         *self = before;
                         Ok("kept")
@@ -912,13 +918,14 @@ impl Model {
     }
 
     /// Handles a conflict report: quarantines the port, and replaces it. A contiguous request gets a new
-    /// contiguous block. Without a replacement the allocation ends.
+    /// contiguous block. The ports in `listed` move too, or are skipped. Without a replacement the allocation ends.
     fn report(
         &mut self,
         name: &InstanceName,
         token: u64,
         version: u64,
         number: u16,
+        listed: &BTreeSet<u16>,
     ) -> ShortResult {
         let mut held = self.unreleased(name, token)?;
         let kind = ChangeKind::Swapped { port: number };
@@ -931,26 +938,45 @@ impl Model {
             return Ok("swapped");
         }
         let from = held.resolve_version(version)?;
-        let request = request.ok_or("PortNotHeld")?;
-        let (mut asked, mut moved) =
-            (held.claim.ports[request].clone(), held.ports[request].clone());
-        if let Ports::Count(n) = &mut asked.ports {
-            (*n, moved) = (1, vec![number]);
-        }
-        if let Ports::Specific(..) = asked.ports {
-            moved = vec![number];
-        }
+        request.ok_or("PortNotHeld")?;
         let now = self.revision;
         let host = self.host(&held.worker)?;
         if matches!(host.phase, WorkerPhase::Lost | WorkerPhase::Unverified) {
             return Err("WorkerNotReady");
         }
-        let (range, slot) = host.ports.get_mut(&number).unwrap();
-        asked.range = Some(range.clone());
-        *slot = Slot::Quarantined(Source::Conflict, now);
-        moved.iter().for_each(|n| host.free(*n, Slot::Held));
-        let given = host.take(&asked);
-        moved.iter().for_each(|n| host.mark_closing(*n, now));
+        host.ports.get_mut(&number).unwrap().1 = Slot::Quarantined(Source::Conflict, now);
+        let mut hidden = vec![];
+        for (n, (_, slot)) in &mut host.ports {
+            if listed.contains(n) && matches!(slot, Slot::Free(_)) {
+                *slot = Slot::Held;
+                hidden.push(*n);
+            }
+        }
+        let (mut is_replaced, mut swaps) = (true, 0);
+        for (asked, ports) in held.claim.ports.iter().zip(&mut held.ports) {
+            let (mut asked, mut moved) = (asked.clone(), ports.clone());
+            moved.retain(|n| *n == number || listed.contains(n));
+            let Some(first) = moved.first() else { continue };
+            asked.range = Some(host.ports[first].0.clone());
+            match &mut asked.ports {
+                Ports::Count(n) => *n = moved.len() as u32,
+                Ports::Contiguous(_) => moved.clone_from(ports),
+                Ports::Specific(..) => {
+                    is_replaced &= !moved.contains(&number);
+                    continue;
+                }
+            }
+            moved.iter().for_each(|n| host.free(*n, Slot::Held));
+            let given = host.take(&asked);
+            moved.iter().for_each(|n| host.mark_closing(*n, now));
+            is_replaced &= given.is_some();
+            let given = given.unwrap_or_default();
+            let changed = moved.iter().zip(&given).filter(|(old, new)| old != new).count() as u32;
+            swaps += if matches!(asked.ports, Ports::Count(_)) { changed } else { changed.min(1) };
+            let places = ports.iter_mut().filter(|n| moved.contains(n));
+            places.zip(given).for_each(|(old, new)| *old = new);
+        }
+        hidden.iter().for_each(|n| host.free(*n, Slot::Held));
         // Limits the damage of wrong reports: no quarantine after 8 reports for one allocation, or if
         // reports already block a quarter of the range.
         let range = host.ports[&number].0.clone();
@@ -961,14 +987,12 @@ impl Model {
             host.free(number, Slot::Quarantined(Source::Conflict, now));
             host.mark_closing(number, now);
         }
-        let Some(given) = given else {
+        if !is_replaced || held.swaps >= 32 {
             return self.drop(name, "conflict", "reclaimed");
-        };
-        let places = held.ports[request].iter_mut().filter(|n| moved.contains(n));
-        places.zip(given).for_each(|(old, new)| *old = new);
+        }
         (held.phase, held.confirmed, held.liveness) = (Phase::Reserved, false, None);
         (held.version, held.last) = (now, Some(LastChange { from, kind }));
-        (held.swaps, held.seen_open) = (held.swaps + 1, false);
+        (held.swaps, held.seen_open) = (held.swaps + swaps, false);
         held.loopback.clear();
         self.held.insert(name.clone(), held);
         Ok("swapped")

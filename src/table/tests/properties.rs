@@ -132,8 +132,9 @@ enum Op {
     /// Adopts an instance. `true` if its handle is of the current boot of the worker.
     Adopt(Claim, bool, Option<usize>),
     /// Reports a conflict on the n-th port of an allocation. `None` stands for the port that was replaced
-    /// last, or a foreign one. `true` keeps the port if there is no other.
-    Report(Target, Option<usize>, bool),
+    /// last, or a foreign one. `true` keeps the port if there is no other. The bits of the number select further ports of
+    /// the worker that are in use.
+    Report(Target, Option<usize>, bool, u32),
     SeenOpen(Target, Leader),
     /// Reports the n-th kept port as closed.
     ClearKept(usize),
@@ -246,7 +247,7 @@ impl Op {
                 let boot = identity.filter(|_| *here).map_or("b9", |identity| &identity.boot_id);
                 allocate_knowing(1, &[Claim { lease: on(*lease), ..claim.clone().adopts(boot) }])
             }
-            Op::Report(target, which, or_keep) => {
+            Op::Report(target, which, or_keep, bits) => {
                 let (name, token, version) = target.choose(model);
                 let held = model.held.get(&name)?;
                 let number = match (which, &held.last) {
@@ -254,13 +255,10 @@ impl Op {
                     (None, Some(LastChange { kind: ChangeKind::Swapped { port }, .. })) => *port,
                     (None, _) => 41005,
                 };
-                Command::ReportConflict {
-                    name,
-                    token,
-                    version,
-                    port: port(number),
-                    or_keep: *or_keep,
-                }
+                let ports = model.workers[&held.worker].ports.keys().zip((0..32).cycle());
+                let listed = ports.filter(|(_, bit)| bits >> bit & 1 == 1);
+                let listed: Vec<u16> = listed.map(|(number, _)| *number).collect();
+                report_many(name.as_str(), token, version.0, number, *or_keep, &listed)
             }
             Op::Revoke(n) => revoke(lease(*n)),
             Op::Expire(n, under) => Command::ExpireLease { id: lease(*n), under: *under },
@@ -568,8 +566,9 @@ fn any_holder_op() -> impl Strategy<Value = Op> {
         2 => (any_target(), 0..3usize).prop_map(|(target, count)| Op::Loopback(target, count)),
         4 => (any_adoption(), proptest::bool::weighted(0.9), lease())
             .prop_map(|(claim, here, on)| Op::Adopt(claim, here, on)),
-        8 => (any_target(), proptest::option::weighted(0.8, 0..6usize), proptest::bool::weighted(0.2))
-            .prop_map(|(target, which, or_keep)| Op::Report(target, which, or_keep)),
+        8 => (any_target(), proptest::option::weighted(0.8, 0..6usize), proptest::bool::weighted(0.2),
+            prop_oneof![Just(0), any::<u32>()])
+            .prop_map(|(target, which, or_keep, bits)| Op::Report(target, which, or_keep, bits)),
         1 => (any_target(), any::<bool>()).prop_map(|(target, closed)| Op::ReleaseEnded(target, closed)),
         1 => (any_judged(), any_leader()).prop_map(|(target, under)| Op::SeenOpen(target, under)),
         3 => (0..2usize).prop_map(Op::ClearKept),

@@ -181,7 +181,16 @@ enum Line {
     Quarantine(String, #[arg(key = "port")] u16),
     /// The leader's sample is of the current revision.
     LiftQuarantine(String, #[arg(key = "port")] u16),
-    ReportConflict(String, #[arg(key = "port")] u16, #[arg(key = "or_keep", optional)] bool),
+    /// `also` is a list of further ports in use, such as `"40001,40002"`.
+    ReportConflict {
+        name: String,
+        #[arg(key)]
+        port: u16,
+        #[arg(key, optional)]
+        or_keep: bool,
+        #[arg(key, optional)]
+        also: String,
+    },
     /// Reclaims an allocation that was not confirmed in time.
     Reclaim(String),
     GrantLease(#[arg(key = "ttl_ms")] u64),
@@ -411,8 +420,11 @@ impl goldenscript::Runner for Runner {
             Line::Quarantine(name, port) => observe(name, &[*port]),
             Line::LiftQuarantine(name, port) if by == Actor::Operator => lift(name, &[*port]),
             Line::LiftQuarantine(name, port) => clear(name, &[*port], state.revision),
-            Line::ReportConflict(name, port, false) => report(name, token_of(name, None), 0, *port),
-            Line::ReportConflict(name, port, true) => replace(name, token_of(name, None), 0, *port),
+            Line::ReportConflict { name, port, or_keep, also } => {
+                let also: Vec<u16> =
+                    also.split_terminator(',').map(|port| port.parse().unwrap()).collect();
+                report_many(name, token_of(name, None), 0, *port, *or_keep, &also)
+            }
             Line::Reclaim(name) => Command::Reclaim {
                 name: instance(name),
                 token: token_of(name, None),

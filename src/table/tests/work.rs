@@ -47,6 +47,18 @@ fn adoption_counts_like_any_other_claim() {
 }
 
 #[test]
+fn conflict_report_counts_with_its_list() {
+    let (mut table, mut budget) = (Table::with_ports(40000), EntryBudget::default());
+    let token = table.grant(claim("a", "w").count(1)).token;
+    let listed: Vec<u16> = (1..512).collect();
+    let report = report_many("a", token, 0, 40000, true, &listed);
+    let mut apply = |command| budget.apply(&mut table.state, &ORIGIN, command).0.outcome;
+    let accepted = (0..200).filter(|_| apply(&report).is_ok()).count() as u64;
+    assert_eq!(accepted, WORK_PER_CALLER_MAX / 128);
+    apply(&replace("a", token, 0, 40000)).unwrap();
+}
+
+#[test]
 fn change_of_a_worker_copies_its_ports_only_for_other_ranges() {
     let mut table = Table::with_ports(41023);
     let held = table.grant(claim("all", "w").count(1024));

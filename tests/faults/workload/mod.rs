@@ -358,7 +358,10 @@ async fn conflicts(a: &mut Actor) {
         let version = if a.rng.random() { held.version } else { 0 };
         let (name, token) = (held.name.clone(), held.token);
         let or_keep = a.rng.random_bool(0.3);
-        let request = v1::ReportConflictRequest { name, token, version, port, or_keep };
+        let share = if a.rng.random() { 0.5 } else { 0.0 };
+        let also_in_use = (port..port + 8).filter(|_| a.rng.random_bool(share)).collect();
+        let request =
+            v1::ReportConflictRequest { name, token, version, port, or_keep, also_in_use };
         let request = Request::ReportConflict(request);
         let mut ended = a.call(request.clone()).await;
         if matches!(ended, Ended::Lost) || a.rng.random_bool(0.2) {

@@ -63,6 +63,7 @@ pub enum Command<'a> {
         guard: Guard,
         port: u16,
         or_keep: Since<5, bool>,
+        also_in_use: Since<6, Vec<u16>>,
     },
     Reclaim {
         name: &'a str,
@@ -413,12 +414,13 @@ impl<'a> From<&'a table::Command> for Command<'a> {
             table::Command::Stop { name, token, reason } => {
                 Command::Stop { name: name.as_str(), token: token.0, reason }
             }
-            table::Command::ReportConflict { name, token, version, port, or_keep } => {
+            table::Command::ReportConflict { name, token, version, port, or_keep, also_in_use } => {
                 Command::ReportConflict {
                     name: name.as_str(),
                     guard: Guard::of(*token, *version),
                     port: port.get(),
                     or_keep: Since(*or_keep),
+                    also_in_use: Since(numbers(also_in_use)),
                 }
             }
             table::Command::Reclaim { name, token, version, ground, under } => Command::Reclaim {
@@ -618,12 +620,14 @@ impl Command<'_> {
                 guard: Guard { token, version },
                 port: number,
                 or_keep,
+                also_in_use,
             } => table::Command::ReportConflict {
                 name: instance(name)?,
                 token: Token(token),
                 version: Revision(version),
                 port: port(number)?,
                 or_keep: or_keep.0,
+                also_in_use: each(also_in_use.0, port)?,
             },
             Command::Reclaim { name, guard: Guard { token, version }, ground, under } => {
                 table::Command::Reclaim {

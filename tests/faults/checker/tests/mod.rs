@@ -256,7 +256,7 @@ fn conflict(held: &v1::Allocation) -> Request {
         token: held.token,
         version: 0,
         port: held.ports[0].number,
-        or_keep: false,
+        ..Default::default()
     })
 }
 
