@@ -13,6 +13,17 @@ const HEADER_BYTES: usize = 16;
 
 /// Returns the payloads of the response. `flags` must have `NLM_F_DUMP` or `NLM_F_ACK`, so that the kernel marks its end.
 pub fn request(protocol: isize, kind: u16, flags: u16, payload: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    request_first(usize::MAX, protocol, kind, flags, payload)
+}
+
+/// Like [`request`], but stops reading after `count` payloads.
+pub fn request_first(
+    count: usize,
+    protocol: isize,
+    kind: u16,
+    flags: u16,
+    payload: &[u8],
+) -> io::Result<Vec<Vec<u8>>> {
     let mut request = NetlinkBuffer::new([&[0; HEADER_BYTES], payload].concat());
     request.set_length((HEADER_BYTES + payload.len()) as u32);
     request.set_message_type(kind);
@@ -37,6 +48,9 @@ pub fn request(protocol: isize, kind: u16, flags: u16, payload: &[u8]) -> io::Re
                 };
             }
             payloads.push(message.payload().to_vec());
+            if payloads.len() == count {
+                return Ok(payloads);
+            }
             rest = rest.get((message.length() as usize).next_multiple_of(4)..).unwrap_or_default();
         }
     }

@@ -5,7 +5,7 @@
 //!
 //! TCP sockets that are bound, but neither listen nor are connected, require the diagnostics of Linux 6.8. On older
 //! kernels, only an attempt to bind the port finds these sockets, which is why `run` probes a port before it starts a
-//! program ([`super::probe`]).
+//! program ([`super::probe`]). The same holds for such sockets beyond the first [`BOUND_SOCKETS_MAX`].
 //!
 //! A closed connection remains in the kernel for a while without an owner, for example in the state TIME_WAIT. A port
 //! with only such sockets is not in use. A server that binds such a port at once needs SO_REUSEADDR, which servers
@@ -28,6 +28,12 @@ use procfs::{ProcError, ProcResult};
 
 use super::absence::{FORBIDDEN, UNSUPPORTED, absent_if};
 use super::netlink;
+
+/// Maximum number of listed TCP sockets that are only bound, for each address family. The kernel's time to list those of one
+/// port is quadratic: 20 ms for this number, and 20 s for the 100 000 that any user can create.
+const BOUND_SOCKETS_MAX: usize = 4096;
+/// The bit for these sockets in a set of states: `TCPF_BOUND_INACTIVE` of the kernel's `tcp_states.h`.
+const ONLY_BOUND: u32 = 1 << 13;
 
 /// A socket that has a local port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -136,10 +142,19 @@ fn dump(family: u8, protocol: u8, ports: &[RangeInclusive<u16>]) -> io::Result<V
         let tcp_state = (protocol == IPPROTO_TCP).then_some(state);
         Ok(Entry { local, remote, tcp_state, uid, inode: inode.into() })
     };
-    // This is `struct inet_diag_req_v2` with all states and no specific socket, followed by its attribute.
-    let request =
-        [&[family, protocol, 0, 0][..], &[0xff; 4], &[0; 48], &port_filter(ports)].concat();
-    let response = netlink::request(NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)?;
+    let list = |states: u32, count| {
+        // This is `struct inet_diag_req_v2` with no specific socket, followed by its attribute.
+        let request =
+            [&[family, protocol, 0, 0][..], &states.to_ne_bytes(), &[0; 48], &port_filter(ports)]
+                .concat();
+        netlink::request_first(count, NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)
+    };
+    let mut response = Vec::new();
+    // A socket is bound before it listens or connects, so this order misses none that changes in between.
+    if protocol == IPPROTO_TCP {
+        response = list(ONLY_BOUND, BOUND_SOCKETS_MAX)?;
+    }
+    response.extend(list(!ONLY_BOUND, usize::MAX)?);
     response.iter().map(entry).collect()
 }
 
