@@ -13,7 +13,7 @@ use std::time::Duration;
 use portwarden_identity::{Principal, USERS};
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::{TokenBucket, guard};
-use portwarden_table::{Applied, Command, Event, Origin};
+use portwarden_table::{Allocation, Applied, Command, Event, Origin};
 use tokio::time::Instant;
 
 use crate::outcome::CallError;
@@ -26,6 +26,8 @@ const HISTORY_SHARE_MIN_BYTES: u64 = 8 << 20;
 const REFILL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// An estimate of the parts of a record that have a fixed size.
 const RECORD_BYTES: usize = 400;
+/// The same for each port of a record, together with its entry in the index.
+const PORT_BYTES: usize = 56;
 /// Maximum number of events that an account causes in a second, weighted as in the watch hub. It can use two seconds at once.
 const EVENTS_PER_SECOND_MAX: u64 = 10_000;
 /// How long the status names a limit after an account has reached it.
@@ -100,10 +102,18 @@ impl ApplyObserver for Throttle {
                 guard(&self.buckets)
                     .entry(account.clone())
                     .or_insert_with(|| TokenBucket::new(share_bytes, REFILL_INTERVAL))
-                    .take(RECORD_BYTES + allocation.data_bytes());
+                    .take(record_bytes(allocation));
             }
         }
     }
+}
+
+/// Estimates the size of the record of an allocation. It repeats the names for each port, and each swap can replace all ports.
+fn record_bytes(held: &Allocation) -> usize {
+    let name_bytes = |port| held.port_name(port).map_or(0, |name| name.as_str().len());
+    let ports =
+        held.ports.iter().map(|port| PORT_BYTES + name_bytes(port) + port.range.as_str().len());
+    RECORD_BYTES + held.data_bytes() + ports.sum::<usize>() * (1 + held.swaps as usize)
 }
 
 #[cfg(test)]
