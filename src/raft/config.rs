@@ -41,7 +41,7 @@ pub fn raft_config(snapshot_every_entries: u64) -> Result<Arc<Config>, String> {
         // behind by less receives entries, and no snapshot.
         max_in_snapshot_log_to_keep: snapshot_every_entries,
         purge_batch_size: (snapshot_every_entries / 8).clamp(1, 1024),
-        backoff: "50ms 100ms 200ms ..1s".into(),
+        backoff: Some("50ms 100ms 200ms ..1s".into()),
         // A member whose log has reverted has lost data and must not count. This is the default, stated for safety.
         allow_log_reversion: Some(false),
         // The default would let a restarted leader continue without an election.

@@ -9,7 +9,7 @@
 
 use futures::{Stream, StreamExt as _, stream};
 use openraft::errors::Fatal;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use portwarden_storage::LogStore;
 
 use super::convert::{ballot, position};
@@ -18,7 +18,7 @@ use super::state_machine::Raft;
 use super::types::TypeConfig;
 
 type Request = AppendEntriesRequest<TypeConfig>;
-type Response = Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>;
+type Response = Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>;
 
 /// Passes the requests of one stream to Raft, and returns the responses. A heartbeat is the only request of its stream.
 pub(super) async fn respond(
@@ -54,7 +54,7 @@ mod tests {
     use std::time::Duration;
 
     use openraft::entry::RaftEntry as _;
-    use openraft::raft::StreamAppendError;
+    use openraft::raft::AppendError;
     use portwarden_storage::{DataDir, SimulatedDisk};
     use tokio::time::timeout;
 
@@ -112,7 +112,7 @@ mod tests {
         disk.set_latency(Duration::ZERO);
         let later = Vote::new_committed(2, 3);
         send(Request { vote: later, ..heartbeat(Some(1)) }).await.unwrap();
-        let refusal = Err(StreamAppendError::HigherVote(later));
+        let refusal = Err(AppendError::HigherVote(later));
         assert_eq!(send(heartbeat(Some(0))).await, Some(vec![refusal]));
     }
 }

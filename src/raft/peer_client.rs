@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::errors::RPCError;
-use openraft::raft::StreamAppendResult;
+use openraft::raft::AppendResult;
 use openraft::type_config::alias::WatchReceiverOf;
 use portwarden_identity::Role;
 use portwarden_net::tls::{NodeTls, id_of};
@@ -91,7 +91,7 @@ enum Lane {
 
 type Rejected = RPCError<TypeConfig>;
 /// A follower's response to an append request.
-type AppendReply = Result<StreamAppendResult<TypeConfig>, Rejected>;
+type AppendReply = Result<AppendResult<TypeConfig>, Rejected>;
 
 /// The new address of a member, and the leader and the term in which it counts, see [`PeerNetwork::relocate`].
 pub type Relocation = (LeaderId, String);

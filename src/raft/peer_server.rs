@@ -38,7 +38,6 @@ use portwarden_proto::peer::snapshot_request::Part;
 use portwarden_proto::peer::transfer_response::Refusal;
 use portwarden_storage::codec;
 use portwarden_storage::{LogStore, SnapshotStore};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::warn;
@@ -199,7 +198,11 @@ impl Peer for PeerService {
         }
         let last_log = read_log_id(message.last_log).map_err(malformed)?;
         let mut request = VoteRequest::new(vote, last_log);
-        request.leadership_transfer = message.leadership_transfer;
+        if message.leadership_transfer {
+            // The message does not name the leader that has authorised the transfer, so it ends the lease of any leader.
+            // That is safe, because no read relies on a lease.
+            request.leadership_transfer_from = Some(raft.metrics().borrow_watched().vote);
+        }
         if message.pre_vote {
             // The candidate may have noticed a dead leader that this node has no stream from.
             self.network.suspect_leader();
@@ -239,10 +242,9 @@ impl Peer for PeerService {
             let Some(first) = first else { return Ok(stream::empty().boxed()) };
             admit_voter(&network, certificate.as_ref(), first.header.as_ref()).await?;
             let leader = sender(first.header.as_ref());
-            let (reader, gone) = oneshot::channel();
             let ended_normally = Arc::<AtomicBool>::default();
             let (led, ended) = (network.clone(), ended_normally.clone());
-            let stream = LeaderStream { network: network.clone(), ended_normally, _reader: reader };
+            let stream = LeaderStream { network: network.clone(), ended_normally };
             let end = stream::poll_fn(move |_| {
                 ended.store(true, Ordering::Relaxed);
                 Poll::Ready(None)
@@ -263,7 +265,7 @@ impl Peer for PeerService {
                 });
                 ready(request.ok())
             });
-            let requests = requests.take_until(raft_stopped(raft.clone())).take_until(gone);
+            let requests = requests.take_until(raft_stopped(raft.clone()));
             // A former leader could otherwise claim a later term on a stream that it has kept open.
             let requests = requests.take_until(wait_for_removal(network.clone(), leader));
             let mut incarnation = network.identities.local.incarnation.clone();

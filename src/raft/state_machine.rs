@@ -210,7 +210,7 @@ impl StateMachine {
     fn apply_one(
         &mut self,
         at: LogId,
-        payload: &EntryPayload<Batch, u64, super::types::Member>,
+        payload: &super::types::EntryPayload,
     ) -> Result<BatchReply, StoreError> {
         if let EntryPayload::Normal(batch) = payload {
             check_feature_level(batch)?;

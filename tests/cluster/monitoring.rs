@@ -170,7 +170,7 @@ fn every_alert_is_documented_and_tested() {
     assert!(untested.is_empty(), "no test of the rules expects {untested:?}");
 }
 
-/// The first histogram of openraft's statistics allocates tables of 25 MiB, also if nothing reads it.
+/// With its feature `runtime-stats`, openraft allocates tables of 25 MiB for histograms, also if nothing reads them.
 #[test]
 fn idle_node_has_no_statistics_of_openraft_in_memory() {
     let cluster = Cluster::start(1);

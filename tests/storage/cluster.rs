@@ -519,7 +519,7 @@ impl ReplicationStream {
     }
 }
 
-type Appended = openraft::raft::StreamAppendResult<TypeConfig>;
+type Appended = openraft::raft::AppendResult<TypeConfig>;
 
 /// Otherwise the old stream would take requests that openraft intends for the next one. In an earlier
 /// version, a member that had received a snapshot then counted as behind forever, and the log grew.

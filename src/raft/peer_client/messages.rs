@@ -1,6 +1,5 @@
 //! Sends Raft's own messages to one member: votes, log entries, snapshots and transfers of the leadership.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -12,8 +11,8 @@ use metrics::histogram;
 use openraft::errors::{NetworkError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes};
 use portwarden_proto::peer as proto;
@@ -31,7 +30,7 @@ use tonic::{Code, Response, Status, Streaming};
 use super::snapshot::{SNAPSHOT_CHUNKS_AHEAD, check_snapshot, send_file, stalled};
 use super::{APPEND_TIMEOUT, AppendReply, CONNECT_TIMEOUT, Lane, PeerNetwork, Rejected};
 use crate::convert::{self, Malformed, read_log_id, wire_entry, wire_log_id, wire_vote};
-use crate::flow::{Flow, Sent, paced};
+use crate::flow::{Flow, paced};
 use crate::types::{Member, NodeId, Snapshot, TypeConfig, Vote};
 
 impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
@@ -124,7 +123,7 @@ impl PeerClient {
             header: self.header(),
             vote: Some(wire_vote(&rpc.vote)),
             last_log: rpc.last_log_id.as_ref().map(wire_log_id),
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer: rpc.leadership_transfer_from.is_some(),
             pre_vote,
         };
         let mut peer = self.rpc()?;
@@ -155,10 +154,10 @@ impl PeerClient {
             AppendResult::Conflict(conflict) => {
                 let at =
                     read_log_id(conflict.at)?.ok_or("the log id of the conflict is missing")?;
-                Ok(Err(StreamAppendError::Conflict(at)))
+                Ok(Err(AppendError::Conflict { log_id: at, hint: None }))
             }
             AppendResult::HigherVote(vote) => {
-                Ok(Err(StreamAppendError::HigherVote(self.read_vote(Some(vote))?)))
+                Ok(Err(AppendError::HigherVote(self.read_vote(Some(vote))?)))
             }
         };
         read().map_err(|why| self.malformed(why))
@@ -184,10 +183,6 @@ struct AppendResponses<'a> {
     address: String,
     answers: Streaming<proto::AppendResponse>,
     flow: Flow,
-    /// Responses that have arrived, but that [`Flow`] does not release to openraft yet.
-    received: VecDeque<(Sent, AppendReply)>,
-    /// Responses that are ready to be passed to openraft.
-    ready: VecDeque<AppendReply>,
 }
 
 impl AppendResponses<'_> {
@@ -200,13 +195,9 @@ impl AppendResponses<'_> {
             Some(Err(NetworkError::from_string(why).into()))
         };
         loop {
-            if let Some(answer) = self.ready.pop_front() {
-                return Some(answer);
-            }
             if client.address() != self.address {
                 return broke("has moved to another address");
             }
-            self.flow.delivered();
             let due = self.flow.is_due();
             match tokio::time::timeout(APPEND_TIMEOUT, self.answers.message()).await {
                 Ok(Ok(Some(answer))) => {
@@ -234,8 +225,7 @@ impl AppendResponses<'_> {
                         client.network.note_acknowledged(client.target, *at);
                     }
                     client.network.append_accepted(client.target);
-                    self.received.push_back((sent, read));
-                    self.ready = self.flow.release(&mut self.received);
+                    return Some(read);
                 }
                 Ok(Ok(None)) if self.flow.is_due() => return broke("did not answer all requests"),
                 Ok(Ok(None)) => return None,
@@ -261,12 +251,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Rejected> {
+    ) -> AppendReply {
         let mut answers = self.stream_append(stream::iter([rpc]), option).await?;
-        match answers.next().await {
-            Some(answer) => answer.map(AppendEntriesResponse::from),
-            None => Err(NetworkError::from_string("the peer closed the stream").into()),
-        }
+        let closed = || NetworkError::from_string("the peer closed the stream");
+        answers.next().await.ok_or_else(closed)?
     }
 
     fn stream_append<'s, S>(
@@ -282,10 +270,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let (requests, flow) = paced(input);
         let mut requests = requests.map(move |request| wire_append(header.take(), &request));
         Box::pin(async move {
-            // openraft's backoff after a failure is in its stream of requests. So wait for the first request before the
-            // call. Otherwise this node would call an unreachable peer in a busy loop.
+            // The peer limits the number of streams that have not sent their header yet. So the call starts with a request.
             let first = requests.next().await;
-            flow.pause();
             let requests = stream::iter(first).chain(requests);
             let limit = option.soft_ttl().max(CONNECT_TIMEOUT);
             let failed = |why: &Rejected| client.network.append_failed(client.target, why);
@@ -295,8 +281,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             };
             let address = client.address();
             let answers = opened.await.inspect_err(failed)?;
-            let (received, ready) = Default::default();
-            let answers = AppendResponses { client, address, answers, flow, received, ready };
+            let answers = AppendResponses { client, address, answers, flow };
             let answers = stream::unfold(Some(answers), move |state| async move {
                 let mut answers = state?;
                 let answer = answers.next().await?.inspect_err(failed);

@@ -5,11 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use portwarden_proto::peer as proto;
 use portwarden_proto::peer::append_response::Result as AppendResult;
 use portwarden_storage::LogStore;
-use tokio::sync::oneshot;
 use tonic::Status;
 
 use crate::convert::{Malformed, read_entry, read_log_id, wire_log_id, wire_vote};
@@ -34,8 +33,6 @@ pub(super) struct LeaderStream {
     pub network: PeerNetwork,
     /// The leader has ended the stream normally. Each heartbeat has a stream of its own, so this is frequent.
     pub ended_normally: Arc<AtomicBool>,
-    /// Ends the task that reads the stream when this is dropped.
-    pub _reader: oneshot::Sender<()>,
 }
 
 impl Drop for LeaderStream {
@@ -89,17 +86,17 @@ pub(super) fn read_append(
 }
 
 pub(super) fn wire_answer(
-    answer: StreamAppendResult<TypeConfig>,
+    answer: openraft::raft::AppendResult<TypeConfig>,
     incarnation: String,
 ) -> proto::AppendResponse {
     let result = match answer {
         Ok(matched) => {
             AppendResult::Success(proto::Success { matched: matched.as_ref().map(wire_log_id) })
         }
-        Err(StreamAppendError::Conflict(at)) => {
+        Err(AppendError::Conflict { log_id: at, hint: _ }) => {
             AppendResult::Conflict(proto::Conflict { at: Some(wire_log_id(&at)) })
         }
-        Err(StreamAppendError::HigherVote(vote)) => AppendResult::HigherVote(wire_vote(&vote)),
+        Err(AppendError::HigherVote(vote)) => AppendResult::HigherVote(wire_vote(&vote)),
     };
     proto::AppendResponse { result: Some(result), incarnation }
 }

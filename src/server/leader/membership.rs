@@ -738,8 +738,8 @@ async fn keeps_majority(
 }
 
 /// Returns the voter that should lead next: the one with the smallest lag that has caught up and responds. Waits
-/// until there is one; if the deadline has passed, it checks once. (openraft alpha.37 never ends a transfer to a
-/// dead node, which would block the group.)
+/// until there is one; if the deadline has passed, it checks once. A transfer to a dead node would block all writes
+/// for an election timeout.
 async fn successor<Answer: Future<Output = bool>>(
     look: impl Fn() -> MembershipView,
     answers: impl Fn(NodeId) -> Answer,
