@@ -456,7 +456,8 @@ paths:
         There is no replacement in three cases. The allocation is then reclaimed (`reclaimed`), unless the request sets
         `or_keep`:
         - The claim requested this port by its number.
-        - The range has no other free port, or not enough contiguous ones.
+        - The range has no other free port, or not enough contiguous ones. From feature level 6, ports that a waiting request
+          has reserved do not count.
         - The allocation has had 32 replacements already.
 
         To limit the damage of a faulty client, the cluster quarantines at most 8 ports for one allocation, and at most a
@@ -2060,7 +2061,7 @@ components:
           maximum: 4294967295
           minimum: 0
           type: integer
-          description: How many ports ReportConflict has replaced. A block of contiguous ports counts as one.
+          description: How many times ReportConflict has replaced ports.
         reason:
           type: string
           description: 'While LINGERING: why, for example "lease 7 expired" or "not confirmed within 10m".'
@@ -4584,9 +4585,9 @@ components:
             type: integer
           type: array
           description: |-
-            Further ports of the worker that are in use, at most 65 535. The replacement avoids them, and those of the allocation
-            are replaced too. If that is impossible, the list has no effect. Listed ports are not quarantined, but granted last.
-            A busy or nearly full node refuses such a report like an allocation. Ignored below feature level 6.
+            Further ports of the worker that are in use, at most 65 535. They are not quarantined, but granted last. The cluster
+            also replaces those that the allocation holds, until it has had 32 replaced ports. If too few unlisted ports are free,
+            `or_keep` applies, or else the list is ignored. Below feature level 6, it is always ignored.
     ReportConflictResponse:
       type: object
       required:

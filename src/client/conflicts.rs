@@ -88,18 +88,19 @@ impl Client {
         retries: u32,
         start: impl AsyncFnMut(&v1::Allocation) -> Result<StartAttempt<T>, E>,
     ) -> Result<(v1::Allocation, T), StartError<E>> {
-        self.start_avoiding(held, retries, || std::future::ready(Vec::new()), start).await
+        self.start_avoiding(held, retries, |_| std::future::ready(Vec::new()), start).await
     }
 
     /// Like [`Client::start_on`], for a caller that can list the ports which are in use on the worker.
     ///
-    /// A second conflict suggests that there are many. So that report and all later ones contain the result of
-    /// `ports_in_use`, and the cluster skips these ports. This needs feature level 6.
+    /// A second conflict suggests that many ports are in use. From then on, each report includes the result of
+    /// `ports_in_use`, and the cluster skips these ports. The argument is true after [`StartAttempt::PrefersOther`]: the
+    /// list should then also have the other ports that the instance could only tolerate. This needs feature level 6.
     pub async fn start_avoiding<T, E, F: Future<Output = Vec<u32>>>(
         &self,
         mut held: v1::Allocation,
         retries: u32,
-        ports_in_use: impl Fn() -> F,
+        ports_in_use: impl Fn(bool) -> F,
         mut start: impl AsyncFnMut(&v1::Allocation) -> Result<StartAttempt<T>, E>,
     ) -> Result<(v1::Allocation, T), StartError<E>> {
         let mut tried = Vec::new();
@@ -109,7 +110,8 @@ impl Client {
                 StartAttempt::InUse { port, why } => (port, why, false),
                 StartAttempt::PrefersOther { port, why } => (port, why, true),
             };
-            let also_in_use = if tried.is_empty() { Vec::new() } else { ports_in_use().await };
+            let also_in_use =
+                if tried.is_empty() { Vec::new() } else { ports_in_use(or_keep).await };
             tried.push((port, why));
             // Also report the last port, so that no other instance gets it.
             let (name, token, version) = (held.name.clone(), held.token, held.version);

@@ -73,6 +73,12 @@ impl Refused {
 }
 
 impl ClientError {
+    /// Returns true if the quota of the owner has refused the request.
+    pub fn is_over_quota(&self) -> bool {
+        let ClientError::Refused(refused) = self else { return false };
+        refused.details.error_info().is_some_and(|info| info.metadata.contains_key("quota"))
+    }
+
     /// The machine-readable reason of a refusal. `None` for other errors, for refusals whose gRPC
     /// code says enough, and for reasons that only newer versions have.
     pub fn reason(&self) -> Option<Reason> {

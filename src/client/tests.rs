@@ -698,7 +698,7 @@ async fn start_skips_the_listed_ports_after_the_second_conflict() {
         }
         port => Ok(StartAttempt::Started(port)),
     };
-    let list = || async { in_use.clone().collect() };
+    let list = |_| async { in_use.clone().collect() };
     let (held, started) = client.start_avoiding(held, 2, list, start).await.unwrap();
     assert_eq!((started, held.swaps), (40008, 2));
 }

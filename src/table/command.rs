@@ -424,7 +424,7 @@ impl Command {
             Command::SetLoopbackPorts { name, ports, .. } => {
                 (5, Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, None, Instance(name, None))
             }
-            // The caller chooses how much work such a report is, so it counts like an allocation.
+            // The cost grows with the list, so the report is admitted like an allocation.
             Command::ReportConflict { name, also_in_use, .. } if !also_in_use.is_empty() => {
                 let items = also_in_use.len() / NUMBERS_PER_ITEM;
                 (LEVEL_ALSO_IN_USE, Normal, Grows, items, None, Instance(name, None))

@@ -288,7 +288,7 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     if has_team && !held.owner.is_team() {
         return fail("its owner is neither its caller nor a team");
     }
-    if held.replaced.len() > held.swaps as usize
+    if held.replaced.len() > held.swaps as usize * held.ports.len()
         || held.replaced.iter().any(|old| usize::from(old.position) >= held.ports.len())
     {
         return fail("its replaced ports do not match its ports and its number of swaps");
@@ -374,9 +374,7 @@ fn matches_claim(held: &Allocation) -> bool {
             .zip(shares)
             .all(|(gpu, (index, share))| gpu.index == *index && has_share(gpu, share)),
     };
-    // The last report before the limit may have replaced all ports.
-    let swaps_max = SWAPS_MAX - 1 + held.ports.len() as u32;
-    ports.is_empty() && gpus_are_as_requested && held.swaps <= swaps_max
+    ports.is_empty() && gpus_are_as_requested && held.swaps <= SWAPS_MAX
 }
 
 /// Builds all indexes again and compares them with those of the state, after the index of free capacity is up

@@ -27,5 +27,6 @@ pub const LEVEL_TIME: u32 = 5;
 /// From this level on, a Unix account can fill only a part of the table, and quotas also bind all reservations and
 /// adoptions (decision 32).
 pub const LEVEL_ACCOUNTS: u32 = 5;
-/// From this level on, a conflict report can list further ports that are in use.
+/// From this level on, a conflict report can list further ports that are in use, and gets no port that a waiting request
+/// has reserved.
 pub const LEVEL_ALSO_IN_USE: u32 = 6;

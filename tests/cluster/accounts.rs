@@ -122,12 +122,14 @@ fn flood_of_events_is_slowed_and_ends_no_watch() {
 #[ignore = "needs root, ip and python3"]
 fn flood_of_the_history_is_slowed_and_deletes_no_record() {
     let _turn = processor_bound();
-    let (machine, up) = Machine::with_gpus("--history-size 32MiB");
-    machine.cli("alice", "run early --ports 1 -- true").ok();
-    let limit = "unix:bob has reached its limit of 8 MiB of history a day";
-    let _flood = machine.withstand(&up, "history", limit);
-    machine.wait_for_status(limit);
-    assert!(machine.cli("alice", "history --owner alice").stdout().contains("early"));
+    for name in ["history", "history_of_ports"] {
+        let (machine, up) = Machine::with_gpus("--history-size 32MiB");
+        machine.cli("alice", "run early --ports 1 -- true").ok();
+        let limit = "unix:bob has reached its limit of 8 MiB of history a day";
+        let _flood = machine.withstand(&up, name, limit);
+        machine.wait_for_status(limit);
+        assert!(machine.cli("alice", "history --owner alice").stdout().contains("early"));
+    }
 }
 
 #[test]
@@ -165,8 +167,8 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
 
 #[test]
 #[ignore = "needs root, ip and python3"]
-fn run_finds_the_ports_that_another_user_has_left() {
-    for name in ["bound_ports", "closed_connections"] {
+fn run_finds_the_ports_that_another_user_has_not_used() {
+    for name in ["bound_ports", "closed_connections", "shared_port"] {
         let (machine, up) = Machine::with_gpus("");
         machine.withstand(&up, name, "ports");
     }
@@ -185,6 +187,18 @@ fn every_way_to_start_a_program_skips_the_ports_that_another_user_has_bound() {
         let (machine, _up) = Machine::with_gpus("");
         let _flood = machine.flood("bound_ports", "ports");
         machine.cli("alice", line).ok();
+    }
+}
+
+/// `run` asks with a dry run whether the range has another port. Its name and the quota must not decide that.
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn run_replaces_closing_ports_although_its_dry_run_is_refused() {
+    for obstacle in ["quota set --default --ports 2", "allocate web.dry-run --worker w1 --gpus 1"] {
+        let (machine, _up) = Machine::with_gpus("");
+        machine.cli("root", obstacle).ok();
+        let _flood = machine.flood("closed_connections", "ports");
+        assert_eq!(machine.cli("alice", "run web --ports 2 -- echo {port}").stdout(), "23900\n");
     }
 }
 

@@ -162,6 +162,35 @@ def closed_connections():
     signal.pause()
 
 
+def shared_port():
+    """Binds 60 000 sockets to one port. Each child ends when its parent has closed the pipe."""
+    (reader, writer), (done, report) = os.pipe(), os.pipe()
+    for _ in range(15):
+        if os.fork() == 0:
+            os.close(writer)
+            held = [socket.socket() for _ in range(4000)]
+            for bound in held:
+                bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                bound.bind(("", PORTS[1000]))
+            os.write(report, b".")
+            os.read(reader, 1)
+            os._exit(0)
+        os.read(done, 1)
+    bound_ports(left=len(PORTS) - 5)
+
+
+def history_of_ports():
+    """Ends allocations whose records repeat a long name for each of many ports."""
+
+    def step(api):
+        response = api.allocate(1, ports=[{"name": "p" * 63, "count": 1024}])
+        for held in response.get("allocations", []):
+            api.call("Allocator/Release", name=held["name"], token=held["token"], closed=True)
+        return response
+
+    repeat(1, step)
+
+
 def reports():
     """Reports conflicts with the longest list. Its port has no replacement, so it stays."""
     held = Api().allocate(1, ports=[{"specific": PORTS[-1]}])["allocations"][0]

@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use portwarden_client::Client;
 use portwarden_proto::v1;
+use portwarden_proto::v1::error::Reason;
 use portwarden_proto::v1::port_request::Ports;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::{Job, RunError};
 use crate::host::probe::{Probe, probe_each};
-use crate::host::sockets::{loopback_clients, sockets};
+use crate::host::sockets::{SocketState, loopback_clients, sockets};
 use crate::warning::RepeatedWarning;
 
 /// Pause between two probes of a port with closing connections. The kernel has no notification for their end.
@@ -88,26 +89,29 @@ pub fn find_early_client(held: &v1::Allocation) -> std::io::Result<Option<Confli
     }))
 }
 
-/// Lists the ports in the ranges of an allocation that have a socket, or an early client if it is private.
+/// Lists the ports in the ranges of an allocation that have a socket, or an early client if it is private. Closed
+/// connections count only `with_closing`.
 ///
-/// The list comes from the kernel, because a probe would bind ports that other programs are about to use. It is only a hint,
-/// so it is empty after an error: each granted port is still probed.
-pub async fn all_in_use(client: &Client, held: &v1::Allocation) -> Vec<u32> {
-    let list = async {
-        let worker = client.worker_get(&held.worker, None).await?.worker.unwrap_or_default();
-        let mut ranges = worker.spec.unwrap_or_default().ranges;
-        ranges.retain(|range| held.ports.iter().any(|port| port.range == range.name));
-        let ranges: Vec<_> = ranges.iter().map(|it| it.first as u16..=it.last as u16).collect();
-        let mut ports: BTreeSet<u16> = sockets(&ranges)?.iter().map(|socket| socket.port).collect();
-        if held.is_private() {
-            ports.extend(early_clients()?.map(|(port, _)| port));
-            ports.retain(|port| ranges.iter().any(|range| range.contains(port)));
-        }
-        Ok::<_, RunError>(ports.into_iter().map(u32::from).collect())
-    };
-    list.await
-        .inspect_err(|error| warn!("cannot list the ports in use: {error}"))
-        .unwrap_or_default()
+/// The list comes from the kernel, because a probe would bind ports that other programs are about to use.
+pub async fn all_in_use(
+    client: &Client,
+    held: &v1::Allocation,
+    with_closing: bool,
+) -> Result<Vec<u32>, RunError> {
+    let worker = client.worker_get(&held.worker, None).await?.worker.unwrap_or_default();
+    let mut ranges = worker.spec.unwrap_or_default().ranges;
+    ranges.retain(|range| held.ports.iter().any(|port| port.range == range.name));
+    let numbers =
+        |range: &v1::PortRange| Some(range.first.try_into().ok()?..=range.last.try_into().ok()?);
+    let ranges: Vec<_> = ranges.iter().filter_map(numbers).collect();
+    let mut sockets = sockets(&ranges)?;
+    sockets.retain(|socket| with_closing || socket.state != SocketState::Closing);
+    let mut ports: BTreeSet<u16> = sockets.iter().map(|socket| socket.port).collect();
+    if held.is_private() {
+        ports.extend(early_clients()?.map(|(port, _)| port));
+        ports.retain(|port| ranges.iter().any(|range| range.contains(port)));
+    }
+    Ok(ports.into_iter().map(u32::from).collect())
 }
 
 /// Waits until the program can start on its ports, or until one of them must be replaced ([`Probed::in_use`]).
@@ -177,5 +181,9 @@ async fn has_replacement(
         ports: replacements.collect(),
         ..v1::Claim::default()
     };
-    client.failing_fast().allocate_dry_run(vec![trial]).await.is_ok()
+    // A replacement needs neither a name nor more quota.
+    let dry_run = client.failing_fast().allocate_dry_run(vec![trial]).await;
+    dry_run
+        .err()
+        .is_none_or(|error| error.reason() == Some(Reason::NameTaken) || error.is_over_quota())
 }

@@ -84,7 +84,13 @@ impl<'a> Supervisor<'a> {
     /// set.
     pub async fn supervise(&mut self, hold: &mut Hold) -> Result<u8, RunError> {
         let (client, held) = (hold.client.clone(), hold.held.clone());
-        let ports_in_use = || ports::all_in_use(&client, &held);
+        // Without the list, a report still replaces one port.
+        let ports_in_use = async |with_closing| {
+            let listed = ports::all_in_use(&client, &held, with_closing).await;
+            listed
+                .inspect_err(|error| warn!(%error, "cannot list the ports in use"))
+                .unwrap_or_default()
+        };
         let ended =
             client.start_avoiding(held.clone(), self.job.retries, ports_in_use, async |held| {
                 hold.held = held.clone();

@@ -167,18 +167,25 @@ fn refusal(
 }
 
 /// Returns whether a command makes the table grow. Claims whose names are all taken are a retry, which adds nothing.
+/// A conflict report always passes, because its holder needs a port to keep its allocation.
 pub fn grows(command: &Command, state: &State) -> bool {
     let Properties { growth, target, .. } = command.properties();
     let is_retry = matches!(target, Target::Claims(claims, _)
         if claims.iter().all(|claim| state.allocation(&claim.name).is_some() || state.request(&claim.name).is_some()));
-    growth == Growth::Grows && !is_retry
+    growth == Growth::Grows && !is_retry && !matches!(command, Command::ReportConflict { .. })
 }
 
 #[cfg(test)]
 mod tests {
-    use portwarden_table::{WorkerIdentity, WorkerPatch};
+    use portwarden_table::{Token, WorkerIdentity, WorkerPatch, make};
 
     use super::*;
+
+    #[test]
+    fn conflict_report_is_allowed_with_low_disk() {
+        let report = make::report_many("a", Token(1), 0, 1, false, &[2]);
+        assert!(!grows(&report, &State::default()));
+    }
 
     #[test]
     fn boot_report_is_allowed_with_low_disk() {

@@ -185,6 +185,13 @@ impl State {
         places.flat_map(|(claim, place)| place.gpus.iter().map(|gpu| (gpu.index, &claim.name)))
     }
 
+    /// The reserved ports of a worker. A port can appear several times.
+    pub(crate) fn reserved_ports(&self, worker: &WorkerName) -> Vec<u16> {
+        let heads = self.queue.reserved_on.values(worker.clone());
+        let places = heads.flat_map(|head| self.queue.get(head.arrived).reserved_on(worker));
+        places.flat_map(|(_, place)| place.ports.iter().map(|port| port.number)).collect()
+    }
+
     /// The resources that are free, but reserved. A GPU counts if it is idle. Takes O(reservations).
     pub fn idle_reserved(&self) -> Usage {
         let mut idle = Usage::default();

@@ -13,6 +13,7 @@ use crate::allocation::{
     Replacement,
 };
 use crate::claim::{PortRequest, Ports};
+use crate::levels::LEVEL_ALSO_IN_USE;
 use crate::limits::{CONFLICTS_PER_ALLOCATION_MAX, CONFLICTS_PER_RANGE_DIVISOR, SWAPS_MAX};
 use crate::name::{InstanceName, Invalid, LeaseId, Port, Revision, Token};
 use crate::outcome::{Event, Outcome};
@@ -132,7 +133,8 @@ impl Change<'_> {
     /// of the same range. The allocation becomes `Reserved` again, because the instance has to start on the new
     /// port. If no port is left, the allocation is freed, or with `or_keep` nothing changes.
     ///
-    /// `also_in_use` is only a hint, which takes no port out of use: see [`replace_avoiding`].
+    /// The ports in `also_in_use` are avoided, but not quarantined ([`replace_avoiding`]). If too few other ports are free, a
+    /// holder that cannot keep its port gets a listed one, because the list may be outdated.
     pub(crate) fn report_conflict(
         &mut self,
         name: &InstanceName,
@@ -169,16 +171,27 @@ impl Change<'_> {
         }
         worker.version = self.revision;
         let closing = worker.has_agent().then_some(self.revision);
-        let mut avoided = None;
-        if !also_in_use.is_empty() {
-            self.work += 2 * (also_in_use.len() + held.ports.len()) as u64 / PORTS_PER_UNIT;
-            avoided = replace_avoiding(&mut worker, &held, number, also_in_use, closing);
+        let listed: BTreeSet<u16> = also_in_use.iter().map(|port| port.get()).collect();
+        // The allocation holds the free ports that waiting requests have reserved during the search, so it gets none.
+        let mut withheld = Vec::new();
+        if self.state.feature_level >= LEVEL_ALSO_IN_USE {
+            for reserved in self.state.reserved_ports(&held.worker) {
+                if worker.pool_of_mut(reserved).is_some_and(|pool| pool.take(reserved, name)) {
+                    withheld.push(reserved);
+                }
+            }
+            // Each of these ports is taken once and freed once.
+            self.work +=
+                2 * (listed.len() + withheld.len() + held.ports.len()) as u64 / PORTS_PER_UNIT;
         }
-        let replace_alone = || replace_ports(&mut worker, &held, number, |_| false, closing);
-        let moved = match avoided.map_or_else(replace_alone, Ok) {
+        let moved = match replace_avoiding(&mut worker, &held, number, &listed, closing) {
+            Ok(ports) => Ok(ports),
             Err(reason) if or_keep => return Ok(Outcome::NotSwapped { allocation: held, reason }),
-            moved => moved,
+            Err(_) => replace_ports(&mut worker, &held, number, &BTreeSet::new(), closing),
         };
+        for reserved in withheld {
+            worker.free_port(name, reserved, None);
+        }
         if let Some(pool) = worker.pool_of_mut(number)
             && exceeds_budget(&held, pool)
         {
@@ -189,23 +202,20 @@ impl Change<'_> {
         }
         self.state.put_worker(worker);
         let outcome = match moved {
-            Ok(ports) => {
-                let latest = self.replacements(&held, &ports);
-                Outcome::Swapped(self.put_changed_allocation(Allocation {
-                    swaps: held.swaps + latest.len() as u32,
-                    replaced: [&held.replaced[..], &latest].concat().into(),
-                    loopback_ports: Box::default(),
-                    ports,
-                    phase: Phase::Reserved,
-                    confirmed: false,
-                    seen_open: false,
-                    overdue: held.overdue && held.request_to_end().is_some(),
-                    reason: None,
-                    liveness: None,
-                    last_change: Some(LastChange { from, kind: swapped }),
-                    ..Allocation::clone(&held)
-                }))
-            }
+            Ok(ports) => Outcome::Swapped(self.put_changed_allocation(Allocation {
+                replaced: self.replacements(&held, &ports),
+                loopback_ports: Box::default(),
+                ports,
+                phase: Phase::Reserved,
+                confirmed: false,
+                seen_open: false,
+                overdue: held.overdue && held.request_to_end().is_some(),
+                reason: None,
+                liveness: None,
+                swaps: held.swaps + 1,
+                last_change: Some(LastChange { from, kind: swapped }),
+                ..Allocation::clone(&held)
+            })),
             Err(reason) => {
                 let cause = Cause::Conflict;
                 let why = ReleaseReason::Reclaimed { cause, reason: reason.clone() };
@@ -217,16 +227,16 @@ impl Change<'_> {
         Ok(outcome)
     }
 
-    /// Returns the replacements that give an allocation these ports: one for each single port, and one for each block.
-    fn replacements(&self, held: &Allocation, ports: &[HeldPort]) -> Vec<Replacement> {
+    /// Returns the replacements of an allocation, including those that give it these ports. A block has only one.
+    fn replacements(&self, held: &Allocation, ports: &[HeldPort]) -> Box<[Replacement]> {
         let is_block = |port: &HeldPort| {
             matches!(held.claim.ports[usize::from(port.request)].ports, Ports::Contiguous(_))
         };
         let moved = (0..).zip(&held.ports).filter(|(at, old)| ports[usize::from(*at)] != **old);
-        moved
+        let latest = moved
             .dedup_by(|(_, a), (_, b)| a.request == b.request && is_block(a))
-            .map(|(position, old)| Replacement { position, number: old.number, at: self.at })
-            .collect()
+            .map(|(position, old)| Replacement { position, number: old.number, at: self.at });
+        held.replaced.iter().copied().chain(latest).collect()
     }
 }
 
@@ -248,39 +258,41 @@ pub(super) fn check_handle(worker: &Worker, liveness: &Liveness) -> Result<(), I
     }
 }
 
-/// Replaces the reported port, and those ports of the allocation that are also in use, with ports that are not listed.
-/// Returns `None` and changes nothing if there are none.
+/// Like [`replace_ports`], but grants no listed port. After an error, the worker is unchanged.
 ///
 /// The listed ports that are free go to the end of the queue of freed ports, so later grants avoid them too. For example,
 /// a worker without an agent has the ports 40000 to 40005, and the allocation has the first two:
 ///
 /// ```text
-/// reported  also in use          new ports     next grants
+/// reported  listed               new ports     next grants
 /// 40000     40001, 40002, 40004  40003, 40005  40001, 40002, 40004
 /// ```
 fn replace_avoiding(
     worker: &mut Worker,
     held: &Allocation,
     reported: u16,
-    also_in_use: &[Port],
+    listed: &BTreeSet<u16>,
     closing: Option<Revision>,
-) -> Option<HeldPorts> {
-    let listed: BTreeSet<u16> = also_in_use.iter().map(|port| port.get()).collect();
+) -> Result<HeldPorts, String> {
     let mut copy = worker.clone();
-    // The listed ports are taken during the search, so that it cannot find them.
-    let mut hidden = Vec::from_iter(listed.iter().copied());
-    hidden.retain(|&port| copy.pool_of_mut(port).is_some_and(|pool| pool.take(port, held.name())));
-    let is_listed = |port| listed.contains(&port);
-    let ports = replace_ports(&mut copy, held, reported, is_listed, closing).ok()?;
-    for port in hidden {
-        copy.free_port(held.name(), port, None);
+    // The allocation holds the listed ports during the search, so that the search cannot find them.
+    for &number in listed {
+        if let Some(pool) = copy.pool_of_mut(number) {
+            pool.take(number, held.name());
+        }
+    }
+    let ports = replace_ports(&mut copy, held, reported, listed, closing)?;
+    let [old, new] = [&held.ports, &ports]
+        .map(|ports| ports.iter().map(|port| port.number).collect::<BTreeSet<_>>());
+    for number in listed.difference(&new) {
+        copy.free_port(held.name(), *number, closing.filter(|_| old.contains(number)));
     }
     *worker = copy;
-    Some(ports)
+    Ok(ports)
 }
 
-/// Replaces the reported port and those for which `is_also_in_use` holds, and returns all ports that the allocation has
-/// then. If there is no replacement, the error describes why.
+/// Replaces the reported port, which is quarantined already, and the listed ports of the allocation. Returns all ports
+/// that the allocation has then, or why one of them has no replacement. The caller must free the listed ports.
 ///
 /// - A port of a counted request is replaced alone.
 /// - Contiguous ports move as one block.
@@ -291,13 +303,17 @@ fn replace_ports(
     worker: &mut Worker,
     held: &Allocation,
     reported: u16,
-    is_also_in_use: impl Fn(u16) -> bool,
+    listed: &BTreeSet<u16>,
     closing: Option<Revision>,
 ) -> Result<HeldPorts, String> {
     if held.swaps >= SWAPS_MAX {
         return Err(format!("port {reported} is in use, after {SWAPS_MAX} swaps"));
     }
-    let is_in_use = |port: &HeldPort| port.number == reported || is_also_in_use(port.number);
+    // The history records each replacement, so their number needs a limit.
+    let may_move_listed = held.replaced.len() < SWAPS_MAX as usize;
+    let is_in_use = |port: &HeldPort| {
+        port.number == reported || may_move_listed && listed.contains(&port.number)
+    };
     let mut ports = held.ports.clone();
     for of_request in ports.chunk_by_mut(|a, b| a.request == b.request) {
         let Some(HeldPort { request, range, .. }) =
@@ -306,7 +322,7 @@ fn replace_ports(
             continue;
         };
         let asked = &held.claim.ports[usize::from(request)];
-        let mut moved = Vec::from_iter(of_request);
+        let mut moved: Vec<_> = of_request.iter_mut().collect();
         let wanted = match asked.ports {
             Ports::Specific(..) if moved.iter().all(|port| port.number != reported) => continue,
             Ports::Specific(..) => {
@@ -319,7 +335,7 @@ fn replace_ports(
             block @ Ports::Contiguous(_) => block,
         };
         // The old block is freed first, so that the new block may overlap with the old one.
-        for port in &moved {
+        for port in moved.iter().filter(|port| !listed.contains(&port.number)) {
             worker.free_port(held.name(), port.number, None);
         }
         // A request without a range means the worker's first one, which may have changed since the grant.

@@ -2,6 +2,21 @@
 
 use super::*;
 
+#[test]
+fn listed_ports_of_an_allocation_move_in_one_swap_and_only_up_to_a_limit() {
+    let mut table = Table::with_ports(40199);
+    let token = table.grant(claim("a", "w").count(40).contiguous(16)).token;
+    let mut report = |number: u16, listed: std::ops::Range<u16>| {
+        let listed: Vec<_> = listed.collect();
+        table.ok(report_many("a", token, 0, number, false, &listed));
+        let held = table.state.allocation(&instance("a")).unwrap();
+        let moved = held.ports.iter().filter(|port| !listed.contains(&port.number)).count();
+        (moved, held.swaps, held.replaced.len())
+    };
+    assert_eq!(report(40000, 40000..40056), (56, 1, 41));
+    assert_eq!(report(40056, 40056..40112), (1, 2, 42));
+}
+
 /// The allocation after the replacement of a port.
 pub(super) fn swapped(outcome: Outcome) -> std::sync::Arc<Allocation> {
     match outcome {

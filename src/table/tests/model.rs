@@ -265,7 +265,7 @@ impl Model {
                 let before = self.clone();
                 let listed = also_in_use.iter().map(|port| port.get()).collect();
                 let mut short = self.report(name, token.0, version.0, port.get(), &listed)?;
-                if short == "reclaimed" {
+                if short == "reclaimed" && !or_keep {
                     *self = before.clone();
                     short = self.report(name, token.0, version.0, port.get(), &BTreeSet::new())?;
                 }
@@ -945,14 +945,15 @@ impl Model {
             return Err("WorkerNotReady");
         }
         host.ports.get_mut(&number).unwrap().1 = Slot::Quarantined(Source::Conflict, now);
+        let old = held.ports.concat();
         let mut hidden = vec![];
-        for (n, (_, slot)) in &mut host.ports {
-            if listed.contains(n) && matches!(slot, Slot::Free(_)) {
+        for (n, (_, slot)) in host.ports.iter_mut().filter(|(n, _)| listed.contains(n)) {
+            if matches!(slot, Slot::Free(_)) || *n != number && old.contains(n) {
                 *slot = Slot::Held;
                 hidden.push(*n);
             }
         }
-        let (mut is_replaced, mut swaps) = (true, 0);
+        let mut is_replaced = true;
         for (asked, ports) in held.claim.ports.iter().zip(&mut held.ports) {
             let (mut asked, mut moved) = (asked.clone(), ports.clone());
             moved.retain(|n| *n == number || listed.contains(n));
@@ -966,17 +967,19 @@ impl Model {
                     continue;
                 }
             }
-            moved.iter().for_each(|n| host.free(*n, Slot::Held));
+            moved.iter().filter(|n| !listed.contains(n)).for_each(|n| host.free(*n, Slot::Held));
             let given = host.take(&asked);
             moved.iter().for_each(|n| host.mark_closing(*n, now));
             is_replaced &= given.is_some();
-            let given = given.unwrap_or_default();
-            let changed = moved.iter().zip(&given).filter(|(old, new)| old != new).count() as u32;
-            swaps += if matches!(asked.ports, Ports::Count(_)) { changed } else { changed.min(1) };
             let places = ports.iter_mut().filter(|n| moved.contains(n));
-            places.zip(given).for_each(|(old, new)| *old = new);
+            places.zip(given.unwrap_or_default()).for_each(|(old, new)| *old = new);
         }
-        hidden.iter().for_each(|n| host.free(*n, Slot::Held));
+        for n in hidden.into_iter().filter(|n| !held.ports.concat().contains(n)) {
+            host.free(n, Slot::Held);
+            if old.contains(&n) {
+                host.mark_closing(n, now);
+            }
+        }
         // Limits the damage of wrong reports: no quarantine after 8 reports for one allocation, or if
         // reports already block a quarter of the range.
         let range = host.ports[&number].0.clone();
@@ -992,7 +995,7 @@ impl Model {
         }
         (held.phase, held.confirmed, held.liveness) = (Phase::Reserved, false, None);
         (held.version, held.last) = (now, Some(LastChange { from, kind }));
-        (held.swaps, held.seen_open) = (held.swaps + swaps, false);
+        (held.swaps, held.seen_open) = (held.swaps + 1, false);
         held.loopback.clear();
         self.held.insert(name.clone(), held);
         Ok("swapped")

@@ -108,7 +108,7 @@ fn damaged_allocation_is_rejected() {
         ("the name of another allocation", |a| with_claim(a, |c| c.name = instance("b"))),
         ("an invalid claim", |a| with_claim(a, |c| c.ports[0].ports = Ports::Count(0))),
         ("no time to confirm", |a| a.confirm_within = Millis(0)),
-        ("more swaps than allowed", |a| a.swaps = limits::SWAPS_MAX + a.ports.len() as u32),
+        ("more swaps than allowed", |a| a.swaps = limits::SWAPS_MAX + 1),
         ("bound without a confirmation", |a| a.phase = Phase::Bound),
         ("reserved and confirmed", |a| a.confirmed = true),
         ("a reason without lingering", |a| a.reason = Some("lost".into())),
