@@ -280,8 +280,8 @@ def watches():
         held = [*held[-800:], Api()]
         with contextlib.suppress(ConnectionError):
             held[-1].request("GET", "/portwarden.v1.Allocator/Watch?fromRevision=1")
-        if number == 800:
-            print("800 watches")
+        if number == 2400:
+            print("2400 watches")
         time.sleep(0.002)
 
 

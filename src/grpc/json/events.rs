@@ -35,6 +35,9 @@ use crate::deadline::LONGEST_TIMEOUT;
 use crate::errors;
 use crate::services::watch;
 
+/// A connection with a watch counts as this many streams of its account. In a flood, each one takes about 125 KiB.
+const WATCH_STREAMS: usize = 32;
+
 /// Serves a watch. The query has the fields of the request.
 pub async fn watch(
     api: &Api,
@@ -42,9 +45,13 @@ pub async fn watch(
     request: http::request::Parts,
 ) -> Result<http::Response<Body>, Status> {
     let responses = watch::serve(api, call, read_request(&request)?).await?;
+    let (api, account) = (api.clone(), Account::current());
+    if let Some(budget) = &account.0 {
+        // The connection counts with its peak until it is closed.
+        drop(budget.open_streams(WATCH_STREAMS));
+    }
     // The HTTP library stops polling a body whose client does not read. So the conversion needs a task of its own,
     // which cannot stall while it has a turn.
-    let (api, account) = (api.clone(), Account::current());
     let events = responses.then(move |response| {
         let api = api.clone();
         let (task, converted) = account
