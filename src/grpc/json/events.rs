@@ -35,7 +35,7 @@ use crate::deadline::LONGEST_TIMEOUT;
 use crate::errors;
 use crate::services::watch;
 
-/// A connection with a watch counts as this many streams of its account. In a flood, each one takes about 125 KiB.
+/// A connection with a watch counts as this many streams of its account, for its buffers and its conversions.
 const WATCH_STREAMS: usize = 32;
 
 /// Serves a watch. The query has the fields of the request.
@@ -44,12 +44,12 @@ pub async fn watch(
     call: &Call,
     request: http::request::Parts,
 ) -> Result<http::Response<Body>, Status> {
-    let responses = watch::serve(api, call, read_request(&request)?).await?;
     let (api, account) = (api.clone(), Account::current());
     if let Some(budget) = &account.0 {
-        // The connection counts with its peak until it is closed.
+        // The connection counts with its peak from now on. In a flood, most watches still wait for their start.
         drop(budget.open_streams(WATCH_STREAMS));
     }
+    let responses = watch::serve(&api, call, read_request(&request)?).await?;
     // The HTTP library stops polling a body whose client does not read. So the conversion needs a task of its own,
     // which cannot stall while it has a turn.
     let events = responses.then(move |response| {
