@@ -94,8 +94,10 @@ impl Client {
     /// Like [`Client::start_on`], for a caller that can list the ports which are in use on the worker.
     ///
     /// A second conflict suggests that many ports are in use. From then on, each report includes the result of
-    /// `ports_in_use`, and the cluster skips these ports. The argument is true after [`StartAttempt::PrefersOther`]: the
-    /// list should then also have the other ports that the instance could only tolerate. This needs feature level 6.
+    /// `ports_in_use`, and the cluster skips these ports. This needs feature level 6.
+    ///
+    /// The argument of `ports_in_use` is true after [`StartAttempt::PrefersOther`]. The list should then also have the ports
+    /// that the instance can use but prefers to avoid, such as those in TIME_WAIT.
     pub async fn start_avoiding<T, E, F: Future<Output = Vec<u32>>>(
         &self,
         mut held: v1::Allocation,

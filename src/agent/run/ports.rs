@@ -181,7 +181,7 @@ async fn has_replacement(
         ports: replacements.collect(),
         ..v1::Claim::default()
     };
-    // A replacement needs neither a name nor more quota.
+    // Unlike the dry run, a replacement needs neither a free name nor more quota.
     let dry_run = client.failing_fast().allocate_dry_run(vec![trial]).await;
     dry_run
         .err()

@@ -46,7 +46,8 @@ pub async fn watch(
 ) -> Result<http::Response<Body>, Status> {
     let (api, account) = (api.clone(), Account::current());
     if let Some(budget) = &account.0 {
-        // The connection counts with its peak from now on. In a flood, most watches still wait for their start.
+        // The budget keeps the highest count until the connection closes. The count precedes the start of the watch,
+        // because in a flood most connections still wait for that start.
         drop(budget.open_streams(WATCH_STREAMS));
     }
     let responses = watch::serve(&api, call, read_request(&request)?).await?;

@@ -172,7 +172,7 @@ impl Change<'_> {
         worker.version = self.revision;
         let closing = worker.has_agent().then_some(self.revision);
         let listed: BTreeSet<u16> = also_in_use.iter().map(|port| port.get()).collect();
-        // The allocation holds the free ports that waiting requests have reserved during the search, so it gets none.
+        // A replacement must not be a port that a waiting request has reserved. So these count as held during the search.
         let mut withheld = Vec::new();
         if self.state.feature_level >= LEVEL_ALSO_IN_USE {
             for reserved in self.state.reserved_ports(&held.worker) {
@@ -180,7 +180,7 @@ impl Change<'_> {
                     withheld.push(reserved);
                 }
             }
-            // Each of these ports is taken once and freed once.
+            // The search takes and frees each listed, withheld or held port at most once.
             self.work +=
                 2 * (listed.len() + withheld.len() + held.ports.len()) as u64 / PORTS_PER_UNIT;
         }
@@ -309,7 +309,7 @@ fn replace_ports(
     if held.swaps >= SWAPS_MAX {
         return Err(format!("port {reported} is in use, after {SWAPS_MAX} swaps"));
     }
-    // The history records each replacement, so their number needs a limit.
+    // The history records each replacement. To limit their number, only the reported port moves after many of them.
     let may_move_listed = held.replaced.len() < SWAPS_MAX as usize;
     let is_in_use = |port: &HeldPort| {
         port.number == reported || may_move_listed && listed.contains(&port.number)
