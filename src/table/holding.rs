@@ -50,6 +50,11 @@ impl Worker {
         self.allocations.remove(name);
     }
 
+    /// Gives a port to this holder. Returns false, and changes nothing, if the port is not free or in no range.
+    pub(super) fn take_port(&mut self, holder: &InstanceName, number: u16) -> bool {
+        self.pool_of_mut(number).is_some_and(|pool| pool.take(number, holder))
+    }
+
     /// Frees a port if the allocation still holds it. It may have lost the port to a quarantine. With `closing`,
     /// the port is closing from that revision on, and free once the agent has seen it closed.
     pub(super) fn free_port(

@@ -72,7 +72,7 @@ impl Worker {
     /// Marks the free part of a reserved place as held, so that a placement cannot use it. Call this only on a copy.
     pub(super) fn withhold(&mut self, claim: &Claim, place: &Place) {
         for port in &place.ports {
-            self.pool_of_mut(port.number).map(|pool| pool.take(port.number, &claim.name));
+            self.take_port(&claim.name, port.number);
         }
         for HeldGpu { index, memory_bytes, exclusive, .. } in &place.gpus {
             let Some(gpu) = self.gpus.iter_mut().find(|gpu| gpu.index == *index) else { continue };

@@ -175,11 +175,8 @@ impl Change<'_> {
         // A replacement must not be a port that a waiting request has reserved. So these count as held during the search.
         let mut withheld = Vec::new();
         if self.state.feature_level >= LEVEL_ALSO_IN_USE {
-            for reserved in self.state.reserved_ports(&held.worker) {
-                if worker.pool_of_mut(reserved).is_some_and(|pool| pool.take(reserved, name)) {
-                    withheld.push(reserved);
-                }
-            }
+            withheld = self.state.reserved_ports(&held.worker);
+            withheld.retain(|&reserved| worker.take_port(name, reserved));
             // The search takes and frees each listed, withheld or held port at most once.
             self.work +=
                 2 * (listed.len() + withheld.len() + held.ports.len()) as u64 / PORTS_PER_UNIT;
@@ -202,20 +199,7 @@ impl Change<'_> {
         }
         self.state.put_worker(worker);
         let outcome = match moved {
-            Ok(ports) => Outcome::Swapped(self.put_changed_allocation(Allocation {
-                replaced: self.replacements(&held, &ports),
-                loopback_ports: Box::default(),
-                ports,
-                phase: Phase::Reserved,
-                confirmed: false,
-                seen_open: false,
-                overdue: held.overdue && held.request_to_end().is_some(),
-                reason: None,
-                liveness: None,
-                swaps: held.swaps + 1,
-                last_change: Some(LastChange { from, kind: swapped }),
-                ..Allocation::clone(&held)
-            })),
+            Ok(ports) => self.swap(&held, ports, LastChange { from, kind: swapped }),
             Err(reason) => {
                 let cause = Cause::Conflict;
                 let why = ReleaseReason::Reclaimed { cause, reason: reason.clone() };
@@ -225,6 +209,24 @@ impl Change<'_> {
         };
         self.events.push(Event::Worker(self.worker(&held.worker)?));
         Ok(outcome)
+    }
+
+    /// Stores an allocation with the ports that it has after a conflict. Its instance has to start again.
+    fn swap(&mut self, held: &Allocation, ports: HeldPorts, change: LastChange) -> Outcome {
+        Outcome::Swapped(self.put_changed_allocation(Allocation {
+            replaced: self.replacements(held, &ports),
+            loopback_ports: Box::default(),
+            ports,
+            phase: Phase::Reserved,
+            confirmed: false,
+            seen_open: false,
+            overdue: held.overdue && held.request_to_end().is_some(),
+            reason: None,
+            liveness: None,
+            swaps: held.swaps + 1,
+            last_change: Some(change),
+            ..Allocation::clone(held)
+        }))
     }
 
     /// Returns the replacements of an allocation, including those that give it these ports. A block has only one.
@@ -277,9 +279,7 @@ fn replace_avoiding(
     let mut copy = worker.clone();
     // The allocation holds the listed ports during the search, so that the search cannot find them.
     for &number in listed {
-        if let Some(pool) = copy.pool_of_mut(number) {
-            pool.take(number, held.name());
-        }
+        copy.take_port(held.name(), number);
     }
     let ports = replace_ports(&mut copy, held, reported, listed, closing)?;
     let [old, new] = [&held.ports, &ports]
