@@ -25,6 +25,7 @@
 //!   responses, the node closes the connection with the most bytes, of the caller with the most bytes.
 //! - An ordinary account has 32 MiB for such responses and for its streams, and so have all unknown clients together. The
 //!   HTTP library never frees the slots of streams, so a connection counts with the most that it has had at once.
+//! - The waiting messages of an account's watches count [several times](WATCH_WEIGHT).
 //! - Messages up to [`UNCOUNTED_MAX_BYTES`] do not count. The limits on calls are enough for them.
 
 use std::collections::BTreeMap;
@@ -70,6 +71,9 @@ pub const HELD_MAX: usize = 65_536;
 pub const UNSENT_MAX_BYTES: usize = 256 << 20;
 /// The same limit for an ordinary Unix account, and for all unknown clients together. Their streams and small responses count too.
 pub const UNSENT_PER_ACCOUNT_MAX_BYTES: usize = 32 << 20;
+/// A waiting message of an account's watch counts this many times, which leaves 8 MiB for such messages. In a flood of watches,
+/// the buffers of up to 1 024 connections take about 40 MB beside them. A client whose connection is closed can resume its watch.
+pub const WATCH_WEIGHT: usize = 4;
 /// An estimate of the memory for a stream with a small request and a small response.
 const STREAM_BYTES: usize = 4 << 10;
 /// An ordinary Unix account has this part of the limits of a caller.
@@ -318,9 +322,23 @@ impl ConnectionBudget {
 
     /// Counts a part of a response until it has been sent, and then drops `permits`.
     pub fn count_unsent(self: &Arc<Self>, data: Bytes, permits: impl Send + 'static) -> Bytes {
-        guard(&self.node.unsent).add(self, data.len());
+        self.count_as(data.len(), data, permits)
+    }
+
+    /// Counts a message of an account's watch while it waits for the HTTP library.
+    pub fn count_watch_message(self: &Arc<Self>, message: Bytes) -> Bytes {
+        self.count_as(WATCH_WEIGHT * message.len(), message, ())
+    }
+
+    fn count_as(
+        self: &Arc<Self>,
+        bytes: usize,
+        data: Bytes,
+        permits: impl Send + 'static,
+    ) -> Bytes {
+        guard(&self.node.unsent).add(self, bytes);
         let permits = (permits, self.open_streams(1));
-        Bytes::from_owner(Counted { data, budget: self.clone(), _permits: permits })
+        Bytes::from_owner(Counted { data, bytes, budget: self.clone(), _permits: permits })
     }
 }
 
@@ -399,6 +417,8 @@ impl Drop for RequestBytes {
 /// A part of a response in memory.
 struct Counted<T> {
     data: Bytes,
+    /// The size with which it counts.
+    bytes: usize,
     budget: Arc<ConnectionBudget>,
     _permits: T,
 }
@@ -411,7 +431,7 @@ impl<T> AsRef<[u8]> for Counted<T> {
 
 impl<T> Drop for Counted<T> {
     fn drop(&mut self) {
-        guard(&self.budget.node.unsent).remove(self.budget.id, self.data.len());
+        guard(&self.budget.node.unsent).remove(self.budget.id, self.bytes);
     }
 }
 
@@ -691,6 +711,18 @@ mod tests {
         assert!(!is_closed(&known.0));
         drop(unknown);
         assert_eq!(guard(&connections.node.unsent).bytes, 0);
+    }
+
+    #[test]
+    fn waiting_messages_of_watches_have_a_quarter_of_the_share_of_an_account() {
+        let connections = Connections::new();
+        let (slot, budget) = connections.open("unix:bob");
+        let eighth = Bytes::from(vec![0; UNSENT_PER_ACCOUNT_MAX_BYTES / 8]);
+        drop(budget.count_watch_message(eighth.clone()));
+        let _first = budget.count_watch_message(eighth.clone());
+        assert!(!is_closed(&slot));
+        let _second = budget.count_watch_message(eighth);
+        assert!(is_closed(&slot));
     }
 
     #[test]

@@ -19,6 +19,8 @@ const GROWTH_MAX_MB: u64 = 100;
 /// The number of processes in their flood. The agents of concurrent tests read them too, so it is large only in a release
 /// build, which is used for measurements.
 const PROCESSES: u32 = if cfg!(debug_assertions) { 200 } else { 12_000 };
+/// The number of measurements during a flood, one each second. Memory keeps growing for a while after a flood has begun.
+const SAMPLES: u32 = if cfg!(debug_assertions) { 1 } else { 20 };
 
 fn peak_resident_mb(process: &Spawned) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();
@@ -72,7 +74,12 @@ impl Machine {
         let [usual_run, usual_stop] = self.assert_usable(&format!("before-{name}"));
         let usual_mb = peak_resident_mb(up);
         let mut flood = self.flood(name, effect);
-        let [run, stop] = self.assert_usable(&format!("during-{name}"));
+        let [mut run, mut stop] = self.assert_usable(&format!("during-{name}"));
+        for sample in 1..SAMPLES {
+            std::thread::sleep(Duration::from_secs(1));
+            let [next_run, next_stop] = self.assert_usable(&format!("during-{name}-{sample}"));
+            (run, stop) = (run.max(next_run), stop.max(next_stop));
+        }
         let growth_mb = peak_resident_mb(up) - usual_mb;
         println!(
             "{name}: run {run:.2?} (usually {usual_run:.2?}), stop {stop:.2?} (usually {usual_stop:.2?}), up +{growth_mb} MB"
@@ -151,7 +158,6 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
     for (name, effect) in [
         ("storm", "storm"),
         ("responses", "the results of the batch are too large"),
-        ("watches", "watches"),
         ("metrics", "metrics"),
         ("hellos", "hellos"),
         ("heads", "heads"),
@@ -159,6 +165,7 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
         ("pipelined_metrics", "metrics"),
         ("grants", "released"),
         ("reports", "reported"),
+        ("burst_of_reports", "reported"),
     ] {
         let (machine, up) = Machine::with_gpus("");
         machine.withstand(&up, name, effect);
@@ -168,7 +175,7 @@ fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn run_finds_the_ports_that_another_user_has_not_used() {
-    for name in ["bound_ports", "closed_connections", "shared_port"] {
+    for name in ["bound_ports", "closed_connections", "reusable_ports", "shared_port"] {
         let (machine, up) = Machine::with_gpus("");
         machine.withstand(&up, name, "ports");
     }
@@ -187,6 +194,9 @@ fn every_way_to_start_a_program_skips_the_ports_that_another_user_has_bound() {
         let (machine, _up) = Machine::with_gpus("");
         let _flood = machine.flood("bound_ports", "ports");
         machine.cli("alice", line).ok();
+        // The scheduler of `submit` would wait for the cluster forever.
+        let scheduler = "pgrep --ns $$ --nslist net --full 'internal [s]chedule'";
+        wait_for("the scheduler", || (machine.sh("alice", scheduler).code() == 1).then_some(()));
     }
 }
 
@@ -236,6 +246,17 @@ fn floods_of_streams_lose_their_connections() {
     for name in ["streams", "headers", "anonymous"] {
         let (machine, up) = Machine::with_gpus("");
         machine.withstand(&up, name, "closed 100 connections");
+    }
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn floods_of_unread_watches_lose_their_connections() {
+    let _turn = processor_bound();
+    for name in ["json_watches", "grpc_watches", "bundled_watches"] {
+        let (machine, up) = Machine::with_gpus("");
+        let _flood = machine.withstand(&up, name, "watches");
+        wait_for("the limit", || up.stderr().contains("unread responses").then_some(()));
     }
 }
 

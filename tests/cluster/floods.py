@@ -48,6 +48,38 @@ class Api(http.client.HTTPConnection):
         return self.call("Allocator/Allocate", claims=claims, preemptible=True)
 
 
+def frame(kind, flags, stream, data):
+    return len(data).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + data
+
+
+# The start of an HTTP/2 connection. The window of each stream is 0, so no response can be sent.
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, struct.pack(">HI", 4, 0))
+
+
+def grpc_calls(path, messages, count):
+    """Yields two parts for each call: the frames with its messages, and the frame that ends it."""
+    # HPACK for POST, http, the authority, the path and the content type.
+    headers = b"\x83\x86\x01\x09localhost\x04%c%s\x0f\x10\x10application/grpc" % (len(path), path)
+    body = b"".join(struct.pack(">BI", 0, len(message)) + message for message in messages)
+    parts = [body[at : at + 16384] for at in range(0, len(body), 16384)]
+    for stream in range(1, 2 * count, 2):
+        data = b"".join(frame(0, 0, stream, part) for part in parts)
+        yield frame(1, 4, stream, headers) + data, frame(0, 1, stream, b"")
+
+
+def varint(value):
+    return bytes([value]) if value < 128 else bytes([value % 128 + 128]) + varint(value // 128)
+
+
+def number_field(tag, value):
+    """Encodes a field of a protobuf message."""
+    return varint(tag << 3) + varint(value)
+
+
+def bytes_field(tag, value):
+    return varint(tag << 3 | 2) + varint(len(value)) + value
+
+
 def repeat(threads, step):
     """Repeats a step in several threads, and prints the first refusal that names a limit."""
     printed = threading.Lock()
@@ -150,16 +182,27 @@ def all_ports():
     bound_ports(left=0)
 
 
-def closed_connections():
-    """Leaves connections in TIME_WAIT. Without SO_REUSEADDR, no server can bind their ports."""
-    for port in PORTS[:-100]:
+def leave_in_time_wait(ports, *, reusable):
+    for port in ports:
         with contextlib.suppress(OSError), socket.socket() as server:
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reusable)
             server.bind(("", port))
             server.listen()
             with socket.create_connection(("127.0.0.1", port)):
                 server.accept()[0].close()
+
+
+def closed_connections():
+    """Without SO_REUSEADDR, no server can bind the ports of these connections."""
+    leave_in_time_wait(PORTS[:-100], reusable=False)
     print("ports")
     signal.pause()
+
+
+def reusable_ports():
+    """Binds 200 ports. All others have closed connections, but a server can bind them."""
+    leave_in_time_wait(PORTS[200:], reusable=True)
+    bound_ports(left=len(PORTS) - 200)
 
 
 def shared_port():
@@ -204,6 +247,28 @@ def reports():
         return response
 
     repeat(8, step)
+
+
+def burst_of_reports():
+    """Sends 40 batches of such reports, and then completes all of them at the same time."""
+    held = Api().allocate(1, ports=[{"specific": PORTS[-1]}])["allocations"][0]
+    report = (
+        bytes_field(1, held["name"].encode())
+        + number_field(2, int(held["token"]))
+        + number_field(4, PORTS[-1])
+        + number_field(5, True)  # or_keep
+        + bytes_field(6, b"".join(map(varint, PORTS)))
+    )
+    batch = bytes_field(1, bytes_field(5, report)) * 16
+    # The window of a connection is 1 MiB.
+    calls = list(grpc_calls(b"/portwarden.v1.Allocator/Batch", [batch], 4))
+    connections = [connect() for _ in range(10)]
+    for connection in connections:
+        connection.sendall(PREFACE + b"".join(start for start, _ in calls))
+    for connection in connections:
+        connection.sendall(b"".join(end for _, end in calls))
+    print("reported")
+    signal.pause()
 
 
 def storm():
@@ -270,19 +335,34 @@ def churn():
         time.sleep(0.02)
 
 
-def watches():
-    """Reads none of its watches, which all begin with the same large events."""
+def unread_watches(request):
+    """Sends this request on each connection. All watches begin with the same large events."""
     api = Api()
     for _ in range(8):
         api.allocate(64, gpus={"count": 1, "memoryBytes": 1}, labels=LABELS)
     held = []
     for number in itertools.count():
-        held = [*held[-800:], Api()]
+        held = [*held[-1000:], connect()]
         with contextlib.suppress(ConnectionError):
-            held[-1].request("GET", "/portwarden.v1.Allocator/Watch?fromRevision=1")
+            held[-1].sendall(request)
         if number == 2400:
-            print("2400 watches")
+            print("2400 connections with watches")
         time.sleep(0.002)
+
+
+def json_watches():
+    path = b"/portwarden.v1.Allocator/Watch?fromRevision=1"
+    unread_watches(b"GET %s HTTP/1.1\r\nhost: localhost\r\n\r\n" % path)
+
+
+def grpc_watches(per_connection=1):
+    from_revision = number_field(1, 1)
+    calls = grpc_calls(b"/portwarden.v1.Allocator/Watch", [from_revision], per_connection)
+    unread_watches(PREFACE + b"".join(start + end for start, end in calls))
+
+
+def bundled_watches():
+    grpc_watches(per_connection=64)
 
 
 def small_events():
@@ -296,22 +376,11 @@ def small_events():
     signal.pause()
 
 
-def frame(kind, flags, stream, data):
-    return len(data).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + data
-
-
-# The start of an HTTP/2 connection. The window of each stream is 0, so no response can be sent.
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, struct.pack(">HI", 4, 0))
-
-
 def reflection():
     """Sends queries of a few bytes, whose responses each describe a whole file of the API."""
     path = b"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
-    # HPACK for POST, http, the authority, the path and the content type.
-    headers = b"\x83\x86\x01\x09localhost\x04%c%s\x5f\x10application/grpc" % (len(path), path)
-    query = b"\x22\x17portwarden.v1.Allocator"
-    queries = (struct.pack(">BI", 0, len(query)) + query) * 4
-    calls = b"".join(frame(1, 4, i, headers) + frame(0, 0, i, queries) for i in range(1, 128, 2))
+    query = bytes_field(4, b"portwarden.v1.Allocator")
+    calls = b"".join(start for start, _ in grpc_calls(path, [query] * 4, 64))
     held = [connect() for _ in range(16)]
     for connection in held:
         connection.sendall(PREFACE + calls)

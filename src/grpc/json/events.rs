@@ -35,9 +35,6 @@ use crate::deadline::LONGEST_TIMEOUT;
 use crate::errors;
 use crate::services::watch;
 
-/// A connection with a watch counts as this many streams of its account, for its buffers and its conversions.
-const WATCH_STREAMS: usize = 32;
-
 /// Serves a watch. The query has the fields of the request.
 pub async fn watch(
     api: &Api,
@@ -45,11 +42,6 @@ pub async fn watch(
     request: http::request::Parts,
 ) -> Result<http::Response<Body>, Status> {
     let (api, account) = (api.clone(), Account::current());
-    if let Some(budget) = &account.0 {
-        // The budget keeps the highest count until the connection closes. The count precedes the start of the watch,
-        // because in a flood most connections still wait for that start.
-        drop(budget.open_streams(WATCH_STREAMS));
-    }
     let responses = watch::serve(&api, call, read_request(&request)?).await?;
     // The HTTP library stops polling a body whose client does not read. So the conversion needs a task of its own,
     // which cannot stall while it has a turn.

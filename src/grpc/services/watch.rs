@@ -47,8 +47,8 @@ const PROOF_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A watch ends if its client reads nothing for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// A message ends once its events take this much memory, which is more than their encoding. An event has at most about
-/// 1.6 MiB, and a response 4 MiB.
-const MESSAGE_SOFT_BYTES: usize = 256 << 10;
+/// 1.6 MiB, and a response 4 MiB. mimalloc puts blocks above 84 KiB into pages of 4 MiB, which it returns much later.
+const MESSAGE_SOFT_BYTES: usize = 64 << 10;
 /// Batches with at least this many events are converted on the threads for large responses. A watch
 /// that starts at an old revision receives such batches.
 const LARGE_EVENTS: usize = 512;
@@ -262,8 +262,11 @@ impl Watcher {
         Ok(())
     }
 
-    async fn send(&self, message: Bytes) -> Result<(), Status> {
-        match timeout(SEND_TIMEOUT, self.out.send(Ok(Account::current().count(message)))).await {
+    async fn send(&self, mut message: Bytes) -> Result<(), Status> {
+        if let Account(Some(budget)) = Account::current() {
+            message = budget.count_watch_message(message);
+        }
+        match timeout(SEND_TIMEOUT, self.out.send(Ok(message))).await {
             Ok(_) => Ok(()), // `run` notices a disconnected client
             Err(_) => Err(slow()),
         }
