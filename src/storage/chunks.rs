@@ -23,8 +23,9 @@ use super::record::LogRecord;
 /// a quarter of a segment, which is 128 KiB. A page has up to 17 values, or 20 after a merge.
 ///
 /// The size also bounds the memory: whatever its capacity, each of the 256 shards of sled's cache keeps
-/// a few pages. With values of 6 KiB, a cache of 8 MiB took 37 MB.
-const CHUNK_BYTES: usize = 2 << 10;
+/// a few pages. With values of 6 KiB, a cache of 8 MiB took 37 MB. With sled's reference count, a value
+/// has 2 KiB, which is a size class of the allocator. The next one is a quarter larger.
+const CHUNK_BYTES: usize = (2 << 10) - size_of::<usize>();
 
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 2 + 4 + 4 + 8 + 8;

@@ -72,7 +72,7 @@ const UNFLUSHED_FOLLOWER_MAX_BYTES: usize = 32 << 20;
 const UNFLUSHED_MAX_BYTES: usize = 64 << 20;
 /// Limit for flushed entries that are also kept decoded, in bytes of their payloads. Decoded entries
 /// take about ten times as much memory. They are kept because they will soon be applied.
-const DECODED_BYTES: usize = 1 << 20;
+const DECODED_BYTES: usize = 256 << 10;
 /// The same limit for entries that are not flushed or not committed yet.
 const DECODED_AHEAD_BYTES: usize = 8 << 20;
 

@@ -9,7 +9,7 @@ use super::{StoreError, panic_text};
 
 /// Size of sled's page cache, in bytes. It is small because the log keeps recent entries in memory
 /// itself.
-const SLED_CACHE_BYTES: u64 = 8 << 20;
+const SLED_CACHE_BYTES: u64 = 4 << 20;
 
 /// After a process ends, sled's own lock can remain for a moment. Opening is retried, because the lock
 /// of the data directory already excludes other processes.
