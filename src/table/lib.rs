@@ -128,7 +128,7 @@ pub use rules::change::{Actor, Origin};
 pub use rules::cluster::Checkpoint;
 pub use rules::quarantines::SuspectGpu;
 pub use rules::release::{Authority, ReclaimReason};
-pub use selector::{Selector, Term};
+pub use selector::{Selector, Term, Values};
 pub use shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
 pub use sizing::Sizing;
 pub use slots::Kept;

@@ -15,7 +15,6 @@
 //! For example, `zone in (a,b),gpu=4090,!spot` selects the workers in zone a or b that have the label
 //! `gpu=4090` and no label `spot`.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use derive_more::Display;
@@ -31,24 +30,46 @@ use super::name::{ITEM_BYTES, Invalid, LabelKey, LabelValue, Labels, WorkerName}
 /// The key that stands for the name of a worker. No label can have it.
 const WORKER_KEY: &str = "@worker";
 
+/// The values of a term, sorted and without duplicates. Most terms have one value, for which a B-tree would take 200 bytes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Values(Box<[LabelValue]>);
+
+impl Values {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &LabelValue> {
+        self.0.iter()
+    }
+
+    fn contains(&self, text: &str) -> bool {
+        self.0.binary_search_by(|value| value.as_str().cmp(text)).is_ok()
+    }
+}
+
+impl FromIterator<LabelValue> for Values {
+    fn from_iter<I: IntoIterator<Item = LabelValue>>(values: I) -> Self {
+        Values(values.into_iter().sorted().dedup().collect())
+    }
+}
+
 /// A condition on one label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Term {
     /// The label exists and has one of these values (`=`, `in`).
-    In(LabelKey, BTreeSet<LabelValue>),
+    In(LabelKey, Values),
     /// The label does not exist, or has none of these values (`!=`, `notin`).
-    NotIn(LabelKey, BTreeSet<LabelValue>),
+    NotIn(LabelKey, Values),
     Exists(LabelKey),
     Absent(LabelKey),
     /// The object is a worker, and has none of these names.
-    NotWorker(BTreeSet<LabelValue>),
+    NotWorker(Values),
 }
 
 impl Term {
     pub fn matches(&self, labels: &Labels) -> bool {
         match self {
-            Term::In(key, values) => labels.get(key).is_some_and(|v| values.contains(v)),
-            Term::NotIn(key, values) => labels.get(key).is_none_or(|v| !values.contains(v)),
+            Term::In(key, values) => labels.get(key).is_some_and(|v| values.contains(v.as_str())),
+            Term::NotIn(key, values) => {
+                labels.get(key).is_none_or(|v| !values.contains(v.as_str()))
+            }
             Term::Exists(key) => labels.contains_key(key),
             Term::Absent(key) => !labels.contains_key(key),
             Term::NotWorker(_) => false,
@@ -137,11 +158,11 @@ impl Selector {
 
 impl fmt::Display for Term {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |values: &BTreeSet<LabelValue>| values.iter().join(",");
+        let list = |values: &Values| values.iter().join(",");
         match self {
-            Term::In(key, values) if values.len() == 1 => write!(f, "{key}={}", list(values)),
+            Term::In(key, values) if values.0.len() == 1 => write!(f, "{key}={}", list(values)),
             Term::In(key, values) => write!(f, "{key} in ({})", list(values)),
-            Term::NotIn(key, values) if values.len() == 1 => write!(f, "{key}!={}", list(values)),
+            Term::NotIn(key, values) if values.0.len() == 1 => write!(f, "{key}!={}", list(values)),
             Term::NotIn(key, values) => write!(f, "{key} notin ({})", list(values)),
             Term::Exists(key) => write!(f, "{key}"),
             Term::Absent(key) => write!(f, "!{key}"),
@@ -256,6 +277,7 @@ mod tests {
             ("zone!=b", true, "zone!=b"),
             ("nope!=b", true, "nope!=b"),
             ("zone in (a, b)", true, "zone in (a,b)"),
+            ("zone in (c,b,a,c)", true, "zone in (a,b,c)"),
             ("zone in (b,c)", false, "zone in (b,c)"),
             ("zone notin (b,c)", true, "zone notin (b,c)"),
             ("gpu", true, "gpu"),

@@ -2,7 +2,6 @@
 //!
 //! Commands, waiting requests and allocations also share the liveness handles and the granted GPUs here.
 
-use std::collections::BTreeSet;
 use std::iter::{once, repeat};
 use std::sync::Arc;
 
@@ -172,7 +171,7 @@ impl Term<'_> {
     fn restore(self) -> Checked<table::Term> {
         let key = table::LabelKey::parse;
         let values = |list: Vec<&str>| {
-            list.into_iter().map(table::LabelValue::parse).collect::<Result<BTreeSet<_>, _>>()
+            list.into_iter().map(table::LabelValue::parse).collect::<Result<table::Values, _>>()
         };
         Ok(match self {
             Term::In(name, list) => table::Term::In(key(name)?, values(list)?),
