@@ -22,16 +22,17 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use imbl::Vector;
 use itertools::Either;
+use portwarden_identity::USERS;
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
 use portwarden_table::{
-    Applied, Command, Event, Millis, Origin, Revision, Specs, State, WorkerName,
+    Applied, CLAIM_BYTES, Command, Event, Millis, Origin, Revision, Specs, State, WorkerName,
 };
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
@@ -186,7 +187,7 @@ struct Waiting {
     /// The number of events in the queue.
     events: AtomicUsize,
     /// The watcher is disconnected because it was too far behind.
-    cut_off: AtomicBool,
+    cut_off: watch::Sender<bool>,
 }
 
 /// The receiving end of a watcher. It returns the retained events first, then the live ones. Dropping it ends the
@@ -224,7 +225,14 @@ pub(crate) fn weight(event: &Event, command: &Command) -> usize {
         }
         _ => 0,
     };
-    1 + bytes / EVENT_BYTES
+    // Only the event keeps an ended claim in memory. Its fixed parts count for accounts, whose memory has a limit.
+    let (creator, ended) = match event {
+        Event::Released { allocation, .. } => (allocation.granted_by.as_deref(), 1),
+        Event::Dequeued { request, .. } => (request.requested_by.as_deref(), request.claims.len()),
+        _ => (None, 0),
+    };
+    let is_of_account = creator.is_some_and(|name| name.starts_with(USERS));
+    1 + (bytes + if is_of_account { ended * CLAIM_BYTES } else { 0 }) / EVENT_BYTES
 }
 
 impl Default for Hub {
@@ -371,7 +379,7 @@ impl WatchState {
         for id in to {
             let Some(watcher) = self.watchers.get(id) else { continue };
             if watcher.waiting.events.fetch_add(events, Relaxed) >= LAG_MAX_EVENTS {
-                watcher.waiting.cut_off.store(true, Relaxed);
+                watcher.waiting.cut_off.send_replace(true);
                 slow.push(*id);
             } else {
                 // This fails if the watcher has left.
@@ -456,12 +464,16 @@ impl ApplyObserver for Hub {
 }
 
 impl Subscription {
+    /// Returns once the watcher is too far behind. A watcher that waits for its client must then drop the subscription,
+    /// which keeps old events in memory.
+    pub fn wait_for_cut_off(&self) -> impl Future<Output = ()> + use<> {
+        let mut cut_off = self.waiting.cut_off.subscribe();
+        async move { drop(cut_off.wait_for(|is_cut_off| *is_cut_off).await) }
+    }
+
     /// Waits for the next message. An error ends the watch.
     pub async fn next(&mut self) -> Result<WatchMessage, WatchEnd> {
-        if self.waiting.cut_off.load(Relaxed) {
-            self.retained.clear();
-            self.queue.close();
-            while self.queue.try_recv().is_ok() {}
+        if *self.waiting.cut_off.borrow() {
             return Err(WatchEnd::Slow);
         }
         if let Some(batch) = self.next_kept() {
@@ -665,6 +677,21 @@ mod tests {
     }
 
     #[test]
+    fn ended_claims_of_accounts_count_with_their_fixed_parts() {
+        let weight_for = |creator: &str| {
+            let mut state = State::default();
+            let spec = make::spec(&[("s", 1, 9)], &[]);
+            portwarden_table::apply(&mut state, &make::ORIGIN, &make::register("w", spec));
+            let allocate = make::allocate(&[make::claim("a", "w").count(1)]);
+            portwarden_table::apply(&mut state, &make::origin_of(creator), &allocate);
+            let release = make::force("a", "over");
+            let (_, events) = portwarden_table::apply(&mut state, &make::ORIGIN, &release);
+            events.iter().map(|event| weight(event, &release)).sum::<usize>()
+        };
+        assert!(weight_for("unix:bob") >= weight_for("fleet") + CLAIM_BYTES / EVENT_BYTES);
+    }
+
+    #[test]
     fn worker_watcher_receives_only_its_revisions() {
         let hub = Hub::default();
         let mut of_a = hub.subscribe(Revision(1), Some(worker("a"))).unwrap();
@@ -708,6 +735,8 @@ mod tests {
         }
         let (sent, end) = all(&mut slow);
         assert_eq!((sent.len(), end), (0, Some(WatchEnd::Slow)), "its queue is dropped");
+        let is_cut_off = |of: &Subscription| of.wait_for_cut_off().now_or_never().is_some();
+        assert!(is_cut_off(&slow) && !is_cut_off(&fast));
         assert_eq!(hub.watchers(), 1);
     }
 

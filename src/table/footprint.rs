@@ -25,7 +25,7 @@ const LIMITS: [(&str, usize); 3] = [
 ];
 
 /// An estimate of the memory for the fixed parts of a claim, its allocation and their indexes.
-pub(crate) const CLAIM_BYTES: usize = 1400;
+pub const CLAIM_BYTES: usize = 1400;
 
 /// An amount for each of the [`LIMITS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

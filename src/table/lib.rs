@@ -109,6 +109,7 @@ pub use command::{Command, Growth, Lane, Properties};
 pub use demand::Demand;
 pub use digest::{Digest, digest};
 pub use fence::{Fence, Fingerprint};
+pub use footprint::CLAIM_BYTES;
 pub use gpu_filter::{GpuFilter, GpuKind};
 pub use invariants::check_invariants;
 pub use levels::*;

@@ -191,11 +191,15 @@ impl Watcher {
     async fn run(mut self) {
         let (api, out, identity) = (self.api.clone(), self.out.clone(), self.identity.clone());
         metrics::gauge!("portwarden_watchers").increment(1);
+        let cut_off = self.subscription.wait_for_cut_off();
         let end = tokio::select! {
             end = self.follow() => end.err(),
+            () = cut_off => Some(slow()),
             why = api.wait_for_stream_end(identity) => Some(why),
             () = out.closed() => None,
         };
+        // The subscription must not keep its events while the last message waits.
+        drop(self);
         if let Some(status) = end {
             let _ = timeout(SEND_TIMEOUT, out.send(Err(status))).await; // the client may have disconnected
         }
