@@ -68,10 +68,13 @@ impl Api {
     ) -> Result<Bytes, Status> {
         let (method, caller, deadline) = (handler.method, &call.identity.caller, call.deadline);
         // The content of a request decides whether it is urgent, so the node parses it before it checks its capacity.
-        let parsed = match authorize(caller, method) {
-            Ok(()) => self.parse(handler, message.clone(), deadline).await,
-            Err(denied) => Err(denied),
+        let parse = async {
+            authorize(caller, method)?;
+            // A request waits in its encoded form, because the parsed one can be hundreds of times as large.
+            call.wait_for_large_response().await?;
+            self.parse(handler, message.clone(), deadline).await
         };
+        let parsed = parse.await;
         let urgent = parsed.as_ref().is_ok_and(|parsed| method.is_urgent() || parsed.is_urgent());
         let run = pin!(async move {
             check_tokens_allowed(caller, method)?;
@@ -84,7 +87,6 @@ impl Api {
             if !parsed.runs_anywhere() {
                 self.check_token(&call.identity, deadline).await?;
             }
-            call.wait_for_large_response().await?;
             let certificate = call.identity.certificate.clone();
             let context = Context { caller: caller.clone(), certificate, deadline };
             let run_locally = || parsed.run(state, &context);
