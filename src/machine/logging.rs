@@ -78,7 +78,9 @@ pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
     if words.is_empty() {
         return Err(bad("it is empty"));
     }
-    let filter: EnvFilter = words.join(",").parse().map_err(|e| bad(&format!("{e}")))?;
+    // h2 warns about single frames, so any client could fill the log. A directive of the user replaces this one.
+    let filter = format!("h2=off,{}", words.join(","));
+    let filter: EnvFilter = filter.parse().map_err(|e| bad(&format!("{e}")))?;
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         // If stderr is closed, reporting the failed write would go to stderr too, and panic.
