@@ -7,12 +7,13 @@
 //! - The bytes of a response count until they have been sent. If its client does not read them, the HTTP library keeps
 //!   them in its buffers, also after it has dropped the body. So the permits of a response belong to its bytes.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use http_body::{Frame, SizeHint};
+use http_body::{Body as _, Frame, SizeHint};
 use portwarden_net::budget::{ConnectionBudget, RequestBytes, UNCOUNTED_MAX_BYTES};
 use portwarden_net::connections::ConnectInfo;
 use portwarden_server::{CallError, Deadline, RETRY_AFTER};
@@ -25,6 +26,7 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, Response};
 
 use super::errors;
 use super::large_responses::acquire_before;
+use super::limits::REQUEST_MAX_BYTES;
 
 /// How long a request can take to arrive completely.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -64,6 +66,15 @@ impl CallBudget {
     /// Limits the time and the size of a request that arrives.
     pub fn limit(&self, body: Body) -> RequestBody {
         RequestBody { body, bytes: self.0.clone().map(RequestBytes::new), time_limit: None }
+    }
+
+    /// Reads the request of an account before tonic gets it. tonic reserves the length that a message declares, which no limit
+    /// counts while the message arrives.
+    pub async fn receive_of_account(&self, body: &mut RequestBody) -> Result<(), Status> {
+        if self.0.iter().any(|budget| budget.account_share().is_some()) {
+            *body = self.limit(Body::new(axum::body::Body::from(body.read_all().await?)));
+        }
+        Ok(())
     }
 
     /// Counts a received message until the value is dropped.
@@ -118,8 +129,9 @@ pub(super) fn count_error(
         return response.map(|body| Body::new(budget.count_response(body, Default::default())));
     }
     // An error of gRPC has only headers. HPACK does not keep a sensitive one, so it is dropped when it is sent.
+    let bytes = response.headers().values().map(HeaderValue::len).sum();
     if let Some(code) = response.headers_mut().get_mut(Status::GRPC_STATUS) {
-        let counted = budget.count_unsent(Bytes::copy_from_slice(code.as_bytes()), ());
+        let counted = budget.count_as(bytes, Bytes::copy_from_slice(code.as_bytes()), ());
         *code = HeaderValue::from_maybe_shared(counted).expect("these are the bytes of a header");
         code.set_sensitive(true);
     }
@@ -174,6 +186,27 @@ pub(super) struct RequestBody {
     bytes: Option<RequestBytes>,
     /// The timer starts only when the node first has to wait for data, because most requests arrive in one piece.
     time_limit: Option<Pin<Box<Sleep>>>,
+}
+
+impl RequestBody {
+    /// Reads the whole request.
+    pub async fn read_all(&mut self) -> Result<Vec<u8>, Status> {
+        let too_large = || {
+            Status::out_of_range(format!("the request must have at most {REQUEST_MAX_BYTES} bytes"))
+        };
+        if self.size_hint().lower() > REQUEST_MAX_BYTES as u64 {
+            return Err(too_large());
+        }
+        let mut received = Vec::new();
+        while let Some(frame) = poll_fn(|cx| Pin::new(&mut *self).poll_frame(cx)).await {
+            let Ok(data) = frame?.into_data() else { continue };
+            received.extend_from_slice(&data);
+            if received.len() > REQUEST_MAX_BYTES {
+                return Err(too_large());
+            }
+        }
+        Ok(received)
+    }
 }
 
 impl http_body::Body for RequestBody {
@@ -293,10 +326,7 @@ where
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
-
     use futures::{FutureExt as _, StreamExt as _, stream};
-    use http_body::Body as _;
     use portwarden_net::budget::{LARGE_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX_BYTES};
     use portwarden_net::pool::{Slot, SlotPool};
     use tokio::time::Instant;

@@ -10,6 +10,8 @@ pub const REQUEST_MAX_BYTES: usize = 1 << 20;
 pub const DECODED_REQUEST_MAX_BYTES: usize = 16 << 20;
 /// Maximum number of objects in a request with JSON. Each takes up to 1 KiB of memory while it is converted.
 pub const JSON_OBJECTS_MAX: usize = 20_000;
+/// Maximum number of fields and items of lists in a request with JSON. Each takes about 100 bytes while it is converted.
+pub const JSON_ITEMS_MAX: usize = 200_000;
 /// Maximum size of a request for a health check or for reflection.
 pub const QUERY_MAX_BYTES: usize = 4 << 10;
 /// Maximum size of a response. It is the default limit of gRPC clients.

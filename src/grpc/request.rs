@@ -100,8 +100,12 @@ impl Router {
         request: Request<Body>,
     ) -> impl Future<Output = Response<Body>> {
         let streams = budget.open_streams(1 + request.headers().len() / HEADERS_PER_REQUEST);
+        let is_http2 = request.version() == Version::HTTP_2;
+        if is_http2 {
+            budget.set_http2();
+        }
         // A request with HTTP/1 runs in the task of its connection.
-        let share = budget.account_share().filter(|_| request.version() == Version::HTTP_2);
+        let share = budget.account_share().filter(|_| is_http2);
         let unstarted = share.and_then(|share| share.turns.delay_next());
         async move {
             drop(unstarted);
@@ -195,9 +199,10 @@ impl Router {
             response_bytes.store(response.len(), Ordering::Relaxed);
             Ok(response)
         };
-        let request = request.map(|body| budget.limit(body));
+        let mut request = request.map(|body| budget.limit(body));
         let response = match protocol {
             Protocol::Grpc => {
+                budget.receive_of_account(request.body_mut()).await?;
                 let max_bytes =
                     if is_batch { BATCH_RESPONSE_MAX_BYTES } else { RESPONSE_MAX_BYTES };
                 // The future of the call is large. Without the box, each future between here and the listener would
@@ -238,7 +243,10 @@ impl Router {
         let is_reflection = request.uri().path().starts_with("/grpc.reflection.");
         let permits = budget.start_stream(if is_reflection { REFLECTION_WEIGHT } else { 1 })?;
         let api = &self.services.api;
-        let limited = |request: Request<Body>| request.map(|body| budget.limit(body));
+        let received = |request: Request<Body>| async move {
+            let mut request = request.map(|body| budget.limit(body));
+            budget.receive_of_account(request.body_mut()).await.map(|()| request)
+        };
         let response = match request.uri().path() {
             path if path == methods::WATCH.info.path && protocol == Protocol::Json => {
                 json::watch(api, call, request.into_parts().0).await?
@@ -247,7 +255,8 @@ impl Router {
                 let serve = service_fn(|request: tonic::Request<Bytes>| {
                     watch::serve(api, call, request.into_inner()).map_ok(tonic::Response::new)
                 });
-                grpc(BytesCodec, RESPONSE_MAX_BYTES).server_streaming(serve, limited(request)).await
+                let request = received(request).await?;
+                grpc(BytesCodec, RESPONSE_MAX_BYTES).server_streaming(serve, request).await
             }
             path if path == methods::SNAPSHOT.info.path => {
                 let codec = ProstCodec::<v1::SnapshotChunk, v1::SnapshotRequest>::default();
@@ -255,7 +264,8 @@ impl Router {
                     let chunks = cluster::serve_backup(api, call, request.get_ref().history);
                     chunks.await.map(tonic::Response::new)
                 });
-                grpc(codec, RESPONSE_MAX_BYTES).server_streaming(serve, limited(request)).await
+                let request = received(request).await?;
+                grpc(codec, RESPONSE_MAX_BYTES).server_streaming(serve, request).await
             }
             path if path.starts_with("/grpc.") => {
                 let Ok(response) = self.standard.clone().oneshot(request).await;

@@ -36,6 +36,11 @@ pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 const HEAD_MAX_BYTES: usize = 32 << 10;
 /// The buffers of a connection take about as much memory as this many streams.
 const CONNECTION_STREAMS: usize = 16;
+/// Maximum number of streams on a connection that the node resets because of an invalid or a late frame. One more closes the
+/// connection. Each reset takes about 300 bytes that no budget counts. Frames are late if their call was refused early.
+const RESETS_MAX: usize = 65_536;
+/// The same limit for an ordinary Unix account, and for a client without a certificate.
+const LIMITED_RESETS_MAX: usize = 64;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -95,7 +100,7 @@ where
     Io: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
     let client = Client::of(&io);
-    let server = http_server(client.connection.as_ref().is_some_and(|c| c.has_agreed_on_http2));
+    let server = http_server(&client);
     let client = Arc::new(client);
     let shared = (router, client.clone());
     let service = service_fn(move |request: Request<Incoming>| {
@@ -136,8 +141,10 @@ async fn run_within_share<F: Future>(client: &Client, connection: F) -> Option<F
 /// Configures the server of one connection.
 ///
 /// A client with TLS waits for the first bytes of the server, which show that its certificate is accepted. A server that
-/// also accepts HTTP/1.1 waits for the first bytes of the client instead. So such a connection needs `http2_only`.
-fn http_server(http2_only: bool) -> auto::Builder<TokioExecutor> {
+/// also accepts HTTP/1.1 waits for the first bytes of the client instead. So such a connection gets only HTTP/2.
+fn http_server(client: &Client) -> auto::Builder<TokioExecutor> {
+    let http2_only = client.connection.as_ref().is_some_and(|it| it.has_agreed_on_http2);
+    let resets_max = if client.limited().is_some() { LIMITED_RESETS_MAX } else { RESETS_MAX };
     let mut server = auto::Builder::new(TokioExecutor::new());
     // The timer enables hyper's limit of 30 s for the head of a request.
     server.http1().timer(TokioTimer::new()).max_buf_size(HEAD_MAX_BYTES);
@@ -147,9 +154,9 @@ fn http_server(http2_only: bool) -> auto::Builder<TokioExecutor> {
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-        // A client may cancel all its calls at the same time, and often. Above the default limits, h2 closes the connection.
+        // A client may cancel all its calls at the same time, and often. Above the default limit, h2 closes the connection.
         .max_pending_accept_reset_streams(STREAMS_PER_CONNECTION_MAX as usize)
-        .max_local_error_reset_streams(None);
+        .max_local_error_reset_streams(resets_max);
     if http2_only { server.http2_only() } else { server }
 }
 

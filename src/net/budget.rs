@@ -31,7 +31,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::iter::once;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use portwarden_runtime::guard;
@@ -168,6 +168,7 @@ pub struct ConnectionBudget {
     open_streams: AtomicUsize,
     /// The highest value of `open_streams`. Changes only under the lock of [`NodeBudget::unsent`].
     peak_streams: AtomicUsize,
+    is_http2: AtomicBool,
     held_calls: AtomicUsize,
     request_bytes: AtomicUsize,
     large_responses: Arc<Semaphore>,
@@ -184,6 +185,7 @@ impl ConnectionBudget {
             closing: slot.closing().clone(),
             open_streams: AtomicUsize::new(0),
             peak_streams: AtomicUsize::new(0),
+            is_http2: AtomicBool::new(false),
             held_calls: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
             large_responses: Arc::new(Semaphore::new(LARGE_PER_CONNECTION_MAX)),
@@ -230,6 +232,19 @@ impl ConnectionBudget {
         let more = open.saturating_sub(self.peak_streams.fetch_max(open, Relaxed));
         unsent.add(self, more * STREAM_BYTES);
         Some(OpenStreams { budget: self.clone(), count })
+    }
+
+    /// Records that the connection uses HTTP/2, whose write buffer counts from then on.
+    pub fn set_http2(&self) {
+        self.is_http2.store(true, Relaxed);
+    }
+
+    /// Counts the write buffer of the HTTP/2 library, from which this many bytes wait to be sent. The headers of unread errors
+    /// let it grow without a limit. It never shrinks, so it counts like a peak of streams.
+    pub(crate) fn count_write_buffer(self: &Arc<Self>, bytes: usize) {
+        if bytes > UNCOUNTED_MAX_BYTES && self.is_http2.load(Relaxed) {
+            drop(self.open_streams(bytes / STREAM_BYTES));
+        }
     }
 
     fn caller(&self) -> &CallerBudget {
@@ -330,7 +345,8 @@ impl ConnectionBudget {
         self.count_as(WATCH_WEIGHT * message.len(), message, ())
     }
 
-    fn count_as(
+    /// Like [`ConnectionBudget::count_unsent`], for data that stands for this many bytes.
+    pub fn count_as(
         self: &Arc<Self>,
         bytes: usize,
         data: Bytes,
@@ -693,6 +709,16 @@ mod tests {
         assert!(!is_closed(&large.0));
         let _above = small.1.open_streams(1);
         assert!(is_closed(&large.0) && !is_closed(&small.0));
+    }
+
+    #[test]
+    fn write_buffer_counts_only_with_http2() {
+        let (slot, budget) = Connections::new().open("unix:bob");
+        budget.count_write_buffer(2 * UNSENT_PER_ACCOUNT_MAX_BYTES);
+        assert!(!is_closed(&slot));
+        budget.set_http2();
+        budget.count_write_buffer(2 * UNSENT_PER_ACCOUNT_MAX_BYTES);
+        assert!(is_closed(&slot));
     }
 
     #[test]

@@ -483,6 +483,8 @@ pub struct Connection {
     /// The connection is closed if it is not proven by then. `None`: no limit.
     prove_until: Option<Instant>,
     received_bytes: usize,
+    /// The last attempt to read has returned data.
+    has_just_read: bool,
 }
 
 impl Connection {
@@ -515,6 +517,7 @@ impl Connection {
             idle_limit: Some(Box::pin(sleep_until(until))),
             prove_until: is_anonymous.then_some(until),
             received_bytes: 0,
+            has_just_read: false,
         }
     }
 
@@ -597,13 +600,16 @@ impl AsyncRead for Connection {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let (this, filled) = (&mut *self, buf.filled().len());
-        // The deadline is also checked here, because `poll_limits` only runs when a read is pending. A client that
-        // sends without a pause would escape it.
-        if this.prove_until.is_some_and(|until| Instant::now() >= until) && !this.takes_proof() {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        // An unknown client that sends without a pause would keep its turn for megabytes, and escape its deadline. So
+        // each of its reads is followed by a pending one.
+        if std::mem::take(&mut this.has_just_read) && this.prove_until.is_some() {
+            this.takes_proof();
+            cx.waker().wake_by_ref();
+            return this.poll_limits(cx).map(Err);
         }
         let read = Pin::new(&mut this.socket).poll_read(cx, buf);
         if read.is_ready() {
+            this.has_just_read = true;
             this.note_received(buf.filled().len() - filled);
             return read;
         }
@@ -617,6 +623,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.info.budget().count_write_buffer(buf.len());
         let result = Pin::new(&mut self.socket).poll_write(cx, buf);
         self.written(cx, result)
     }
@@ -626,6 +633,8 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // The other slices have the data of a response, which is counted already.
+        self.info.budget().count_write_buffer(bufs.first().map_or(0, |first| first.len()));
         let result = Pin::new(&mut self.socket).poll_write_vectored(cx, bufs);
         self.written(cx, result)
     }

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use crate::api::Api;
 use crate::descriptors::{TYPES, method, request_type};
-use crate::limits::JSON_OBJECTS_MAX;
+use crate::limits::{JSON_ITEMS_MAX, JSON_OBJECTS_MAX};
 
 /// The content type of requests and responses.
 pub(super) const JSON: &str = "application/json";
@@ -53,11 +53,14 @@ fn invalid(kind: &MessageDescriptor, error: impl Display) -> Status {
 /// Encodes the JSON of a request for a method. An unknown field is an error.
 pub fn encode_request(path: &str, json: &[u8]) -> Result<Bytes, Status> {
     let kind = request_type(path)?;
-    // Braces in strings count too. No valid request has thousands of them.
-    let objects = json.iter().filter(|byte| **byte == b'{').count();
-    if objects > JSON_OBJECTS_MAX {
-        let why = format!("it has {objects} objects, and the limit is {JSON_OBJECTS_MAX}");
-        return Err(invalid(&kind, why));
+    // Braces and commas in strings count too. No ordinary request has that many.
+    for (mark, what, limit) in
+        [(b'{', "objects", JSON_OBJECTS_MAX), (b',', "items", JSON_ITEMS_MAX)]
+    {
+        let count = json.iter().filter(|byte| **byte == mark).count();
+        if count > limit {
+            return Err(invalid(&kind, format!("it has {count} {what}, and the limit is {limit}")));
+        }
     }
     let mut json = Deserializer::from_slice(json);
     let message = DynamicMessage::deserialize(kind.clone(), &mut json);

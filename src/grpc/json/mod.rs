@@ -23,7 +23,7 @@ mod targets;
 mod tests;
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::time::Duration;
 
 use http_body::Body as _;
@@ -47,7 +47,6 @@ use super::api::Api;
 use super::bodies::RequestBody;
 use super::call::Call;
 use super::deadline::LONGEST_TIMEOUT;
-use super::limits::REQUEST_MAX_BYTES;
 use super::{errors, services};
 
 const GRPC_TIMEOUT: &str = "grpc-timeout";
@@ -197,26 +196,8 @@ async fn read_request(
     mut body: RequestBody,
 ) -> Result<Bytes, Status> {
     // The bytes of the body count until it is dropped, which is after the conversion.
-    let json = read_body(&mut body).await?;
+    let json = body.read_all().await?;
     call.wait_for_large_response().await?;
     let (bytes, encode) = (json.len(), move || messages::encode_request(path, &json));
     convert(api, bytes, call.deadline, encode).await.map_err(errors::call)?
-}
-
-/// Reads the body of a request. It can be as large as a gRPC request.
-async fn read_body(body: &mut RequestBody) -> Result<Vec<u8>, Status> {
-    let too_large =
-        || Status::out_of_range(format!("the request must have at most {REQUEST_MAX_BYTES} bytes"));
-    if body.size_hint().lower() > REQUEST_MAX_BYTES as u64 {
-        return Err(too_large());
-    }
-    let mut received = Vec::new();
-    while let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
-        let Ok(data) = frame?.into_data() else { continue };
-        received.extend_from_slice(&data);
-        if received.len() > REQUEST_MAX_BYTES {
-            return Err(too_large());
-        }
-    }
-    Ok(received)
 }

@@ -26,6 +26,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use crate::account::Account;
 use crate::api::Context;
 use crate::errors;
 
@@ -226,6 +227,10 @@ pub fn malformed_token(text: &str) -> Status {
 pub fn page_size(requested: u32) -> Result<usize, Status> {
     match requested {
         0 => Ok(PAGE_SIZE_DEFAULT as usize),
+        // The conversion of a full page to JSON takes more memory than an account may use.
+        1..=PAGE_SIZE_MAX if Account::current().0.is_some() => {
+            Ok(requested.min(PAGE_SIZE_DEFAULT) as usize)
+        }
         1..=PAGE_SIZE_MAX => Ok(requested as usize),
         _ => {
             let limit = format!("1 to {PAGE_SIZE_MAX}, or 0 for {PAGE_SIZE_DEFAULT}");
