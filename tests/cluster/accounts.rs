@@ -1,16 +1,17 @@
 //! One account cannot stop the others (decision 32). bob attacks a machine of `portwarden up`, while alice and root use it.
 //!
-//! Each flood prints its effect on their commands and on the memory of `up`. To measure it:
+//! Each flood prints its effect on their commands and on the memory of `up`. Memory keeps growing for a while after a flood
+//! has begun, so this command repeats the measurement each second, and prints the highest values:
 //!
 //! ```sh
-//! cargo test --release --test cluster accounts::flood -- --include-ignored --nocapture --test-threads 1
+//! PORTWARDEN_ROUNDS=20 cargo test --release --test cluster accounts:: -- --include-ignored --nocapture --test-threads 1
 //! ```
 
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::spawned::Spawned;
-use crate::support::{CliOutput, processor_bound, wait_for, wait_within};
+use crate::support::{CliOutput, number_from_env, processor_bound, wait_for, wait_within};
 use crate::up::Host;
 use crate::users::Machine;
 
@@ -19,8 +20,6 @@ const GROWTH_MAX_MB: u64 = 100;
 /// The number of processes in their flood. The agents of concurrent tests read them too, so it is large only in a release
 /// build, which is used for measurements.
 const PROCESSES: u32 = if cfg!(debug_assertions) { 200 } else { 12_000 };
-/// The number of measurements during a flood, one each second. Memory keeps growing for a while after a flood has begun.
-const SAMPLES: u32 = if cfg!(debug_assertions) { 1 } else { 20 };
 
 fn peak_resident_mb(process: &Spawned) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();
@@ -75,7 +74,7 @@ impl Machine {
         let usual_mb = peak_resident_mb(up);
         let mut flood = self.flood(name, effect);
         let [mut run, mut stop] = self.assert_usable(&format!("during-{name}"));
-        for sample in 1..SAMPLES {
+        for sample in 1..number_from_env("PORTWARDEN_ROUNDS").unwrap_or(1) {
             std::thread::sleep(Duration::from_secs(1));
             let [next_run, next_stop] = self.assert_usable(&format!("during-{name}-{sample}"));
             (run, stop) = (run.max(next_run), stop.max(next_stop));
@@ -246,6 +245,37 @@ fn floods_of_streams_lose_their_connections() {
     for name in ["streams", "headers", "anonymous"] {
         let (machine, up) = Machine::with_gpus("");
         machine.withstand(&up, name, "closed 100 connections");
+    }
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn floods_of_requests_that_expand_in_memory_stay_within_the_share() {
+    let _turn = processor_bound();
+    for (name, effect) in [
+        ("parked_requests", "all connections"),
+        ("declared_lengths", "all connections"),
+        ("large_errors", "all connections"),
+        ("listings", "1000 listed"),
+        ("targets", "the targets have more than 2097152 bytes"),
+        ("long_lists", "items, and the limit is"),
+        ("stalled_watches", "20 watches"),
+    ] {
+        let (machine, up) = Machine::with_gpus("");
+        machine.withstand(&up, name, effect);
+    }
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn floods_of_frames_without_a_credential_fill_neither_the_memory_nor_the_log() {
+    let _turn = processor_bound();
+    for (name, effect) in
+        [("resets", "closed"), ("oversized_headers", "sending"), ("pongs", "sending")]
+    {
+        let (machine, up) = Machine::with_gpus("");
+        machine.withstand(&up, name, effect);
+        assert!(!up.stderr().contains(" h2::"), "{name}");
     }
 }
 

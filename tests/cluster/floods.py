@@ -56,15 +56,37 @@ def frame(kind, flags, stream, data):
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, struct.pack(">HI", 4, 0))
 
 
+def grpc_headers(path_field):
+    """HPACK for POST, http, the path, the authority and the content type."""
+    return b"\x83\x86" + path_field + b"\x01\x09localhost\x0f\x10\x10application/grpc"
+
+
 def grpc_calls(path, messages, count):
     """Yields two parts for each call: the frames with its messages, and the frame that ends it."""
-    # HPACK for POST, http, the authority, the path and the content type.
-    headers = b"\x83\x86\x01\x09localhost\x04%c%s\x0f\x10\x10application/grpc" % (len(path), path)
+    headers = grpc_headers(b"\x04%c%s" % (len(path), path))
     body = b"".join(struct.pack(">BI", 0, len(message)) + message for message in messages)
     parts = [body[at : at + 16384] for at in range(0, len(body), 16384)]
     for stream in range(1, 2 * count, 2):
         data = b"".join(frame(0, 0, stream, part) for part in parts)
         yield frame(1, 4, stream, headers) + data, frame(0, 1, stream, b"")
+
+
+def grpc_requests(method, message, count):
+    """Returns all bytes of a connection with this many complete calls."""
+    calls = grpc_calls(f"/portwarden.v1.{method}".encode(), [message], count)
+    return PREFACE + b"".join(start + end for start, end in calls)
+
+
+def keep_sending(data, count, connect=connect):
+    """Sends the same data on new connections, and keeps this many of them open."""
+    held = []
+    for number in NUMBERS:
+        with contextlib.suppress(OSError):
+            held = [*held[-count:], connect()]
+            held[-1].sendall(data)
+        if number == 2 * count:
+            print("all connections")
+        time.sleep(2 / count)
 
 
 def varint(value):
@@ -357,12 +379,29 @@ def json_watches():
 
 def grpc_watches(per_connection=1):
     from_revision = number_field(1, 1)
-    calls = grpc_calls(b"/portwarden.v1.Allocator/Watch", [from_revision], per_connection)
-    unread_watches(PREFACE + b"".join(start + end for start, end in calls))
+    unread_watches(grpc_requests("Allocator/Watch", from_revision, per_connection))
 
 
 def bundled_watches():
     grpc_watches(per_connection=64)
+
+
+def stalled_watches():
+    """Causes large events, and keeps starting watches that it does not read."""
+    held, watchers = Api().allocate(1, ports=[{"count": 1000}])["allocations"][0], []
+    with open("/proc/sys/kernel/random/boot_id", "rb") as file:
+        boot_id = bytes_field(1, file.read().strip())
+    holder = bytes_field(1, held["name"].encode()) + number_field(2, int(held["token"]))
+    handles = [bytes_field(4, boot_id + bytes_field(3, b"/%d" % i)) for i in range(32)]
+    batch = b"".join(bytes_field(1, bytes_field(2, holder + handle)) for handle in handles)
+    for number in itertools.count(1):
+        with connect() as connection:
+            connection.sendall(grpc_requests("Allocator/Batch", batch, 1))
+            time.sleep(0.02)
+        if number % 10 == 0:
+            watchers.append(connect())
+            watchers[-1].sendall(grpc_requests("Allocator/Watch", b"", 1))
+            print(len(watchers), "watches")
 
 
 def small_events():
@@ -387,6 +426,65 @@ def reflection():
         connection.recv(1)
     print("1024 calls")
     signal.pause()
+
+
+def parked_requests():
+    """Two unread responses make all other batches wait. Each has 256 empty commands."""
+    keep_sending(grpc_requests("Allocator/Batch", bytes_field(1, b"") * 256, 32), 40)
+
+
+def declared_lengths():
+    """Declares messages of 1 MiB, and sends only their first byte."""
+    path = b"/portwarden.v1.Allocator/Release"
+    headers, start = grpc_headers(b"\x04%c%s" % (len(path), path)), struct.pack(">BIx", 0, 1 << 20)
+    calls = b"".join(frame(1, 4, i, headers) + frame(0, 0, i, start) for i in range(1, 600, 2))
+    keep_sending(PREFACE + calls, 4)
+
+
+def large_errors():
+    """Each error repeats a long path, which HPACK sends only once."""
+    first = grpc_headers(b"\x44\x7f" + varint(3900 - 0x7F) + b"/" + b"%" * 3899)
+    others = b"".join(frame(1, 5, i, grpc_headers(b"\xbe")) for i in range(3, 2000, 2))
+    keep_sending(PREFACE + frame(1, 5, 1, first) + others, 24)
+
+
+def listings():
+    """Asks for the largest page of JSON."""
+    api = Api()
+    for _ in range(160):
+        while "allocations" not in api.allocate(64, gpus={"indexes": [0], "memoryBytes": 1}):
+            pass
+
+    def step(api):
+        print(len(api.call("Allocator/List", pageSize=10_000)["allocations"]), "listed")
+        return {}
+
+    repeat(4, step)
+
+
+def targets():
+    """Asks for the targets of Prometheus, which repeat all labels."""
+    api = Api()
+    for _ in range(8):
+        api.allocate(64, ports=[{"count": 1}], bound=True, labels=LABELS)
+
+    def step(api):
+        api.request("GET", "/prometheus/targets")
+        print(api.getresponse().read(200))
+        api.close()
+        return {}
+
+    repeat(4, step)
+
+
+def long_lists():
+    """Each two bytes of these requests become a value of their own."""
+    body = '{"alsoInUse":[' + "1," * 500_000 + "1]}"
+    while True:
+        api = Api()
+        headers = {"content-type": "application/json"}
+        api.request("POST", "/portwarden.v1.Allocator/ReportConflict", body, headers)
+        print(json.load(api.getresponse())["message"])
 
 
 def open_streams(connect, count, more_headers=b""):
@@ -426,6 +524,33 @@ def connect_anonymously(protocol):
 
 def anonymous():
     open_streams(lambda: connect_anonymously("h2"), 1000)
+
+
+def frames_without_pause(frames):
+    """Sends frames without a credential, as fast as the node reads them."""
+    for number in NUMBERS:
+        with contextlib.suppress(OSError), connect_anonymously("h2") as stream:
+            stream.sendall(PREFACE)
+            for at in itertools.count(1, 2000):
+                stream.sendall(b"".join(frames(i) for i in range(at, at + 2000, 2)))
+                print("sending")
+        if number == 3:
+            print("closed")
+
+
+def resets():
+    """A stream that depends on itself is invalid, so the node resets each one."""
+    frames_without_pause(lambda stream: frame(2, 0, stream, struct.pack(">IB", stream, 1)))
+
+
+def oversized_headers():
+    """HTTP/2 refuses these requests before any limit on calls applies."""
+    frames_without_pause(lambda stream: frame(1, 5, stream, b"\x83\x86\x84" + b"\x90" * 600))
+
+
+def pongs():
+    """Acknowledges pings that the node has not sent."""
+    frames_without_pause(lambda _: frame(6, 1, 0, bytes(8)))
 
 
 def heads():
