@@ -296,7 +296,7 @@ fn unread_watches_count_with_the_size_of_their_json() {
     let _turn = processor_bound();
     let (machine, up) = Machine::with_gpus("");
     let _flood = machine.withstand(&up, "small_events", "watches");
-    // The node first fills the sockets of all watches, which takes an unoptimised build 12 s of processor time.
+    // The node first converts events for all watches, which takes an unoptimised build 10 s of processor time.
     let is_at_limit = || up.stderr().contains("unread responses").then_some(());
     wait_within(Duration::from_secs(180), "the limit", is_at_limit);
 }

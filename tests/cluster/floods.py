@@ -406,12 +406,18 @@ def stalled_watches():
 
 def small_events():
     """Reads none of its watches of small events, which are several times as large in JSON."""
-    api, held = Api(), [Api() for _ in range(150)]
-    for _ in range(64):
+    api, held = Api(), [connect() for _ in range(8)]
+    for _ in range(8):
         api.allocate(64, gpus={"indexes": [0], "memoryBytes": 1})
-    for watch in held:
-        watch.request("GET", "/portwarden.v1.Allocator/Watch?fromRevision=1")
-    print("150 watches")
+    path = b"/portwarden.v1.Allocator/Watch?fromRevision=1"
+    # HPACK for GET, http, the path and the authority.
+    headers = b"\x82\x86\x04%c%s\x01\x09localhost" % (len(path), path)
+    # This window lets only the first event of each watch pass.
+    window = frame(4, 0, 0, struct.pack(">HI", 4, 100))
+    watches = b"".join(frame(1, 5, stream, headers) for stream in range(1, 100, 2))
+    for connection in held:
+        connection.sendall(PREFACE + window + watches)
+    print("400 watches")
     signal.pause()
 
 
