@@ -137,6 +137,8 @@ mod tests {
             for count in [15_000, 5_000] {
                 assert_eq!(refusal(caller, allocate("c")), None);
                 (0..count).for_each(|_| throttle.applied(&origin, &release, &applied, &events));
+                // The limit on the rate of events ends long before that of the history.
+                tokio::time::advance(Duration::from_secs(10)).await;
             }
         }
         assert_eq!(refusal("fleet", allocate("c")), None);
