@@ -7,6 +7,8 @@
 //! 3. The request is valid, and the caller may send it.
 //! 4. The access token of the caller has not been revoked.
 //!
+//! A call with a large response first waits for the permit of its caller, and is parsed only then.
+//!
 //! Each call has a request id, a tracing span and a sample in the latency histogram, also if a check fails.
 
 use std::net::SocketAddr;

@@ -483,7 +483,7 @@ pub struct Connection {
     /// The connection is closed if it is not proven by then. `None`: no limit.
     prove_until: Option<Instant>,
     received_bytes: usize,
-    /// The last attempt to read has returned data.
+    /// The last attempt to read has completed, and was not pending.
     has_just_read: bool,
 }
 

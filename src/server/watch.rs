@@ -225,7 +225,8 @@ pub(crate) fn weight(event: &Event, command: &Command) -> usize {
         }
         _ => 0,
     };
-    // Only the event keeps an ended claim in memory. Its fixed parts count for accounts, whose memory has a limit.
+    // Only the event keeps an ended claim in memory. So the fixed parts of the claim count too, if a Unix account
+    // has created it. For a fleet, that would shorten the time in which a watch can resume.
     let (creator, ended) = match event {
         Event::Released { allocation, .. } => (allocation.granted_by.as_deref(), 1),
         Event::Dequeued { request, .. } => (request.requested_by.as_deref(), request.claims.len()),

@@ -75,6 +75,7 @@ impl Machine {
         let mut flood = self.flood(name, effect);
         let [mut run, mut stop] = self.assert_usable(&format!("during-{name}"));
         for sample in 1..number_from_env("PORTWARDEN_ROUNDS").unwrap_or(1) {
+            // This pause only spaces the samples of a measurement. An ordinary test has one sample.
             std::thread::sleep(Duration::from_secs(1));
             let [next_run, next_stop] = self.assert_usable(&format!("during-{name}-{sample}"));
             (run, stop) = (run.max(next_run), stop.max(next_stop));
