@@ -3,10 +3,11 @@
 //! The table stores each [`Claim`] in the allocation that was granted for it. So it can recognise a retried request,
 //! and find a replacement for a port later.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use itertools::Either;
+use litemap::LiteMap;
 use smallvec::SmallVec;
 
 use super::allocation::Liveness;
@@ -156,7 +157,7 @@ pub enum GpuChoice {
     /// This many GPUs of one worker, and the same share of each.
     Count(u32, GpuShare),
     /// The GPUs with these indexes, each with its own share.
-    Indexes(BTreeMap<u32, GpuShare>),
+    Indexes(LiteMap<u32, GpuShare>),
 }
 
 impl GpuChoice {

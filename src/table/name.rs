@@ -168,13 +168,13 @@ name_type!(
     LabelValue, "label value", LABEL_VALUE_MAX_BYTES, "-._:/", true
 );
 
-/// The labels of a worker or a claim.
-pub type Labels = std::collections::BTreeMap<LabelKey, LabelValue>;
+/// The labels of a worker or a claim, in a sorted vector. A B-tree would take 544 bytes for a single label.
+pub type Labels = litemap::LiteMap<LabelKey, LabelValue>;
 
 /// An estimate of the memory for an item of a list, without its text. Limits depend on it, so it must be the same on all
 /// replicas, which `size_of` is not.
 pub(super) const ITEM_BYTES: usize = 48;
-/// An estimate of the memory for a label without its texts: their reference counts, and its place in a B-tree.
+/// An estimate of the memory for a label without its texts: their reference counts, and its place in the map.
 const LABEL_BYTES: usize = 128;
 
 /// An estimate of the memory for these labels.

@@ -12,9 +12,9 @@
 //! 6. Lower indexes come first.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
+use litemap::LiteMap;
 
 use super::budget::{Budget, LINKS_PER_STEP, model_steps};
 use super::connected::Topology;
@@ -112,7 +112,7 @@ pub(super) fn accepted(
 
 fn with_indexes(
     worker: &Worker,
-    shares: &BTreeMap<u32, GpuShare>,
+    shares: &LiteMap<u32, GpuShare>,
     accepted: &[usize],
 ) -> Result<GpuSet, Lack> {
     let find = |(index, share): (&u32, &GpuShare)| {
