@@ -211,11 +211,20 @@ fn events_of(groups: &[Group]) -> usize {
 /// The number of ordinary events that an event counts as: one, and another for each [`EVENT_BYTES`] of data that it
 /// can keep in memory after the table has dropped it.
 pub(crate) fn weight(event: &Event, command: &Command) -> usize {
+    // An event can be the last reference to its version of a claim. So the fixed parts of the claim count too, if a Unix
+    // account has created it. For a fleet, that would shorten the time in which a watch can resume.
+    let fixed_bytes = |creator: Option<&str>| match creator {
+        Some(name) if name.starts_with(USERS) => CLAIM_BYTES,
+        _ => 0,
+    };
     let bytes = match (event, event.allocation()) {
-        (_, Some(allocation)) => allocation.data_bytes(),
+        (_, Some(allocation)) => {
+            fixed_bytes(allocation.granted_by.as_deref()) + allocation.data_bytes()
+        }
         (Event::Queued(request) | Event::RequestChanged(request), _)
         | (Event::Dequeued { request, .. }, _) => {
-            request.claims.iter().map(|claim| claim.data_bytes()).sum()
+            let fixed = fixed_bytes(request.requested_by.as_deref());
+            request.claims.iter().map(|claim| fixed + claim.data_bytes()).sum()
         }
         (Event::Worker(worker), _) => {
             // The versions of a worker share the memory for their ports. Only a new spec can make the table copy it.
@@ -225,15 +234,7 @@ pub(crate) fn weight(event: &Event, command: &Command) -> usize {
         }
         _ => 0,
     };
-    // Only the event keeps an ended claim in memory. So the fixed parts of the claim count too, if a Unix account
-    // has created it. For a fleet, that would shorten the time in which a watch can resume.
-    let (creator, ended) = match event {
-        Event::Released { allocation, .. } => (allocation.granted_by.as_deref(), 1),
-        Event::Dequeued { request, .. } => (request.requested_by.as_deref(), request.claims.len()),
-        _ => (None, 0),
-    };
-    let is_of_account = creator.is_some_and(|name| name.starts_with(USERS));
-    1 + (bytes + if is_of_account { ended * CLAIM_BYTES } else { 0 }) / EVENT_BYTES
+    1 + bytes / EVENT_BYTES
 }
 
 impl Default for Hub {
@@ -678,18 +679,23 @@ mod tests {
     }
 
     #[test]
-    fn ended_claims_of_accounts_count_with_their_fixed_parts() {
-        let weight_for = |creator: &str| {
+    fn claims_of_accounts_count_with_their_fixed_parts() {
+        let weights_for = |creator: &str| {
             let mut state = State::default();
             let spec = make::spec(&[("s", 1, 9)], &[]);
             portwarden_table::apply(&mut state, &make::ORIGIN, &make::register("w", spec));
             let allocate = make::allocate(&[make::claim("a", "w").count(1)]);
-            portwarden_table::apply(&mut state, &make::origin_of(creator), &allocate);
-            let release = make::force("a", "over");
-            let (_, events) = portwarden_table::apply(&mut state, &make::ORIGIN, &release);
-            events.iter().map(|event| weight(event, &release)).sum::<usize>()
+            [(make::origin_of(creator), allocate), (make::ORIGIN, make::force("a", "over"))].map(
+                |(origin, command)| {
+                    let (_, events) = portwarden_table::apply(&mut state, &origin, &command);
+                    events.iter().map(|event| weight(event, &command)).sum::<usize>()
+                },
+            )
         };
-        assert!(weight_for("unix:bob") >= weight_for("fleet") + CLAIM_BYTES / EVENT_BYTES);
+        for (of_account, of_fleet) in weights_for("unix:bob").into_iter().zip(weights_for("fleet"))
+        {
+            assert!(of_account >= of_fleet + CLAIM_BYTES / EVENT_BYTES);
+        }
     }
 
     #[test]
