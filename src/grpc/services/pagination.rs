@@ -8,6 +8,8 @@
 //! - its listing had its last page [`VIEW_ENDED_TTL`] ago
 //! - more than [`VIEWS_MAX`] views would be cached, and its caller has the most of them
 //! - its caller is an ordinary Unix account, and has [`ACCOUNT_VIEWS_MAX`] newer ones
+//! - its caller is such an account, and the watch hub has evicted a later change. So the view keeps few ended
+//!   allocations in memory that the hub does not keep anyway.
 //!
 //! Views must be dropped because they keep all data in memory that changes after them.
 //!
@@ -21,12 +23,12 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use portwarden_runtime::{BackgroundDrop, guard};
+use portwarden_server::watch::Hub;
 use portwarden_table::{Invalid, Revision, State};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use crate::account::Account;
 use crate::api::Context;
 use crate::errors;
 
@@ -38,8 +40,7 @@ pub const PAGE_SOFT_BYTES: usize = 2 << 20;
 pub const SCAN_MAX: usize = 20_000;
 /// Maximum number of cached views.
 pub const VIEWS_MAX: usize = 64;
-/// Maximum number of cached views of an ordinary Unix account. Each view can hold its own copy of all the account's
-/// allocations.
+/// Maximum number of cached views of an ordinary Unix account. Each view can hold its own copy of the table's indexes.
 const ACCOUNT_VIEWS_MAX: usize = 4;
 /// How long an unfinished listing may pause between two pages.
 pub const VIEW_IDLE_TTL: Duration = Duration::from_secs(120);
@@ -49,10 +50,14 @@ pub const VIEW_ENDED_TTL: Duration = Duration::from_secs(10);
 pub const VIEW_EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The views of the listings on one node. Clones share them.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Views(Arc<Mutex<Cache>>);
 
 impl Views {
+    pub fn new(hub: Hub) -> Views {
+        Views(Arc::new(Mutex::new(Cache { hub, ..Cache::default() })))
+    }
+
     /// Returns the view of the earlier pages of a listing, or the status `PAGE_EXPIRED`.
     pub fn resume(&self, revision: Revision, context: &Context) -> Result<State, Status> {
         guard(&self.0).find(revision, caller_name(context)).ok_or_else(errors::page_expired)
@@ -74,8 +79,7 @@ impl Views {
             from.into_iter().for_each(|token| guard(&self.0).end(token.revision, caller));
             return String::new();
         };
-        let caller_max = if context.caller.is_account() { ACCOUNT_VIEWS_MAX } else { VIEWS_MAX };
-        if guard(&self.0).keep(view, caller, caller_max) {
+        if guard(&self.0).keep(view, caller, context.caller.is_account()) {
             let cache = Arc::downgrade(&self.0);
             tokio::spawn(async move {
                 while cache.upgrade().is_some_and(|cache| guard(&cache).expire()) {
@@ -102,30 +106,26 @@ struct Cache {
     cached: VecDeque<CachedView>,
     /// True while a task calls [`Cache::expire`] regularly.
     is_expiry_running: bool,
+    hub: Hub,
 }
 
 struct CachedView {
     view: State,
     /// The name of the caller, so that callers cannot end the listings of each other. `None` without authentication.
     caller: Option<Box<str>>,
+    /// The caller is an ordinary Unix account.
+    is_of_account: bool,
     until: Instant,
 }
 
-impl CachedView {
-    fn new(view: State, caller: Option<&str>, time: Duration) -> CachedView {
-        CachedView { view, caller: caller.map(Box::from), until: Instant::now() + time }
-    }
-}
-
 impl Cache {
-    /// Caches a view, and keeps at most `caller_max` views of this caller. Returns true if a task must be started that
-    /// calls [`Cache::expire`].
+    /// Caches a view. Returns true if a task must be started that calls [`Cache::expire`].
     #[must_use]
-    fn keep(&mut self, view: &State, caller: Option<&str>, caller_max: usize) -> bool {
+    fn keep(&mut self, view: &State, caller: Option<&str>, is_of_account: bool) -> bool {
         // Another listing may have cached a view of the same revision.
-        let replaced = self.position(view.revision, caller).and_then(|at| self.cached.remove(at));
+        let replaced = self.remove(view.revision, caller);
         let own = self.cached.iter().positions(|cached| cached.caller.as_deref() == caller);
-        let mut evicted = own.rev().nth(caller_max - 1);
+        let mut evicted = own.rev().nth(ACCOUNT_VIEWS_MAX - 1).filter(|_| is_of_account);
         if evicted.is_none() && replaced.is_none() && self.cached.len() == VIEWS_MAX {
             let counts = self.cached.iter().map(|cached| &cached.caller).counts();
             let most = counts.values().max().copied();
@@ -135,38 +135,43 @@ impl Cache {
         if let Some(at) = evicted {
             drop(BackgroundDrop::from(self.cached.remove(at)));
         }
-        self.cached.push_back(CachedView::new(view.clone(), caller, VIEW_IDLE_TTL));
+        let (caller, until) = (caller.map(Box::from), Instant::now() + VIEW_IDLE_TTL);
+        self.cached.push_back(CachedView { view: view.clone(), caller, is_of_account, until });
         !mem::replace(&mut self.is_expiry_running, true)
     }
 
     /// Returns the view of a revision and extends its time.
     fn find(&mut self, revision: Revision, caller: Option<&str>) -> Option<State> {
-        let CachedView { view, .. } = self.cached.remove(self.position(revision, caller)?)?;
-        self.cached.push_back(CachedView::new(view.clone(), caller, VIEW_IDLE_TTL));
+        let found = self.remove(revision, caller)?;
+        let view = found.view.clone();
+        self.cached.push_back(CachedView { until: Instant::now() + VIEW_IDLE_TTL, ..found });
         Some(view)
     }
 
     /// Lets a view expire soon after the last page. It is not dropped at once, because the client may request this page
     /// again, and another listing may use the same view.
     fn end(&mut self, revision: Revision, caller: Option<&str>) {
-        let ended = self.position(revision, caller).and_then(|at| self.cached.remove(at));
-        if let Some(CachedView { view, .. }) = ended {
-            self.cached.push_front(CachedView::new(view, caller, VIEW_ENDED_TTL));
+        if let Some(ended) = self.remove(revision, caller) {
+            self.cached.push_front(CachedView { until: Instant::now() + VIEW_ENDED_TTL, ..ended });
         }
     }
 
-    fn position(&self, revision: Revision, caller: Option<&str>) -> Option<usize> {
-        self.cached.iter().position(|cached| {
+    fn remove(&mut self, revision: Revision, caller: Option<&str>) -> Option<CachedView> {
+        let at = self.cached.iter().position(|cached| {
             cached.view.revision == revision && cached.caller.as_deref() == caller
-        })
+        })?;
+        self.cached.remove(at)
     }
 
     /// Removes expired views. Returns true if others remain and the caller must call again.
     fn expire(&mut self) -> bool {
-        let now = Instant::now();
+        let (now, oldest_retained) = (Instant::now(), self.hub.oldest());
+        let is_expired = |cached: &CachedView| {
+            let next_change = Revision(cached.view.revision.0 + 1);
+            cached.until <= now || cached.is_of_account && next_change < oldest_retained
+        };
         let expired: VecDeque<_>;
-        (self.cached, expired) =
-            mem::take(&mut self.cached).into_iter().partition(|k| k.until > now);
+        (expired, self.cached) = mem::take(&mut self.cached).into_iter().partition(is_expired);
         drop(BackgroundDrop::from(expired));
         self.is_expiry_running = !self.cached.is_empty();
         self.is_expiry_running
@@ -227,16 +232,17 @@ pub fn malformed_token(text: &str) -> Status {
 pub fn page_size(requested: u32) -> Result<usize, Status> {
     match requested {
         0 => Ok(PAGE_SIZE_DEFAULT as usize),
-        // The conversion of a full page to JSON takes more memory than an account may use.
-        1..=PAGE_SIZE_MAX if Account::current().0.is_some() => {
-            Ok(requested.min(PAGE_SIZE_DEFAULT) as usize)
-        }
         1..=PAGE_SIZE_MAX => Ok(requested as usize),
         _ => {
             let limit = format!("1 to {PAGE_SIZE_MAX}, or 0 for {PAGE_SIZE_DEFAULT}");
             Err(errors::invalid(Invalid::new("page_size", requested, limit)))
         }
     }
+}
+
+/// Limits the page size of an ordinary Unix account, because a full page takes too much memory as JSON.
+pub fn allowed_page_size(size: usize, context: &Context) -> usize {
+    if context.caller.is_account() { size.min(PAGE_SIZE_DEFAULT as usize) } else { size }
 }
 
 /// A page of a listing.
@@ -271,18 +277,35 @@ pub fn fill<T: Message>(
 
 #[cfg(test)]
 mod tests {
+    use portwarden_raft::ApplyObserver as _;
+
     use super::*;
 
     #[tokio::test]
     async fn account_keeps_only_its_newest_views() {
         let (mut cache, mut view) = (Cache::default(), State::default());
-        let _ = cache.keep(&view, Some("unix:alice"), ACCOUNT_VIEWS_MAX);
+        let _ = cache.keep(&view, Some("unix:alice"), true);
         for revision in 0..=ACCOUNT_VIEWS_MAX {
             view.revision = Revision(revision as u64);
-            let _ = cache.keep(&view, Some("unix:bob"), ACCOUNT_VIEWS_MAX);
+            let _ = cache.keep(&view, Some("unix:bob"), true);
         }
         assert!(cache.find(Revision(0), Some("unix:bob")).is_none());
         assert!(cache.find(Revision(1), Some("unix:bob")).is_some());
         assert!(cache.find(Revision(0), Some("unix:alice")).is_some());
+    }
+
+    #[tokio::test]
+    async fn view_of_an_account_expires_with_the_changes_after_it() {
+        let (mut cache, mut view) = (Cache::default(), State::default());
+        let views = [("unix:bob", 1, true), ("unix:bob", 2, true), ("fleet", 1, false)];
+        for (caller, revision, is_of_account) in views {
+            view.revision = Revision(revision);
+            let _ = cache.keep(&view, Some(caller), is_of_account);
+        }
+        view.revision = Revision(2);
+        cache.hub.installed(&view);
+        cache.expire();
+        let found = views.map(|(caller, at, _)| cache.find(Revision(at), Some(caller)).is_some());
+        assert_eq!(found, [false, true, true]);
     }
 }
