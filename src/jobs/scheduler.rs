@@ -144,7 +144,8 @@ impl Scheduler {
         }
     }
 
-    /// Finds new and deleted submissions, and the ended ones that the user has submitted again.
+    /// Finds new and deleted submissions, and reads their records. This needs no cluster, so the scheduler also ends
+    /// during an outage once its last job has.
     fn load(&mut self, lines: &mut Lines) -> io::Result<()> {
         let store = &self.service.store;
         let ids = store.ids()?;
@@ -159,7 +160,7 @@ impl Scheduler {
             }
             lines.insert(submission.id(), Line::new(submission));
         }
-        for line in lines.values_mut().filter(|line| !line.submission.is_active()) {
+        for line in lines.values_mut() {
             line.submission.refresh().unwrap_or_else(|error| warn!(%error, "cannot read a job"));
         }
         Ok(())
