@@ -39,7 +39,7 @@ pub fn register(name: &str, gpus: u32) -> Command {
         name: worker(name),
         spec: WorkerSpec {
             address: format!("{name}.example"),
-            labels: [label("zone", "a"), label("empty", "")].into(),
+            labels: [label("zone", "a"), label("empty", "")].into_iter().collect(),
             ranges: vec![range("service", 40000, 40063), range("ray", 41000, 41999)],
             reserved: [port(40010), port(41005)].into(),
             gpus: (0..gpus).map(gpu).collect(),
@@ -78,7 +78,9 @@ pub fn claim(name: &str, on: Placement, ports: Ports, gpus: Option<GpuRequest>) 
         bound: false,
         program: None,
         adopt: None,
-        labels: [(LabelKey::parse("app").unwrap(), LabelValue::parse("llm").unwrap())].into(),
+        labels: [(LabelKey::parse("app").unwrap(), LabelValue::parse("llm").unwrap())]
+            .into_iter()
+            .collect(),
     }
 }
 

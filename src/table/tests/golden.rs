@@ -411,7 +411,7 @@ fn exclusions_and_quota() -> Vec<Command> {
     // The revision of the lease.
     const LEASE: u64 = 132;
     let blocked = |name: &str, index, port| {
-        let gpu = GpuChoice::Indexes([(index, GpuShare::Exclusive)].into());
+        let gpu = GpuChoice::indexes([index], GpuShare::Exclusive);
         submit(&[claim(name, "r1").specific(port).gpus(gpu)], waiting(LeaseId(LEASE)))
     };
     vec![

@@ -172,7 +172,7 @@ fn gpu_policy_applies_on_a_named_worker() {
 fn each_gpu_of_a_claim_can_have_its_own_share() {
     let mut t = with_gpus();
     let shares = [(0, GpuShare::MemoryBytes(8 * GIB)), (2, GpuShare::MemoryBytes(20 * GIB))];
-    let claimed = |name| claim(name, "w").gpus(GpuChoice::Indexes(shares.into()));
+    let claimed = |name| claim(name, "w").gpus(GpuChoice::Indexes(shares.into_iter().collect()));
     let a = t.grant(claimed("a"));
     let held: Vec<_> = a.gpus.iter().map(|gpu| (gpu.index, gpu.memory_bytes)).collect();
     assert_eq!(held, [(0, 8 * GIB), (2, 20 * GIB)]);

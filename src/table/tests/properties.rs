@@ -431,7 +431,8 @@ fn any_claim() -> impl Strategy<Value = Claim> {
     };
     let which = prop_oneof![
         (1..3u32, share()).prop_map(|(n, share)| GpuChoice::Count(n, share)),
-        proptest::collection::btree_map(0..3u32, share(), 1..3).prop_map(GpuChoice::Indexes),
+        proptest::collection::btree_map(0..3u32, share(), 1..3)
+            .prop_map(|shares| GpuChoice::Indexes(shares.into_iter().collect())),
     ];
     let gpus = proptest::option::weighted(
         0.3,
