@@ -57,9 +57,8 @@ const MESSAGES_AHEAD: usize = 1;
 
 /// Returns true if the filter selects this event.
 fn is_selected(filter: &Filter, event: &Event) -> bool {
-    let of_worker = |name: &WorkerName| match &filter.worker {
-        Some(worker) => worker == name,
-        None => !filter.is_allocations_only(),
+    let of_worker = |name: &WorkerName| {
+        !filter.is_allocations_only() && filter.worker.as_ref().is_none_or(|worker| worker == name)
     };
     match event {
         Event::Worker(worker) => of_worker(&worker.name),
@@ -443,6 +442,15 @@ mod tests {
 
     use super::*;
     use crate::testing::TestNode;
+
+    #[test]
+    fn filter_on_allocations_excludes_the_events_of_their_worker() {
+        let event = Event::WorkerRemoved("w".parse().unwrap());
+        let filters = [("", ""), ("w", ""), ("v", ""), ("", "job"), ("w", "job")];
+        let filters = filters.map(|(worker, prefix)| Filter::parse(worker, "", prefix).unwrap());
+        let selected = filters.map(|filter| is_selected(&filter, &event));
+        assert_eq!(selected, [true, true, false, false, false]);
+    }
 
     #[test]
     fn only_large_revisions_are_split_over_several_messages() {
