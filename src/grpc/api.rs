@@ -14,7 +14,6 @@ use tokio::time::Instant;
 
 use super::large_responses::Builders;
 use super::limits::{CALLS_IN_FLIGHT_MAX, URGENT_CALLS_MAX};
-use super::telemetry::DenialLog;
 
 /// Authenticates, admits and dispatches the calls of one node. Clones share their state.
 #[derive(Clone)]
@@ -29,7 +28,6 @@ pub(super) struct Inner {
     pub urgent_in_flight: Semaphore,
     pub builders: Builders,
     pub next_request: AtomicU64,
-    pub denials: DenialLog,
     pub token_check: TokenCheck,
     /// The SHA-256 of the secret with which the first access token of a cluster can be created.
     pub bootstrap_secret: OnceLock<TokenHash>,
@@ -56,7 +54,6 @@ impl Api {
                 urgent_in_flight: Semaphore::new(URGENT_CALLS_MAX),
                 builders: Builders::default(),
                 next_request: AtomicU64::new(1),
-                denials: DenialLog::default(),
                 token_check: TokenCheck::default(),
                 bootstrap_secret: OnceLock::new(),
                 is_local: AtomicBool::new(false),

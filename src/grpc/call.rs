@@ -31,7 +31,7 @@ use super::authentication::Authenticated;
 use super::bodies::LargeResponse;
 use super::errors;
 use super::handler::Handler;
-use super::telemetry::{Timer, code_name, span};
+use super::telemetry::{Timer, code_name, record_denial, span};
 
 /// Longest `x-request-id` that a caller may choose.
 const REQUEST_ID_MAX_BYTES: usize = 128;
@@ -143,7 +143,7 @@ impl Api {
         let result = request_id::under(request_id, run).instrument(span.clone()).await;
         timer.code = result.as_ref().err().map_or(Code::Ok, Status::code);
         if let Err(status) = &result {
-            self.inner.denials.record(method.path, &call.identity.caller, call.address, status);
+            record_denial(method.path, &call.identity.caller, call.address, status);
             let why = status.message();
             span.in_scope(|| tracing::debug!(code = code_name(timer.code), why, "refused"));
         }

@@ -37,6 +37,7 @@ use super::handler::Handler;
 use super::json::{self, WebAccess};
 use super::limits::{BATCH_RESPONSE_MAX_BYTES, REQUEST_MAX_BYTES, RESPONSE_MAX_BYTES};
 use super::services::{self, Services, cluster, queue, watch};
+use super::telemetry::record_denial;
 
 /// This many headers take about as much memory as a request, although HPACK needs only one byte for each.
 const HEADERS_PER_REQUEST: usize = 16;
@@ -148,7 +149,7 @@ impl Router {
         let identity = match identity {
             Ok(identity) => identity,
             Err(status) => {
-                self.services.api.inner.denials.record(path, &Caller::Anonymous, address, &status);
+                record_denial(path, &Caller::Anonymous, address, &status);
                 if protocol == Protocol::Json {
                     Box::pin(json::discard(request)).await;
                 }

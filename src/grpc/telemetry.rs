@@ -1,13 +1,10 @@
 //! The metrics, tracing spans and log messages of calls.
 
 use std::net::SocketAddr;
-use std::sync::Mutex;
-use std::time::Duration;
 
 use metrics::counter;
 use portwarden_net::connections::Caller;
 use portwarden_proto::methods;
-use portwarden_runtime::guard;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use tracing::{Span, warn};
@@ -42,57 +39,20 @@ pub fn describe_metrics() {
     );
 }
 
-/// Limits the log messages about denied calls, because a caller can repeat them without end.
-#[derive(Default)]
-pub(super) struct DenialLog(Mutex<Denials>);
-
-#[derive(Default)]
-struct Denials {
-    period_began: Option<Instant>,
-    logged: u32,
-    /// The number of denied calls since the last message that were not logged.
-    omitted: u64,
-}
-
-/// Maximum number of messages about denied calls in one period.
-const DENIALS_LOGGED_MAX: u32 = 20;
-const DENIALS_INTERVAL: Duration = Duration::from_secs(10);
-
-impl DenialLog {
-    /// Counts a denied call. If it may be logged, returns the number of calls before it that were not.
-    fn count(&self, now: Instant) -> Option<u64> {
-        let mut denials = guard(&self.0);
-        if denials.period_began.is_none_or(|began| now - began >= DENIALS_INTERVAL) {
-            denials.period_began = Some(now);
-            denials.logged = 0;
-        }
-        if denials.logged == DENIALS_LOGGED_MAX {
-            denials.omitted += 1;
-            return None;
-        }
-        denials.logged += 1;
-        Some(std::mem::take(&mut denials.omitted))
-    }
-
-    /// Counts and logs a call that failed because of its caller. Ignores other errors.
-    pub fn record(
-        &self,
-        method: &str,
-        caller: &Caller,
-        address: Option<SocketAddr>,
-        status: &Status,
-    ) {
-        let reason = match status.code() {
-            Code::PermissionDenied => "permission",
-            Code::Unauthenticated => "credential",
-            _ => return,
-        };
-        counter!(DENIED_TOTAL, "reason" => reason).increment(1);
-        if let Some(omitted) = self.count(Instant::now()) {
-            let (caller, why) = (caller.name(), status.message());
-            warn!(caller, ?address, method, why, omitted, "denied a call");
-        }
-    }
+/// Counts and logs a call that failed because of its caller. Ignores other errors.
+pub(super) fn record_denial(
+    method: &str,
+    caller: &Caller,
+    address: Option<SocketAddr>,
+    status: &Status,
+) {
+    let reason = match status.code() {
+        Code::PermissionDenied => "permission",
+        Code::Unauthenticated => "credential",
+        _ => return,
+    };
+    counter!(DENIED_TOTAL, "reason" => reason).increment(1);
+    warn!(caller = caller.name(), ?address, method, why = status.message(), "denied a call");
 }
 
 /// The tracing span of a call.

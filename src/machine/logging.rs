@@ -1,14 +1,27 @@
 //! Sets up the log of the subcommands that keep running.
 
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
 use clap::ValueEnum;
+use portwarden_runtime::guard;
+use tokio::time::Instant;
+use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Level};
+use tracing::{Event, Level, Subscriber, warn};
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields as _};
-use tracing_subscriber::{EnvFilter, Registry};
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::error::usage;
 use crate::terminal::Escaping;
+
+/// Maximum number of messages from one place in the code in each [`LOG_INTERVAL`]. Debug messages do not count.
+const LOG_MESSAGES_MAX: u64 = 200;
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 // The flags of the log.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -56,6 +69,37 @@ impl FormatEvent<Registry, DefaultFields> for Plain {
     }
 }
 
+/// Drops the messages above [`LOG_MESSAGES_MAX`], because users can repeat the causes of many messages without end.
+#[derive(Default)]
+struct RateLimit(Mutex<HashMap<Identifier, (Instant, u64)>>);
+
+impl RateLimit {
+    /// Counts a message, and returns its number in the current interval of its place in the code.
+    fn count(&self, place: Identifier, now: Instant) -> u64 {
+        let mut intervals = guard(&self.0);
+        let (began, count) = intervals.entry(place).or_insert((now, 0));
+        if now - *began >= LOG_INTERVAL {
+            (*began, *count) = (now, 0);
+        }
+        *count += 1;
+        *count
+    }
+}
+
+impl<S: Subscriber> Layer<S> for RateLimit {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        let kind = event.metadata();
+        if *kind.level() >= Level::DEBUG {
+            return true;
+        }
+        let number = self.count(kind.callsite(), Instant::now());
+        if number == LOG_MESSAGES_MAX + 1 {
+            warn!(source = kind.target(), "dropping repeated messages for up to a minute");
+        }
+        number <= LOG_MESSAGES_MAX
+    }
+}
+
 /// Starts logging to stderr. `filter` is a level such as `info`, or a filter such as `info,portwarden_raft=debug`.
 ///
 /// Only the subcommands that keep running call this; the others log nothing.
@@ -87,11 +131,31 @@ pub fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
         .log_internal_errors(false)
         .with_writer(|| Escaping(std::io::stderr()))
         .with_ansi(false);
+    let limit = RateLimit::default();
     // This fails only if the process has a subscriber already, as in tests. It is kept then.
     let _ = match format {
-        LogFormat::Text => log.try_init(),
-        LogFormat::Plain => log.event_format(Plain).try_init(),
-        LogFormat::Json => log.json().flatten_event(true).try_init(),
+        LogFormat::Text => log.finish().with(limit).try_init(),
+        LogFormat::Plain => log.event_format(Plain).finish().with(limit).try_init(),
+        LogFormat::Json => log.json().flatten_event(true).finish().with(limit).try_init(),
     };
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::{Callsite as _, callsite, metadata::Kind};
+
+    use super::*;
+
+    #[test]
+    fn each_place_in_the_code_has_its_own_count_for_each_interval() {
+        let first = callsite!(name: "first", kind: Kind::EVENT, fields:).metadata().callsite();
+        let second = callsite!(name: "second", kind: Kind::EVENT, fields:).metadata().callsite();
+        let (limit, began) = (RateLimit::default(), Instant::now());
+        let count = |place: &Identifier, time| limit.count(place.clone(), began + time);
+        let early = LOG_INTERVAL / 2;
+        assert_eq!([Duration::ZERO, early].map(|time| count(&first, time)), [1, 2]);
+        assert_eq!(count(&second, early), 1);
+        assert_eq!([&first, &second].map(|place| count(place, LOG_INTERVAL)), [1, 2]);
+    }
 }

@@ -20,6 +20,7 @@ use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
 use crate::limits::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
+use crate::telemetry::record_denial;
 
 pub(crate) struct Batch;
 
@@ -90,7 +91,7 @@ impl Method for Batch {
         if let Some(error) = not_leader_error(&applied, read.as_ref()) {
             return Err(Failure::Call(error));
         }
-        let (mut applied, denials) = (applied.into_iter(), &services.api.inner.denials);
+        let mut applied = applied.into_iter();
         let mut bytes_of_account = 0;
         // Each result is encoded at once, as a response of its own, so that the next one can reuse its memory.
         let (mut response, mut part) = (Encoded::default(), v1::BatchResponse::default());
@@ -117,7 +118,7 @@ impl Method for Batch {
                 }
             };
             let answer = answer.unwrap_or_else(|status| {
-                denials.record(Self::METHOD.info.path, &context.caller, None, &status);
+                record_denial(Self::METHOD.info.path, &context.caller, None, &status);
                 error_answer(status)
             });
             if context.caller.is_account() {
