@@ -29,6 +29,7 @@ mod config;
 mod credentials;
 mod critical_task;
 mod departures;
+mod event_weight;
 pub mod formation;
 mod forward;
 mod health;

@@ -16,8 +16,8 @@ use portwarden_runtime::{TokenBucket, guard};
 use portwarden_table::{Allocation, Applied, Command, Event, Origin};
 use tokio::time::Instant;
 
+use crate::event_weight::Weigher;
 use crate::outcome::CallError;
-use crate::watch::weight;
 
 /// An account can add this part of `--history-size` at once, and the same again in each [`REFILL_INTERVAL`].
 const HISTORY_SHARE_DIVISOR: u64 = 16;
@@ -38,6 +38,7 @@ pub struct Throttle {
     share_bytes: Option<u64>,
     buckets: Mutex<BTreeMap<Arc<str>, TokenBucket>>,
     event_buckets: Mutex<BTreeMap<Arc<str>, TokenBucket>>,
+    weigher: Weigher,
     /// Each text, with the last time at which it was true.
     notices: Mutex<BTreeMap<String, Instant>>,
 }
@@ -45,9 +46,9 @@ pub struct Throttle {
 impl Throttle {
     pub(crate) fn new(history_bytes: u64) -> Throttle {
         let share_bytes = (history_bytes / HISTORY_SHARE_DIVISOR).max(HISTORY_SHARE_MIN_BYTES);
-        let (buckets, event_buckets, notices) = Default::default();
+        let (buckets, event_buckets, weigher, notices) = Default::default();
         let share_bytes = (history_bytes > 0).then_some(share_bytes);
-        Throttle { share_bytes, buckets, event_buckets, notices }
+        Throttle { share_bytes, buckets, event_buckets, weigher, notices }
     }
 
     /// Returns the error for a request of an ordinary user who has used up its share of the history or of the events.
@@ -58,8 +59,11 @@ impl Throttle {
         };
         let allocates = matches!(command, Command::Allocate { .. } | Command::Submit { .. });
         // The other commands count, but are never refused: running programs need them to keep or release their grants.
-        let is_repeatable =
-            allocates || matches!(command, Command::Attach { .. } | Command::Update { .. });
+        let is_repeatable = allocates
+            || matches!(
+                command,
+                Command::Attach { .. } | Command::Update { .. } | Command::ReportConflict { .. }
+            );
         let (why, remaining) = if allocates && let Some(debt) = debt(&self.buckets) {
             let share_mib = self.share_bytes? >> 20;
             (format!("{name} has reached its limit of {share_mib} MiB of history a day"), debt)
@@ -84,14 +88,17 @@ impl Throttle {
 }
 
 impl ApplyObserver for Throttle {
-    fn applied(&self, origin: &Origin, command: &Command, _: &Applied, events: &[Event]) {
+    fn applied(&self, origin: &Origin, _: &Command, _: &Applied, events: &[Event]) {
         if let Some(user) = origin.caller.as_ref().filter(|caller| caller.is_limited_to_own()) {
             guard(&self.event_buckets)
                 .entry(user.name.clone())
                 .or_insert_with(|| {
                     TokenBucket::new(2 * EVENTS_PER_SECOND_MAX, Duration::from_secs(2))
                 })
-                .take(events.iter().map(|event| weight(event, command)).sum());
+                .take(
+                    self.weigher.weigh(events)
+                        + events.iter().map(listed_quarantines).sum::<usize>(),
+                );
         }
         for event in events {
             if let Event::Released { allocation, .. } = event
@@ -106,6 +113,12 @@ impl ApplyObserver for Throttle {
             }
         }
     }
+}
+
+/// The number of quarantined ports that watchers receive with an event. Each counts like an event of its own.
+fn listed_quarantines(event: &Event) -> usize {
+    let Event::Worker(worker) = event else { return 0 };
+    worker.pools.iter().map(|pool| pool.quarantined_count() as usize).sum()
 }
 
 /// Estimates the size of the record of an allocation. It repeats the names for each port, and each swap can replace all ports.

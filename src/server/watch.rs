@@ -28,23 +28,20 @@ use std::time::Duration;
 
 use imbl::Vector;
 use itertools::Either;
-use portwarden_identity::USERS;
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::guard;
 use portwarden_table::{
-    Applied, CLAIM_BYTES, Command, Event, Millis, Origin, Revision, Specs, State, WorkerName,
+    Applied, Command, Event, Millis, Origin, Revision, Specs, State, WorkerName,
 };
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
+
+use crate::event_weight::Weigher;
 
 /// Maximum number of events that are kept for watchers that resume.
 pub const RETAINED_MAX_EVENTS: usize = 100_000;
 /// Maximum number of events that wait for one watcher.
 pub const LAG_MAX_EVENTS: usize = 50_000;
-/// An event counts as one more for each this many bytes of its data.
-const EVENT_BYTES: usize = 256;
-/// An estimate of the memory that a version of a worker does not share with the previous one.
-const WORKER_VERSION_BYTES: usize = 1024;
 /// Retained events are sent to a watcher in batches of about this size.
 const RETAINED_BATCH_EVENTS: usize = 2048;
 /// Minimum time between two batches.
@@ -146,6 +143,7 @@ struct Shared {
     reached: watch::Sender<Revision>,
     /// Notified when published events wait to be sent.
     due: Notify,
+    weigher: Weigher,
 }
 
 /// Events that have not been sent to the watchers yet.
@@ -208,41 +206,12 @@ fn events_of(groups: &[Group]) -> usize {
     groups.iter().map(|group| group.weight).sum()
 }
 
-/// The number of ordinary events that an event counts as: one, and another for each [`EVENT_BYTES`] of data that it
-/// can keep in memory after the table has dropped it.
-pub(crate) fn weight(event: &Event, command: &Command) -> usize {
-    // An event can be the last reference to its version of a claim. So the fixed parts of the claim count too, if a Unix
-    // account has created it. For a fleet, that would shorten the time in which a watch can resume.
-    let fixed_bytes = |creator: Option<&str>| match creator {
-        Some(name) if name.starts_with(USERS) => CLAIM_BYTES,
-        _ => 0,
-    };
-    let bytes = match (event, event.allocation()) {
-        (_, Some(allocation)) => {
-            fixed_bytes(allocation.granted_by.as_deref()) + allocation.data_bytes()
-        }
-        (Event::Queued(request) | Event::RequestChanged(request), _)
-        | (Event::Dequeued { request, .. }, _) => {
-            let fixed = fixed_bytes(request.requested_by.as_deref());
-            request.claims.iter().map(|claim| fixed + claim.data_bytes()).sum()
-        }
-        (Event::Worker(worker), _) => {
-            // The versions of a worker share the memory for their ports. Only a new spec can make the table copy it.
-            let has_new_spec =
-                matches!(command, Command::RegisterWorker { .. } | Command::UpdateWorker { .. });
-            WORKER_VERSION_BYTES + if has_new_spec { worker.data_bytes() } else { 0 }
-        }
-        _ => 0,
-    };
-    1 + bytes / EVENT_BYTES
-}
-
 impl Default for Hub {
     /// The hub of an empty table.
     fn default() -> Hub {
-        let (state, unsent) = Default::default();
+        let (state, unsent, weigher) = Default::default();
         let (reached, due) = (watch::Sender::new(Revision(0)), Notify::new());
-        Hub(Arc::new(Shared { state, unsent, reached, due }))
+        Hub(Arc::new(Shared { state, unsent, reached, due, weigher }))
     }
 }
 
@@ -427,8 +396,8 @@ fn worker_of(event: &Event) -> Option<&WorkerName> {
 }
 
 impl ApplyObserver for Hub {
-    fn applied(&self, origin: &Origin, command: &Command, applied: &Applied, events: &[Event]) {
-        let weight = events.iter().map(|event| weight(event, command)).sum();
+    fn applied(&self, origin: &Origin, _: &Command, applied: &Applied, events: &[Event]) {
+        let weight = self.0.weigher.weigh(events);
         let events = match events {
             [] => return,
             [event] => Either::Left([event.clone()]),
@@ -521,6 +490,7 @@ mod tests {
     use portwarden_table::{HeldPort, Outcome, WorkerSpec};
 
     use super::*;
+    use crate::event_weight::EVENT_BYTES;
 
     fn worker(name: &str) -> WorkerName {
         name.parse().unwrap()
@@ -676,26 +646,6 @@ mod tests {
         let kept_bytes = kept * 1024 * size_of::<HeldPort>();
         let limit = RETAINED_MAX_EVENTS * EVENT_BYTES;
         assert!((limit / 2..=limit).contains(&kept_bytes), "{kept} events are kept");
-    }
-
-    #[test]
-    fn claims_of_accounts_count_with_their_fixed_parts() {
-        let weights_for = |creator: &str| {
-            let mut state = State::default();
-            let spec = make::spec(&[("s", 1, 9)], &[]);
-            portwarden_table::apply(&mut state, &make::ORIGIN, &make::register("w", spec));
-            let allocate = make::allocate(&[make::claim("a", "w").count(1)]);
-            [(make::origin_of(creator), allocate), (make::ORIGIN, make::force("a", "over"))].map(
-                |(origin, command)| {
-                    let (_, events) = portwarden_table::apply(&mut state, &origin, &command);
-                    events.iter().map(|event| weight(event, &command)).sum::<usize>()
-                },
-            )
-        };
-        for (of_account, of_fleet) in weights_for("unix:bob").into_iter().zip(weights_for("fleet"))
-        {
-            assert!(of_account >= of_fleet + CLAIM_BYTES / EVENT_BYTES);
-        }
     }
 
     #[test]

@@ -168,7 +168,8 @@ impl Allocation {
             Handle::Cgroup(text) | Handle::Container(text) => text.len(),
         });
         let gpus: usize = self.gpus.iter().map(|gpu| size_of_val(gpu) + gpu.uuid.len()).sum();
-        self.claim.data_bytes() + handle + size_of_val(&*self.ports) + gpus
+        let ports = size_of_val(&*self.ports) + size_of_val(&*self.replaced);
+        self.claim.data_bytes() + handle + ports + gpus
     }
 
     /// The name that the claim gives to one of the ports.

@@ -9,8 +9,11 @@ use portwarden_identity::Role;
 use portwarden_planted::{self as planted, Bug};
 
 use super::command::{Command, Growth, Properties};
-use super::levels::LEVEL_ACCOUNTS;
-use super::limits::{DISPATCH_WORK_PER_ENTRY_MAX, WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
+use super::levels::{LEVEL_ACCOUNTS, LEVEL_QUEUE_WORK};
+use super::limits::{
+    DISPATCH_WORK_PER_ACCOUNT_MAX, DISPATCH_WORK_PER_ENTRY_MAX, WORK_PER_CALLER_MAX,
+    WORK_PER_ENTRY_MAX,
+};
 use super::name::Revision;
 use super::outcome::{Applied, Events};
 use super::refusal::Refusal;
@@ -35,13 +38,14 @@ pub fn settle(state: &mut State, origin: &Origin) -> Vec<(Applied, Events)> {
 /// can examine a thousand workers. So the rules count their work, in units of roughly a microsecond. A caller that has
 /// caused [`WORK_PER_CALLER_MAX`] units gets [`Refusal::Overloaded`] for its further commands that grow the table.
 /// After [`WORK_PER_ENTRY_MAX`] units, every caller does, except for operators. Commands that confirm or free resources
-/// are always applied.
+/// are always applied, except those of an ordinary Unix account that has used its own share.
 ///
 /// The work of `Dispatch` is counted separately, so a busy queue does not use up the budget of the callers.
 #[derive(Debug, Default)]
 pub struct EntryBudget {
     total: u64,
     of_queue: u64,
+    of_queue_by_account: BTreeMap<Arc<str>, u64>,
     /// All callers without a name count as one.
     by_caller: BTreeMap<Option<Arc<str>>, u64>,
 }
@@ -65,9 +69,10 @@ impl EntryBudget {
         let revision = Revision(state.revision.0 + 1);
         let caller = origin.caller.as_deref();
         let Properties { under, target, growth, .. } = command.properties();
-        let is_over = growth == Growth::Grows && self.is_spent(origin, state.feature_level);
-        let events = Events::new();
-        let mut change = Change { revision, at: origin.at, caller, state, events, work: 0 };
+        let is_over = self.is_spent(origin, growth, state.feature_level);
+        let (events, queue_work) = (Events::new(), &mut self.of_queue_by_account);
+        let mut change =
+            Change { revision, at: origin.at, caller, state, events, work: 0, queue_work };
         let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
         let outcome = match under {
             Some(proposed) if proposed != origin.leader => {
@@ -96,7 +101,11 @@ impl EntryBudget {
     /// Applies [`Command::Dispatch`] if the queue has work to do and budget left. Each node calls this after every
     /// command until it returns `None`, so a release and the grants that it allows need only one round of the log.
     pub fn dispatch(&mut self, state: &mut State, origin: &Origin) -> Option<(Applied, Events)> {
-        (state.needs_dispatch() && self.of_queue < DISPATCH_WORK_PER_ENTRY_MAX)
+        let limit = match state.has_only_deferred_scans() {
+            true => DISPATCH_WORK_PER_ACCOUNT_MAX,
+            false => DISPATCH_WORK_PER_ENTRY_MAX,
+        };
+        (state.needs_dispatch() && self.of_queue < limit)
             .then(|| self.apply(state, &Origin { caller: None, ..*origin }, &Command::Dispatch))
     }
 
@@ -105,12 +114,17 @@ impl EntryBudget {
         self.total + self.of_queue
     }
 
-    fn is_spent(&self, origin: &Origin, feature_level: u32) -> bool {
+    fn is_spent(&self, origin: &Origin, growth: Growth, feature_level: u32) -> bool {
+        let caller = origin.caller.as_deref();
         let has_reserve = feature_level >= LEVEL_ACCOUNTS
-            && origin.caller.as_ref().is_some_and(|caller| caller.role.allows(Role::Operator));
+            && caller.is_some_and(|caller| caller.role.allows(Role::Operator));
         let of_caller = || self.by_caller.get(&account(origin)).copied().unwrap_or(0);
-        self.total >= WORK_PER_ENTRY_MAX && !has_reserve
-            || self.total > 0 && of_caller() >= WORK_PER_CALLER_MAX
+        let has_used_share = || self.total > 0 && of_caller() >= WORK_PER_CALLER_MAX;
+        if growth == Growth::Grows {
+            return self.total >= WORK_PER_ENTRY_MAX && !has_reserve || has_used_share();
+        }
+        let is_account = caller.is_some_and(|caller| caller.is_limited_to_own());
+        is_account && feature_level >= LEVEL_QUEUE_WORK && has_used_share()
     }
 
     fn charge(&mut self, origin: &Origin, work: u64) {

@@ -183,6 +183,16 @@ impl GpuChoice {
         bytes.max()
     }
 
+    /// The number of GPUs of which less than this much memory is requested.
+    pub(super) fn count_shares_below(&self, limit_bytes: u64) -> usize {
+        let is_below =
+            |share: &_| matches!(share, GpuShare::MemoryBytes(bytes) if *bytes < limit_bytes);
+        match self {
+            GpuChoice::Count(count, share) => usize::from(is_below(share)) * *count as usize,
+            GpuChoice::Indexes(shares) => shares.values().filter(|share| is_below(share)).count(),
+        }
+    }
+
     /// The requested shares. A share that is the same for all GPUs appears once.
     pub(super) fn shares(&self) -> impl Iterator<Item = GpuShare> {
         match self {

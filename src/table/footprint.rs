@@ -10,19 +10,23 @@ use itertools::Itertools as _;
 use portwarden_identity::USERS;
 
 use crate::claim::Claim;
-use crate::levels::LEVEL_ACCOUNTS;
-use crate::limits::{ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, OPERATOR_RESERVE_DIVISOR};
+use crate::levels::{LEVEL_ACCOUNTS, LEVEL_QUEUE_WORK};
+use crate::limits::{
+    ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, ACCOUNT_SMALL_SHARES_MAX, OPERATOR_RESERVE_DIVISOR,
+};
 use crate::owner::Owner;
 use crate::refusal::Refusal;
 use crate::rules::change::{Change, check_room};
 use crate::state::State;
 
-/// The name and the limit of each amount in a [`Footprint`].
-const LIMITS: [(&str, usize); 3] = [
-    ("allocations and waiting claims", ACCOUNT_OBJECTS_MAX),
-    ("bytes in claims and their labels", ACCOUNT_MAX_BYTES),
-    ("leases", ACCOUNT_OBJECTS_MAX),
+/// The name and the limit of each amount in a [`Footprint`], and the feature level from which the limit holds.
+const LIMITS: [(&str, usize, u32); 4] = [
+    ("allocations and waiting claims", ACCOUNT_OBJECTS_MAX, LEVEL_ACCOUNTS),
+    ("bytes in claims and their labels", ACCOUNT_MAX_BYTES, LEVEL_ACCOUNTS),
+    ("GPU shares below 1 GiB", ACCOUNT_SMALL_SHARES_MAX, LEVEL_QUEUE_WORK),
+    ("leases", ACCOUNT_OBJECTS_MAX, LEVEL_ACCOUNTS),
 ];
+const GIB: u64 = 1 << 30;
 
 /// An estimate of the memory for the fixed parts of a claim, its allocation and their indexes.
 pub const CLAIM_BYTES: usize = 1400;
@@ -32,11 +36,13 @@ pub const CLAIM_BYTES: usize = 1400;
 pub(crate) struct Footprint([usize; LIMITS.len()]);
 
 impl Footprint {
-    pub const LEASE: Footprint = Footprint([0, 0, 1]);
+    pub const LEASE: Footprint = Footprint([0, 0, 0, 1]);
 
     pub fn of(claims: &[Arc<Claim>]) -> Footprint {
         let bytes = claims.iter().map(|claim| CLAIM_BYTES + claim.data_bytes());
-        Footprint([claims.len(), bytes.sum(), 0])
+        let gpus = claims.iter().flat_map(|claim| &claim.gpus);
+        let small_shares = gpus.map(|request| request.which.count_shares_below(GIB));
+        Footprint([claims.len(), bytes.sum(), small_shares.sum(), 0])
     }
 }
 
@@ -62,7 +68,11 @@ impl State {
     /// The amounts that an account has, each with its name and its limit.
     fn footprint_of(&self, account: &str) -> [(usize, (&'static str, usize)); LIMITS.len()] {
         let parts = [&self.indexes.footprints, &self.queue.footprints].map(|of| of.0.get(account));
-        std::array::from_fn(|i| (parts.iter().flatten().map(|part| part.0[i]).sum(), LIMITS[i]))
+        std::array::from_fn(|i| {
+            let (what, limit, level) = LIMITS[i];
+            let limit = if self.feature_level >= level { limit } else { usize::MAX };
+            (parts.iter().flatten().map(|part| part.0[i]).sum(), (what, limit))
+        })
     }
 
     /// Describes the accounts that have used 95 % of a limit. A gang can be refused before the limit is reached exactly.
@@ -82,8 +92,9 @@ impl State {
 impl Change<'_> {
     /// Refuses new objects with which an ordinary Unix user would exceed a limit of its account.
     pub(crate) fn check_footprint(&self, more: Footprint) -> Result<(), Refusal> {
-        let caller = self.caller.filter(|_| self.state.feature_level >= LEVEL_ACCOUNTS);
-        let Some(user) = caller.filter(|caller| caller.is_limited_to_own()) else { return Ok(()) };
+        let Some(user) = self.caller.filter(|caller| caller.is_limited_to_own()) else {
+            return Ok(());
+        };
         for ((have, (what, limit)), more) in
             self.state.footprint_of(&user.name).into_iter().zip(more.0)
         {

@@ -259,6 +259,11 @@ impl Pool {
         self.free_bits.len() * size_of::<u64>() + self.slots.data_bytes()
     }
 
+    /// The part of that memory which a later version does not share.
+    pub(super) fn unshared_bytes(&self, later: &Pool) -> usize {
+        self.slots.unshared_bytes(&later.slots)
+    }
+
     pub fn held_count(&self) -> u32 {
         self.held
     }

@@ -92,6 +92,13 @@ impl Slots {
         self.blocks.len() * size_of::<Block>()
     }
 
+    /// The memory for the blocks that a later version has replaced.
+    pub fn unshared_bytes(&self, later: &Slots) -> usize {
+        let address = |block: &Option<Arc<Block>>| block.as_ref().map(Arc::as_ptr);
+        let pairs = self.blocks.iter().zip(&later.blocks);
+        pairs.filter(|(old, new)| address(old) != address(new)).count() * size_of::<Block>()
+    }
+
     /// The ports that were used, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = (u16, &Slot)> {
         let first = usize::from(self.first);

@@ -163,7 +163,8 @@ impl Change<'_> {
         }
         let Some(old) = held.limit else { return Ok(self.state.start_limit(time)) };
         let used = self.state.clock.now.since(old.starts);
-        if let Some((head, window)) = self.state.narrowest_backfill(held)
+        let backfill = self.with_budget(|state, budget| state.narrowest_backfill(held, budget));
+        if let Some((head, window)) = backfill
             && time > old.time
             && time.since(used) > window
         {

@@ -535,13 +535,22 @@ impl Worker {
     }
 
     /// An estimate of the memory for the spec and for the state of the ports.
-    pub fn data_bytes(&self) -> usize {
+    fn data_bytes(&self) -> usize {
         let gpu = |gpu: &GpuSpec| size_of_val(gpu) + gpu.uuid.len() + gpu.model.len();
         let gpus = self.spec.gpus.iter().map(gpu).sum::<usize>() + size_of_val(&*self.gpus);
         let pools = self.pools.iter().map(Pool::data_bytes).sum::<usize>();
         let past = self.past.len() * size_of::<(u16, PastPortState)>();
         let links = self.spec.gpu_links.len() * size_of::<(u32, u32, Link)>();
         label_bytes(&self.spec.labels) + gpus + links + pools + past
+    }
+
+    /// The part of that memory which a later version does not share. It differs between replicas, so no rule may use
+    /// it.
+    pub fn unshared_bytes(&self, later: &Worker) -> usize {
+        if !Arc::ptr_eq(&self.spec, &later.spec) {
+            return self.data_bytes();
+        }
+        self.pools.iter().zip(&later.pools).map(|(old, new)| old.unshared_bytes(new)).sum()
     }
 
     /// The number of ports whose state is stored, because they are or were in use.

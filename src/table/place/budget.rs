@@ -2,9 +2,17 @@
 //!
 //! The table has no clock, so the searches count steps. A step takes about 0.1 µs in an optimised build. The counts
 //! decide where a search ends, so they are a part of the feature level.
+//!
+//! The work for the holders of a worker is *overhead*. It counts against the log entry, but does not make a search give up.
+//! Otherwise a user with many allocations could keep the searches of others from finding a place.
+
+use std::collections::BTreeMap;
 
 use crate::gpu_filter::GpuFilter;
+use crate::levels::LEVEL_QUEUE_WORK;
 use crate::limits::PLACEMENT_STEPS_MAX;
+use crate::name::{Millis, Revision};
+use crate::queue::Rank;
 
 /// The steps to find a worker in the index and to compare its labels.
 pub(crate) const LOOKUP_STEPS: u64 = 3;
@@ -31,15 +39,28 @@ pub(super) fn model_steps(filter: &GpuFilter) -> u64 {
     filter.model_bytes().div_ceil(2) as u64
 }
 
+/// The budget of one search. The table does not change during a search.
 #[derive(Default)]
 pub(crate) struct Budget {
     spent: u64,
+    overhead: u64,
+    /// The results of `State::lends` so far, by the arrival of the head and the other arguments.
+    pub lends: BTreeMap<(Revision, Rank, Option<Millis>), bool>,
 }
 
 impl Budget {
     /// The units of work that count against the log entry.
-    pub fn work(&self) -> u64 {
-        self.spent / STEPS_PER_UNIT
+    pub fn work(&self, feature_level: u32) -> u64 {
+        let overhead = if feature_level >= LEVEL_QUEUE_WORK { self.overhead } else { 0 };
+        (self.spent + overhead) / STEPS_PER_UNIT
+    }
+
+    pub fn add_overhead(&mut self, steps: u64) {
+        self.overhead += steps;
+    }
+
+    pub fn spent_with_overhead(&self) -> u64 {
+        self.spent + self.overhead
     }
 
     pub fn spend(&mut self, steps: u64) {

@@ -62,8 +62,9 @@ fn verdicts(state: &State, claim: &Claim) -> (u64, Vec<Verdict>) {
     let search = QueueSearch { state, claims: &[], owner, rank, time: None };
     let check = |worker: &Worker| {
         let fit = |on: &Worker| fits(on, claim, &mut Budget::default()).map(drop);
-        let verdict = match (fit(worker), search.rival_on(&worker.name, claim)) {
-            (Ok(()), Some(rival)) if fit(&search.view(worker, &mut Budget::default())).is_err() => {
+        let budget = &mut Budget::default();
+        let verdict = match (fit(worker), search.rival_on(&worker.name, claim, budget)) {
+            (Ok(()), Some(rival)) if fit(&search.view(worker, budget)).is_err() => {
                 let rival = rival.owner.qualify(rival.name());
                 Err(format!("is reserved for {rival}, which waits in the queue"))
             }

@@ -1,14 +1,21 @@
 //! The command `Dispatch`, which runs the pending scans and serves their heads.
+//!
+//! New requests wait for the scans of earlier heads, and each change starts a scan again. So hundreds of heads with costly
+//! searches could delay all others forever. A Unix account therefore has [`DISPATCH_WORK_PER_ACCOUNT_MAX`] units of work in
+//! each log entry. Its further heads are *deferred*: each gets a scan of its own, which runs after all other scans. Later
+//! heads of other accounts may take their resources meanwhile.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use portwarden_identity::USERS;
 use portwarden_planted::{self as planted, Bug};
 
 use super::request::{Departure, Request, Status};
 use super::scans::Scan;
 use super::search::QueueSearch;
-use crate::limits::DISPATCH_WORK_MAX;
+use crate::levels::LEVEL_QUEUE_WORK;
+use crate::limits::{DISPATCH_WORK_MAX, DISPATCH_WORK_PER_ACCOUNT_MAX};
 use crate::name::{Millis, WorkerName};
 use crate::outcome::{Event, Outcome};
 use crate::place::{Budget, Place};
@@ -18,6 +25,8 @@ use crate::state::State;
 
 /// The units of work to update the indexes for one head.
 pub(super) const HEAD_WORK: u64 = 8;
+/// The units of work to schedule a scan for one head.
+const SCHEDULING_WORK: u64 = 4;
 
 impl Change<'_> {
     /// Runs the pending scans until a head changes, which adds an event. Stopping there gives each grant a revision,
@@ -38,11 +47,28 @@ impl Change<'_> {
                 scans.schedule(scan.clone(), rank.successor());
             }
             let head = self.state.queue.get(rank.arrived).clone();
-            if self.with_budget(|state, budget| concerns(state, &scan, &head, budget)) {
-                self.serve(&head, scan.worker());
-            }
+            self.within_share_of(&head, |change| {
+                if change.with_budget(|state, budget| concerns(state, &scan, &head, budget)) {
+                    change.serve(&head, scan.worker());
+                }
+            });
         }
         Outcome::Dispatched
+    }
+
+    /// Runs `serve` and counts its work for the head's account, or defers the head if the account has used its share. A
+    /// positive priority needs an operator's consent, and is never deferred.
+    fn within_share_of(&mut self, head: &Request, serve: impl FnOnce(&mut Self)) {
+        let has_share = self.state.feature_level >= LEVEL_QUEUE_WORK && head.priority <= 0;
+        let account = head.requested_by.as_ref().filter(|by| has_share && by.starts_with(USERS));
+        let Some(account) = account else { return serve(self) };
+        if self.queue_work.get(account).is_some_and(|work| *work >= DISPATCH_WORK_PER_ACCOUNT_MAX) {
+            self.work += SCHEDULING_WORK * self.state.queue.defer(head);
+            return;
+        }
+        let before = self.work;
+        serve(self);
+        *self.queue_work.entry(account.clone()).or_default() += self.work - before;
     }
 
     /// Takes the first of these steps that applies to a head: correct its standing, mark it as over quota, grant it,
@@ -151,7 +177,7 @@ impl Change<'_> {
 /// Whether the change that caused a scan can affect this head. This cheap check saves most searches.
 fn concerns(state: &State, scan: &Scan, head: &Request, budget: &mut Budget) -> bool {
     let Some(name) = scan.worker() else { return true };
-    if head.reservation().is_some_and(|reservation| reservation.workers().contains(&name)) {
+    if head.reserved_workers().any(|worker| worker == name) {
         return true;
     }
     let Some(worker) = state.worker(name) else { return false };

@@ -135,6 +135,22 @@ impl Queue {
         demoted
     }
 
+    /// Schedules a head after all other scans. The first head of a group stands for all of them, so the later ones get scans
+    /// of their own. Returns the number of scheduled heads.
+    pub(super) fn defer(&mut self, head: &Request) -> u64 {
+        let (rank, shape) = (head.rank(), self.requests[&head.arrived].1);
+        self.scans.schedule(Scan::Head(head.arrived), rank.deferred());
+        let mut group = self.groups.values((shape, head.reservation().map(|it| it.has_victims)));
+        let mut scheduled = 1;
+        if group.next() == Some(rank) {
+            for later in group {
+                self.scans.schedule_head(later);
+                scheduled += 1;
+            }
+        }
+        scheduled
+    }
+
     fn index_request(&mut self, request: &Request, shape: Shape, is_present: bool) {
         let Request { arrived, owner, .. } = request;
         for claim in &request.claims {

@@ -19,10 +19,11 @@
 use itertools::Itertools as _;
 
 use super::request::{Rank, Request};
-use super::reservation::overlaps;
+use super::reservation::overlap_with;
 use crate::allocation::Allocation;
 use crate::levels::LEVEL_TIME;
 use crate::name::{InstanceName, Millis};
+use crate::place::Budget;
 use crate::state::State;
 
 const HORIZON_MIN: Millis = Millis(3_600_000);
@@ -30,6 +31,8 @@ const HORIZON_MIN: Millis = Millis(3_600_000);
 const WAIT_DIVISOR: u64 = 8;
 /// The time for which backfilling expects a holder without a time limit to continue.
 const UNKNOWN_REMAINING: Millis = Millis(900_000);
+/// The steps to find a holder by its name, and to examine it.
+const EXAMINE_HOLDER_STEPS: u64 = 5;
 
 impl State {
     /// An eighth of the head's wait. Unlike the horizon, it has no minimum. It decides whether a reservation moves.
@@ -68,10 +71,13 @@ impl State {
         let staying =
             |name: &InstanceName| self.allocation(name).map(|h| &**h).filter(|h| stays(h));
         let mut found = Vec::new();
-        for (claim, place) in head.claims.iter().zip(head.places()) {
-            let Some(worker) = self.worker(&place.worker) else { continue };
-            for wanted in &place.gpus {
-                let Some(gpu) = worker.gpus.iter().find(|gpu| gpu.index == wanted.index) else {
+        // Many claims can share a GPU or the host memory, and only the largest need decides.
+        for worker in head.reserved_workers().filter_map(|name| self.worker(name)) {
+            let (claims, places): (Vec<_>, Vec<_>) = head.reserved_on(&worker.name).unzip();
+            for gpu in &worker.gpus {
+                let wanted =
+                    places.iter().flat_map(|at| &at.gpus).filter(|it| it.index == gpu.index);
+                let Some(wanted) = wanted.max_by_key(|it| (it.exclusive, it.memory_bytes)) else {
                     continue;
                 };
                 let holders =
@@ -82,18 +88,26 @@ impl State {
                     found.extend(holders.into_iter().map(|(held, _)| held));
                 }
             }
-            let ports = place.ports.iter().map(|port| port.number);
+            let ports = places.iter().flat_map(|at| &at.ports).map(|port| port.number);
             found.extend(ports.filter_map(|port| staying(worker.pool_of(port)?.holder(port)?)));
-            if claim.memory_bytes > worker.free_memory_bytes() {
+            let wanted_bytes = claims.iter().map(|claim| claim.memory_bytes).max().unwrap_or(0);
+            if wanted_bytes > worker.free_memory_bytes() {
                 let holders = worker.allocations.keys().filter_map(staying);
                 let holders = holders.filter(|held| held.claim.memory_bytes > 0).collect_vec();
                 let taken: u64 = holders.iter().map(|held| held.claim.memory_bytes).sum();
-                if taken + claim.memory_bytes > worker.spec.memory_bytes {
+                if taken + wanted_bytes > worker.spec.memory_bytes {
                     found.extend(holders);
                 }
             }
         }
         found
+    }
+
+    /// An estimate of the steps to examine the expected ends of the head's obstacles.
+    pub(super) fn obstacle_steps(&self, head: &Request) -> u64 {
+        let workers = head.reserved_workers().filter_map(|name| self.worker(name));
+        let holders = workers.map(|worker| worker.allocations.len() as u64);
+        if self.considers_ages(head) { EXAMINE_HOLDER_STEPS * holders.sum::<u64>() } else { 0 }
     }
 
     /// Whether all holders in the way of the head's reservation are expected to end within this time.
@@ -133,17 +147,20 @@ impl State {
     ) -> impl Iterator<Item = &'a Request> {
         let heads = self.queue.reserved_on.values(held.worker.clone());
         let heads = heads.map(|rank| &**self.queue.get(rank.arrived));
-        heads.filter(|head| head.reserved_on(&held.worker).any(|at| overlaps(held, at)))
+        heads.filter(|head| head.reserved_on(&held.worker).any(|at| overlap_with(at)(held)))
     }
 
     /// The head that limits the remaining time of a backfilled allocation the most, and that limit.
-    pub(crate) fn narrowest_backfill<'a>(
-        &'a self,
-        held: &'a Allocation,
-    ) -> Option<(&'a InstanceName, Millis)> {
-        let heads = self.heads_waiting_for(held).filter(|_| held.backfilled);
-        heads
-            .map(|head| (head.name(), self.backfill_window(head)))
-            .min_by_key(|(_, window)| *window)
+    pub(crate) fn narrowest_backfill(
+        &self,
+        held: &Allocation,
+        budget: &mut Budget,
+    ) -> Option<(InstanceName, Millis)> {
+        let heads = held.backfilled.then(|| self.heads_waiting_for(held))?;
+        let windows = heads.map(|head| {
+            budget.add_overhead(self.obstacle_steps(head));
+            (head.name().clone(), self.backfill_window(head))
+        });
+        windows.min_by_key(|(_, window)| *window)
     }
 }

@@ -117,13 +117,14 @@ impl State {
                 }
             },
         };
+        let budget = &mut Budget::default();
         let busy = request
             .claims
             .iter()
             .zip(&places)
-            .filter_map(|(claim, at)| self.busy(search, claim, at));
+            .filter_map(|(claim, at)| self.busy(search, claim, at, budget));
         let busy = busy.collect_vec();
-        match places.iter().flat_map(|place| search.ahead_on(&place.worker)).next() {
+        match places.iter().flat_map(|place| search.ahead_on(&place.worker, budget)).next() {
             Some(ahead) if busy.is_empty() || !is_own => {
                 WaitReason::Reserved { head: ahead.clone(), backfill: None, is_lent: false }
             }
@@ -144,15 +145,21 @@ impl State {
         workers.find(|worker| could_serve(self, worker, claim, budget)).cloned()
     }
 
-    fn busy(&self, search: QueueSearch<'_>, claim: &Arc<Claim>, place: &Place) -> Option<Busy> {
+    fn busy(
+        &self,
+        search: QueueSearch<'_>,
+        claim: &Arc<Claim>,
+        place: &Place,
+        budget: &mut Budget,
+    ) -> Option<Busy> {
         let worker = self.worker(&place.worker)?;
         let lacks = |gpu: &Gpu, wanted: &HeldGpu| !gpu.fits(wanted.share());
         let is_missing =
             |gpu: &Gpu| place.gpus.iter().any(|w| w.index == gpu.index && lacks(gpu, w));
         let missing_gpus = worker.gpus.iter().filter(|gpu| is_missing(gpu)).count();
+        let ahead = search.ahead_on(&worker.name, budget);
         let is_reserved = |gpu: &Gpu| {
-            let mut places =
-                search.ahead_on(&worker.name).flat_map(|h| h.reserved_on(&worker.name));
+            let mut places = ahead.iter().flat_map(|head| head.reserved_on(&worker.name));
             places.any(|(_, other)| other.gpus.iter().any(|held| held.index == gpu.index))
         };
         let would_do = |gpu: &Gpu| {
@@ -207,7 +214,8 @@ fn reserved_now(search: QueueSearch<'_>) -> Option<WaitReason> {
     let places =
         fit(QueueSearch { rank: Rank::default(), ..search }).filter(|_| fit(search).is_none())?;
     let mut claims = search.claims.iter().zip(&places);
-    let head = claims.find_map(|(claim, place)| search.rival_on(&place.worker, claim))?.clone();
+    let budget = &mut Budget::default();
+    let head = claims.find_map(|(claim, at)| search.rival_on(&at.worker, claim, budget))?.clone();
     let window = search.state.backfill_window(&head).0;
     // The window shrinks while the user types, so it is rounded down to minutes.
     let time = Some(Millis(window - window % 60_000)).filter(|time| time.0 > 0);

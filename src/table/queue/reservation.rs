@@ -22,6 +22,7 @@ use super::request::{Rank, Request, Status};
 use super::search::{QueueSearch, could_serve};
 use crate::allocation::{Allocation, HeldGpu};
 use crate::claim::{Claim, Ports};
+use crate::levels::LEVEL_QUEUE_WORK;
 use crate::limits::{
     LINES_MAX, PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR,
 };
@@ -61,6 +62,19 @@ impl Request {
     /// The reserved places. Empty without a reservation.
     pub(super) fn places(&self) -> &[Place] {
         self.reservation().map_or(&[], |reservation| &reservation.places)
+    }
+
+    /// The workers of the reserved places, without duplicates.
+    pub(super) fn reserved_workers(&self) -> impl Iterator<Item = &WorkerName> {
+        self.reservation().into_iter().flat_map(Reservation::workers)
+    }
+
+    /// An estimate of the memory for the reserved places.
+    pub fn reservation_bytes(&self) -> usize {
+        let bytes = |place: &Place| {
+            size_of_val(place) + size_of_val(&*place.ports) + size_of_val(&*place.gpus)
+        };
+        self.places().iter().map(bytes).sum()
     }
 
     pub(super) fn has_victims(&self) -> bool {
@@ -125,8 +139,9 @@ impl State {
         })
     }
 
-    /// Whether the head's reservation on this worker can still be met once the holders have ended. It cannot if, for
-    /// example, the worker was cordoned or a reserved GPU was quarantined, or if a holder has become too old.
+    /// Whether the head's reservation on this worker, or else on all of its workers, can still be met once the holders have
+    /// ended. It cannot if, for example, the worker was cordoned or a reserved GPU was quarantined, or if a holder has become
+    /// too old.
     pub(super) fn can_be_met(
         &self,
         head: &Request,
@@ -139,9 +154,12 @@ impl State {
         {
             return false;
         }
-        let Some(name) = worker else { return true };
-        head.reserved_on(name).all(|(claim, place)| {
-            self.worker(name).is_some_and(|worker| {
+        // Lower levels defer no head, so the scan of a changed worker always reaches it.
+        let is_checked =
+            |name| worker.map_or(self.feature_level >= LEVEL_QUEUE_WORK, |it| it == name);
+        let places = head.claims.iter().zip(head.places());
+        places.filter(|(_, place)| is_checked(&place.worker)).all(|(claim, place)| {
+            self.worker(&place.worker).is_some_and(|worker| {
                 worker.can_provide(place) && could_serve(self, worker, claim, budget)
             })
         })
@@ -251,12 +269,19 @@ impl Change<'_> {
     }
 }
 
-/// Whether an allocation holds a resource of a place on its worker.
-pub(super) fn overlaps(held: &Allocation, (claim, place): (&Arc<Claim>, &Place)) -> bool {
-    let numbers: BTreeSet<_> = place.ports.iter().map(|port| port.number).collect();
-    held.gpus.iter().any(|gpu| place.gpus.iter().any(|other| other.index == gpu.index))
-        || held.ports.iter().any(|port| numbers.contains(&port.number))
-        || held.claim.memory_bytes > 0 && claim.memory_bytes > 0
+/// Returns a test whether an allocation holds a resource of this place.
+pub(super) fn overlap_with(
+    (claim, place): (&Arc<Claim>, &Place),
+) -> impl Fn(&Allocation) -> bool + use<> {
+    let ports: BTreeSet<_> = place.ports.iter().map(|port| port.number).collect();
+    let gpus = place.gpus.iter().map(|gpu| gpu.index).collect_vec();
+    let (worker, has_memory) = (place.worker.clone(), claim.memory_bytes > 0);
+    move |held| {
+        held.worker == worker
+            && (held.gpus.iter().any(|gpu| gpus.contains(&gpu.index))
+                || held.ports.iter().any(|port| ports.contains(&port.number))
+                || held.claim.memory_bytes > 0 && has_memory)
+    }
 }
 
 /// Finds the places for a new or a better reservation. Also returns the later heads of the same owner that compete for these places,

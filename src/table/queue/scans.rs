@@ -27,8 +27,8 @@ pub enum Scan {
     WorkerChanged(WorkerName),
     /// A reservation on the worker has ended. The first head of each shape may now fit there, or be allowed to reserve.
     ReservationEnded(WorkerName),
-    /// The scan covers only the head that arrived at this revision. It has become the first of its shape, or its
-    /// owner's usage has changed.
+    /// The scan covers only the head that arrived at this revision. It has become the first of its shape, its owner's
+    /// usage has changed, or another scan has deferred it.
     Head(Revision),
     /// The owner's usage has changed, so its heads with reservations may now exceed its quota.
     Owner(Owner),
@@ -78,6 +78,11 @@ impl State {
     /// Whether [`Command::Dispatch`](crate::Command) has work to do.
     pub fn needs_dispatch(&self) -> bool {
         !self.queue.scans.cursors.is_empty()
+    }
+
+    /// Whether all pending scans are deferred ones, of accounts that have used their share of a log entry.
+    pub(crate) fn has_only_deferred_scans(&self) -> bool {
+        self.queue.scans.lowest_cursor().is_some_and(Rank::is_deferred)
     }
 
     /// The next head of a scan: the first one at or after the cursor.

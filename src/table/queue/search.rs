@@ -13,18 +13,26 @@ use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 
 use super::request::{Rank, Request};
+use super::reservation::overlap_with;
 use crate::allocation::Allocation;
 use crate::claim::Claim;
-use crate::levels::LEVEL_KEPT_PORTS;
-use crate::limits::PLACEMENT_CANDIDATES_MAX;
+use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_QUEUE_WORK};
+use crate::limits::{PLACEMENT_CANDIDATES_MAX, PLACEMENT_STEPS_MAX};
 use crate::name::{Millis, WorkerName};
 use crate::owner::Owner;
-use crate::place::{Budget, COPY_STEPS, Names, Order, Place, have_ports, place_among};
+use crate::place::{
+    Budget, COPY_STEPS, LOOKUP_STEPS, Names, Order, Place, have_ports, place_among,
+};
 use crate::place::{candidates_for, suitable, usable_gpus};
 use crate::refusal::Refusal;
 use crate::shortage::Shortage;
 use crate::state::State;
 use crate::worker::{Worker, WorkerPhase};
+
+/// The overhead to remove a holder from a copy of a worker.
+const REMOVE_HOLDER_STEPS: u64 = 15;
+/// The overhead to put a holder back, on another copy.
+const PUT_BACK_HOLDER_STEPS: u64 = 80;
 
 /// A search for the places of some claims, which respects the reservations of all heads before `rank`. If a claim has a
 /// selector, the index of free capacity must be up to date.
@@ -61,20 +69,38 @@ impl<'a> QueueSearch<'a> {
     pub(super) fn ahead_on(
         self,
         worker: &WorkerName,
-    ) -> impl Iterator<Item = &'a Arc<Request>> + use<'a> {
+        budget: &mut Budget,
+    ) -> Vec<&'a Arc<Request>> {
+        let QueueSearch { state, rank, .. } = self;
+        let is_ignored = planted::is(Bug::ReservationIgnored)
+            || rank.preemptible && planted::is(Bug::VictimsPlaceIsLent);
+        let ahead = state.queue.reserved_on.values(worker.clone()).take_while(|r| *r < rank);
+        let heads = ahead.map(|head| state.queue.get(head.arrived));
+        heads.filter(|head| !is_ignored && !self.may_borrow_from(head, budget)).collect()
+    }
+
+    /// Whether the head lends its reserved resources to this request. That can depend on all holders of its workers, so
+    /// each search computes it only once.
+    fn may_borrow_from(self, head: &Request, budget: &mut Budget) -> bool {
         let QueueSearch { state, rank, time, .. } = self;
-        let ahead = state.queue.reserved_on.values(worker.clone()).take_while(move |r| *r < rank);
-        ahead.map(|head| state.queue.get(head.arrived)).filter(move |head| {
-            let is_ignored = planted::is(Bug::ReservationIgnored)
-                || rank.preemptible && planted::is(Bug::VictimsPlaceIsLent);
-            !is_ignored && !state.lends(head, rank, time)
-        })
+        budget.add_overhead(LOOKUP_STEPS);
+        let key = (head.arrived, rank, time);
+        if let Some(lends) = budget.lends.get(&key) {
+            return *lends;
+        }
+        budget.add_overhead(state.obstacle_steps(head));
+        *budget.lends.entry(key).or_insert(state.lends(head, rank, time))
     }
 
     /// Finds an earlier head that has reserved, on this worker, a kind of resource that the claim needs. Refusals name
     /// this head, so one that keeps a GPU idle is preferred.
-    pub fn rival_on(self, worker: &WorkerName, claim: &Claim) -> Option<&'a Arc<Request>> {
-        let rivals = self.ahead_on(worker).filter(|head| {
+    pub fn rival_on(
+        self,
+        worker: &WorkerName,
+        claim: &Claim,
+        budget: &mut Budget,
+    ) -> Option<&'a Arc<Request>> {
+        let rivals = self.ahead_on(worker, budget).into_iter().filter(|head| {
             head.reserved_on(worker).any(|(other, _)| {
                 claim.gpus.is_some() && other.gpus.is_some()
                     || !claim.ports.is_empty() && !other.ports.is_empty()
@@ -96,7 +122,7 @@ impl<'a> QueueSearch<'a> {
             true => Cow::Borrowed(worker),
             false => worker.with_kept_ports(self.claims, self.owner),
         };
-        for head in self.ahead_on(&worker.name) {
+        for head in self.ahead_on(&worker.name, budget) {
             for (claim, place) in head.reserved_on(&worker.name) {
                 budget.spend(COPY_STEPS + place.ports.len() as u64);
                 view.to_mut().withhold(claim, place);
@@ -178,6 +204,9 @@ impl<'a> QueueSearch<'a> {
     /// one, and keeps each one if the claims still fit. It begins with the highest `weight`, then with the least
     /// preferred worker and the oldest holder, so these are the most likely to be spared. A preemptible gang counts as
     /// one holder.
+    ///
+    /// Putting back ends after [`PLACEMENT_STEPS_MAX`] steps, which are enough for about 2 000 holders. Of the remaining ones,
+    /// all must end that overlap the places.
     pub(super) fn clear(
         mut self,
         names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,
@@ -199,9 +228,14 @@ impl<'a> QueueSearch<'a> {
             removed.extend(holders);
         }
         let mut found = Clearance { places: self.place_on(&copies, budget)?, holders: Vec::new() };
-        for gang in gangs(removed).into_iter().sorted_by_key(|gang| Reverse(weight(gang[0]))) {
+        let mut gangs = gangs(removed).into_iter().sorted_by_key(|gang| Reverse(weight(gang[0])));
+        let limit = budget.spent_with_overhead() + PLACEMENT_STEPS_MAX;
+        while (budget.spent_with_overhead() < limit || self.state.feature_level < LEVEL_QUEUE_WORK)
+            && let Some(gang) = gangs.next()
+        {
             let mut trial = copies.clone();
             for held in &gang {
+                budget.add_overhead(PUT_BACK_HOLDER_STEPS);
                 budget.spend(COPY_STEPS + held.ports.len() as u64);
                 let copy = Arc::make_mut(&mut trial[&held.worker]);
                 copy.hold(&held.claim, &held.ports, &held.gpus).expect("it held this before");
@@ -219,6 +253,9 @@ impl<'a> QueueSearch<'a> {
                 found.holders.extend(gang);
             }
         }
+        let overlaps = self.claims.iter().zip(&found.places).map(overlap_with).collect_vec();
+        let is_in_the_way = |held: &&Arc<Allocation>| overlaps.iter().any(|with| with(held));
+        found.holders.extend(gangs.filter(|gang| gang.iter().any(is_in_the_way)).flatten());
         Some(found)
     }
 
@@ -243,6 +280,7 @@ impl<'a> QueueSearch<'a> {
                 worker.allocations.keys().collect()
             };
         budget.spend(COPY_STEPS * (1 + names.len() as u64));
+        budget.add_overhead(REMOVE_HOLDER_STEPS * names.len() as u64);
         let holders = names.into_iter().filter_map(|name| self.state.allocation(name));
         let holders = holders.filter(|held| may_end(held)).sorted_by_key(|held| held.token);
         let holders = holders.collect_vec();

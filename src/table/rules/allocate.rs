@@ -98,7 +98,7 @@ impl Change<'_> {
         }
         let mut budget = Budget::default();
         let decision = self.decide(claims, &to, &mut budget);
-        self.work += budget.work();
+        self.work += budget.work(self.state.feature_level);
         let allocations = match (decision, terms.wait) {
             (Ok(decision), _) => self.commit(decision, claims, &to),
             (Err(refusal), Some(lease)) if refusal.allows_waiting() => {
@@ -142,8 +142,9 @@ impl Change<'_> {
             return Ok(Decision::Plan(plan));
         }
         let search = to.search(self.state, claims);
-        let rival =
-            plan.workers().find_map(|(i, worker)| Some((i, search.rival_on(worker, &claims[i])?)));
+        let rival = plan
+            .workers()
+            .find_map(|(i, worker)| Some((i, search.rival_on(worker, &claims[i], budget)?)));
         let Some((i, rival)) = rival else {
             plan.workers()
                 .try_for_each(|(i, worker)| self.check_unpromised(&claims[i], worker, to))?;

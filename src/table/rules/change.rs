@@ -1,5 +1,6 @@
 //! The context in which a command is applied, and the lookups and updates that several subjects share.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use portwarden_identity::{Principal, Role};
@@ -54,6 +55,8 @@ pub(crate) struct Change<'a> {
     pub events: Events,
     /// The units of work that the command has caused: see [`EntryBudget`](crate::EntryBudget).
     pub work: u64,
+    /// The units of work that the heads of each Unix account have caused in this log entry.
+    pub queue_work: &'a mut BTreeMap<Arc<str>, u64>,
 }
 
 /// The number of ports that one unit of work can take or copy.
@@ -74,7 +77,7 @@ impl Change<'_> {
     pub(crate) fn with_budget<T>(&mut self, search: impl FnOnce(&State, &mut Budget) -> T) -> T {
         let mut budget = Budget::default();
         let found = search(self.state, &mut budget);
-        self.work += budget.work();
+        self.work += budget.work(self.state.feature_level);
         found
     }
 

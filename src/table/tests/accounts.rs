@@ -6,7 +6,11 @@ use portwarden_identity::{Principal, Role, Scope};
 
 use super::*;
 use crate::footprint::CLAIM_BYTES;
-use crate::limits::{ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, LABEL_VALUE_MAX_BYTES, LABELS_MAX};
+use crate::levels::LEVEL_QUEUE_WORK;
+use crate::limits::{
+    ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, ACCOUNT_SMALL_SHARES_MAX,
+    DISPATCH_WORK_PER_ACCOUNT_MAX, LABEL_VALUE_MAX_BYTES, LABELS_MAX,
+};
 use crate::rules::change::Change;
 
 fn root() -> Origin {
@@ -21,7 +25,7 @@ fn accepted(state: &mut State, origin: &Origin, command: impl Fn(usize) -> Comma
 }
 
 fn gpu(index: u32, share: GpuShare) -> GpuChoice {
-    GpuChoice::Indexes([(index, share)].into())
+    GpuChoice::indexes([index], share)
 }
 
 fn with_quota(gpus: u64) -> Table {
@@ -76,8 +80,15 @@ fn last_part_of_a_shared_limit_is_for_operators() {
     for (origin, most) in [(origin_of("fleet"), 30), (root(), 32)] {
         let (state, caller, events) =
             (&mut State::default(), origin.caller.as_deref(), Events::new());
-        let change =
-            Change { state, caller, events, revision: Revision(1), at: Millis(0), work: 0 };
+        let change = Change {
+            state,
+            caller,
+            events,
+            revision: Revision(1),
+            at: Millis(0),
+            work: 0,
+            queue_work: &mut Default::default(),
+        };
         let room = |have| change.check_shared_room("leases", have, 1, 32).is_ok();
         assert!(room(most - 1) && !room(most));
     }
@@ -123,4 +134,125 @@ fn holder_cannot_change_a_preempted_allocation_after_its_grace() {
     t.ok(mark_overdue("hog", token));
     assert!(matches!(t.apply_from(&ann, confirm("hog", token, 0)), Err(Refusal::Denied { .. })));
     t.apply_from(&ann, release("hog", token)).unwrap();
+}
+
+#[test]
+fn small_shares_are_limited_from_level_6() {
+    let share = |gpus, bytes| {
+        let which = GpuChoice::Count(gpus, GpuShare::MemoryBytes(bytes));
+        move |i| allocate(&[claim(&format!("a{bytes}-{i}"), "w").gpus(which.clone())])
+    };
+    let (mut t, ann) = (Table::default(), origin_of("unix:ann"));
+    t.ok(register("w", spec(&[], &[24; 2])));
+    assert_eq!(accepted(&mut t.state, &ann, share(2, 1)), ACCOUNT_SMALL_SHARES_MAX / 2);
+    let refusal = apply(&mut t.state, &ann, &share(1, 2)(0)).0.outcome.unwrap_err();
+    assert_eq!(
+        refusal.to_string(),
+        "ann has reached its limit of GPU shares below 1 GiB, which is 1024"
+    );
+    assert_eq!(accepted(&mut t.state, &ann, share(2, 1 << 30)), 23);
+    t.state.feature_level = LEVEL_QUEUE_WORK - 1;
+    apply(&mut t.state, &ann, &share(1, 2)(0)).0.outcome.unwrap();
+}
+
+/// A table in which bob holds the ports from 1 to `holders`, each in a preemptible allocation of its own.
+fn with_holders(holders: u16) -> (State, Terms) {
+    let mut state = State::default();
+    apply(&mut state, &ORIGIN, &register("w", spec(&[("s", 1, 4000)], &[24])));
+    let lease = LeaseId(apply(&mut state, &ORIGIN, &grant_lease(10_000)).0.revision.0);
+    let preemptible = Terms { preemptible: true, ..Terms::default() };
+    for port in 1..=holders {
+        let held = submit(&[claim(&format!("held{port}"), "w").specific(port)], preemptible);
+        apply(&mut state, &origin_of("unix:bob"), &held).0.outcome.unwrap();
+    }
+    (state, waiting(lease))
+}
+
+#[test]
+fn preemption_among_thousands_of_holders_stops_only_those_in_the_way() {
+    let (mut state, terms) = with_holders(3000);
+    let request = submit(&[claim("next", "w").specific(2990)], terms);
+    apply(&mut state, &ORIGIN, &request).0.outcome.unwrap();
+    settle(&mut state, &ORIGIN);
+    let stopped: Vec<_> = state.leaving().map(|held| held.name().as_str()).collect();
+    assert_eq!(stopped, ["held2990"]);
+}
+
+/// bob's heads wait for a port that cannot be preempted, so each scan repeats their searches for victims.
+fn with_costly_heads() -> (State, Terms) {
+    let (mut state, terms) = with_holders(500);
+    let bob = origin_of("unix:bob");
+    let lease = LeaseId(apply(&mut state, &bob, &grant_lease(10_000)).0.revision.0);
+    for port in 3000..3050 {
+        let wanting = |name| [claim(&format!("{name}{port}"), "w").specific(port)];
+        for command in [allocate(&wanting("blocker")), submit(&wanting("head"), waiting(lease))] {
+            apply(&mut state, &bob, &command).0.outcome.unwrap();
+            settle(&mut state, &ORIGIN);
+        }
+    }
+    (state, terms)
+}
+
+/// Applies these commands as one log entry, and returns its work.
+fn apply_entry(state: &mut State, commands: &[Command]) -> u64 {
+    let mut budget = EntryBudget::default();
+    for command in commands {
+        budget.apply(state, &ORIGIN, command).0.outcome.unwrap();
+        while budget.dispatch(state, &ORIGIN).is_some() {}
+    }
+    budget.work()
+}
+
+#[test]
+fn costly_heads_of_an_account_delay_no_later_request() {
+    let (mut state, terms) = with_costly_heads();
+    let later = submit(&[claim("later", "w").count(1)], terms);
+    let work = apply_entry(&mut state, &[force_now("blocker3049", ""), later]);
+    assert!(state.allocation(&instance("later")).is_some());
+    assert!(work < 2 * DISPATCH_WORK_PER_ACCOUNT_MAX, "{work}");
+
+    assert!(state.has_only_deferred_scans() && state.allocation(&instance("head3049")).is_none());
+    assert_eq!(rebuilt(&state).as_ref(), Ok(&state));
+    while state.needs_dispatch() {
+        apply_entry(&mut state, &[Command::Dispatch]);
+    }
+    assert!(state.allocation(&instance("head3049")).is_some());
+}
+
+#[test]
+fn deferred_head_does_not_hide_an_equal_request_of_another_owner() {
+    let ((mut state, terms), bob) = (with_costly_heads(), origin_of("unix:bob"));
+    let lease = LeaseId(apply(&mut state, &bob, &grant_lease(10_000)).0.revision.0);
+    let job = |name| [claim(name, "w").gpus_alone(1)];
+    apply(&mut state, &ORIGIN, &allocate(&job("runs"))).0.outcome.unwrap();
+    apply(&mut state, &bob, &submit(&job("first"), waiting(lease))).0.outcome.unwrap();
+    apply(&mut state, &ORIGIN, &submit(&job("second"), terms)).0.outcome.unwrap();
+    settle(&mut state, &ORIGIN);
+    apply_entry(&mut state, &[force_now("runs", "")]);
+    assert!(state.allocation(&instance("second")).is_some());
+}
+
+#[test]
+fn deferred_head_loses_a_reservation_that_cannot_be_met() {
+    let (mut state, _) = with_costly_heads();
+    assert_eq!(state.reserved_ports(&worker("w")).len(), 50);
+    apply_entry(&mut state, &[force_now("blocker3049", ""), quarantine("w", &[3049])]);
+    assert!(state.has_only_deferred_scans());
+    settle(&mut state, &ORIGIN);
+    assert_eq!(state.reserved_ports(&worker("w")).len(), 49);
+}
+
+#[test]
+fn account_that_has_used_its_share_of_an_entry_must_retry_every_command() {
+    for (caller, is_limited) in [("unix:bob", true), ("fleet", false)] {
+        let ((mut state, terms), origin) = (with_holders(0), origin_of(caller));
+        let held = allocate(&[claim("held", "w").specific(1)]);
+        let token = Token(apply(&mut state, &origin, &held).0.revision.0);
+        apply(&mut state, &ORIGIN, &submit(&[claim("head", "w").specific(1).count(1000)], terms));
+        settle(&mut state, &ORIGIN);
+        // Each report withholds all reserved ports, and then keeps its port.
+        let (mut entry, report) = (EntryBudget::default(), replace("held", token, 0, 1));
+        let mut outcomes = (0..100).map(|_| entry.apply(&mut state, &origin, &report).0.outcome);
+        assert_eq!(outcomes.any(|outcome| outcome == Err(Refusal::Overloaded)), is_limited);
+    }
 }
