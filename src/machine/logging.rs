@@ -19,7 +19,7 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 use crate::error::usage;
 use crate::terminal::Escaping;
 
-/// Maximum number of messages from one place in the code in each [`LOG_INTERVAL`]. Debug messages do not count.
+/// Maximum number of messages from one log statement in each [`LOG_INTERVAL`]. Debug messages do not count.
 const LOG_MESSAGES_MAX: u64 = 200;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -74,10 +74,10 @@ impl FormatEvent<Registry, DefaultFields> for Plain {
 struct RateLimit(Mutex<HashMap<Identifier, (Instant, u64)>>);
 
 impl RateLimit {
-    /// Counts a message, and returns its number in the current interval of its place in the code.
-    fn count(&self, place: Identifier, now: Instant) -> u64 {
+    /// Counts a message, and returns its number in the current interval of its log statement.
+    fn count(&self, statement: Identifier, now: Instant) -> u64 {
         let mut intervals = guard(&self.0);
-        let (began, count) = intervals.entry(place).or_insert((now, 0));
+        let (began, count) = intervals.entry(statement).or_insert((now, 0));
         if now - *began >= LOG_INTERVAL {
             (*began, *count) = (now, 0);
         }
@@ -94,7 +94,11 @@ impl<S: Subscriber> Layer<S> for RateLimit {
         }
         let number = self.count(kind.callsite(), Instant::now());
         if number == LOG_MESSAGES_MAX + 1 {
-            warn!(source = kind.target(), "dropping repeated messages for up to a minute");
+            warn!(
+                source = kind.target(),
+                line = kind.line(),
+                "dropping repeated messages for up to a minute"
+            );
         }
         number <= LOG_MESSAGES_MAX
     }
@@ -148,14 +152,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_place_in_the_code_has_its_own_count_for_each_interval() {
+    fn each_log_statement_has_its_own_count_for_each_interval() {
         let first = callsite!(name: "first", kind: Kind::EVENT, fields:).metadata().callsite();
         let second = callsite!(name: "second", kind: Kind::EVENT, fields:).metadata().callsite();
         let (limit, began) = (RateLimit::default(), Instant::now());
-        let count = |place: &Identifier, time| limit.count(place.clone(), began + time);
+        let count = |statement: &Identifier, time| limit.count(statement.clone(), began + time);
         let early = LOG_INTERVAL / 2;
         assert_eq!([Duration::ZERO, early].map(|time| count(&first, time)), [1, 2]);
         assert_eq!(count(&second, early), 1);
-        assert_eq!([&first, &second].map(|place| count(place, LOG_INTERVAL)), [1, 2]);
+        assert_eq!([&first, &second].map(|statement| count(statement, LOG_INTERVAL)), [1, 2]);
     }
 }

@@ -45,6 +45,10 @@ impl Weigher {
                 let previous = guard(&self.0).replace(worker);
                 WORKER_VERSION_BYTES + previous.map_or(0, |it| it.unshared_bytes(worker))
             }
+            (Event::WorkerRemoved(name), _) => {
+                let last = guard(&self.0).by_name.remove(name).and_then(|it| it.upgrade());
+                last.map_or(0, |worker| worker.data_bytes())
+            }
             _ => 0,
         }
     }
@@ -128,6 +132,8 @@ mod tests {
         table.report(scattered());
         assert!(table.report(scattered()) > 50_000);
         assert!(table.report(std::iter::empty()) < 10_000);
+        table.bytes("fleet", make::force("a", "over"));
+        assert!(table.bytes("fleet", make::remove("w")) > 50_000);
     }
 
     #[test]

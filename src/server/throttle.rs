@@ -30,6 +30,8 @@ const RECORD_BYTES: usize = 400;
 const PORT_BYTES: usize = 56;
 /// Maximum number of events that an account causes in a second, weighted as in the watch hub. It can use two seconds at once.
 const EVENTS_PER_SECOND_MAX: u64 = 10_000;
+/// The number of quarantined ports that count for one event. A user may report conflicts without having caused them.
+const QUARANTINES_COUNTED_MAX: usize = 1000;
 /// How long the status names a limit after an account has reached it.
 const NOTICE_TTL: Duration = Duration::from_secs(30);
 
@@ -58,7 +60,7 @@ impl Throttle {
             Some(guard(buckets).get_mut(name)?.take(0)).filter(|debt| !debt.is_zero())
         };
         let allocates = matches!(command, Command::Allocate { .. } | Command::Submit { .. });
-        // The other commands count, but are never refused: running programs need them to keep or release their grants.
+        // The other commands count, but this limit does not refuse them: running programs need them to keep or release their grants.
         let is_repeatable = allocates
             || matches!(
                 command,
@@ -118,7 +120,8 @@ impl ApplyObserver for Throttle {
 /// The number of quarantined ports that watchers receive with an event. Each counts like an event of its own.
 fn listed_quarantines(event: &Event) -> usize {
     let Event::Worker(worker) = event else { return 0 };
-    worker.pools.iter().map(|pool| pool.quarantined_count() as usize).sum()
+    let counts = worker.pools.iter().map(|pool| pool.quarantined_count() as usize);
+    counts.sum::<usize>().min(QUARANTINES_COUNTED_MAX)
 }
 
 /// Estimates the size of the record of an allocation. It repeats the names for each port, and each swap can replace all ports.

@@ -16,6 +16,7 @@ use super::limits::{
 };
 use super::name::Revision;
 use super::outcome::{Applied, Events};
+use super::queue::AccountWork;
 use super::refusal::Refusal;
 use super::rules::access::check_access;
 use super::rules::change::{Change, Origin};
@@ -38,14 +39,19 @@ pub fn settle(state: &mut State, origin: &Origin) -> Vec<(Applied, Events)> {
 /// can examine a thousand workers. So the rules count their work, in units of roughly a microsecond. A caller that has
 /// caused [`WORK_PER_CALLER_MAX`] units gets [`Refusal::Overloaded`] for its further commands that grow the table.
 /// After [`WORK_PER_ENTRY_MAX`] units, every caller does, except for operators. Commands that confirm or free resources
-/// are always applied, except those of an ordinary Unix account that has used its own share.
+/// are always applied.
 ///
 /// The work of `Dispatch` is counted separately, so a busy queue does not use up the budget of the callers.
+///
+/// An ordinary Unix account is limited further. The work of `Dispatch` after its commands also counts for it, and once it
+/// has used its share, all its commands are refused.
 #[derive(Debug, Default)]
 pub struct EntryBudget {
     total: u64,
     of_queue: u64,
-    of_queue_by_account: BTreeMap<Arc<str>, u64>,
+    of_queue_by_account: AccountWork,
+    /// The ordinary Unix account that has sent the last command, if any.
+    last_account: Option<Arc<str>>,
     /// All callers without a name count as one.
     by_caller: BTreeMap<Option<Arc<str>>, u64>,
 }
@@ -70,9 +76,9 @@ impl EntryBudget {
         let caller = origin.caller.as_deref();
         let Properties { under, target, growth, .. } = command.properties();
         let is_over = self.is_spent(origin, growth, state.feature_level);
-        let (events, queue_work) = (Events::new(), &mut self.of_queue_by_account);
+        let (events, account_work) = (Events::new(), &mut self.of_queue_by_account);
         let mut change =
-            Change { revision, at: origin.at, caller, state, events, work: 0, queue_work };
+            Change { revision, at: origin.at, caller, state, events, work: 0, account_work };
         let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
         let outcome = match under {
             Some(proposed) if proposed != origin.leader => {
@@ -88,8 +94,8 @@ impl EntryBudget {
         change.schedule_for_events();
         let Change { events, work, .. } = change;
         match command {
-            Command::Dispatch => self.of_queue += work,
-            _ => self.charge(origin, work),
+            Command::Dispatch => self.charge_dispatch(work),
+            _ => self.charge(origin, work, state.feature_level),
         }
         debug_assert!(outcome.is_ok() || events.is_empty(), "a refusal changes nothing");
         if !events.is_empty() {
@@ -115,24 +121,43 @@ impl EntryBudget {
     }
 
     fn is_spent(&self, origin: &Origin, growth: Growth, feature_level: u32) -> bool {
-        let caller = origin.caller.as_deref();
-        let has_reserve = feature_level >= LEVEL_ACCOUNTS
-            && caller.is_some_and(|caller| caller.role.allows(Role::Operator));
-        let of_caller = || self.by_caller.get(&account(origin)).copied().unwrap_or(0);
-        let has_used_share = || self.total > 0 && of_caller() >= WORK_PER_CALLER_MAX;
-        if growth == Growth::Grows {
-            return self.total >= WORK_PER_ENTRY_MAX && !has_reserve || has_used_share();
+        let has_used_share = || {
+            !self.by_caller.is_empty()
+                && self
+                    .by_caller
+                    .get(&account(origin))
+                    .is_some_and(|work| *work >= WORK_PER_CALLER_MAX)
+        };
+        if growth != Growth::Grows {
+            return is_limited_account(origin, feature_level) && has_used_share();
         }
-        let is_account = caller.is_some_and(|caller| caller.is_limited_to_own());
-        is_account && feature_level >= LEVEL_QUEUE_WORK && has_used_share()
+        let has_reserve = feature_level >= LEVEL_ACCOUNTS
+            && origin.caller.as_ref().is_some_and(|caller| caller.role.allows(Role::Operator));
+        self.total >= WORK_PER_ENTRY_MAX && !has_reserve || has_used_share()
     }
 
-    fn charge(&mut self, origin: &Origin, work: u64) {
+    fn charge_dispatch(&mut self, work: u64) {
+        self.of_queue += work;
+        if self.last_account.is_some() {
+            *self.by_caller.entry(self.last_account.clone()).or_default() += work;
+        }
+    }
+
+    fn charge(&mut self, origin: &Origin, work: u64, feature_level: u32) {
+        self.of_queue_by_account.clear();
+        self.last_account =
+            is_limited_account(origin, feature_level).then(|| account(origin)).flatten();
         if work > 0 {
             self.total += work;
             *self.by_caller.entry(account(origin)).or_default() += work;
         }
     }
+}
+
+/// Whether all commands of the caller, and the work that they cause in the queue, must stay within its share.
+fn is_limited_account(origin: &Origin, feature_level: u32) -> bool {
+    feature_level >= LEVEL_QUEUE_WORK
+        && origin.caller.as_ref().is_some_and(|caller| caller.is_limited_to_own())
 }
 
 fn account(origin: &Origin) -> Option<Arc<str>> {

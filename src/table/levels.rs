@@ -30,6 +30,6 @@ pub const LEVEL_ACCOUNTS: u32 = 5;
 /// From this level on, a conflict report can list further ports that are in use, and gets no port that a waiting request
 /// has reserved.
 pub const LEVEL_ALSO_IN_USE: u32 = 6;
-/// From this level on, the work for the holders of a worker counts, and ends a search that takes too long. A Unix account has
-/// a share of the work for its waiting requests and for all its commands, and a limit on small GPU shares (decision 32).
+/// From this level on, the work of examining a worker's allocations counts against the log entry, and the search for victims
+/// is bounded. A Unix account has a share of the queue's work, and a limit on small GPU shares (decision 32).
 pub const LEVEL_QUEUE_WORK: u32 = 6;

@@ -80,8 +80,8 @@ pub const OPERATOR_RESERVE_DIVISOR: usize = 16;
 pub const ACCOUNT_OBJECTS_MAX: usize = 20_000;
 /// Most bytes in all claims of an ordinary Unix account, including an estimate for their fixed parts.
 pub const ACCOUNT_MAX_BYTES: usize = 32_000_000;
-/// Most GPU shares below 1 GiB in the claims of an ordinary Unix account. The queue examines each holder of a GPU, and the
-/// memory of the GPU limits only the number of larger shares.
+/// Most GPU shares below 1 GiB in the claims of an ordinary Unix account. The queue examines every holder of a GPU.
+/// The memory of a GPU bounds the number of large shares, but not of tiny ones.
 pub const ACCOUNT_SMALL_SHARES_MAX: usize = 1024;
 /// Most allocations on one lease. When the lease ends, a single command handles all of them.
 pub const LEASE_ALLOCATIONS_MAX: usize = 4096;
@@ -169,5 +169,5 @@ pub const WORK_PER_ENTRY_MAX: u64 = 65_536;
 pub const DISPATCH_WORK_MAX: u64 = 1024;
 /// Most units of work of the queue in one log entry. The last `Dispatch` may exceed this.
 pub const DISPATCH_WORK_PER_ENTRY_MAX: u64 = 32_768;
-/// Most work for the waiting requests of one Unix account in a log entry. Its further requests are served after all others.
+/// Most work for the waiting requests of one Unix account after one command: for their checks, and the same for their searches.
 pub const DISPATCH_WORK_PER_ACCOUNT_MAX: u64 = 4096;

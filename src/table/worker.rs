@@ -535,7 +535,7 @@ impl Worker {
     }
 
     /// An estimate of the memory for the spec and for the state of the ports.
-    fn data_bytes(&self) -> usize {
+    pub fn data_bytes(&self) -> usize {
         let gpu = |gpu: &GpuSpec| size_of_val(gpu) + gpu.uuid.len() + gpu.model.len();
         let gpus = self.spec.gpus.iter().map(gpu).sum::<usize>() + size_of_val(&*self.gpus);
         let pools = self.pools.iter().map(Pool::data_bytes).sum::<usize>();

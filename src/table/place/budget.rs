@@ -3,8 +3,8 @@
 //! The table has no clock, so the searches count steps. A step takes about 0.1 µs in an optimised build. The counts
 //! decide where a search ends, so they are a part of the feature level.
 //!
-//! The work for the holders of a worker is *overhead*. It counts against the log entry, but does not make a search give up.
-//! Otherwise a user with many allocations could keep the searches of others from finding a place.
+//! The work of examining a worker's allocations is *overhead*. It counts against the log entry, and can end the search for
+//! fewer victims, but never that for a place. Otherwise a user with many allocations could make the searches of others fail.
 
 use std::collections::BTreeMap;
 

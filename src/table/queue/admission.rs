@@ -129,7 +129,7 @@ impl Change<'_> {
         }
         self.check_queue_room(&request, shape)?;
         self.state.queue.push(request.clone(), shape);
-        self.schedule_if_limited(&request);
+        self.schedule_new_head(&request);
         self.work += HEAD_WORK;
         self.events.push(Event::Queued(request.clone()));
         Ok(Outcome::Waiting(request))
@@ -161,8 +161,12 @@ impl Change<'_> {
 
     /// Schedules a new head whose owner has a quota, even if it is not the first of its shape. `Dispatch` must mark it
     /// if it is over quota, because only then do the owner's later requests leave a part of the quota for it.
-    fn schedule_if_limited(&mut self, request: &Request) {
-        if self.state.is_limited(&request.owner) && self.state.queue.is_head(request) {
+    ///
+    /// Any new head is scheduled while heads are deferred, because the first of its shape may be one of them.
+    fn schedule_new_head(&mut self, request: &Request) {
+        let is_needed =
+            self.state.is_limited(&request.owner) || self.state.queue.scans.has_deferred();
+        if is_needed && self.state.queue.is_head(request) {
             self.state.queue.scans.schedule_head(request.rank());
         }
     }
@@ -184,7 +188,7 @@ impl Change<'_> {
         if let Some(next) = self.state.queue.remove(request.arrived) {
             let next = if uses_turn { self.after_turn(next) } else { next.not_before(request) };
             let next = self.state.put_head(next);
-            self.schedule_if_limited(&next);
+            self.schedule_new_head(&next);
         }
         self.state.schedule_quota(&request.owner);
         self.work += HEAD_WORK;
@@ -226,7 +230,7 @@ impl Change<'_> {
         }
         let new = Arc::new(new);
         self.state.queue.push(new.clone(), to);
-        self.schedule_if_limited(&new);
+        self.schedule_new_head(&new);
         self.state.schedule_quota(&new.owner);
         self.events.push(Event::RequestChanged(new.clone()));
         Ok(Outcome::Waiting(new))

@@ -1,11 +1,16 @@
 //! The command `Dispatch`, which runs the pending scans and serves their heads.
 //!
-//! New requests wait for the scans of earlier heads, and each change starts a scan again. So hundreds of heads with costly
-//! searches could delay all others forever. A Unix account therefore has [`DISPATCH_WORK_PER_ACCOUNT_MAX`] units of work in
-//! each log entry. Its further heads are *deferred*: each gets a scan of its own, which runs after all other scans. Later
-//! heads of other accounts may take their resources meanwhile.
+//! # The share of an account
+//!
+//! New requests wait for the scans of earlier heads, and each change starts a scan again. So hundreds of costly heads could
+//! delay all others forever. After each command, a Unix account therefore has [`DISPATCH_WORK_PER_ACCOUNT_MAX`] units of work
+//! for each [`Stage`]. Its further heads are *deferred*: each gets a scan of its own, which runs after all other scans.
+//!
+//! - The first stage is usually cheap. So an account's heads are granted in their order even if its searches are deferred.
+//! - The share begins again with each command, so others cannot use it up with many changes.
+//! - A head with a positive priority is never deferred, because an operator has allowed that priority.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use portwarden_identity::USERS;
@@ -28,12 +33,25 @@ pub(super) const HEAD_WORK: u64 = 8;
 /// The units of work to schedule a scan for one head.
 const SCHEDULING_WORK: u64 = 4;
 
+/// A part of the work for a head.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    /// The check whether the head can be granted now. It counts only if nothing changes.
+    Check,
+    /// The search for victims or for a reservation.
+    Search,
+}
+
+/// The units of work for the heads of each Unix account.
+pub(crate) type AccountWork = BTreeMap<(Arc<str>, Stage), u64>;
+
 impl Change<'_> {
     /// Runs the pending scans until a head changes, which adds an event. Stopping there gives each grant a revision,
-    /// and therefore a fencing token, of its own.
+    /// and therefore a fencing token, of its own. A deferred scan runs only as the first one.
     pub(crate) fn dispatch(&mut self) -> Outcome {
         while self.events.is_empty()
             && self.work < DISPATCH_WORK_MAX
+            && (self.work == 0 || !self.state.has_only_deferred_scans())
             && let Some((cursor, scan)) = self.state.queue.scans.pop()
         {
             self.work += 1;
@@ -47,48 +65,85 @@ impl Change<'_> {
                 scans.schedule(scan.clone(), rank.successor());
             }
             let head = self.state.queue.get(rank.arrived).clone();
-            self.within_share_of(&head, |change| {
-                if change.with_budget(|state, budget| concerns(state, &scan, &head, budget)) {
-                    change.serve(&head, scan.worker());
-                }
-            });
+            self.serve(&head, &scan, !cursor.is_deferred());
         }
         Outcome::Dispatched
     }
 
-    /// Runs `serve` and counts its work for the head's account, or defers the head if the account has used its share. A
-    /// positive priority needs an operator's consent, and is never deferred.
-    fn within_share_of(&mut self, head: &Request, serve: impl FnOnce(&mut Self)) {
-        let has_share = self.state.feature_level >= LEVEL_QUEUE_WORK && head.priority <= 0;
-        let account = head.requested_by.as_ref().filter(|by| has_share && by.starts_with(USERS));
-        let Some(account) = account else { return serve(self) };
-        if self.queue_work.get(account).is_some_and(|work| *work >= DISPATCH_WORK_PER_ACCOUNT_MAX) {
-            self.work += SCHEDULING_WORK * self.state.queue.defer(head);
-            return;
+    /// Checks a head. If it must still wait, it preempts, reserves, or moves its reservation.
+    fn serve(&mut self, head: &Arc<Request>, scan: &Scan, may_defer: bool) {
+        let may_defer =
+            may_defer && head.priority <= 0 && self.state.feature_level >= LEVEL_QUEUE_WORK;
+        let account = head.requested_by.as_ref().filter(|by| may_defer && by.starts_with(USERS));
+        let still_waits = self.within_share(head, account, Stage::Check, |change| {
+            change.with_budget(|state, budget| concerns(state, scan, head, budget))
+                && change.check(head, scan.worker())
+        });
+        if still_waits == Some(true) && !head.preemptible {
+            self.within_share(head, account, Stage::Search, |change| {
+                if !change.preempt(head) {
+                    change.reserve(head, scan.worker());
+                }
+            });
         }
-        let before = self.work;
-        serve(self);
-        *self.queue_work.entry(account.clone()).or_default() += self.work - before;
     }
 
-    /// Takes the first of these steps that applies to a head: correct its standing, mark it as over quota, grant it,
-    /// drop a reservation that can no longer be met, preempt, reserve, or move its reservation. The search for its place
-    /// starts at the worker `changed`.
-    fn serve(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) {
+    /// Runs a stage and counts its work for the account. Defers the head instead if the account has used its share.
+    fn within_share<T>(
+        &mut self,
+        head: &Request,
+        account: Option<&Arc<str>>,
+        stage: Stage,
+        run: impl FnOnce(&mut Self) -> T,
+    ) -> Option<T> {
+        let Some(account) = account else { return Some(run(self)) };
+        let key = (account.clone(), stage);
+        if self.account_work.get(&key).is_some_and(|work| *work >= DISPATCH_WORK_PER_ACCOUNT_MAX) {
+            self.work += SCHEDULING_WORK * self.state.queue.defer(head);
+            return None;
+        }
+        let before = self.work;
+        let result = run(self);
+        if stage == Stage::Search || self.events.is_empty() {
+            *self.account_work.entry(key).or_default() += self.work - before;
+        }
+        Some(result)
+    }
+
+    /// Takes the first of these steps that applies to a head: correct its standing, mark it as over quota, grant it, or
+    /// drop a reservation that can no longer be met. Returns true if none applies. The search for its place starts at the
+    /// worker `changed`.
+    fn check(&mut self, head: &Arc<Request>, changed: Option<&WorkerName>) -> bool {
         if self.state.standing_of(head) != head.standing {
             let head = self.change_head(Request::clone(head));
-            return self.state.queue.scans.schedule_head(head.rank());
-        }
-        if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.rank()) {
+            self.state.queue.scans.schedule_head(head.rank());
+        } else if let Some(excess) = self.state.excess(&head.owner, &head.claims, head.rank()) {
             let fit = |state: &State, budget: &mut _| {
                 QueueSearch::of(state, head).fit_on_own_gpus(budget)
             };
-            if let Some(places) = self.with_budget(fit) {
-                return self.grant(head, places);
-            }
             let limit = (!excess.is_beyond_quota()).then_some(excess.limit);
-            return self.set_status(head, Status::OverQuota(limit));
+            match self.with_budget(fit) {
+                Some(places) => self.grant(head, places),
+                None => self.set_status(head, Status::OverQuota(limit)),
+            }
+        } else if let Some(places) = self.find_free_places(head, changed) {
+            self.grant(head, places);
+        } else if matches!(head.status, Status::OverQuota(_))
+            || !self.with_budget(|state, budget| state.can_be_met(head, changed, budget))
+        {
+            // If the head is now the first of its shape, this change schedules it again, and it can then reserve.
+            self.set_status(head, Status::Waiting);
+        } else {
+            return true;
         }
+        false
+    }
+
+    fn find_free_places(
+        &mut self,
+        head: &Request,
+        changed: Option<&WorkerName>,
+    ) -> Option<Vec<Place>> {
         if head.claims.iter().any(|claim| claim.has_selector()) {
             // Fast path: a head usually takes the resources that a release has just freed. The worker's entry in the
             // index of free capacity is then correct again, without a refresh.
@@ -96,22 +151,11 @@ impl Change<'_> {
                 QueueSearch::of(state, head).fit_on(changed?, budget)
             };
             if let Some(places) = self.with_budget(fit) {
-                return self.grant(head, places);
+                return Some(places);
             }
             self.state.refresh_free_index();
         }
-        let fit = |state: &State, budget: &mut _| QueueSearch::of(state, head).fit(changed, budget);
-        if let Some(places) = self.with_budget(fit) {
-            return self.grant(head, places);
-        }
-        let can_be_met = |state: &State, budget: &mut _| state.can_be_met(head, changed, budget);
-        if matches!(head.status, Status::OverQuota(_)) || !self.with_budget(can_be_met) {
-            // If the head is now the first of its shape, this change schedules it again, and it can then reserve.
-            return self.set_status(head, Status::Waiting);
-        }
-        if !head.preemptible && !self.preempt(head) {
-            self.reserve(head, changed);
-        }
+        self.with_budget(|state, budget| QueueSearch::of(state, head).fit(changed, budget))
     }
 
     pub(super) fn set_status(&mut self, head: &Request, status: Status) {

@@ -139,9 +139,8 @@ impl State {
         })
     }
 
-    /// Whether the head's reservation on this worker, or else on all of its workers, can still be met once the holders have
-    /// ended. It cannot if, for example, the worker was cordoned or a reserved GPU was quarantined, or if a holder has become
-    /// too old.
+    /// Whether the head's reservation on this worker can still be met once the holders have ended. It cannot if, for
+    /// example, the worker was cordoned or a reserved GPU was quarantined, or if a holder has become too old.
     pub(super) fn can_be_met(
         &self,
         head: &Request,
@@ -154,7 +153,7 @@ impl State {
         {
             return false;
         }
-        // Lower levels defer no head, so the scan of a changed worker always reaches it.
+        // A deferred scan has no worker, so it checks all of them. Lower levels defer no scan, and check none.
         let is_checked =
             |name| worker.map_or(self.feature_level >= LEVEL_QUEUE_WORK, |it| it == name);
         let places = head.claims.iter().zip(head.places());

@@ -69,6 +69,10 @@ impl PendingScans {
         self.by_cursor.get_min().map(|(cursor, _)| *cursor)
     }
 
+    pub fn has_deferred(&self) -> bool {
+        self.by_cursor.get_max().is_some_and(|(cursor, _)| cursor.is_deferred())
+    }
+
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&Scan, &Rank)> {
         self.cursors.iter()
     }
@@ -80,7 +84,7 @@ impl State {
         !self.queue.scans.cursors.is_empty()
     }
 
-    /// Whether all pending scans are deferred ones, of accounts that have used their share of a log entry.
+    /// Whether all pending scans are deferred ones: see `dispatch`.
     pub(crate) fn has_only_deferred_scans(&self) -> bool {
         self.queue.scans.lowest_cursor().is_some_and(Rank::is_deferred)
     }

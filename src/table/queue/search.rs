@@ -205,8 +205,8 @@ impl<'a> QueueSearch<'a> {
     /// preferred worker and the oldest holder, so these are the most likely to be spared. A preemptible gang counts as
     /// one holder.
     ///
-    /// Putting back ends after [`PLACEMENT_STEPS_MAX`] steps, which are enough for about 2 000 holders. Of the remaining ones,
-    /// all must end that overlap the places.
+    /// Putting back ends after [`PLACEMENT_STEPS_MAX`] steps, which are enough for about 2 000 holders. Each remaining
+    /// holder must end if it overlaps the places.
     pub(super) fn clear(
         mut self,
         names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,

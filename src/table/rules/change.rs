@@ -1,6 +1,5 @@
 //! The context in which a command is applied, and the lookups and updates that several subjects share.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use portwarden_identity::{Principal, Role};
@@ -9,6 +8,7 @@ use crate::allocation::Allocation;
 use crate::name::{InstanceName, Leader, Millis, Revision, Token, WorkerName};
 use crate::outcome::{Event, Events, Outcome};
 use crate::place::Budget;
+use crate::queue::AccountWork;
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::worker::Worker;
@@ -55,8 +55,8 @@ pub(crate) struct Change<'a> {
     pub events: Events,
     /// The units of work that the command has caused: see [`EntryBudget`](crate::EntryBudget).
     pub work: u64,
-    /// The units of work that the heads of each Unix account have caused in this log entry.
-    pub queue_work: &'a mut BTreeMap<Arc<str>, u64>,
+    /// The work of `Dispatch` in this log entry since the last other command.
+    pub account_work: &'a mut AccountWork,
 }
 
 /// The number of ports that one unit of work can take or copy.

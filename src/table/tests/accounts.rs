@@ -8,8 +8,8 @@ use super::*;
 use crate::footprint::CLAIM_BYTES;
 use crate::levels::LEVEL_QUEUE_WORK;
 use crate::limits::{
-    ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, ACCOUNT_SMALL_SHARES_MAX,
-    DISPATCH_WORK_PER_ACCOUNT_MAX, LABEL_VALUE_MAX_BYTES, LABELS_MAX,
+    ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, ACCOUNT_SMALL_SHARES_MAX, LABEL_VALUE_MAX_BYTES,
+    LABELS_MAX,
 };
 use crate::rules::change::Change;
 
@@ -87,7 +87,7 @@ fn last_part_of_a_shared_limit_is_for_operators() {
             revision: Revision(1),
             at: Millis(0),
             work: 0,
-            queue_work: &mut Default::default(),
+            account_work: &mut Default::default(),
         };
         let room = |have| change.check_shared_room("leases", have, 1, 32).is_ok();
         assert!(room(most - 1) && !room(most));
@@ -193,53 +193,106 @@ fn with_costly_heads() -> (State, Terms) {
     (state, terms)
 }
 
-/// Applies these commands as one log entry, and returns its work.
-fn apply_entry(state: &mut State, commands: &[Command]) -> u64 {
+/// Applies these commands as one log entry, and returns their outcomes.
+fn apply_entry(
+    state: &mut State,
+    origin: &Origin,
+    commands: &[Command],
+) -> Vec<Result<Outcome, Refusal>> {
     let mut budget = EntryBudget::default();
-    for command in commands {
-        budget.apply(state, &ORIGIN, command).0.outcome.unwrap();
-        while budget.dispatch(state, &ORIGIN).is_some() {}
+    let apply = |command| {
+        let outcome = budget.apply(state, origin, command).0.outcome;
+        while budget.dispatch(state, origin).is_some() {}
+        outcome
+    };
+    commands.iter().map(apply).collect()
+}
+
+/// Queues so many further heads of bob that even their checks exceed his share.
+fn add_many_heads(state: &mut State) {
+    let bob = origin_of("unix:bob");
+    let lease = LeaseId(apply(state, &bob, &grant_lease(10_000)).0.revision.0);
+    let blocker = allocate(&[claim("blocker", "w").ask(None, Ports::Specific(port(3100), 150))]);
+    apply(state, &bob, &blocker).0.outcome.unwrap();
+    for port in 3100..3250 {
+        let head = submit(&[claim(&format!("head{port}"), "w").specific(port)], waiting(lease));
+        apply(state, &bob, &head).0.outcome.unwrap();
     }
-    budget.work()
+    settle(state, &ORIGIN);
 }
 
 #[test]
-fn costly_heads_of_an_account_delay_no_later_request() {
+fn costly_searches_of_an_account_delay_neither_its_grants_nor_later_requests() {
     let (mut state, terms) = with_costly_heads();
     let later = submit(&[claim("later", "w").count(1)], terms);
-    let work = apply_entry(&mut state, &[force_now("blocker3049", ""), later]);
-    assert!(state.allocation(&instance("later")).is_some());
-    assert!(work < 2 * DISPATCH_WORK_PER_ACCOUNT_MAX, "{work}");
-
-    assert!(state.has_only_deferred_scans() && state.allocation(&instance("head3049")).is_none());
+    apply_entry(&mut state, &ORIGIN, &[force_now("blocker3049", ""), later]);
+    assert!(["head3049", "later"].iter().all(|name| state.allocation(&instance(name)).is_some()));
+    assert!(state.has_only_deferred_scans());
     assert_eq!(rebuilt(&state).as_ref(), Ok(&state));
-    while state.needs_dispatch() {
-        apply_entry(&mut state, &[Command::Dispatch]);
-    }
-    assert!(state.allocation(&instance("head3049")).is_some());
+    settle(&mut state, &ORIGIN);
 }
 
 #[test]
-fn deferred_head_does_not_hide_an_equal_request_of_another_owner() {
-    let ((mut state, terms), bob) = (with_costly_heads(), origin_of("unix:bob"));
-    let lease = LeaseId(apply(&mut state, &bob, &grant_lease(10_000)).0.revision.0);
+fn changes_of_another_account_do_not_use_up_the_share_of_a_head() {
+    let (mut state, _) = with_holders(500);
+    let [ann, bob] = ["unix:ann", "unix:bob"].map(origin_of);
     let job = |name| [claim(name, "w").gpus_alone(1)];
-    apply(&mut state, &ORIGIN, &allocate(&job("runs"))).0.outcome.unwrap();
+    let token = Token(apply(&mut state, &bob, &allocate(&job("runs"))).0.revision.0);
+    let lease = LeaseId(apply(&mut state, &ann, &grant_lease(10_000)).0.revision.0);
+    apply(&mut state, &ann, &submit(&job("waits"), waiting(lease))).0.outcome.unwrap();
+    let held = state.allocations_on(state.worker(&worker("w")).unwrap(), None);
+    let ports = held.filter(|held| held.gpus.is_empty());
+    let mut commands: Vec<_> =
+        ports.map(|held| release(held.name().as_str(), held.token)).collect();
+    commands.extend([release_closed("runs", token), allocate(&job("again"))]);
+    apply_entry(&mut state, &bob, &commands);
+    assert!(state.allocation(&instance("again")).is_none());
+}
+
+#[test]
+fn account_cannot_restart_costly_scans_without_end() {
+    let (mut state, _) = with_costly_heads();
+    let held = |port| state.allocation(&instance(&format!("held{port}"))).unwrap();
+    let releases: Vec<_> =
+        (1..=20).map(held).map(|it| release(it.name().as_str(), it.token)).collect();
+    let outcomes = apply_entry(&mut state, &origin_of("unix:bob"), &releases);
+    assert_eq!(outcomes.last(), Some(&Err(Refusal::Overloaded)));
+    assert!(state.has_only_deferred_scans());
+}
+
+#[test]
+fn deferred_head_does_not_hide_equal_requests_of_another_owner() {
+    let ((mut state, terms), bob) = (with_holders(0), origin_of("unix:bob"));
+    add_many_heads(&mut state);
+    let lease = LeaseId(apply(&mut state, &bob, &grant_lease(10_000)).0.revision.0);
+    let job = |name| [claim(name, "w").gpu_gib(1, 12)];
+    let runs = [claim("runs", "w").gpus_alone(1)];
+    apply(&mut state, &ORIGIN, &allocate(&runs)).0.outcome.unwrap();
     apply(&mut state, &bob, &submit(&job("first"), waiting(lease))).0.outcome.unwrap();
-    apply(&mut state, &ORIGIN, &submit(&job("second"), terms)).0.outcome.unwrap();
+    for name in ["second", "third"] {
+        apply(&mut state, &ORIGIN, &submit(&job(name), terms)).0.outcome.unwrap();
+    }
     settle(&mut state, &ORIGIN);
-    apply_entry(&mut state, &[force_now("runs", "")]);
-    assert!(state.allocation(&instance("second")).is_some());
+    apply_entry(&mut state, &ORIGIN, &[force_now("runs", "")]);
+    let is_granted = |name| state.allocation(&instance(name)).is_some();
+    assert_eq!(["first", "second", "third"].map(is_granted), [false, true, true]);
 }
 
 #[test]
 fn deferred_head_loses_a_reservation_that_cannot_be_met() {
-    let (mut state, _) = with_costly_heads();
-    assert_eq!(state.reserved_ports(&worker("w")).len(), 50);
-    apply_entry(&mut state, &[force_now("blocker3049", ""), quarantine("w", &[3049])]);
-    assert!(state.has_only_deferred_scans());
+    let (mut state, _) = with_holders(0);
+    add_many_heads(&mut state);
+    let held = claim("last", "w").specific(1);
+    apply(&mut state, &ORIGIN, &allocate(&[held])).0.outcome.unwrap();
+    let bob = origin_of("unix:bob");
+    let lease = LeaseId(apply(&mut state, &bob, &grant_lease(10_000)).0.revision.0);
+    let head = submit(&[claim("head", "w").specific(1).specific(2)], waiting(lease));
+    apply(&mut state, &bob, &head).0.outcome.unwrap();
     settle(&mut state, &ORIGIN);
-    assert_eq!(state.reserved_ports(&worker("w")).len(), 49);
+    apply_entry(&mut state, &ORIGIN, &[quarantine("w", &[2])]);
+    assert!(state.reserved_ports(&worker("w")).contains(&2), "the head is deferred");
+    settle(&mut state, &ORIGIN);
+    assert!(!state.reserved_ports(&worker("w")).contains(&2));
 }
 
 #[test]

@@ -49,12 +49,13 @@ async fn reclaims_of_one_account_do_not_delay_those_of_another() {
     let mut s = Scene::new();
     let name: WorkerName = "w".parse().unwrap();
     let gpu =
-        GpuSpec { memory_bytes: 1 << 20, ..s.state.worker(&name).unwrap().spec.gpus[0].clone() };
+        GpuSpec { memory_bytes: 1 << 41, ..s.state.worker(&name).unwrap().spec.gpus[0].clone() };
     let patch = portwarden_table::WorkerPatch { gpus: Some(vec![gpu]), ..Default::default() };
     s.ok(Command::UpdateWorker { name, patch });
     let flood = (0..=RECLAIMS_MAX).map(|i| ("unix:ann", format!("a{i}")));
     for (user, name) in flood.chain([("unix:bob", "b".into())]) {
-        let claim = make::claim(&name, "w").gpus(GpuChoice::Count(1, GpuShare::MemoryBytes(1)));
+        let claim =
+            make::claim(&name, "w").gpus(GpuChoice::Count(1, GpuShare::MemoryBytes(1 << 30)));
         apply(&mut s.state, &make::origin_of(user), &make::allocate(&[claim]));
         s.ok(make::force(&name, ""));
     }
