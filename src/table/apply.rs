@@ -77,8 +77,16 @@ impl EntryBudget {
         let Properties { under, target, growth, .. } = command.properties();
         let is_over = self.is_spent(origin, growth, state.feature_level);
         let (events, account_work) = (Events::new(), &mut self.of_queue_by_account);
-        let mut change =
-            Change { revision, at: origin.at, caller, state, events, work: 0, account_work };
+        let mut change = Change {
+            revision,
+            at: origin.at,
+            caller,
+            state,
+            events,
+            work: 0,
+            work_of_others: 0,
+            account_work,
+        };
         let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
         let outcome = match under {
             Some(proposed) if proposed != origin.leader => {
@@ -148,7 +156,9 @@ impl EntryBudget {
         self.last_account =
             is_limited_account(origin, feature_level).then(|| account(origin)).flatten();
         if work > 0 {
-            self.total += work;
+            // One costly command of an account must not use up the entry for all others.
+            let is_capped = self.last_account.is_some();
+            self.total += if is_capped { work.min(WORK_PER_CALLER_MAX) } else { work };
             *self.by_caller.entry(account(origin)).or_default() += work;
         }
     }

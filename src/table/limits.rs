@@ -83,6 +83,9 @@ pub const ACCOUNT_MAX_BYTES: usize = 32_000_000;
 /// Most GPU shares below 1 GiB in the claims of an ordinary Unix account. The queue examines every holder of a GPU.
 /// The memory of a GPU bounds the number of large shares, but not of tiny ones.
 pub const ACCOUNT_SMALL_SHARES_MAX: usize = 1024;
+/// Number of reserved ports and GPUs at which a Unix account gets no further reservation. Each search on a worker goes
+/// through all its reservations.
+pub const ACCOUNT_RESERVED_MAX: usize = 4096;
 /// Most allocations on one lease. When the lease ends, a single command handles all of them.
 pub const LEASE_ALLOCATIONS_MAX: usize = 4096;
 /// Shortest time to live of a lease and shortest time to confirm an allocation, in milliseconds.

@@ -42,7 +42,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use itertools::Itertools as _;
 
 use self::budget::WORKER_STEPS;
-pub(super) use self::budget::{Budget, COPY_STEPS, LOOKUP_STEPS};
+pub(super) use self::budget::{Budget, COPY_STEPS, LOOKUP_STEPS, PORT_STEPS};
 pub(super) use self::candidates::Order;
 pub(super) use self::copies::{
     Names, candidates_for, have_ports, place_among, suitable, usable_gpus,

@@ -19,7 +19,7 @@ pub(crate) const LOOKUP_STEPS: u64 = 3;
 /// The steps to check a claim on a worker, without those for each GPU and port.
 pub(super) const WORKER_STEPS: u64 = 10;
 /// The steps to take one port on a copy of a worker.
-pub(super) const PORT_STEPS: u64 = 2;
+pub(crate) const PORT_STEPS: u64 = 2;
 /// The number of ports that the search for contiguous ports examines in one step.
 pub(super) const SCANNED_PORTS_PER_STEP: u64 = 32;
 /// The number of links that are read or added up in one step.
@@ -44,6 +44,8 @@ pub(super) fn model_steps(filter: &GpuFilter) -> u64 {
 pub(crate) struct Budget {
     spent: u64,
     overhead: u64,
+    /// The part of both that the reservations of other owners have caused.
+    of_others: u64,
     /// The results of `State::lends` so far, by the arrival of the head and the other arguments.
     pub lends: BTreeMap<(Revision, Rank, Option<Millis>), bool>,
 }
@@ -59,8 +61,20 @@ impl Budget {
         self.overhead += steps;
     }
 
-    pub fn spent_with_overhead(&self) -> u64 {
-        self.spent + self.overhead
+    /// Records that the reservations of other owners have caused this many of the steps.
+    pub fn attribute_to_others(&mut self, steps: u64) {
+        self.of_others += steps;
+    }
+
+    pub fn work_of_others(&self) -> u64 {
+        self.of_others / STEPS_PER_UNIT
+    }
+
+    /// Begins the search for fewer victims. Returns a test whether it may continue: for [`PLACEMENT_STEPS_MAX`] further
+    /// steps, including the overhead.
+    pub fn begin_improvement(&self, feature_level: u32) -> impl Fn(&Budget) -> bool + use<> {
+        let limit = self.spent + self.overhead + PLACEMENT_STEPS_MAX;
+        move |budget| budget.spent + budget.overhead < limit || feature_level < LEVEL_QUEUE_WORK
     }
 
     pub fn spend(&mut self, steps: u64) {

@@ -2,7 +2,7 @@
 //! some holders have ended.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Itertools as _;
@@ -13,6 +13,7 @@ use super::gang::{Plan, is_same_request};
 use super::ports::{counted_ports, take_all_ports};
 use super::{Place, fits, gpus};
 use crate::claim::{Claim, GpuChoice, GpuRequest, Placement};
+use crate::levels::LEVEL_QUEUE_WORK;
 use crate::name::WorkerName;
 use crate::refusal::Refusal;
 use crate::shortage::Shortage;
@@ -48,7 +49,12 @@ pub(crate) fn suitable<'a>(
     budget: &mut Budget,
 ) -> Result<Vec<&'a Worker>, usize> {
     let (mut chosen, mut is_chosen) = (Vec::new(), BTreeSet::new());
+    let mut views = BTreeMap::new();
     for (at, claim) in claims.iter().enumerate() {
+        // Lower levels spend the steps of a view again for each claim.
+        if state.feature_level < LEVEL_QUEUE_WORK {
+            views.clear();
+        }
         if claims[..at].iter().any(|earlier| is_same_request(earlier, claim)) {
             continue;
         }
@@ -60,8 +66,8 @@ pub(crate) fn suitable<'a>(
         for worker in candidates.filter_map(|name| state.worker(name)) {
             budget.spend(LOOKUP_STEPS);
             if seen.insert(&worker.name) && claim.placement.accepts(worker) {
-                let view = view(worker, budget);
-                if view.phase == WorkerPhase::Ready && fits(&view, claim, budget).is_ok() {
+                let view = views.entry(&worker.name).or_insert_with(|| view(worker, budget));
+                if view.phase == WorkerPhase::Ready && fits(view, claim, budget).is_ok() {
                     found += 1;
                     chosen.extend(is_chosen.insert(&worker.name).then_some(&**worker));
                 }

@@ -58,7 +58,10 @@ pub(super) fn take_all_ports(
     for (owner, i, request) in requests {
         take_ports(worker, &claims[owner].name, i as u16, request, &mut ports[owner])?;
     }
-    ports.iter_mut().for_each(|ports| ports.sort_by_key(|port| port.request));
+    for ports in &mut ports {
+        ports.sort_by_key(|port| port.request);
+        ports.shrink_to_fit();
+    }
     Ok(ports)
 }
 

@@ -7,7 +7,8 @@
 //! for each [`Stage`]. Its further heads are *deferred*: each gets a scan of its own, which runs after all other scans.
 //!
 //! - The first stage is usually cheap. So an account's heads are granted in their order even if its searches are deferred.
-//! - The share begins again with each command, so others cannot use it up with many changes.
+//! - The share begins again with each command, and excludes the work for the reservations of others. So others cannot use up
+//!   the share for the first stage.
 //! - A head with a positive priority is never deferred, because an operator has allowed that priority.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,12 +21,12 @@ use super::request::{Departure, Request, Status};
 use super::scans::Scan;
 use super::search::QueueSearch;
 use crate::levels::LEVEL_QUEUE_WORK;
-use crate::limits::{DISPATCH_WORK_MAX, DISPATCH_WORK_PER_ACCOUNT_MAX};
+use crate::limits::{ACCOUNT_RESERVED_MAX, DISPATCH_WORK_MAX, DISPATCH_WORK_PER_ACCOUNT_MAX};
 use crate::name::{Millis, WorkerName};
 use crate::outcome::{Event, Outcome};
 use crate::place::{Budget, Place};
 use crate::rules::allocate::Grantee;
-use crate::rules::change::Change;
+use crate::rules::change::{Change, PORTS_PER_UNIT};
 use crate::state::State;
 
 /// The units of work to update the indexes for one head.
@@ -72,20 +73,31 @@ impl Change<'_> {
 
     /// Checks a head. If it must still wait, it preempts, reserves, or moves its reservation.
     fn serve(&mut self, head: &Arc<Request>, scan: &Scan, may_defer: bool) {
-        let may_defer =
-            may_defer && head.priority <= 0 && self.state.feature_level >= LEVEL_QUEUE_WORK;
-        let account = head.requested_by.as_ref().filter(|by| may_defer && by.starts_with(USERS));
-        let still_waits = self.within_share(head, account, Stage::Check, |change| {
+        let is_limited = head.priority <= 0 && self.state.feature_level >= LEVEL_QUEUE_WORK;
+        let account = head.requested_by.as_ref().filter(|by| is_limited && by.starts_with(USERS));
+        let payer = account.filter(|_| may_defer);
+        let still_waits = self.within_share(head, payer, Stage::Check, |change| {
             change.with_budget(|state, budget| concerns(state, scan, head, budget))
                 && change.check(head, scan.worker())
         });
         if still_waits == Some(true) && !head.preemptible {
-            self.within_share(head, account, Stage::Search, |change| {
-                if !change.preempt(head) {
+            self.within_share(head, payer, Stage::Search, |change| {
+                let may_reserve = account.is_none() || change.has_room_for_reservation(head);
+                if may_reserve && !change.preempt(head) {
                     change.reserve(head, scan.worker());
                 }
             });
         }
+    }
+
+    /// Whether the head of an account has a reservation, or its owner is below [`ACCOUNT_RESERVED_MAX`].
+    fn has_room_for_reservation(&mut self, head: &Request) -> bool {
+        if head.reservation().is_some() {
+            return true;
+        }
+        let reserved = self.state.reserved_count(&head.owner);
+        self.work += reserved as u64 / PORTS_PER_UNIT;
+        reserved < ACCOUNT_RESERVED_MAX
     }
 
     /// Runs a stage and counts its work for the account. Defers the head instead if the account has used its share.
@@ -102,10 +114,11 @@ impl Change<'_> {
             self.work += SCHEDULING_WORK * self.state.queue.defer(head);
             return None;
         }
-        let before = self.work;
+        let own_work = |change: &Self| change.work - change.work_of_others;
+        let before = own_work(self);
         let result = run(self);
         if stage == Stage::Search || self.events.is_empty() {
-            *self.account_work.entry(key).or_default() += self.work - before;
+            *self.account_work.entry(key).or_default() += own_work(self) - before;
         }
         Some(result)
     }

@@ -16,10 +16,12 @@
 //! `big` reserves `w3`, and other jobs keep using `w1` and `w2`. A job with a time limit of up to 40 minutes may
 //! *backfill* the free GPUs of `w3`, because it ends before `eval`.
 
+use std::cell::LazyCell;
+
 use itertools::Itertools as _;
 
 use super::request::{Rank, Request};
-use super::reservation::overlap_with;
+use super::reservation::Resources;
 use crate::allocation::Allocation;
 use crate::levels::LEVEL_TIME;
 use crate::name::{InstanceName, Millis};
@@ -32,7 +34,7 @@ const WAIT_DIVISOR: u64 = 8;
 /// The time for which backfilling expects a holder without a time limit to continue.
 const UNKNOWN_REMAINING: Millis = Millis(900_000);
 /// The steps to find a holder by its name, and to examine it.
-const EXAMINE_HOLDER_STEPS: u64 = 5;
+pub(super) const EXAMINE_HOLDER_STEPS: u64 = 5;
 
 impl State {
     /// An eighth of the head's wait. Unlike the horizon, it has no minimum. It decides whether a reservation moves.
@@ -107,7 +109,11 @@ impl State {
     pub(super) fn obstacle_steps(&self, head: &Request) -> u64 {
         let workers = head.reserved_workers().filter_map(|name| self.worker(name));
         let holders = workers.map(|worker| worker.allocations.len() as u64);
-        if self.considers_ages(head) { EXAMINE_HOLDER_STEPS * holders.sum::<u64>() } else { 0 }
+        if self.considers_ages(head) && !head.has_victims() {
+            EXAMINE_HOLDER_STEPS * holders.sum::<u64>()
+        } else {
+            0
+        }
     }
 
     /// Whether all holders in the way of the head's reservation are expected to end within this time.
@@ -147,7 +153,10 @@ impl State {
     ) -> impl Iterator<Item = &'a Request> {
         let heads = self.queue.reserved_on.values(held.worker.clone());
         let heads = heads.map(|rank| &**self.queue.get(rank.arrived));
-        heads.filter(|head| head.reserved_on(&held.worker).any(|at| overlap_with(at)(held)))
+        let overlaps = LazyCell::new(|| Resources::of(held).overlap_test());
+        heads.filter(move |head| {
+            head.reserved_on(&held.worker).any(|at| overlaps(Resources::of_place(at)))
+        })
     }
 
     /// The head that limits the remaining time of a backfilled allocation the most, and that limit.

@@ -205,11 +205,17 @@ fn least_loss_on<'a>(
     };
     let subsets = jobs.into_iter().powerset().filter(could_suffice);
     let better = subsets.filter(|jobs| total(jobs) < greedy.0).sorted_by_key(|jobs| total(jobs));
-    let exact = better.into_iter().find_map(|jobs| {
-        let is_chosen = |held: &Allocation| jobs.iter().flatten().any(|h| h.name() == held.name());
-        clear(&is_chosen, budget)
-    });
-    exact.or(Some(greedy))
+    let may_continue = budget.begin_improvement(state.feature_level);
+    for jobs in better {
+        if !may_continue(budget) {
+            break;
+        }
+        let chosen: BTreeSet<_> = jobs.iter().flatten().map(|held| held.name()).collect();
+        if let Some(exact) = clear(&|held| chosen.contains(held.name()), budget) {
+            return Some(exact);
+        }
+    }
+    Some(greedy)
 }
 
 /// The loss of stopping a holder with its gang. A holder that was already asked to end loses nothing more.

@@ -20,13 +20,14 @@ use super::lines::{ResourceKind, named_workers};
 use super::quota::Usage;
 use super::request::{Rank, Request, Status};
 use super::search::{QueueSearch, could_serve};
-use crate::allocation::{Allocation, HeldGpu};
+use crate::allocation::{Allocation, HeldGpu, HeldPort};
 use crate::claim::{Claim, Ports};
 use crate::levels::LEVEL_QUEUE_WORK;
 use crate::limits::{
     LINES_MAX, PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR,
 };
 use crate::name::{InstanceName, WorkerName};
+use crate::owner::Owner;
 use crate::place::{Budget, LOOKUP_STEPS, Order, Place, candidates_for, usable_gpus};
 use crate::ports::PortUnavailable;
 use crate::rules::change::Change;
@@ -123,19 +124,26 @@ impl State {
     /// Whether the head could use a GPU or port of these places, and so competes for them. A claim with GPUs competes
     /// only for ports that it requests by number.
     pub(super) fn can_use(&self, head: &Request, places: &[Place], budget: &mut Budget) -> bool {
-        places.iter().cartesian_product(&head.claims).any(|(place, claim)| {
-            budget.spend(LOOKUP_STEPS);
-            let worker = self.worker(&place.worker).filter(|w| claim.placement.accepts(w));
-            let Some(worker) = worker else { return false };
-            let for_ports = claim.ports.iter().any(|ask| match ask.ports {
-                Ports::Specific(first, count) => (place.ports.iter()).any(|port| {
-                    port.number.checked_sub(first.get()).is_some_and(|n| n < count as u16)
-                }),
-                _ => claim.gpus.is_none() && !place.ports.is_empty(),
-            });
-            let is_in_place = |index| place.gpus.iter().any(|gpu| gpu.index == index);
-            let mut gpus = claim.gpus.iter().flat_map(|ask| usable_gpus(worker, ask, budget));
-            for_ports || gpus.any(|gpu| is_in_place(gpu.index))
+        let names_ports = head.claims.iter().any(|claim| claim.names_ports());
+        places.iter().any(|place| {
+            let numbers = place.ports.iter().map(|port| u32::from(port.number));
+            let numbers: BTreeSet<_> = numbers.take_while(|_| names_ports).collect();
+            budget.add_overhead(numbers.len() as u64);
+            head.claims.iter().any(|claim| {
+                budget.spend(LOOKUP_STEPS);
+                let worker = self.worker(&place.worker).filter(|w| claim.placement.accepts(w));
+                let Some(worker) = worker else { return false };
+                let for_ports = claim.ports.iter().any(|ask| match ask.ports {
+                    Ports::Specific(first, count) => {
+                        let first = u32::from(first.get());
+                        numbers.range(first..first + count).next().is_some()
+                    }
+                    _ => claim.gpus.is_none() && !place.ports.is_empty(),
+                });
+                let is_in_place = |index| place.gpus.iter().any(|gpu| gpu.index == index);
+                let mut gpus = claim.gpus.iter().flat_map(|ask| usable_gpus(worker, ask, budget));
+                for_ports || gpus.any(|gpu| is_in_place(gpu.index))
+            })
         })
     }
 
@@ -189,6 +197,13 @@ impl State {
     pub(super) fn has_room_for(&self, places: &[Place]) -> bool {
         let count = |place: &Place| self.queue.reserved_workers.get(&place.worker).copied();
         places.iter().all(|place| count(place).unwrap_or(0) < RESERVATIONS_MAX)
+    }
+
+    /// The number of ports and GPUs in all reservations of an owner. Overlapping ones count several times.
+    pub(super) fn reserved_count(&self, owner: &Owner) -> usize {
+        let heads = self.queue.reserved_by.values(owner.clone());
+        let places = heads.flat_map(|head| self.queue.get(head.arrived).places());
+        places.map(|place| place.ports.len() + place.gpus.len()).sum()
     }
 
     /// The indexes of the reserved GPUs of a worker, each with its claim, in the order of the queue. A GPU can appear
@@ -268,18 +283,34 @@ impl Change<'_> {
     }
 }
 
-/// Returns a test whether an allocation holds a resource of this place.
-pub(super) fn overlap_with(
-    (claim, place): (&Arc<Claim>, &Place),
-) -> impl Fn(&Allocation) -> bool + use<> {
-    let ports: BTreeSet<_> = place.ports.iter().map(|port| port.number).collect();
-    let gpus = place.gpus.iter().map(|gpu| gpu.index).collect_vec();
-    let (worker, has_memory) = (place.worker.clone(), claim.memory_bytes > 0);
-    move |held| {
-        held.worker == worker
-            && (held.gpus.iter().any(|gpu| gpus.contains(&gpu.index))
-                || held.ports.iter().any(|port| ports.contains(&port.number))
-                || held.claim.memory_bytes > 0 && has_memory)
+/// The resources of an allocation or of a place.
+#[derive(Clone, Copy)]
+pub(super) struct Resources<'a> {
+    worker: &'a WorkerName,
+    ports: &'a [HeldPort],
+    gpus: &'a [HeldGpu],
+    claim: &'a Claim,
+}
+
+impl<'a> Resources<'a> {
+    pub fn of(held: &'a Allocation) -> Self {
+        Resources { worker: &held.worker, ports: &held.ports, gpus: &held.gpus, claim: &held.claim }
+    }
+
+    pub fn of_place((claim, place): (&'a Arc<Claim>, &'a Place)) -> Self {
+        Resources { worker: &place.worker, ports: &place.ports, gpus: &place.gpus, claim }
+    }
+
+    /// Returns a test whether other resources have a GPU, a port or host memory in common with these.
+    pub fn overlap_test(self) -> impl Fn(Resources<'_>) -> bool + use<'a> {
+        let ports: BTreeSet<_> = self.ports.iter().map(|port| port.number).collect();
+        move |other| {
+            let has_gpu = |gpu: &HeldGpu| self.gpus.iter().any(|own| own.index == gpu.index);
+            other.worker == self.worker
+                && (other.gpus.iter().any(has_gpu)
+                    || other.claim.memory_bytes > 0 && self.claim.memory_bytes > 0
+                    || other.ports.iter().any(|port| ports.contains(&port.number)))
+        }
     }
 }
 

@@ -12,25 +12,26 @@ use imbl::OrdMap;
 use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 
+use super::outlook::EXAMINE_HOLDER_STEPS;
 use super::request::{Rank, Request};
-use super::reservation::overlap_with;
-use crate::allocation::Allocation;
+use super::reservation::Resources;
+use crate::allocation::{Allocation, HeldGpu, HeldPort};
 use crate::claim::Claim;
-use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_QUEUE_WORK};
-use crate::limits::{PLACEMENT_CANDIDATES_MAX, PLACEMENT_STEPS_MAX};
+use crate::levels::LEVEL_KEPT_PORTS;
+use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::name::{Millis, WorkerName};
 use crate::owner::Owner;
 use crate::place::{
     Budget, COPY_STEPS, LOOKUP_STEPS, Names, Order, Place, have_ports, place_among,
 };
-use crate::place::{candidates_for, suitable, usable_gpus};
+use crate::place::{PORT_STEPS, candidates_for, suitable, usable_gpus};
 use crate::refusal::Refusal;
 use crate::shortage::Shortage;
 use crate::state::State;
 use crate::worker::{Worker, WorkerPhase};
 
-/// The overhead to remove a holder from a copy of a worker.
-const REMOVE_HOLDER_STEPS: u64 = 15;
+/// The overhead to add a holder to a worker or to one of its GPUs, or to remove it.
+const HOLDER_STEPS: u64 = 10;
 /// The overhead to put a holder back, on another copy.
 const PUT_BACK_HOLDER_STEPS: u64 = 80;
 
@@ -83,13 +84,19 @@ impl<'a> QueueSearch<'a> {
     /// each search computes it only once.
     fn may_borrow_from(self, head: &Request, budget: &mut Budget) -> bool {
         let QueueSearch { state, rank, time, .. } = self;
-        budget.add_overhead(LOOKUP_STEPS);
         let key = (head.arrived, rank, time);
-        if let Some(lends) = budget.lends.get(&key) {
-            return *lends;
+        let known = budget.lends.get(&key).copied();
+        let steps = LOOKUP_STEPS + if known.is_some() { 0 } else { state.obstacle_steps(head) };
+        budget.add_overhead(steps);
+        self.attribute(steps, head, budget);
+        known.unwrap_or_else(|| *budget.lends.entry(key).or_insert(state.lends(head, rank, time)))
+    }
+
+    /// Records who has caused the steps for the reservation of a head.
+    fn attribute(self, steps: u64, head: &Request, budget: &mut Budget) {
+        if head.owner != *self.owner {
+            budget.attribute_to_others(steps);
         }
-        budget.add_overhead(state.obstacle_steps(head));
-        *budget.lends.entry(key).or_insert(state.lends(head, rank, time))
     }
 
     /// Finds an earlier head that has reserved, on this worker, a kind of resource that the claim needs. Refusals name
@@ -124,7 +131,9 @@ impl<'a> QueueSearch<'a> {
         };
         for head in self.ahead_on(&worker.name, budget) {
             for (claim, place) in head.reserved_on(&worker.name) {
-                budget.spend(COPY_STEPS + place.ports.len() as u64);
+                let steps = COPY_STEPS + place.ports.len() as u64;
+                budget.spend(steps);
+                self.attribute(steps, head, budget);
                 view.to_mut().withhold(claim, place);
             }
         }
@@ -205,7 +214,7 @@ impl<'a> QueueSearch<'a> {
     /// preferred worker and the oldest holder, so these are the most likely to be spared. A preemptible gang counts as
     /// one holder.
     ///
-    /// Putting back ends after [`PLACEMENT_STEPS_MAX`] steps, which are enough for about 2 000 holders. Each remaining
+    /// The budget allows putting back about 2 000 holders. Each remaining
     /// holder must end if it overlaps the places.
     pub(super) fn clear(
         mut self,
@@ -229,8 +238,8 @@ impl<'a> QueueSearch<'a> {
         }
         let mut found = Clearance { places: self.place_on(&copies, budget)?, holders: Vec::new() };
         let mut gangs = gangs(removed).into_iter().sorted_by_key(|gang| Reverse(weight(gang[0])));
-        let limit = budget.spent_with_overhead() + PLACEMENT_STEPS_MAX;
-        while (budget.spent_with_overhead() < limit || self.state.feature_level < LEVEL_QUEUE_WORK)
+        let may_continue = budget.begin_improvement(self.state.feature_level);
+        while may_continue(budget)
             && let Some(gang) = gangs.next()
         {
             let mut trial = copies.clone();
@@ -253,10 +262,20 @@ impl<'a> QueueSearch<'a> {
                 found.holders.extend(gang);
             }
         }
-        let overlaps = self.claims.iter().zip(&found.places).map(overlap_with).collect_vec();
-        let is_in_the_way = |held: &&Arc<Allocation>| overlaps.iter().any(|with| with(held));
-        found.holders.extend(gangs.filter(|gang| gang.iter().any(is_in_the_way)).flatten());
+        found.holders.extend(self.overlapping(&found.places, gangs));
         Some(found)
+    }
+
+    /// Returns the members of the gangs that hold a resource of these places.
+    fn overlapping(
+        self,
+        places: &[Place],
+        gangs: impl Iterator<Item = Vec<&'a Arc<Allocation>>>,
+    ) -> Vec<&'a Arc<Allocation>> {
+        let places = self.claims.iter().zip(places).map(Resources::of_place);
+        let tests = places.map(Resources::overlap_test).collect_vec();
+        let overlaps = |held: &&Arc<Allocation>| tests.iter().any(|test| test(Resources::of(held)));
+        gangs.filter(|gang| gang.iter().any(overlaps)).flatten().collect()
     }
 
     /// Returns a copy of the worker without the holders that `may_end`, and these holders, oldest first. If the worker
@@ -276,15 +295,20 @@ impl<'a> QueueSearch<'a> {
             if memory_bytes <= view.free_memory_bytes() && have_ports(&view, &claims, budget) {
                 worker.gpus.iter().flat_map(|gpu| gpu.holders.keys()).collect()
             } else {
+                let closing = worker.pools.iter().map(|pool| u64::from(pool.closing_count()));
+                budget.add_overhead(PORT_STEPS * closing.sum::<u64>());
                 copy.free_closing_ports();
                 worker.allocations.keys().collect()
             };
         budget.spend(COPY_STEPS * (1 + names.len() as u64));
-        budget.add_overhead(REMOVE_HOLDER_STEPS * names.len() as u64);
+        budget.add_overhead(EXAMINE_HOLDER_STEPS * names.len() as u64);
         let holders = names.into_iter().filter_map(|name| self.state.allocation(name));
         let holders = holders.filter(|held| may_end(held)).sorted_by_key(|held| held.token);
         let holders = holders.collect_vec();
-        holders.iter().for_each(|held| copy.free(held, None));
+        for held in &holders {
+            budget.add_overhead(holding_steps(&held.ports, &held.gpus));
+            copy.free(held, None);
+        }
         (copy, holders)
     }
 
@@ -297,7 +321,10 @@ impl<'a> QueueSearch<'a> {
     fn has(self, worker: &Worker, places: &[Place], budget: &mut Budget) -> bool {
         let mut view = self.view(worker, budget);
         let mut here = self.claims.iter().zip(places).filter(|(_, at)| at.worker == worker.name);
-        here.all(|(claim, place)| view.to_mut().hold(claim, &place.ports, &place.gpus).is_ok())
+        here.all(|(claim, place)| {
+            budget.add_overhead(holding_steps(&place.ports, &place.gpus));
+            view.to_mut().hold(claim, &place.ports, &place.gpus).is_ok()
+        })
     }
 
     /// Refuses claims that would not fit even if all workers were ready and idle. If the search runs out of budget, the
@@ -337,6 +364,11 @@ impl<'a> QueueSearch<'a> {
         };
         worker.map(|worker| &**worker)
     }
+}
+
+/// The overhead to take or to free these resources on a copy of a worker.
+fn holding_steps(ports: &[HeldPort], gpus: &[HeldGpu]) -> u64 {
+    HOLDER_STEPS * (1 + gpus.len() as u64) + PORT_STEPS * ports.len() as u64
 }
 
 /// A ready worker with the same spec, and without holders and quarantines.

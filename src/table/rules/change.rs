@@ -55,12 +55,14 @@ pub(crate) struct Change<'a> {
     pub events: Events,
     /// The units of work that the command has caused: see [`EntryBudget`](crate::EntryBudget).
     pub work: u64,
+    /// The part of `work` that searches have spent on the reservations of other owners. It is valid from feature level 6.
+    pub work_of_others: u64,
     /// The work of `Dispatch` in this log entry since the last other command.
     pub account_work: &'a mut AccountWork,
 }
 
 /// The number of ports that one unit of work can take or copy.
-pub(super) const PORTS_PER_UNIT: u64 = 8;
+pub(crate) const PORTS_PER_UNIT: u64 = 8;
 
 impl Change<'_> {
     /// The name of the caller, for the records of what it changes.
@@ -78,6 +80,7 @@ impl Change<'_> {
         let mut budget = Budget::default();
         let found = search(self.state, &mut budget);
         self.work += budget.work(self.state.feature_level);
+        self.work_of_others += budget.work_of_others();
         found
     }
 

@@ -87,6 +87,7 @@ fn last_part_of_a_shared_limit_is_for_operators() {
             revision: Revision(1),
             at: Millis(0),
             work: 0,
+            work_of_others: 0,
             account_work: &mut Default::default(),
         };
         let room = |have| change.check_shared_room("leases", have, 1, 32).is_ok();
@@ -293,6 +294,57 @@ fn deferred_head_loses_a_reservation_that_cannot_be_met() {
     assert!(state.reserved_ports(&worker("w")).contains(&2), "the head is deferred");
     settle(&mut state, &ORIGIN);
     assert!(!state.reserved_ports(&worker("w")).contains(&2));
+}
+
+/// Queues requests of bob that all preempt `held1`, each with a higher priority and the same 1000 further ports.
+fn add_stacked_heads(state: &mut State) {
+    let bob = origin_of("unix:bob");
+    let lease = LeaseId(apply(state, &bob, &grant_lease(10_000)).0.revision.0);
+    for priority in -10..0 {
+        let claim = claim(&format!("head{}", -priority), "w").specific(1);
+        let claim = claim.ask(None, Ports::Specific(port(2000), 1000));
+        apply(state, &bob, &submit(&[claim], Terms { priority, ..waiting(lease) }))
+            .0
+            .outcome
+            .unwrap();
+        settle(state, &ORIGIN);
+    }
+}
+
+#[test]
+fn overlapping_reservations_of_an_account_are_limited() {
+    let (mut state, _) = with_holders(1);
+    add_stacked_heads(&mut state);
+    assert_eq!(state.reserved_ports(&worker("w")).len(), 5 * 1001);
+}
+
+#[test]
+fn reservations_of_others_do_not_use_up_the_share_of_an_account() {
+    let ((mut state, _), ann) = (with_holders(1), origin_of("unix:ann"));
+    add_stacked_heads(&mut state);
+    let lease = LeaseId(apply(&mut state, &ann, &grant_lease(10_000)).0.revision.0);
+    for port in 3500..3530 {
+        let wanting = |name| [claim(&format!("{name}{port}"), "w").specific(port)];
+        apply(&mut state, &ORIGIN, &allocate(&wanting("blocker"))).0.outcome.unwrap();
+        let terms = Terms { priority: -20, ..waiting(lease) };
+        apply(&mut state, &ann, &submit(&wanting("waits"), terms)).0.outcome.unwrap();
+        settle(&mut state, &ORIGIN);
+    }
+    apply_entry(&mut state, &ORIGIN, &[force_now("blocker3529", "")]);
+    while state.needs_dispatch() && !state.has_only_deferred_scans() {
+        apply_entry(&mut state, &ORIGIN, &[Command::Dispatch]);
+    }
+    assert!(state.allocation(&instance("waits3529")).is_some());
+}
+
+#[test]
+fn large_gang_can_preempt_among_thousands_of_holders() {
+    let (mut state, terms) = with_holders(3000);
+    let gang: Vec<_> =
+        (1..=64).map(|port| claim(&format!("g{port}"), "w").specific(port)).collect();
+    apply(&mut state, &ORIGIN, &submit(&gang, terms)).0.outcome.unwrap();
+    settle(&mut state, &ORIGIN);
+    assert_eq!(state.leaving().count(), 64);
 }
 
 #[test]
