@@ -17,9 +17,9 @@ use crate::users::Machine;
 
 /// The memory that a flood may add to `up`.
 const GROWTH_MAX_MB: u64 = 100;
-/// The number of processes in their flood. The agents of concurrent tests read them too, so it is large only in a release
-/// build, which is used for measurements.
-const PROCESSES: u32 = if cfg!(debug_assertions) { 200 } else { 12_000 };
+/// The size of the floods of processes and of costly heads. They would starve an unoptimised build and concurrent tests, so
+/// they have their full size only in a release build, which is used for measurements.
+const SCALE: u32 = if cfg!(debug_assertions) { 1 } else { 32 };
 
 fn peak_resident_mb(process: &Spawned) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();
@@ -28,18 +28,18 @@ fn peak_resident_mb(process: &Spawned) -> u64 {
 }
 
 impl Machine {
-    /// Starts a machine with two GPUs.
+    /// Starts a machine with two GPUs. They are so large that an account can fill its share of the table on this one worker.
     fn with_gpus(flags: &str) -> (Machine, Spawned) {
         let machine = Machine::new(Host::new(), 2001);
         let up = machine.up("root", &format!("--worker w1 {flags}"));
-        machine.cli("root", "worker apply w1 --gpu memory=24GiB --gpu memory=24GiB").ok();
+        machine.cli("root", "worker apply w1 --gpu memory=16TiB --gpu memory=16TiB").ok();
         (machine, up)
     }
 
     /// The command that runs a function of `floods.py` as bob.
     fn flood_command(&self, name: &str) -> Command {
         let mut command = self.command("bob", &format!("exec python3 -uc \"$FLOODS\" {name}"));
-        command.env("FLOODS", include_str!("floods.py")).env("PROCESSES", PROCESSES.to_string());
+        command.env("FLOODS", include_str!("floods.py")).env("SCALE", SCALE.to_string());
         command
     }
 
@@ -241,6 +241,42 @@ fn flood_of_allocations_can_end_at_once() {
 
 #[test]
 #[ignore = "needs root, ip and python3"]
+fn flood_that_refills_the_share_of_its_account_keeps_no_old_table() {
+    let _turn = processor_bound();
+    let (machine, up) = Machine::with_gpus("");
+    machine.withstand(&up, "refills", "filled 2 times");
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn floods_of_work_for_the_table_leave_the_queue_to_the_others() {
+    let _turn = processor_bound();
+    for (name, effect) in [
+        ("tiny_shares", "bob has reached its limit of GPU shares below 1 GiB"),
+        ("costly_heads", "100 heads"),
+        ("costly_gangs", "cancelled"),
+        ("stacked_reservations", "all heads"),
+        ("kept_ports", "too many calls at once"),
+        ("reservations", "reserved often"),
+        ("scattered_conflicts", "unix:bob is slowed"),
+        ("quarantines", "unix:bob is slowed"),
+    ] {
+        let (machine, up) = Machine::with_gpus("");
+        machine.withstand(&up, name, effect);
+    }
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
+fn flood_of_warnings_does_not_fill_the_log() {
+    let (machine, up) = Machine::with_gpus("");
+    let _flood = machine.withstand(&up, "drift", "ports");
+    wait_for("the limit", || up.stderr().contains("dropping repeated messages").then_some(()));
+    assert!(up.stderr().lines().count() < 1000);
+}
+
+#[test]
+#[ignore = "needs root, ip and python3"]
 fn floods_of_streams_lose_their_connections() {
     let _turn = processor_bound();
     for name in ["streams", "headers", "anonymous"] {
@@ -286,7 +322,7 @@ fn floods_of_unread_watches_lose_their_connections() {
     let _turn = processor_bound();
     for name in ["json_watches", "grpc_watches", "bundled_watches"] {
         let (machine, up) = Machine::with_gpus("");
-        let _flood = machine.withstand(&up, name, "watches");
+        let _flood = machine.withstand(&up, name, "all connections");
         wait_for("the limit", || up.stderr().contains("unread responses").then_some(()));
     }
 }

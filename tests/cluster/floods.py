@@ -21,6 +21,10 @@ import time
 SOCKET = "/run/portwarden/portwarden.sock"
 PORTS = range(20000, 24000)
 NUMBERS = itertools.count()
+SCALE = int(os.environ["SCALE"])
+# An account can have only 1024 smaller shares.
+SHARE = {"count": 1, "memoryBytes": 2**30}
+TINY_SHARE = {"indexes": [0], "memoryBytes": 1}
 LABELS = {f"k{i:062}": "v" * 128 for i in range(32)}
 
 
@@ -46,6 +50,24 @@ class Api(http.client.HTTPConnection):
         names = [f"flood-{next(NUMBERS)}" for _ in range(count)]
         claims = [{"name": name, "uid": "u", "worker": "w1", **fields} for name in names]
         return self.call("Allocator/Allocate", claims=claims, preemptible=True)
+
+    def submit(self, claim, **terms):
+        """Requests one claim that is not preemptible."""
+        claim = {"name": f"flood-{next(NUMBERS)}", "uid": "u", "worker": "w1", **claim}
+        return self.call("Allocator/Allocate", claims=[claim], **terms)
+
+    def cancel(self, names):
+        insist(self.call, "Queue/Cancel", claims=[{"name": name, "uid": "u"} for name in names])
+
+    def grant_lease(self):
+        return insist(self.call, "Leases/Grant", ttlMs=3_600_000)["lease"]["id"]
+
+
+def insist(call, *arguments, **fields):
+    """Repeats a call until it succeeds, because the node slows an account."""
+    while "code" in (response := call(*arguments, **fields)):
+        time.sleep(0.01)
+    return response
 
 
 def frame(kind, flags, stream, data):
@@ -75,6 +97,13 @@ def grpc_requests(method, message, count):
     """Returns all bytes of a connection with this many complete calls."""
     calls = grpc_calls(f"/portwarden.v1.{method}".encode(), [message], count)
     return PREFACE + b"".join(start + end for start, end in calls)
+
+
+def wait_for_response(connection):
+    """Skips the frames before the first one with headers."""
+    with connection.makefile("rb") as frames:
+        while (head := frames.read(9)) and head[3] != 1:
+            frames.read(int.from_bytes(head[:3], "big"))
 
 
 def keep_sending(data, count, connect=connect):
@@ -121,33 +150,166 @@ def leases():
     repeat(32, lambda api: api.call("Leases/Grant", ttlMs=3_600_000))
 
 
-def shares(labels=None):
-    share = {"indexes": [0], "memoryBytes": 1}
-    repeat(2, lambda api: api.allocate(64, gpus=share, bound=True, labels=labels))
+def tiny_shares():
+    repeat(2, lambda api: api.allocate(64, gpus=TINY_SHARE, bound=True))
 
 
 def labels():
-    shares(LABELS)
+    repeat(2, lambda api: api.allocate(64, gpus=SHARE, bound=True, labels=LABELS))
 
 
 def revocation():
     """Makes nearly all allocations that an account can have, and ends them at once."""
-    api, share = Api(), {"indexes": [0], "memoryBytes": 1}
-    leases = [api.call("Leases/Grant", ttlMs=3_600_000)["lease"]["id"] for _ in range(5)]
+    api = Api()
+    leases = [api.grant_lease() for _ in range(5)]
     for lease in leases * 62:
-        while "allocations" not in api.allocate(64, gpus=share, bound=True, lease=lease):
-            pass
+        insist(api.allocate, 64, gpus=SHARE, bound=True, lease=lease)
     for lease in leases:
-        while "revoked" not in api.call("Leases/Revoke", id=lease):
-            pass
+        insist(api.call, "Leases/Revoke", id=lease)
     print("revoked")
     signal.pause()
+
+
+def refills():
+    """Fills and empties its share of the table, and begins a listing while it is full."""
+    api = Api()
+    for number in itertools.count(1):
+        gangs = [insist(api.allocate, 64, gpus=SHARE, labels={"a": ""}) for _ in range(310)]
+        insist(api.call, "Allocator/List", pageSize=1)
+        print(f"filled {number} times")
+        for gang in gangs:
+            api.cancel(held["name"] for held in gang["allocations"])
+
+
+def waiting_behind_holders(api, heads):
+    """At full scale, it has as many shares as eight real GPUs allow, and most of the ports."""
+    kinds = {32: {"gpus": TINY_SHARE}, 20: {"gpus": SHARE}, 100: {"ports": [{"count": 1}]}}
+    for gangs, fields in kinds.items():
+        for _ in range(gangs):
+            insist(api.allocate, SCALE, **fields)
+    lease = api.grant_lease()
+    for number, port in enumerate(PORTS[-heads:]):
+        wanted = {"ports": [{"specific": port}]}
+        held = insist(api.submit, wanted)["allocations"][0]
+        # The first head reserves a GPU, so all later ones depend on its holders.
+        gpus = {"indexes": [0], "exclusive": True} if number == 0 else None
+        insist(api.submit, {**wanted, "gpus": gpus}, waitLease=lease)
+    return held
+
+
+def costly_heads():
+    """Each update makes the queue search again for victims, for each of the heads."""
+    held = waiting_behind_holders(Api(), heads=100)
+    print("100 heads")
+    holder = {"name": held["name"], "token": held["token"]}
+    times = itertools.count(10**7)
+    repeat(1 + SCALE // 8, lambda api: api.call("Allocator/Update", **holder, timeMs=next(times)))
+
+
+def costly_gangs():
+    """Each search of these gangs examines all holders, and takes hundreds of ports for each of them."""
+    api = Api()
+    held, lease = waiting_behind_holders(api, heads=1), api.grant_lease()
+    ports = [{"specific": held["ports"][0]["number"]}, *[{"count": 10}] * 63]
+    for number in NUMBERS:
+        names = [f"gang-{number}-{member}" for member in range(len(ports))]
+        claims = [
+            {"name": name, "uid": "u", "worker": "w1", "ports": [wanted]}
+            for name, wanted in zip(names, ports, strict=True)
+        ]
+        insist(api.call, "Allocator/Allocate", claims=claims, waitLease=lease, priority=-1)
+        api.cancel(names[:1])
+        print("cancelled")
+
+
+def stacked_reservations():
+    """Each head has a higher priority than the last one, and preempts the same victim."""
+    api = Api()
+    api.allocate(1, ports=[{"specific": PORTS[-1]}])
+    ports, lease = [{"specific": PORTS[-1]}, {"count": 1023}], api.grant_lease()
+    for priority in range(-8 * SCALE, 0):
+        insist(api.submit, {"ports": ports}, waitLease=lease, priority=priority)
+    for _ in range(32):
+        insist(api.allocate, SCALE, gpus=TINY_SHARE)
+    print("all heads")
+    signal.pause()
+
+
+def reserve_ports(api, lease, held):
+    """Waits for the port of this allocation together with many others, which are reserved."""
+    wanted = [{"specific": held["ports"][0]["number"]}, {"count": 1023}]
+    return insist(api.submit, {"ports": wanted}, waitLease=lease)["waiting"]["names"]
+
+
+def reservations():
+    api = Api()
+    lease, held = api.grant_lease(), api.submit({"ports": [{"count": 1}]})["allocations"][0]
+    for number in NUMBERS:
+        api.cancel(reserve_ports(api, lease, held))
+        print("reserved" if number < 1000 else "reserved often")
+
+
+def kept_ports():
+    """Each report examines all reserved ports, and changes nothing."""
+    api = Api()
+    held = api.submit({"ports": [{"specific": PORTS[0]}]})["allocations"][0]
+    reserve_ports(api, api.grant_lease(), held)
+    report = {"name": held["name"], "token": held["token"], "port": PORTS[0], "orKeep": True}
+
+    def step(api):
+        results = api.call("Allocator/Batch", commands=[{"reportConflict": report}] * 256)
+        print(results.get("results", [{}])[-1].get("error", {}).get("message"))
+        return {}
+
+    repeat(8, step)
+
+
+def report_conflicts(api, held, count, **fields):
+    """Reports each new port of an allocation, and then releases it."""
+    holder = {"name": held["name"], "token": held["token"]}
+    for _ in range(count):
+        port = held["ports"][0]["number"]
+        response = api.call("Allocator/ReportConflict", **holder, port=port, orKeep=True, **fields)
+        print(response.get("message"))
+        held = response.get("allocation", held)
+    insist(api.call, "Allocator/Release", **holder, closed=True)
+
+
+def scattered_conflicts():
+    """Each report lists a port in every block of the table, which copies all of them."""
+
+    def step(api):
+        held = insist(api.allocate, 1, ports=[{"count": 1}])["allocations"][0]
+        report_conflicts(api, held, 31, alsoInUse=[*PORTS[::32]])
+        return {}
+
+    repeat(4, step)
+
+
+def quarantines():
+    """Each event of the worker lists all conflicts, with the long names that reported them."""
+
+    def step(api):
+        claim = {"name": f"{next(NUMBERS):0253}", "ports": [{"count": 1}]}
+        held = insist(api.submit, claim)["allocations"][0]
+        report_conflicts(api, held, 8)
+        return {}
+
+    repeat(4, step)
+
+
+def drift():
+    """Binds ports that it has not allocated. The agent logs each of them."""
+    for block in itertools.cycle([PORTS[1000:2000], PORTS[2000:3000]]):
+        held = [socket.create_server(("", port)) for port in block]
+        print(len(held), "ports")
+        time.sleep(5)
 
 
 def processes():
     """Each child ends when its parent has ended, which closes the pipe."""
     reader, _writer = os.pipe()
-    for _ in range(int(os.environ["PROCESSES"])):
+    for _ in range(200 if SCALE == 1 else 12_000):
         os.posix_spawnp("cat", ["cat"], {}, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)])
     print("all processes")
     signal.pause()
@@ -155,7 +317,7 @@ def processes():
 
 def history():
     def step(api):
-        response = api.allocate(16, gpus={"count": 1, "memoryBytes": 1}, labels=LABELS)
+        response = api.allocate(16, gpus=SHARE, labels=LABELS)
         for held in response.get("allocations", []):
             api.call("Allocator/Release", name=held["name"], token=held["token"])
         return response
@@ -319,7 +481,7 @@ def responses():
 
 def attachments(held):
     """Returns two commands that move an allocation between two leases."""
-    leases = [Api().call("Leases/Grant", ttlMs=3_600_000)["lease"]["id"] for _ in range(2)]
+    leases = [Api().grant_lease() for _ in range(2)]
     return [{"name": held["name"], "token": held["token"], "lease": lease} for lease in leases]
 
 
@@ -361,15 +523,8 @@ def unread_watches(request):
     """Sends this request on each connection. All watches begin with the same large events."""
     api = Api()
     for _ in range(8):
-        api.allocate(64, gpus={"count": 1, "memoryBytes": 1}, labels=LABELS)
-    held = []
-    for number in itertools.count():
-        held = [*held[-1000:], connect()]
-        with contextlib.suppress(ConnectionError):
-            held[-1].sendall(request)
-        if number == 2400:
-            print("2400 connections with watches")
-        time.sleep(0.002)
+        insist(api.allocate, 64, gpus=SHARE, labels=LABELS)
+    keep_sending(request, 1000)
 
 
 def json_watches():
@@ -397,7 +552,7 @@ def stalled_watches():
     for number in itertools.count(1):
         with connect() as connection:
             connection.sendall(grpc_requests("Allocator/Batch", batch, 1))
-            time.sleep(0.02)
+            wait_for_response(connection)
         if number % 10 == 0:
             watchers.append(connect())
             watchers[-1].sendall(grpc_requests("Allocator/Watch", b"", 1))
@@ -408,7 +563,7 @@ def small_events():
     """Reads none of its watches of small events, which are several times as large in JSON."""
     api, held = Api(), [connect() for _ in range(8)]
     for _ in range(8):
-        api.allocate(64, gpus={"indexes": [0], "memoryBytes": 1})
+        insist(api.allocate, 64, gpus=SHARE)
     path = b"/portwarden.v1.Allocator/Watch?fromRevision=1"
     # HPACK for GET, http, the path and the authority.
     headers = b"\x82\x86\x04%c%s\x01\x09localhost" % (len(path), path)
@@ -458,8 +613,7 @@ def listings():
     """Asks for the largest page of JSON."""
     api = Api()
     for _ in range(160):
-        while "allocations" not in api.allocate(64, gpus={"indexes": [0], "memoryBytes": 1}):
-            pass
+        insist(api.allocate, 64, gpus=SHARE)
 
     def step(api):
         print(len(api.call("Allocator/List", pageSize=10_000)["allocations"]), "listed")
@@ -472,7 +626,7 @@ def targets():
     """Asks for the targets of Prometheus, which repeat all labels."""
     api = Api()
     for _ in range(8):
-        api.allocate(64, ports=[{"count": 1}], bound=True, labels=LABELS)
+        insist(api.allocate, 64, ports=[{"count": 1}], bound=True, labels=LABELS)
 
     def step(api):
         api.request("GET", "/prometheus/targets")
