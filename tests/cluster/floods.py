@@ -189,11 +189,11 @@ def waiting_behind_holders(api, heads):
             insist(api.allocate, SCALE, **fields)
     lease = api.grant_lease()
     for number, port in enumerate(PORTS[-heads:]):
-        wanted = {"ports": [{"specific": port}]}
-        held = insist(api.submit, wanted)["allocations"][0]
+        held = insist(api.submit, {"ports": [{"specific": port}]})["allocations"][0]
         # The first head reserves a GPU, so all later ones depend on its holders.
         gpus = {"indexes": [0], "exclusive": True} if number == 0 else None
-        insist(api.submit, {**wanted, "gpus": gpus}, waitLease=lease)
+        ports = [{"specific": port}, {"count": 1}]
+        insist(api.submit, {"ports": ports, "gpus": gpus}, waitLease=lease)
     return held
 
 
@@ -207,7 +207,7 @@ def costly_heads():
 
 
 def costly_gangs():
-    """Each search of these gangs examines all holders, and takes hundreds of ports for each of them."""
+    """Each search for these gangs takes hundreds of ports again for each holder."""
     api = Api()
     held, lease = waiting_behind_holders(api, heads=1), api.grant_lease()
     ports = [{"specific": held["ports"][0]["number"]}, *[{"count": 10}] * 63]

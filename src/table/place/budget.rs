@@ -44,7 +44,7 @@ pub(super) fn model_steps(filter: &GpuFilter) -> u64 {
 pub(crate) struct Budget {
     spent: u64,
     overhead: u64,
-    /// The part of both that the reservations of other owners have caused.
+    /// The part of both that the allocations and reservations of other owners have caused.
     of_others: u64,
     /// The results of `State::lends` so far, by the arrival of the head and the other arguments.
     pub lends: BTreeMap<(Revision, Rank, Option<Millis>), bool>,
@@ -61,9 +61,14 @@ impl Budget {
         self.overhead += steps;
     }
 
-    /// Records that the reservations of other owners have caused this many of the steps.
-    pub fn attribute_to_others(&mut self, steps: u64) {
-        self.of_others += steps;
+    /// Runs the part of a search that concerns one allocation or reservation, which may be that of another owner.
+    pub fn attribute<T>(&mut self, is_of_other: bool, part: impl FnOnce(&mut Budget) -> T) -> T {
+        let own = self.spent + self.overhead - self.of_others;
+        let result = part(self);
+        if is_of_other {
+            self.of_others = self.spent + self.overhead - own;
+        }
+        result
     }
 
     pub fn work_of_others(&self) -> u64 {

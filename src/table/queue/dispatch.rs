@@ -7,8 +7,8 @@
 //! for each [`Stage`]. Its further heads are *deferred*: each gets a scan of its own, which runs after all other scans.
 //!
 //! - The first stage is usually cheap. So an account's heads are granted in their order even if its searches are deferred.
-//! - The share begins again with each command, and excludes the work for the reservations of others. So others cannot use up
-//!   the share for the first stage.
+//! - The share begins again with each command, and excludes the work for the allocations and reservations of others. So others
+//!   cannot use it up.
 //! - A head with a positive priority is never deferred, because an operator has allowed that priority.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -16,10 +16,10 @@ use super::outlook::EXAMINE_HOLDER_STEPS;
 use super::request::{Rank, Request};
 use super::reservation::Resources;
 use crate::allocation::{Allocation, HeldGpu, HeldPort};
-use crate::claim::Claim;
-use crate::levels::LEVEL_KEPT_PORTS;
+use crate::claim::{Claim, Ports};
+use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_QUEUE_WORK};
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
-use crate::name::{Millis, WorkerName};
+use crate::name::{InstanceName, Millis, Port, WorkerName};
 use crate::owner::Owner;
 use crate::place::{
     Budget, COPY_STEPS, LOOKUP_STEPS, Names, Order, Place, have_ports, place_among,
@@ -87,16 +87,8 @@ impl<'a> QueueSearch<'a> {
         let key = (head.arrived, rank, time);
         let known = budget.lends.get(&key).copied();
         let steps = LOOKUP_STEPS + if known.is_some() { 0 } else { state.obstacle_steps(head) };
-        budget.add_overhead(steps);
-        self.attribute(steps, head, budget);
+        budget.attribute(head.owner != *self.owner, |budget| budget.add_overhead(steps));
         known.unwrap_or_else(|| *budget.lends.entry(key).or_insert(state.lends(head, rank, time)))
-    }
-
-    /// Records who has caused the steps for the reservation of a head.
-    fn attribute(self, steps: u64, head: &Request, budget: &mut Budget) {
-        if head.owner != *self.owner {
-            budget.attribute_to_others(steps);
-        }
     }
 
     /// Finds an earlier head that has reserved, on this worker, a kind of resource that the claim needs. Refusals name
@@ -132,8 +124,7 @@ impl<'a> QueueSearch<'a> {
         for head in self.ahead_on(&worker.name, budget) {
             for (claim, place) in head.reserved_on(&worker.name) {
                 let steps = COPY_STEPS + place.ports.len() as u64;
-                budget.spend(steps);
-                self.attribute(steps, head, budget);
+                budget.attribute(head.owner != *self.owner, |budget| budget.spend(steps));
                 view.to_mut().withhold(claim, place);
             }
         }
@@ -242,28 +233,42 @@ impl<'a> QueueSearch<'a> {
         while may_continue(budget)
             && let Some(gang) = gangs.next()
         {
-            let mut trial = copies.clone();
-            for held in &gang {
-                budget.add_overhead(PUT_BACK_HOLDER_STEPS);
-                budget.spend(COPY_STEPS + held.ports.len() as u64);
-                let copy = Arc::make_mut(&mut trial[&held.worker]);
-                copy.hold(&held.claim, &held.ports, &held.gpus).expect("it held this before");
-            }
-            if planted::is(Bug::NeedlessVictims) {
-                found.holders.extend(gang);
-            } else if gang.iter().all(|held| self.has(&trial[&held.worker], &found.places, budget))
-            {
-                copies = trial;
-            } else if budget.is_ample()
-                && let Some(places) = self.place_on(&trial, budget)
-            {
-                (copies, found.places) = (trial, places);
-            } else {
+            let is_spared = budget.attribute(gang[0].owner != *self.owner, |budget| {
+                self.put_back(&gang, &mut copies, &mut found.places, budget)
+            });
+            if !is_spared {
                 found.holders.extend(gang);
             }
         }
         found.holders.extend(self.overlapping(&found.places, gangs));
         Some(found)
+    }
+
+    /// Adds a gang to the copies if the claims still fit then, at these places or at others. Returns whether it has.
+    fn put_back(
+        self,
+        gang: &[&Arc<Allocation>],
+        copies: &mut Copies,
+        places: &mut Vec<Place>,
+        budget: &mut Budget,
+    ) -> bool {
+        let mut trial = copies.clone();
+        for held in gang {
+            budget.add_overhead(PUT_BACK_HOLDER_STEPS);
+            budget.spend(COPY_STEPS + held.ports.len() as u64);
+            let copy = Arc::make_mut(&mut trial[&held.worker]);
+            copy.hold(&held.claim, &held.ports, &held.gpus).expect("it held this before");
+        }
+        if planted::is(Bug::NeedlessVictims) {
+            return false;
+        }
+        if !gang.iter().all(|held| self.has(&trial[&held.worker], places, budget)) {
+            let moved = budget.is_ample().then(|| self.place_on(&trial, budget));
+            let Some(moved) = moved.flatten() else { return false };
+            *places = moved;
+        }
+        *copies = trial;
+        true
     }
 
     /// Returns the members of the gangs that hold a resource of these places.
@@ -278,8 +283,8 @@ impl<'a> QueueSearch<'a> {
         gangs.filter(|gang| gang.iter().any(overlaps)).flatten().collect()
     }
 
-    /// Returns a copy of the worker without the holders that `may_end`, and these holders, oldest first. If the worker
-    /// has enough ports and host memory, only the holders of GPUs are removed.
+    /// Returns a copy of the worker without the holders that `may_end`, and these holders, oldest first. It removes only
+    /// holders of GPUs and of named ports, unless the worker lacks other ports or host memory.
     fn without_holders(
         self,
         worker: &'a Worker,
@@ -291,24 +296,35 @@ impl<'a> QueueSearch<'a> {
         let view = self.view(worker, budget);
         let memory_bytes: u64 = claims.iter().map(|claim| claim.memory_bytes).sum();
         let mut copy = worker.clone();
-        let names: BTreeSet<_> =
-            if memory_bytes <= view.free_memory_bytes() && have_ports(&view, &claims, budget) {
-                worker.gpus.iter().flat_map(|gpu| gpu.holders.keys()).collect()
-            } else {
-                let closing = worker.pools.iter().map(|pool| u64::from(pool.closing_count()));
-                budget.add_overhead(PORT_STEPS * closing.sum::<u64>());
-                copy.free_closing_ports();
-                worker.allocations.keys().collect()
-            };
-        budget.spend(COPY_STEPS * (1 + names.len() as u64));
-        budget.add_overhead(EXAMINE_HOLDER_STEPS * names.len() as u64);
-        let holders = names.into_iter().filter_map(|name| self.state.allocation(name));
-        let holders = holders.filter(|held| may_end(held)).sorted_by_key(|held| held.token);
-        let holders = holders.collect_vec();
-        for held in &holders {
-            budget.add_overhead(holding_steps(&held.ports, &held.gpus));
-            copy.free(held, None);
+        // Lower levels also remove holders that cannot be in the way.
+        let is_exact = self.state.feature_level >= LEVEL_QUEUE_WORK;
+        let wants_gpus = claims.iter().any(|claim| claim.gpus.is_some());
+        let gpus = worker.gpus.iter().filter(|_| wants_gpus || !is_exact);
+        let mut names: BTreeSet<_> = gpus.flat_map(|gpu| gpu.holders.keys()).collect();
+        let has_memory = memory_bytes <= view.free_memory_bytes();
+        if !has_memory || !have_ports(&view, &claims, budget) {
+            let closing = worker.pools.iter().map(|pool| u64::from(pool.closing_count()));
+            budget.add_overhead(PORT_STEPS * closing.sum::<u64>());
+            copy.free_closing_ports();
+            match holders_of_named_ports(worker, &claims).filter(|_| has_memory && is_exact) {
+                Some(holders) => names.extend(holders),
+                None => names = worker.allocations.keys().collect(),
+            }
         }
+        budget.spend(COPY_STEPS);
+        let mut holders = Vec::new();
+        for held in names.into_iter().filter_map(|name| self.state.allocation(name)) {
+            budget.attribute(held.owner != *self.owner, |budget| {
+                budget.spend(COPY_STEPS);
+                budget.add_overhead(EXAMINE_HOLDER_STEPS);
+                if may_end(held) {
+                    budget.add_overhead(holding_steps(&held.ports, &held.gpus));
+                    holders.push(held);
+                }
+            });
+        }
+        holders.sort_by_key(|held| held.token);
+        holders.iter().for_each(|held| copy.free(held, None));
         (copy, holders)
     }
 
@@ -364,6 +380,20 @@ impl<'a> QueueSearch<'a> {
         };
         worker.map(|worker| &**worker)
     }
+}
+
+/// The holders of the ports that the claims request by number. `None` if they also request other ports.
+fn holders_of_named_ports<'w>(
+    worker: &'w Worker,
+    claims: &[&Claim],
+) -> Option<Vec<&'w InstanceName>> {
+    let mut holders = Vec::new();
+    for ask in claims.iter().flat_map(|claim| &claim.ports) {
+        let Ports::Specific(first, count) = ask.ports else { return None };
+        let numbers = first.run_of(count).map(Port::get);
+        holders.extend(numbers.filter_map(|port| worker.pool_of(port)?.holder(port)));
+    }
+    Some(holders)
 }
 
 /// The overhead to take or to free these resources on a copy of a worker.

@@ -172,7 +172,7 @@ fn with_holders(holders: u16) -> (State, Terms) {
 #[test]
 fn preemption_among_thousands_of_holders_stops_only_those_in_the_way() {
     let (mut state, terms) = with_holders(3000);
-    let request = submit(&[claim("next", "w").specific(2990)], terms);
+    let request = submit(&[claim("next", "w").specific(2990).count(1)], terms);
     apply(&mut state, &ORIGIN, &request).0.outcome.unwrap();
     settle(&mut state, &ORIGIN);
     let stopped: Vec<_> = state.leaving().map(|held| held.name().as_str()).collect();
@@ -185,8 +185,9 @@ fn with_costly_heads() -> (State, Terms) {
     let bob = origin_of("unix:bob");
     let lease = LeaseId(apply(&mut state, &bob, &grant_lease(10_000)).0.revision.0);
     for port in 3000..3050 {
-        let wanting = |name| [claim(&format!("{name}{port}"), "w").specific(port)];
-        for command in [allocate(&wanting("blocker")), submit(&wanting("head"), waiting(lease))] {
+        let wanting = |name| claim(&format!("{name}{port}"), "w").specific(port);
+        let head = submit(&[wanting("head").count(1)], waiting(lease));
+        for command in [allocate(&[wanting("blocker")]), head] {
             apply(&mut state, &bob, &command).0.outcome.unwrap();
             settle(&mut state, &ORIGIN);
         }
@@ -338,10 +339,27 @@ fn reservations_of_others_do_not_use_up_the_share_of_an_account() {
 }
 
 #[test]
+fn holders_of_others_do_not_keep_a_head_from_reserving() {
+    let ((mut state, _), ann) = (with_holders(3000), origin_of("unix:ann"));
+    let lease = LeaseId(apply(&mut state, &ann, &grant_lease(10_000)).0.revision.0);
+    let blockers = [claim("blocker", "w").specific(3500), claim("runs", "w").gpu_gib(1, 12)];
+    let small = claim("small", "w").gpu_gib(1, 12);
+    apply(&mut state, &ORIGIN, &allocate(&blockers)).0.outcome.unwrap();
+    apply(&mut state, &ORIGIN, &allocate(&[small])).0.outcome.unwrap();
+    let costly = claim("costly", "w").specific(3500).count(1);
+    for head in [costly, claim("big", "w").gpus_alone(1)] {
+        apply(&mut state, &ann, &submit(&[head], waiting(lease))).0.outcome.unwrap();
+        settle(&mut state, &ORIGIN);
+    }
+    apply_entry(&mut state, &ORIGIN, &[force_now("small", "")]);
+    assert!(!state.needs_dispatch() && state.reserved_gpus(&worker("w")).count() == 1);
+}
+
+#[test]
 fn large_gang_can_preempt_among_thousands_of_holders() {
     let (mut state, terms) = with_holders(3000);
     let gang: Vec<_> =
-        (1..=64).map(|port| claim(&format!("g{port}"), "w").specific(port)).collect();
+        (1..=64).map(|port| claim(&format!("g{port}"), "w").specific(port).count(1)).collect();
     apply(&mut state, &ORIGIN, &submit(&gang, terms)).0.outcome.unwrap();
     settle(&mut state, &ORIGIN);
     assert_eq!(state.leaving().count(), 64);
