@@ -524,7 +524,12 @@ def unread_watches(request):
     api = Api()
     for _ in range(8):
         insist(api.allocate, 64, gpus=SHARE, labels=LABELS)
-    keep_sending(request, 1000)
+    # These stay open, so that a slow node reaches its limit too.
+    held = [connect() for _ in range(300)]
+    for connection in held:
+        with contextlib.suppress(OSError):
+            connection.sendall(request)
+    keep_sending(request, 700)
 
 
 def json_watches():
