@@ -255,6 +255,7 @@ fn floods_of_work_for_the_table_leave_the_queue_to_the_others() {
         ("tiny_shares", "bob has reached its limit of GPU shares below 1 GiB"),
         ("costly_heads", "100 heads"),
         ("costly_gangs", "cancelled"),
+        ("subsets_of_victims", "cancelled"),
         ("stacked_reservations", "all heads"),
         ("kept_ports", "too many calls at once"),
         ("reservations", "reserved often"),

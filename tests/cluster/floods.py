@@ -222,6 +222,21 @@ def costly_gangs():
         print("cancelled")
 
 
+def subsets_of_victims():
+    """Each request makes the queue compare all subsets of eight preemptible gangs."""
+    api = Api()
+    for _ in range(100):
+        insist(api.allocate, SCALE, ports=[{"count": 1}])
+    lease, ports = api.grant_lease(), [{"specific": PORTS[50]}, {"count": 1}]
+    while True:
+        gangs = [insist(api.allocate, 2 * SCALE, gpus=TINY_SHARE) for _ in range(8)]
+        claim = {"ports": ports, "gpus": {"indexes": [0], "exclusive": True}}
+        api.cancel(insist(api.submit, claim, waitLease=lease)["waiting"]["names"])
+        for gang in gangs:
+            api.cancel(held["name"] for held in gang["allocations"])
+        print("cancelled")
+
+
 def stacked_reservations():
     """Each head has a higher priority than the last one, and preempts the same victim."""
     api = Api()
