@@ -544,8 +544,8 @@ impl Worker {
         label_bytes(&self.spec.labels) + gpus + links + pools + past
     }
 
-    /// The part of that memory which a later version does not share. It differs between replicas, so no rule may use
-    /// it.
+    /// The part of [`Worker::data_bytes`] that a later version does not share. It differs between replicas, so no rule may
+    /// use it.
     pub fn unshared_bytes(&self, later: &Worker) -> usize {
         if !Arc::ptr_eq(&self.spec, &later.spec) {
             return self.data_bytes();

@@ -205,8 +205,7 @@ impl<'a> QueueSearch<'a> {
     /// preferred worker and the oldest holder, so these are the most likely to be spared. A preemptible gang counts as
     /// one holder.
     ///
-    /// The budget allows putting back about 2 000 holders. Each remaining
-    /// holder must end if it overlaps the places.
+    /// The budget allows putting back about 2 000 holders. Each remaining holder must end if it overlaps the places.
     pub(super) fn clear(
         mut self,
         names: impl Fn(&'a Claim, &mut Budget) -> Names<'a>,
@@ -244,7 +243,7 @@ impl<'a> QueueSearch<'a> {
         Some(found)
     }
 
-    /// Adds a gang to the copies if the claims still fit then, at these places or at others. Returns whether it has.
+    /// Adds a gang to the copies if the claims then still fit, at these places or at others. Returns true if it was added.
     fn put_back(
         self,
         gang: &[&Arc<Allocation>],
