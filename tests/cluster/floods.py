@@ -315,10 +315,9 @@ def quarantines():
 
 def drift():
     """Binds ports that it has not allocated. The agent logs each of them."""
-    for block in itertools.cycle([PORTS[1000:2000], PORTS[2000:3000]]):
-        held = [socket.create_server(("", port)) for port in block]
-        print(len(held), "ports")
-        time.sleep(5)
+    held = [socket.create_server(("", port)) for port in PORTS[1000:3000]]
+    print(len(held), "ports")
+    signal.pause()
 
 
 def processes():
