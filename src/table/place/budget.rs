@@ -3,8 +3,8 @@
 //! The table has no clock, so the searches count steps. A step takes about 0.1 µs in an optimised build. The counts
 //! decide where a search ends, so they are a part of the feature level.
 //!
-//! The work of examining a worker's allocations is *overhead*. It counts against the log entry, and can end the search for
-//! fewer victims, but never that for a place. Otherwise a user with many allocations could make the searches of others fail.
+//! The work of examining a worker's allocations is *overhead*. It counts against the log entry, and can stop a search from
+//! looking for fewer victims. It never makes a search fail, or a user with many allocations could fail the searches of others.
 
 use std::collections::BTreeMap;
 
@@ -44,9 +44,9 @@ pub(super) fn model_steps(filter: &GpuFilter) -> u64 {
 pub(crate) struct Budget {
     spent: u64,
     overhead: u64,
-    /// The part of both that the allocations and reservations of other owners have caused.
+    /// The part of `spent` and `overhead` that the allocations and reservations of other owners have caused.
     of_others: u64,
-    /// The results of `State::lends` so far, by the arrival of the head and the other arguments.
+    /// A cache for `State::lends`. The key is the arrival of the head, and the rank and time limit of the later request.
     pub lends: BTreeMap<(Revision, Rank, Option<Millis>), bool>,
 }
 
@@ -61,7 +61,8 @@ impl Budget {
         self.overhead += steps;
     }
 
-    /// Runs the part of a search that concerns one allocation or reservation, which may be that of another owner.
+    /// Runs the part of a search that examines one allocation or reservation. With `is_of_other`, its steps also count in
+    /// [`Budget::work_of_others`].
     pub fn attribute<T>(&mut self, is_of_other: bool, part: impl FnOnce(&mut Budget) -> T) -> T {
         let own = self.spent + self.overhead - self.of_others;
         let result = part(self);
@@ -75,8 +76,8 @@ impl Budget {
         self.of_others / STEPS_PER_UNIT
     }
 
-    /// Begins the search for fewer victims. Returns a test whether it may continue: for [`PLACEMENT_STEPS_MAX`] further
-    /// steps, including the overhead.
+    /// Begins the search for fewer victims. The returned predicate is true for the next [`PLACEMENT_STEPS_MAX`] steps,
+    /// including the overhead. Below feature level 6 it is always true.
     pub fn begin_improvement(&self, feature_level: u32) -> impl Fn(&Budget) -> bool + use<> {
         let limit = self.spent + self.overhead + PLACEMENT_STEPS_MAX;
         move |budget| budget.spent + budget.overhead < limit || feature_level < LEVEL_QUEUE_WORK

@@ -37,7 +37,7 @@ const SCHEDULING_WORK: u64 = 4;
 /// A part of the work for a head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
-    /// The check whether the head can be granted now. It counts only if nothing changes.
+    /// The check whether the head can be granted now. Its work counts against the share only if the head stays unchanged.
     Check,
     /// The search for victims or for a reservation.
     Search,
@@ -48,7 +48,7 @@ pub(crate) type AccountWork = BTreeMap<(Arc<str>, Stage), u64>;
 
 impl Change<'_> {
     /// Runs the pending scans until a head changes, which adds an event. Stopping there gives each grant a revision,
-    /// and therefore a fencing token, of its own. A deferred scan runs only as the first one.
+    /// and therefore a fencing token, of its own. A deferred scan runs only at the start of the command.
     pub(crate) fn dispatch(&mut self) -> Outcome {
         while self.events.is_empty()
             && self.work < DISPATCH_WORK_MAX

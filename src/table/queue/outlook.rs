@@ -73,7 +73,7 @@ impl State {
         let staying =
             |name: &InstanceName| self.allocation(name).map(|h| &**h).filter(|h| stays(h));
         let mut found = Vec::new();
-        // Many claims can share a GPU or the host memory, and only the largest need decides.
+        // Several claims can want the same GPU or the host memory. Only the largest of them has to be checked.
         for worker in head.reserved_workers().filter_map(|name| self.worker(name)) {
             let (claims, places): (Vec<_>, Vec<_>) = head.reserved_on(&worker.name).unzip();
             for gpu in &worker.gpus {

@@ -161,7 +161,7 @@ impl State {
         {
             return false;
         }
-        // A deferred scan has no worker, so it checks all of them. Lower levels defer no scan, and check none.
+        // Without `worker`, all reserved workers are checked, because the scan may be a deferred one. Levels below 6 check none.
         let is_checked =
             |name| worker.map_or(self.feature_level >= LEVEL_QUEUE_WORK, |it| it == name);
         let places = head.claims.iter().zip(head.places());
