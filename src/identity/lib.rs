@@ -11,4 +11,4 @@ mod user;
 pub use certificate::{CertificateId, KeyFingerprint};
 pub use machine::WorkerIdentity;
 pub use principal::{InvalidPrincipal, PRINCIPAL_TEXT_MAX_BYTES, Principal, Role, Scope};
-pub use user::{USERS, unix_account, user_name};
+pub use user::{USERS, is_user_name, unix_account, user_name};

@@ -7,6 +7,11 @@ use super::principal::{InvalidPrincipal, Principal, Role};
 /// The names of Unix users begin with this. No access token and no certificate can have such a name.
 pub const USERS: &str = "unix:";
 
+/// Whether this is the name of a Unix user, and not of a token or a certificate.
+pub fn is_user_name(caller: &str) -> bool {
+    caller.starts_with(USERS)
+}
+
 /// Returns the name of the caller with this user id and account. Different accounts have different names.
 ///
 /// An account name can have characters that a caller's name cannot have. Each such byte becomes `:` and two
@@ -39,7 +44,7 @@ pub fn unix_account(caller: &str) -> Option<String> {
 impl Principal {
     /// Returns true if the caller is a Unix user, and not the holder of a token or a certificate.
     pub fn is_user(&self) -> bool {
-        self.name.starts_with(USERS)
+        is_user_name(&self.name)
     }
 
     /// Fails if a token or a certificate with this principal could pass for a Unix user.

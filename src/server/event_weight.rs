@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
-use portwarden_identity::USERS;
+use portwarden_identity::is_user_name;
 use portwarden_runtime::guard;
 use portwarden_table::{CLAIM_BYTES, Event, Worker, WorkerName};
 
@@ -68,7 +68,7 @@ impl LastVersions {
 /// The bytes with which the fixed parts of a claim count. They count only if a Unix account has created the claim: for a
 /// fleet, they would shorten the time in which a watch can resume.
 fn fixed_bytes(creator: Option<&str>) -> usize {
-    if creator.is_some_and(|name| name.starts_with(USERS)) { CLAIM_BYTES } else { 0 }
+    if creator.is_some_and(is_user_name) { CLAIM_BYTES } else { 0 }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use portwarden_identity::{Principal, USERS};
+use portwarden_identity::{Principal, is_user_name};
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::{TokenBucket, guard};
 use portwarden_table::{Allocation, Applied, Command, Event, Origin};
@@ -105,7 +105,7 @@ impl ApplyObserver for Throttle {
         for event in events {
             if let Event::Released { allocation, .. } = event
                 && let Some(account) = &allocation.granted_by
-                && account.starts_with(USERS)
+                && is_user_name(account)
                 && let Some(share_bytes) = self.share_bytes
             {
                 guard(&self.buckets)

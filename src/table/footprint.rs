@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use itertools::Itertools as _;
-use portwarden_identity::USERS;
+use portwarden_identity::is_user_name;
 
 use crate::claim::Claim;
 use crate::levels::{LEVEL_ACCOUNTS, LEVEL_QUEUE_WORK};
@@ -53,7 +53,7 @@ pub(crate) struct Footprints(OrdMap<Arc<str>, Footprint>);
 impl Footprints {
     /// Adds or subtracts an object of `creator`.
     pub fn count(&mut self, creator: Option<&Arc<str>>, object: Footprint, is_added: bool) {
-        let Some(account) = creator.filter(|name| name.starts_with(USERS)) else { return };
+        let Some(account) = creator.filter(|name| is_user_name(name)) else { return };
         let sums = self.0.entry(account.clone()).or_default();
         for (sum, amount) in sums.0.iter_mut().zip(object.0) {
             *sum = if is_added { *sum + amount } else { *sum - amount };

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use portwarden_identity::USERS;
+use portwarden_identity::is_user_name;
 use portwarden_planted::{self as planted, Bug};
 
 use super::request::{Departure, Request, Status};
@@ -74,7 +74,7 @@ impl Change<'_> {
     /// Checks a head. If it must still wait, it preempts, reserves, or moves its reservation.
     fn serve(&mut self, head: &Arc<Request>, scan: &Scan, may_defer: bool) {
         let is_limited = head.priority <= 0 && self.state.feature_level >= LEVEL_QUEUE_WORK;
-        let account = head.requested_by.as_ref().filter(|by| is_limited && by.starts_with(USERS));
+        let account = head.requested_by.as_ref().filter(|by| is_limited && is_user_name(by));
         let payer = account.filter(|_| may_defer);
         let still_waits = self.within_share(head, payer, Stage::Check, |change| {
             change.with_budget(|state, budget| concerns(state, scan, head, budget))

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use itertools::Itertools as _;
-use portwarden_identity::USERS;
+use portwarden_identity::is_user_name;
 use portwarden_planted::{self as planted, Bug};
 use strum::IntoStaticStr;
 
@@ -170,7 +170,7 @@ impl State {
     pub fn quota_for(&self, owner: &Owner, by: Option<&str>) -> Quota {
         let default = self.quotas.default;
         let own = self.quotas.by_owner.get(owner).copied().unwrap_or_default();
-        let is_user = by.is_some_and(|name| name.starts_with(USERS));
+        let is_user = by.is_some_and(is_user_name);
         let for_users = |own: Option<Millis>, default: Option<Millis>| {
             own.or(default.filter(|_| is_user)).filter(|time| time.0 > 0)
         };

@@ -1,6 +1,6 @@
 //! Finds the owner of a caller, and keeps the teams that make one owner of several callers.
 
-use portwarden_identity::{Principal, USERS};
+use portwarden_identity::{Principal, USERS, is_user_name};
 
 use crate::limits::TEAM_MEMBERS_MAX;
 use crate::name::{Invalid, check_count};
@@ -33,7 +33,7 @@ impl State {
             || self.indexes.usage.contains_key(&literal)
             || self.indexes.preemptible_usage.contains_key(&literal)
             || self.waiting_of(&literal) > 0;
-        match is_recorded || literal.is_team() || text.starts_with(USERS) {
+        match is_recorded || literal.is_team() || is_user_name(text) {
             true => Ok(literal),
             false => Owner::parse(&format!("{USERS}{text}")),
         }
