@@ -85,7 +85,7 @@ impl State {
     }
 
     /// Whether all pending scans are deferred ones: see `dispatch`.
-    pub(crate) fn has_only_deferred_scans(&self) -> bool {
+    pub fn has_only_deferred_scans(&self) -> bool {
         self.queue.scans.lowest_cursor().is_some_and(Rank::is_deferred)
     }
 
