@@ -47,7 +47,7 @@ const INDEX: TableDefinition<(u64, u16, u32), &[u8]> = TableDefinition::new("ind
 const CLOCK_STEPS: TableDefinition<(u64, u64), ()> = TableDefinition::new("clock_steps");
 
 /// The memory for cached pages. The page cache of the kernel holds the rest.
-const CACHE_BYTES: usize = 4 << 20;
+const CACHE_BYTES: usize = 2 << 20;
 
 /// The limits of a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use itertools::Itertools as _;
 use portwarden_identity::is_user_name;
 
 use crate::claim::Claim;
-use crate::levels::{LEVEL_ACCOUNTS, LEVEL_QUEUE_WORK};
+use crate::levels::{LEVEL_ACCOUNTS, LEVEL_CLAIM_COPY, LEVEL_QUEUE_WORK};
 use crate::limits::{
     ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, ACCOUNT_SMALL_SHARES_MAX, OPERATOR_RESERVE_DIVISOR,
 };
@@ -30,6 +30,8 @@ const GIB: u64 = 1 << 30;
 
 /// An estimate of the memory for the fixed parts of a claim, its allocation and their indexes.
 pub const CLAIM_BYTES: usize = 1400;
+/// The same for the agent's copy of an allocation. In `portwarden up`, the agent is in the process of the node.
+pub(crate) const CLAIM_COPY_BYTES: usize = 500;
 
 /// An amount for each of the [`LIMITS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -43,6 +45,13 @@ impl Footprint {
         let gpus = claims.iter().flat_map(|claim| &claim.gpus);
         let small_shares = gpus.map(|request| request.which.count_shares_below(GIB));
         Footprint([claims.len(), bytes.sum(), small_shares.sum(), 0])
+    }
+
+    /// The amounts that count against the limits at this feature level.
+    fn amounts(self, feature_level: u32) -> [usize; LIMITS.len()] {
+        let [claims, bytes, small_shares, leases] = self.0;
+        let copy_bytes = if feature_level >= LEVEL_CLAIM_COPY { CLAIM_COPY_BYTES } else { 0 };
+        [claims, bytes + claims * copy_bytes, small_shares, leases]
     }
 }
 
@@ -67,11 +76,12 @@ impl Footprints {
 impl State {
     /// The amounts that an account has, each with its name and its limit.
     fn footprint_of(&self, account: &str) -> [(usize, (&'static str, usize)); LIMITS.len()] {
-        let parts = [&self.indexes.footprints, &self.queue.footprints].map(|of| of.0.get(account));
+        let parts = [&self.indexes.footprints, &self.queue.footprints]
+            .map(|of| of.0.get(account).copied().unwrap_or_default().amounts(self.feature_level));
         std::array::from_fn(|i| {
             let (what, limit, level) = LIMITS[i];
             let limit = if self.feature_level >= level { limit } else { usize::MAX };
-            (parts.iter().flatten().map(|part| part.0[i]).sum(), (what, limit))
+            (parts.iter().map(|part| part[i]).sum(), (what, limit))
         })
     }
 
@@ -95,8 +105,9 @@ impl Change<'_> {
         let Some(user) = self.caller.filter(|caller| caller.is_limited_to_own()) else {
             return Ok(());
         };
+        let more = more.amounts(self.state.feature_level);
         for ((have, (what, limit)), more) in
-            self.state.footprint_of(&user.name).into_iter().zip(more.0)
+            self.state.footprint_of(&user.name).into_iter().zip(more)
         {
             if more > 0 && have + more > limit {
                 let owner = Owner::of(Some(&user.name));

@@ -33,3 +33,5 @@ pub const LEVEL_ALSO_IN_USE: u32 = 6;
 /// From this level on, the work of examining a worker's allocations counts against the log entry, and the search for victims
 /// is bounded. A Unix account has a share of the queue's work, and a limit on small GPU shares (decision 32).
 pub const LEVEL_QUEUE_WORK: u32 = 6;
+/// From this level on, the agent's copy of each claim counts towards the bytes of a Unix account.
+pub const LEVEL_CLAIM_COPY: u32 = 6;

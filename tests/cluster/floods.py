@@ -158,12 +158,22 @@ def labels():
     repeat(2, lambda api: api.allocate(64, gpus=SHARE, bound=True, labels=LABELS))
 
 
+def fill_share(allocate):
+    """Repeats a call until the account's share of the table is full. Returns the responses."""
+
+    def attempt():
+        response = allocate()
+        return {} if "limit of bytes" in response.get("message", "") else response
+
+    return list(iter(lambda: insist(attempt), {}))
+
+
 def revocation():
-    """Makes nearly all allocations that an account can have, and ends them at once."""
+    """Makes all allocations that an account can have, and ends them at once."""
     api = Api()
     leases = [api.grant_lease() for _ in range(5)]
-    for lease in leases * 62:
-        insist(api.allocate, 64, gpus=SHARE, bound=True, lease=lease)
+    turns = itertools.cycle(leases)
+    fill_share(lambda: api.allocate(64, gpus=SHARE, bound=True, lease=next(turns)))
     for lease in leases:
         insist(api.call, "Leases/Revoke", id=lease)
     print("revoked")
@@ -174,7 +184,7 @@ def refills():
     """Fills and empties its share of the table, and begins a listing while it is full."""
     api = Api()
     for number in itertools.count(1):
-        gangs = [insist(api.allocate, 64, gpus=SHARE, labels={"a": ""}) for _ in range(310)]
+        gangs = fill_share(lambda: api.allocate(64, gpus=SHARE))
         insist(api.call, "Allocator/List", pageSize=1)
         print(f"filled {number} times")
         for gang in gangs:

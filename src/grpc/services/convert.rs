@@ -220,13 +220,15 @@ fn parse_gpus(gpus: &v1::GpuRequest) -> Result<GpuRequest, Invalid> {
 }
 
 pub fn parse_labels(labels: &BTreeMap<String, String>) -> Result<Labels, Invalid> {
-    let parsed = labels.iter().map(|(key, value)| {
+    // `collect` would allocate room for at least four labels, and the table keeps this map.
+    let mut parsed = Labels::with_capacity(labels.len());
+    for (key, value) in labels {
         let key = LabelKey::parse(key).map_err(|e| with_field("labels", e))?;
         let value =
             LabelValue::parse(value).map_err(|e| with_field(&format!("labels[{key}]"), e))?;
-        Ok((key, value))
-    });
-    parsed.collect()
+        parsed.insert(key, value);
+    }
+    Ok(parsed)
 }
 
 pub fn worker_spec(spec: Option<&v1::WorkerSpec>) -> Result<WorkerSpec, Status> {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use portwarden_identity::{Principal, Role, Scope};
 
 use super::*;
-use crate::footprint::CLAIM_BYTES;
-use crate::levels::LEVEL_QUEUE_WORK;
+use crate::footprint::{CLAIM_BYTES, CLAIM_COPY_BYTES};
+use crate::levels::{LEVEL_CLAIM_COPY, LEVEL_QUEUE_WORK};
 use crate::limits::{
     ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, ACCOUNT_SMALL_SHARES_MAX, LABEL_VALUE_MAX_BYTES,
     LABELS_MAX,
@@ -56,6 +56,8 @@ fn only_ordinary_users_have_a_limit_of_leases() {
 #[test]
 fn preemptible_allocations_and_waiting_claims_count_together() {
     let (mut t, ann) = (Table::with_ports(59_989), origin_of("unix:ann"));
+    // At later levels, the limit on bytes is reached first.
+    t.state.feature_level = LEVEL_CLAIM_COPY - 1;
     t.apply_from(&ann, grant_lease(1000)).unwrap();
     let terms = Terms { preemptible: true, ..waiting(LeaseId(2)) };
     let request = |i| submit(&[claim(&format!("a{i}"), "w").count(1)], terms);
@@ -70,9 +72,12 @@ fn bytes_of_labels_are_limited() {
     let keys = (0..LABELS_MAX).map(|i| LabelKey::parse(&format!("k{i}")).unwrap());
     let labels: Labels = keys.map(|key| (key, value.clone())).collect();
     let large = |i| Claim { labels: labels.clone(), ..claim(&format!("a{i:05}"), "w").count(1) };
-    let state = &mut Table::with_ports(60_000).state;
-    let count = accepted(state, &origin_of("unix:ann"), |i| allocate(&[large(i)]));
-    assert_eq!(count, ACCOUNT_MAX_BYTES / (CLAIM_BYTES + large(0).data_bytes()));
+    for (level, copy_bytes) in [(LEVEL_CLAIM_COPY - 1, 0), (LEVEL_CLAIM_COPY, CLAIM_COPY_BYTES)] {
+        let state = &mut Table::with_ports(60_000).state;
+        state.feature_level = level;
+        let count = accepted(state, &origin_of("unix:ann"), |i| allocate(&[large(i)]));
+        assert_eq!(count, ACCOUNT_MAX_BYTES / (CLAIM_BYTES + copy_bytes + large(0).data_bytes()));
+    }
 }
 
 #[test]
