@@ -35,7 +35,7 @@ pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 /// Maximum size of the request line and the headers with HTTP/1.1. It also limits the read buffer of the connection.
 const HEAD_MAX_BYTES: usize = 32 << 10;
 /// The buffers of a connection take about as much memory as this many streams.
-const CONNECTION_STREAMS: usize = 16;
+const CONNECTION_STREAMS: usize = 11;
 /// Maximum number of streams on a connection that the node resets because of an invalid or a late frame. One more closes the
 /// connection. Each reset takes about 300 bytes that no budget counts. Frames are late if their call was refused early.
 const RESETS_MAX: usize = 65_536;

@@ -75,7 +75,7 @@ pub const UNSENT_PER_ACCOUNT_MAX_BYTES: usize = 32 << 20;
 /// the buffers of up to 1 024 connections take about 40 MB beside them. A client whose connection is closed can resume its watch.
 pub const WATCH_WEIGHT: usize = 4;
 /// An estimate of the memory for a stream with a small request and a small response.
-const STREAM_BYTES: usize = 4 << 10;
+const STREAM_BYTES: usize = 6 << 10;
 /// An ordinary Unix account has this part of the limits of a caller.
 const ACCOUNT_DIVISOR: usize = 8;
 /// The accounts of one machine together have this many times the streams of one.

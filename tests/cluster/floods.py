@@ -9,6 +9,7 @@ import itertools
 import json
 import os
 import resource
+import select
 import selectors
 import signal
 import socket
@@ -548,11 +549,13 @@ def unread_watches(request):
     api = Api()
     for _ in range(8):
         insist(api.allocate, 64, gpus=SHARE, labels=LABELS)
-    # These stay open, so that a slow node reaches its limit too.
-    held = [connect() for _ in range(300)]
+    held, hangups = [connect() for _ in range(300)], select.poll()
     for connection in held:
+        hangups.register(connection, select.POLLHUP)
         with contextlib.suppress(OSError):
             connection.sendall(request)
+    # A slow node would not reach its limit while it is busy with new watches.
+    hangups.poll()
     keep_sending(request, 700)
 
 
