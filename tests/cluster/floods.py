@@ -22,6 +22,8 @@ import time
 SOCKET = "/run/portwarden/portwarden.sock"
 PORTS = range(20000, 24000)
 NUMBERS = itertools.count()
+# The seconds between two attempts of a call that the node has refused.
+RETRY_PAUSE = 0.01
 SCALE = int(os.environ["SCALE"])
 # An account can have only 1024 smaller shares.
 SHARE = {"count": 1, "memoryBytes": 2**30}
@@ -67,7 +69,7 @@ class Api(http.client.HTTPConnection):
 def insist(call, *arguments, **fields):
     """Repeats a call until it succeeds, because the node slows an account."""
     while "code" in (response := call(*arguments, **fields)):
-        time.sleep(0.01)
+        time.sleep(RETRY_PAUSE)
     return response
 
 
@@ -161,12 +163,13 @@ def labels():
 
 def fill_share(allocate):
     """Repeats a call until the account's share of the table is full. Returns the responses."""
-
-    def attempt():
-        response = allocate()
-        return {} if "limit of bytes" in response.get("message", "") else response
-
-    return list(iter(lambda: insist(attempt), {}))
+    granted = []
+    while "limit of bytes" not in (response := allocate()).get("message", ""):
+        if "code" in response:
+            time.sleep(RETRY_PAUSE)
+        else:
+            granted.append(response)
+    return granted
 
 
 def revocation():
