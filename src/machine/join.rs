@@ -55,8 +55,9 @@ async fn serving_member(client: &Client) -> anyhow::Result<v1::Member> {
 
 /// Returns the address at which the member that serves this client accepts other nodes.
 ///
-/// After a start with a new `--address`, a member serves clients there a moment before the membership has that address.
-/// The wait for it is limited, because the membership can also keep another name of the same host.
+/// A member that has just started with a new `--address` already serves clients there, while the membership still has its
+/// old address. So this function waits until both addresses have the same host. It stops waiting after [`MOVE_TIMEOUT`],
+/// because they may be two names of one host.
 pub(crate) async fn peer_address(client: &Client) -> anyhow::Result<String> {
     let deadline = Instant::now() + MOVE_TIMEOUT;
     loop {

@@ -30,7 +30,7 @@ const GIB: u64 = 1 << 30;
 
 /// An estimate of the memory for the fixed parts of a claim, its allocation and their indexes.
 pub const CLAIM_BYTES: usize = 1400;
-/// The same for the agent's copy of an allocation. In `portwarden up`, the agent is in the process of the node.
+/// An estimate of the memory for the agent's copy of an allocation. `portwarden up` runs the agent in the node's process.
 pub(crate) const CLAIM_COPY_BYTES: usize = 500;
 
 /// An amount for each of the [`LIMITS`].

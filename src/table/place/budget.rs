@@ -4,7 +4,8 @@
 //! decide where a search ends, so they are a part of the feature level.
 //!
 //! The work of examining a worker's allocations is *overhead*. It counts against the log entry, and can stop a search from
-//! looking for fewer victims. It never makes a search fail, or a user with many allocations could fail the searches of others.
+//! looking for fewer victims. It never makes a search fail. Otherwise, a user with many allocations could block
+//! the requests of others.
 
 use std::collections::BTreeMap;
 

@@ -84,7 +84,7 @@ impl State {
         !self.queue.scans.cursors.is_empty()
     }
 
-    /// Whether all pending scans are deferred ones: see `dispatch`.
+    /// Whether scans are pending, and all of them were deferred because their accounts had used up their shares of the work.
     pub fn has_only_deferred_scans(&self) -> bool {
         self.queue.scans.lowest_cursor().is_some_and(Rank::is_deferred)
     }
