@@ -6,14 +6,10 @@ use std::sync::Arc;
 use portwarden_table::limits::QUEUE_MAX;
 use portwarden_table::make::{self, Ask as _, ORIGIN};
 use portwarden_table::{
-    Allocation, Command, Event, LEVEL_TIME, LeaseId, Origin, Policy, Quota, State, Terms, apply,
-    settle,
+    Allocation, Command, Event, LeaseId, Origin, Policy, Quota, State, Terms, apply, settle,
 };
 
 use crate::workload::{DAY, MINUTE};
-
-/// The feature level of release 0.2.0, whose reservations stay until their jobs start.
-pub const LEVEL_0_2_0: u32 = 4;
 
 pub struct Cluster {
     state: State,
@@ -31,8 +27,8 @@ pub struct Submitted {
 }
 
 impl Cluster {
-    pub fn new(feature_level: u32, machines: u32, gpus: u32) -> Cluster {
-        let state = State::at_level(feature_level);
+    pub fn new(machines: u32, gpus: u32) -> Cluster {
+        let state = State::default();
         let mut cluster = Cluster { state, now: 0, jobs: Vec::new(), running: BTreeMap::new() };
         for i in 0..machines {
             let spec = make::machine(&[(gpus as usize, "A100", 80)]);
@@ -75,15 +71,13 @@ impl Cluster {
     /// A leader proposes a tick in each minute. Between the arrivals and ends of jobs, a tick can start a job only by
     /// ending or moving the reservation of another one. So all other ticks are combined.
     pub fn step(&mut self, limit: u64) {
-        let has_clock = self.state.feature_level >= LEVEL_TIME;
-        let needs_review = has_clock
-            && self.state.queue_len() > 1
+        let needs_review = self.state.queue_len() > 1
             && self.state.requests().any(|request| request.reservation().is_some());
         let review = needs_review.then(|| (self.now + 1).next_multiple_of(MINUTE));
         let end = self.running.first_key_value().map(|((end, _), _)| *end);
         self.now = review.into_iter().chain(end).fold(limit, u64::min);
         // The first ticks after a grant with a time limit count for one second at most.
-        while has_clock && self.state.clock().now.0 < self.now {
+        while self.state.clock().now.0 < self.now {
             let tick = make::tick(&self.state, self.now - self.state.clock().now.0);
             apply(&mut self.state, &ORIGIN, &tick).0.outcome.expect("the tick is valid");
         }

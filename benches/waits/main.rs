@@ -17,9 +17,9 @@ mod svg;
 mod workload;
 
 use itertools::{Itertools as _, iproduct};
-use portwarden_table::{LEVEL_TIME, Millis, Terms};
+use portwarden_table::{Millis, Terms};
 
-use self::cluster::{Cluster, LEVEL_0_2_0};
+use self::cluster::Cluster;
 use self::workload::{DAY, HOUR, Job, MACHINE, MINUTE, SECOND};
 
 const SEEDS: u64 = 20;
@@ -42,7 +42,6 @@ const FLEETS: [Fleet; 2] = [
 #[derive(Clone, Copy)]
 enum Rule {
     NoReservations,
-    Release0_2_0,
     NoTimes,
     LongestTimes,
     TrueTimes,
@@ -60,7 +59,6 @@ impl Rule {
     fn name(self) -> &'static str {
         match self {
             Rule::NoReservations => "no reservations",
-            Rule::Release0_2_0 => "portwarden 0.2.0",
             Rule::NoTimes => "portwarden, no declared times",
             Rule::LongestTimes => "portwarden, all declare 14 days",
             Rule::TrueTimes => "portwarden, true times",
@@ -70,18 +68,15 @@ impl Rule {
 
     /// Returns the start of each job.
     fn starts(self, machines: u32, jobs: &[Job]) -> Vec<u64> {
-        let (level, terms): (u32, fn(&Job) -> Terms) = match self {
+        let terms: fn(&Job) -> Terms = match self {
             Rule::Easy => return easy::starts(machines, jobs),
             // Preemptible requests neither reserve nor preempt.
-            Rule::NoReservations => {
-                (LEVEL_0_2_0, |_| Terms { preemptible: true, ..Terms::default() })
-            }
-            Rule::Release0_2_0 => (LEVEL_0_2_0, |_| Terms::default()),
-            Rule::NoTimes => (LEVEL_TIME, |_| Terms::default()),
-            Rule::LongestTimes => (LEVEL_TIME, |_| declaring(14 * DAY)),
-            Rule::TrueTimes => (LEVEL_TIME, |job| declaring(workload::rounded_up(job.run_time))),
+            Rule::NoReservations => |_| Terms { preemptible: true, ..Terms::default() },
+            Rule::NoTimes => |_| Terms::default(),
+            Rule::LongestTimes => |_| declaring(14 * DAY),
+            Rule::TrueTimes => |job| declaring(workload::rounded_up(job.run_time)),
         };
-        let mut cluster = Cluster::new(level, machines, MACHINE);
+        let mut cluster = Cluster::new(machines, MACHINE);
         for job in jobs {
             cluster.run_until(job.arrival);
             cluster.submit("alice", job.gpus, job.run_time, terms(job));
@@ -124,7 +119,7 @@ fn wait_in_stream(
     owner: &'static str,
     limit: u64,
 ) -> u64 {
-    let mut cluster = Cluster::new(LEVEL_TIME, machines, MACHINE);
+    let mut cluster = Cluster::new(machines, MACHINE);
     for _ in 0..machines * MACHINE {
         cluster.run_until(cluster.now + length / u64::from(machines * MACHINE));
         cluster.submit("alice", 1, length, terms);
@@ -142,8 +137,8 @@ fn wait_in_stream(
 
 /// The percentage of the GPU time that goes to bob's jobs of 1 s, while alice's take 20 s. Both always have jobs
 /// waiting for one of four GPUs.
-fn share_of_short_jobs(feature_level: u32, duration: u64) -> f64 {
-    let mut cluster = Cluster::new(feature_level, 1, 4);
+fn share_of_short_jobs(duration: u64) -> f64 {
+    let mut cluster = Cluster::new(1, 4);
     while cluster.now < duration {
         for (owner, length) in [("alice", 20 * SECOND), ("bob", SECOND)] {
             while cluster.waiting(owner) < 4 {
@@ -162,17 +157,15 @@ fn compare_rules(seeds: u64, jobs: usize) -> (Vec<(Rule, [Waits; 2])>, Vec<Strin
     use Rule::*;
     println!("Mean wait in hours, of all jobs and of those for a whole machine:\n");
     println!("| rule | {} |\n|---|---|---|", FLEETS.map(|fleet| fleet.name).join(" | "));
-    let results =
-        [NoReservations, Release0_2_0, NoTimes, LongestTimes, TrueTimes, Easy].map(|rule| {
-            let waits = FLEETS.map(|fleet| rule.measure(&fleet, seeds, jobs));
-            let cells = waits.map(|it| format!("{:.2}, {:.0}", it.all, it.of_whole_machines));
-            println!("| {} | {} |", rule.name(), cells.join(" | "));
-            (rule, waits)
-        });
+    let results = [NoReservations, NoTimes, LongestTimes, TrueTimes, Easy].map(|rule| {
+        let waits = FLEETS.map(|fleet| rule.measure(&fleet, seeds, jobs));
+        let cells = waits.map(|it| format!("{:.2}, {:.0}", it.all, it.of_whole_machines));
+        println!("| {} | {} |", rule.name(), cells.join(" | "));
+        (rule, waits)
+    });
     let mut missed = Vec::new();
     for (at, fleet) in FLEETS.iter().enumerate() {
-        let [unreserved, _, undeclared, longest, exact, _] =
-            results.map(|(_, waits)| waits[at].all);
+        let [unreserved, undeclared, longest, exact, _] = results.map(|(_, waits)| waits[at].all);
         if undeclared.max(longest) > WAIT_RATIO_MAX * unreserved {
             missed.push(format!("{}: reservations cost too much", fleet.name));
         }
@@ -204,11 +197,9 @@ fn compare_streams(lengths: &[u64]) -> Vec<String> {
 
 /// Prints the shares of two users, and returns the missed goal.
 fn compare_shares(duration: u64) -> Option<String> {
-    let [before, now] = [LEVEL_0_2_0, LEVEL_TIME].map(|level| share_of_short_jobs(level, duration));
-    println!(
-        "\nBeside jobs of 20 s, jobs of 1 s get {now:.0} % of four GPUs. With 0.2.0 they get {before:.0} %."
-    );
-    (!(40.0..=60.0).contains(&now)).then(|| "the shares of two users are unequal".into())
+    let share = share_of_short_jobs(duration);
+    println!("\nBeside jobs of 20 s, jobs of 1 s get {share:.0} % of four GPUs.");
+    (!(40.0..=60.0).contains(&share)).then(|| "the shares of two users are unequal".into())
 }
 
 fn main() -> std::io::Result<()> {

@@ -18,8 +18,8 @@ pub fn svg(results: &[(Rule, [Waits; 2])]) -> String {
         let longest = results.iter().map(|(_, waits)| waits[panel].all).fold(0.0, f64::max);
         for (row, (rule, waits)) in results.iter().enumerate() {
             let color = match rule {
-                Rule::NoReservations | Rule::Easy => GRAY,
-                Rule::Release0_2_0 => ORANGE,
+                Rule::NoReservations => GRAY,
+                Rule::Easy => ORANGE,
                 Rule::NoTimes | Rule::LongestTimes | Rule::TrueTimes => BLUE,
             };
             let (hours, y) = (waits[panel].all, y(row));

@@ -49,7 +49,7 @@ impl Listeners {
     }
 }
 
-/// Stores the loopback ports of an allocation, if they have changed. A failure is normal below feature level 5.
+/// Stores the loopback ports of an allocation, if they have changed.
 pub async fn record(client: &Client, held: &v1::Allocation, ports: Vec<u32>) {
     if ports != held.loopback_ports
         && let Err(error) = client.set_loopback_ports(&held.name, held.token, ports).await

@@ -40,7 +40,6 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 }
 
 fn text(status: &v1::StatusResponse, format: Format) -> String {
-    // A node of version 0.2.0 sends no load, and then these lines are left out.
     let load = |text: fn(v1::Load) -> String| status.load.map(text).unwrap_or_default();
     let leader = |s: &v1::StatusResponse| match s.leader {
         0 => "unknown".into(),

@@ -16,7 +16,7 @@ pub enum StartAttempt<T> {
     /// the cluster quarantines the port.
     InUse { port: u32, why: String },
     /// The instance prefers another port, but can use this one. If there is no other, the next attempt has the same
-    /// port. Below feature level 5, this is the same as `InUse`.
+    /// port.
     PrefersOther { port: u32, why: String },
 }
 
@@ -94,7 +94,7 @@ impl Client {
     /// Like [`Client::start_on`], for a caller that can list the ports which are in use on the worker.
     ///
     /// A second conflict suggests that many ports are in use. From then on, each report includes the result of
-    /// `ports_in_use`, and the cluster skips these ports. This needs feature level 6.
+    /// `ports_in_use`, and the cluster skips these ports.
     ///
     /// The argument of `ports_in_use` is true after [`StartAttempt::PrefersOther`]. The list should then also have the ports
     /// that the instance can use but prefers to avoid, such as those in TIME_WAIT.

@@ -558,7 +558,7 @@ impl Client {
     }
 
     /// Replaces the ports on which an instance listens only at a loopback address. Service
-    /// discovery leaves them out. Needs feature level 5.
+    /// discovery leaves them out.
     pub async fn set_loopback_ports(
         &self,
         name: &str,

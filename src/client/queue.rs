@@ -41,7 +41,7 @@ impl Client {
     }
 
     /// Changes the time limit or the priority of an allocation, or of a waiting request with its ticket as `token`.
-    /// `None` keeps a value. A changed limit still counts from the grant. Needs feature level 5.
+    /// `None` keeps a value. A changed limit still counts from the grant.
     pub async fn update(
         &self,
         name: &str,

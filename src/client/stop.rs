@@ -14,8 +14,7 @@ impl Client {
         self.call(methods::STOP, request).await
     }
 
-    /// Takes an instance out of service discovery for good, without asking it to end. Needs feature
-    /// level 5.
+    /// Takes an instance out of service discovery for good, without asking it to end.
     pub async fn unlist(&self, name: &str, token: u64, reason: &str) -> Result<v1::StopResponse> {
         let request = v1::StopRequest { name: name.into(), token, reason: reason.into() };
         self.call(methods::UNLIST, request).await

@@ -383,7 +383,7 @@ fn each_difference_has_the_name_of_its_enum_value() {
             // The ports of `a` are not specific, so an adoption differs in them first.
             Difference::Adopt => continue,
             // The tests of the queue have these.
-            Difference::Priority | Difference::Preemptible | Difference::Wait => continue,
+            Difference::Preemptible | Difference::Wait => continue,
         }
         let name = difference.as_str_name().to_lowercase();
         assert_eq!(name_taken(&claims)["difference"], name);

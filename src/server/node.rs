@@ -214,15 +214,6 @@ impl Node {
         Ok(())
     }
 
-    /// Applies [`Command::lowered_to`] with the feature level of the cluster.
-    fn lower_to_level(&self, command: Command) -> Command {
-        // Most commands do not need the lock of the table.
-        if command.check_level(portwarden_table::FEATURE_LEVEL_MIN).is_ok() {
-            return command;
-        }
-        command.lowered_to(self.inner.view.with_table(|table| table.state.feature_level))
-    }
-
     /// Returns the refusal of a command whose feature level the cluster has not reached. The command must not
     /// enter the log, because members with an older version could not decode it.
     fn refuse_above_level(&self, command: &Command) -> Option<Written> {
@@ -241,8 +232,7 @@ impl Node {
         let find = |table: &raft::Table| table.state.access_tokens().with_hash(token).cloned();
         let found = self.inner.view.with_table(find)?;
         let valid = found.expires_at.is_none_or(|expires_at| wall_clock() < expires_at);
-        // A token with the name of a Unix user would get that user's rights, so it is refused. A table that began with
-        // version 0.1.0 can have one.
+        // A token with the name of a Unix user would get that user's rights, so it is refused.
         (valid && !found.principal.is_user()).then(|| found.caller())
     }
 
@@ -260,7 +250,6 @@ impl Node {
         // The answer for each command that is refused without a proposal.
         let mut refused = Vec::with_capacity(commands.len());
         for (verdict, command) in self.admit(&commands).into_iter().zip(commands) {
-            let command = self.lower_to_level(command);
             let throttled = caller.and_then(|caller| self.inner.throttle.refusal(caller, &command));
             let verdict = throttled.map_or(verdict, Err);
             let answer = verdict.map(|()| self.refuse_above_level(&command)).transpose();

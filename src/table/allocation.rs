@@ -107,7 +107,7 @@ pub struct Allocation {
     /// The cluster clock at the grant, from which the queue computes the age. It is accurate to a minute.
     pub granted_clock: Millis,
     pub limit: Option<TimeLimit>,
-    /// The priority of the request. It is 0 for grants below feature level 5.
+    /// The priority of the request.
     pub priority: i32,
     /// The allocation got reserved GPUs, because its time limit was short enough.
     pub backfilled: bool,

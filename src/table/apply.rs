@@ -9,7 +9,6 @@ use portwarden_identity::Role;
 use portwarden_planted::{self as planted, Bug};
 
 use super::command::{Command, Growth, Properties};
-use super::levels::{LEVEL_ACCOUNTS, LEVEL_QUEUE_WORK};
 use super::limits::{
     DISPATCH_WORK_PER_ACCOUNT_MAX, DISPATCH_WORK_PER_ENTRY_MAX, WORK_PER_CALLER_MAX,
     WORK_PER_ENTRY_MAX,
@@ -75,7 +74,7 @@ impl EntryBudget {
         let revision = Revision(state.revision.0 + 1);
         let caller = origin.caller.as_deref();
         let Properties { under, target, growth, .. } = command.properties();
-        let is_over = self.is_spent(origin, growth, state.feature_level);
+        let is_over = self.is_spent(origin, growth);
         let (events, account_work) = (Events::new(), &mut self.of_queue_by_account);
         let mut change = Change {
             revision,
@@ -103,7 +102,7 @@ impl EntryBudget {
         let Change { events, work, .. } = change;
         match command {
             Command::Dispatch => self.charge_dispatch(work),
-            _ => self.charge(origin, work, state.feature_level),
+            _ => self.charge(origin, work),
         }
         debug_assert!(outcome.is_ok() || events.is_empty(), "a refusal changes nothing");
         if !events.is_empty() {
@@ -128,7 +127,7 @@ impl EntryBudget {
         self.total + self.of_queue
     }
 
-    fn is_spent(&self, origin: &Origin, growth: Growth, feature_level: u32) -> bool {
+    fn is_spent(&self, origin: &Origin, growth: Growth) -> bool {
         let has_used_share = || {
             !self.by_caller.is_empty()
                 && self
@@ -137,10 +136,10 @@ impl EntryBudget {
                     .is_some_and(|work| *work >= WORK_PER_CALLER_MAX)
         };
         if growth != Growth::Grows {
-            return is_limited_account(origin, feature_level) && has_used_share();
+            return is_limited_account(origin) && has_used_share();
         }
-        let has_reserve = feature_level >= LEVEL_ACCOUNTS
-            && origin.caller.as_ref().is_some_and(|caller| caller.role.allows(Role::Operator));
+        let has_reserve =
+            origin.caller.as_ref().is_some_and(|caller| caller.role.allows(Role::Operator));
         self.total >= WORK_PER_ENTRY_MAX && !has_reserve || has_used_share()
     }
 
@@ -151,10 +150,9 @@ impl EntryBudget {
         }
     }
 
-    fn charge(&mut self, origin: &Origin, work: u64, feature_level: u32) {
+    fn charge(&mut self, origin: &Origin, work: u64) {
         self.of_queue_by_account.clear();
-        self.last_account =
-            is_limited_account(origin, feature_level).then(|| account(origin)).flatten();
+        self.last_account = is_limited_account(origin).then(|| account(origin)).flatten();
         if work > 0 {
             // One costly command of an account must not use up the entry for all others.
             let is_capped = self.last_account.is_some();
@@ -165,9 +163,8 @@ impl EntryBudget {
 }
 
 /// Whether all commands of the caller, and the work that they cause in the queue, must stay within its share.
-fn is_limited_account(origin: &Origin, feature_level: u32) -> bool {
-    feature_level >= LEVEL_QUEUE_WORK
-        && origin.caller.as_ref().is_some_and(|caller| caller.is_limited_to_own())
+fn is_limited_account(origin: &Origin) -> bool {
+    origin.caller.as_ref().is_some_and(|caller| caller.is_limited_to_own())
 }
 
 fn account(origin: &Origin) -> Option<Arc<str>> {

@@ -12,7 +12,6 @@ use smallvec::SmallVec;
 
 use super::allocation::Liveness;
 use super::gpu_filter::{GpuFilter, GpuKind};
-use super::levels::LEVEL_EXCLUDED_WORKERS;
 use super::limits::*;
 use super::name::{
     ITEM_BYTES, InstanceName, Invalid, Labels, LeaseId, Millis, Port, PortName, RangeName, Uid,
@@ -320,16 +319,6 @@ impl Claim {
             return missing("gpus.indexes".into());
         }
         handle.validate().map_err(|e| Invalid { field: e.field.replace("liveness", "adopt"), ..e })
-    }
-
-    /// The lowest feature level that has all fields which the claim sets.
-    pub(super) fn feature_level(&self) -> u32 {
-        if matches!(&self.placement, Placement::Select { selector, .. } if selector.excludes_workers())
-        {
-            return LEVEL_EXCLUDED_WORKERS;
-        }
-        let has_filter = self.gpus.as_ref().is_some_and(|gpus| gpus.filter != GpuFilter::default());
-        if self.program.is_some() || self.adopt.is_some() || has_filter { 4 } else { 2 }
     }
 
     /// The first field in which another request for the same name differs. The refusal of a name that is taken

@@ -13,10 +13,7 @@ use super::access::TokenHash;
 use super::allocation::Liveness;
 use super::certificates::CertificateRecord;
 use super::claim::{Claim, ClaimList};
-use super::levels::{
-    LEVEL_ALSO_IN_USE, LEVEL_FOREIGN_USE, LEVEL_OPTIONAL_REPLACEMENT, LEVEL_SEEN_OPEN,
-    LEVEL_STATED_END, LEVEL_TIME,
-};
+use super::levels::FEATURE_LEVEL_MIN;
 use super::limits::{
     ALSO_IN_USE_MAX, GPUS_PER_WORKER_MAX, IDLE_ALLOCATIONS_MAX, NAME_MAX_BYTES, REASON_MAX_BYTES,
     TIME_MAX_MS,
@@ -314,8 +311,7 @@ pub enum Command {
 /// The facts about a command that the table and the layers above it need before it is applied.
 #[derive(Debug, Clone, Copy)]
 pub struct Properties<'a> {
-    /// The feature level that introduced the command. It is the format version of the command's log entry, so it stays
-    /// the same after the rules of that level were removed. Older nodes cannot decode the command.
+    /// The feature level that the command needs. Nodes that lack this level cannot decode the command.
     ///
     /// Only a new variant or a new field may raise it, and never a value that an older node can encode. An older leader
     /// would log such a command, and only the newer replicas would refuse it.
@@ -368,14 +364,13 @@ impl Command {
         use Growth::{Grows, Steady};
         use Lane::{Normal, Urgent};
         use Target::{Claims, Cluster, Instance, Lease, Uids, Worker};
-        let (feature_level, lane, growth, items, under, target) = match self {
+        let (lane, growth, items, under, target) = match self {
             Command::RegisterWorker { name, spec } => {
                 let items = spec.ranges.len()
                     + 2 * spec.gpus.len()
                     + spec.labels.len()
                     + (spec.reserved.len() + 3 * spec.gpu_links.len()) / NUMBERS_PER_ITEM;
-                let level = if spec.gpu_links.is_empty() { 2 } else { 4 };
-                (level, Normal, Grows, items, None, Worker(name))
+                (Normal, Grows, items, None, Worker(name))
             }
             Command::UpdateWorker { name, patch } => {
                 let items = patch.ranges.as_ref().map_or(0, Vec::len)
@@ -388,14 +383,13 @@ impl Command {
                     + patch.reserved.as_ref().map_or(0, |ports| ports.len() / NUMBERS_PER_ITEM);
                 // An agent reports a reboot with such a patch, which leads to reclaims.
                 let growth = if patch.sets_only_identity() { Steady } else { Grows };
-                let level = if patch.gpu_links.is_none() { 2 } else { 4 };
-                (level, Normal, growth, items, None, Worker(name))
+                (Normal, growth, items, None, Worker(name))
             }
             Command::SetWorkerPhase { name, by, .. } => {
-                (2, Normal, Steady, 0, by.leader(), Worker(name))
+                (Normal, Steady, 0, by.leader(), Worker(name))
             }
-            Command::VerifyWorker { name, by } => (2, Urgent, Steady, 0, by.leader(), Worker(name)),
-            Command::RemoveWorker { name, .. } => (2, Normal, Steady, 0, None, Worker(name)),
+            Command::VerifyWorker { name, by } => (Urgent, Steady, 0, by.leader(), Worker(name)),
+            Command::RemoveWorker { name, .. } => (Normal, Steady, 0, None, Worker(name)),
             Command::Allocate { claims, .. } | Command::Submit { claims, .. } => {
                 let handle = |c: &Claim| if c.adopt.is_some() { 8 } else { 0 };
                 let models = |c: &Claim| c.gpus.as_ref().map_or(0, |gpus| gpus.filter.models.len());
@@ -403,85 +397,72 @@ impl Command {
                     .iter()
                     .map(|c| 8 + c.ports.len() + c.labels.len() + handle(c) + models(c))
                     .sum();
-                let (level, wait) = match self {
-                    Command::Submit { terms, .. } if terms.time.is_some() => {
-                        (LEVEL_TIME, terms.wait)
-                    }
-                    Command::Submit { terms, .. } => (4, terms.wait),
-                    _ => (2, None),
+                let wait = match self {
+                    Command::Submit { terms, .. } => terms.wait,
+                    _ => None,
                 };
-                let level = claims.iter().map(|c| c.feature_level()).fold(level, u32::max);
-                (level, Normal, Grows, items, None, Claims(claims, wait))
+                (Normal, Grows, items, None, Claims(claims, wait))
             }
             Command::Confirm { name, lease, .. } | Command::Attach { name, lease, .. } => {
-                (2, Urgent, Steady, 0, None, Instance(name, *lease))
+                (Urgent, Steady, 0, None, Instance(name, *lease))
             }
-            Command::Release { name, authority } => {
-                (authority.feature_level(), Urgent, Steady, 0, None, Instance(name, None))
-            }
-            Command::Stop { name, .. } => (4, Urgent, Steady, 0, None, Instance(name, None)),
-            Command::Unlist { name, .. } => (5, Urgent, Steady, 0, None, Instance(name, None)),
+            Command::Release { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
+            Command::Stop { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
+            Command::Unlist { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::SetLoopbackPorts { name, ports, .. } => {
-                (5, Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, None, Instance(name, None))
+                (Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, None, Instance(name, None))
             }
             // The cost grows with the list, so the report is admitted like an allocation.
             Command::ReportConflict { name, also_in_use, .. } if !also_in_use.is_empty() => {
                 let items = also_in_use.len() / NUMBERS_PER_ITEM;
-                (LEVEL_ALSO_IN_USE, Normal, Grows, items, None, Instance(name, None))
+                (Normal, Grows, items, None, Instance(name, None))
             }
-            Command::ReportConflict { name, or_keep, .. } => {
-                let level = if *or_keep { LEVEL_OPTIONAL_REPLACEMENT } else { 2 };
-                (level, Urgent, Steady, 0, None, Instance(name, None))
-            }
+            Command::ReportConflict { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::Reclaim { under, .. } | Command::ExpireLease { under, .. } => {
-                (2, Urgent, Steady, 0, Some(*under), Cluster)
+                (Urgent, Steady, 0, Some(*under), Cluster)
             }
             Command::Quarantine { worker, ports, by, .. }
             | Command::LiftQuarantine { worker, ports, by, .. } => {
-                (2, Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, by.leader(), Worker(worker))
+                (Urgent, Steady, ports.len() / NUMBERS_PER_ITEM, by.leader(), Worker(worker))
             }
             Command::QuarantineGpus { worker, gpus, by } => {
-                (2, Urgent, Steady, 3 * gpus.len(), by.leader(), Worker(worker))
+                (Urgent, Steady, 3 * gpus.len(), by.leader(), Worker(worker))
             }
             Command::LiftGpuQuarantine { worker, gpus, by, .. } => {
-                (2, Urgent, Steady, gpus.len() / NUMBERS_PER_ITEM, by.leader(), Worker(worker))
+                (Urgent, Steady, gpus.len() / NUMBERS_PER_ITEM, by.leader(), Worker(worker))
             }
             Command::MarkForeignUse { gpus, under, .. } => {
                 let items = gpus.len() / NUMBERS_PER_ITEM;
-                (LEVEL_FOREIGN_USE, Urgent, Steady, items, Some(*under), Cluster)
+                (Urgent, Steady, items, Some(*under), Cluster)
             }
-            Command::GrantLease { .. } => (2, Normal, Steady, 0, None, Cluster),
-            Command::RevokeLease { id } => (2, Urgent, Steady, 0, None, Lease(*id)),
-            Command::Checkpoint(_) => (2, Normal, Steady, 0, None, Cluster),
-            Command::SetFeatureLevel { .. } => (2, Normal, Steady, 0, None, Cluster),
-            Command::CreateAccessToken { .. } => (2, Normal, Steady, 0, None, Cluster),
-            Command::RevokeAccessToken { .. } => (2, Urgent, Steady, 0, None, Cluster),
-            Command::SetSizing { .. } => (3, Normal, Steady, 0, None, Cluster),
+            Command::GrantLease { .. } => (Normal, Steady, 0, None, Cluster),
+            Command::RevokeLease { id } => (Urgent, Steady, 0, None, Lease(*id)),
+            Command::Checkpoint(_) => (Normal, Steady, 0, None, Cluster),
+            Command::SetFeatureLevel { .. } => (Normal, Steady, 0, None, Cluster),
+            Command::CreateAccessToken { .. } => (Normal, Steady, 0, None, Cluster),
+            Command::RevokeAccessToken { .. } => (Urgent, Steady, 0, None, Cluster),
+            Command::SetSizing { .. } => (Normal, Steady, 0, None, Cluster),
             Command::RecordCertificates { records } => {
-                (4, Normal, Steady, 8 * records.len(), None, Cluster)
+                (Normal, Steady, 8 * records.len(), None, Cluster)
             }
-            Command::RevokeCertificates { .. } => (4, Urgent, Steady, 0, None, Cluster),
-            Command::Cancel { claims } => (4, Urgent, Steady, 3 * claims.len(), None, Uids(claims)),
-            Command::Dispatch => (4, Urgent, Steady, 0, None, Cluster),
-            Command::MarkOverdue { under, .. } => (4, Urgent, Steady, 0, Some(*under), Cluster),
-            Command::SetQuota { quota, .. } => {
-                (quota.feature_level(), Normal, Steady, 0, None, Cluster)
-            }
-            Command::SetTeam { members, .. } => (4, Normal, Steady, members.len(), None, Cluster),
-            Command::MarkSeenOpen { under, .. } => {
-                (LEVEL_SEEN_OPEN, Normal, Steady, 0, Some(*under), Cluster)
-            }
+            Command::RevokeCertificates { .. } => (Urgent, Steady, 0, None, Cluster),
+            Command::Cancel { claims } => (Urgent, Steady, 3 * claims.len(), None, Uids(claims)),
+            Command::Dispatch => (Urgent, Steady, 0, None, Cluster),
+            Command::MarkOverdue { under, .. } => (Urgent, Steady, 0, Some(*under), Cluster),
+            Command::SetQuota { .. } => (Normal, Steady, 0, None, Cluster),
+            Command::SetTeam { members, .. } => (Normal, Steady, members.len(), None, Cluster),
+            Command::MarkSeenOpen { under, .. } => (Normal, Steady, 0, Some(*under), Cluster),
             Command::Tick { under, .. } | Command::SetNotice { under, .. } => {
-                (LEVEL_TIME, Urgent, Steady, 0, Some(*under), Cluster)
+                (Urgent, Steady, 0, Some(*under), Cluster)
             }
-            Command::Update { name, .. } => {
-                (LEVEL_TIME, Urgent, Steady, 0, None, Instance(name, None))
-            }
+            Command::Update { name, .. } => (Urgent, Steady, 0, None, Instance(name, None)),
             Command::StopIdle { idle, under, .. } => {
-                (LEVEL_TIME, Urgent, Steady, 2 * idle.len(), Some(*under), Cluster)
+                (Urgent, Steady, 2 * idle.len(), Some(*under), Cluster)
             }
         };
         let weight_bytes = BASE_WEIGHT_BYTES + items * ITEM_WEIGHT_BYTES;
+        // All commands exist at the lowest level. A command that a later release adds must get its own level here.
+        let feature_level = FEATURE_LEVEL_MIN;
         Properties { feature_level, lane, growth, weight_bytes, under, target }
     }
 
@@ -577,26 +558,6 @@ impl Command {
             needed if needed > held => Err(Refusal::NeedsFeatureLevel { needed, held }),
             _ => Ok(()),
         }
-    }
-
-    /// Removes the options that a cluster of this feature level ignores, so that clients need not know the level.
-    pub fn lowered_to(mut self, level: u32) -> Command {
-        match &mut self {
-            Command::Release { authority, .. } if level < LEVEL_STATED_END => {
-                if let Authority::HolderSawEnded { token, closed } = *authority {
-                    *authority = match closed {
-                        true => Authority::HolderSawClosed(token),
-                        false => Authority::Holder(token),
-                    };
-                }
-            }
-            Command::ReportConflict { or_keep, also_in_use, .. } if level < LEVEL_ALSO_IN_USE => {
-                *or_keep &= level >= LEVEL_OPTIONAL_REPLACEMENT;
-                also_in_use.clear();
-            }
-            _ => {}
-        }
-        self
     }
 
     /// Passes the command to its rule.

@@ -10,7 +10,6 @@ use itertools::Itertools as _;
 use portwarden_identity::is_user_name;
 
 use crate::claim::Claim;
-use crate::levels::{LEVEL_ACCOUNTS, LEVEL_CLAIM_COPY, LEVEL_QUEUE_WORK};
 use crate::limits::{
     ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, ACCOUNT_SMALL_SHARES_MAX, OPERATOR_RESERVE_DIVISOR,
 };
@@ -19,12 +18,12 @@ use crate::refusal::Refusal;
 use crate::rules::change::{Change, check_room};
 use crate::state::State;
 
-/// The name and the limit of each amount in a [`Footprint`], and the feature level from which the limit holds.
-const LIMITS: [(&str, usize, u32); 4] = [
-    ("allocations and waiting claims", ACCOUNT_OBJECTS_MAX, LEVEL_ACCOUNTS),
-    ("bytes in claims and their labels", ACCOUNT_MAX_BYTES, LEVEL_ACCOUNTS),
-    ("GPU shares below 1 GiB", ACCOUNT_SMALL_SHARES_MAX, LEVEL_QUEUE_WORK),
-    ("leases", ACCOUNT_OBJECTS_MAX, LEVEL_ACCOUNTS),
+/// The name and the limit of each amount in a [`Footprint`].
+const LIMITS: [(&str, usize); 4] = [
+    ("allocations and waiting claims", ACCOUNT_OBJECTS_MAX),
+    ("bytes in claims and their labels", ACCOUNT_MAX_BYTES),
+    ("GPU shares below 1 GiB", ACCOUNT_SMALL_SHARES_MAX),
+    ("leases", ACCOUNT_OBJECTS_MAX),
 ];
 const GIB: u64 = 1 << 30;
 
@@ -47,11 +46,10 @@ impl Footprint {
         Footprint([claims.len(), bytes.sum(), small_shares.sum(), 0])
     }
 
-    /// The amounts that count against the limits at this feature level.
-    fn amounts(self, feature_level: u32) -> [usize; LIMITS.len()] {
+    /// The amounts that count against the limits.
+    fn amounts(self) -> [usize; LIMITS.len()] {
         let [claims, bytes, small_shares, leases] = self.0;
-        let copy_bytes = if feature_level >= LEVEL_CLAIM_COPY { CLAIM_COPY_BYTES } else { 0 };
-        [claims, bytes + claims * copy_bytes, small_shares, leases]
+        [claims, bytes + claims * CLAIM_COPY_BYTES, small_shares, leases]
     }
 }
 
@@ -77,12 +75,8 @@ impl State {
     /// The amounts that an account has, each with its name and its limit.
     fn footprint_of(&self, account: &str) -> [(usize, (&'static str, usize)); LIMITS.len()] {
         let parts = [&self.indexes.footprints, &self.queue.footprints]
-            .map(|of| of.0.get(account).copied().unwrap_or_default().amounts(self.feature_level));
-        std::array::from_fn(|i| {
-            let (what, limit, level) = LIMITS[i];
-            let limit = if self.feature_level >= level { limit } else { usize::MAX };
-            (parts.iter().map(|part| part[i]).sum(), (what, limit))
-        })
+            .map(|of| of.0.get(account).copied().unwrap_or_default().amounts());
+        std::array::from_fn(|i| (parts.iter().map(|part| part[i]).sum(), LIMITS[i]))
     }
 
     /// Describes the accounts that have used 95 % of a limit. A gang can be refused before the limit is reached exactly.
@@ -105,7 +99,7 @@ impl Change<'_> {
         let Some(user) = self.caller.filter(|caller| caller.is_limited_to_own()) else {
             return Ok(());
         };
-        let more = more.amounts(self.state.feature_level);
+        let more = more.amounts();
         for ((have, (what, limit)), more) in
             self.state.footprint_of(&user.name).into_iter().zip(more)
         {
@@ -125,8 +119,7 @@ impl Change<'_> {
         more: usize,
         limit: usize,
     ) -> Result<(), Refusal> {
-        let may_use_all = self.is_by_operator() || self.state.feature_level < LEVEL_ACCOUNTS;
-        let reserve = if may_use_all { 0 } else { limit / OPERATOR_RESERVE_DIVISOR };
+        let reserve = if self.is_by_operator() { 0 } else { limit / OPERATOR_RESERVE_DIVISOR };
         check_room(what, have, more, limit - reserve)
     }
 }

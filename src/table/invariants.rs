@@ -14,9 +14,7 @@ use super::allocation::{
 };
 use super::claim::{GpuChoice, Ports};
 use super::free::Free;
-use super::levels::{
-    FEATURE_LEVEL, FEATURE_LEVEL_MIN, LEVEL_FOREIGN_USE, LEVEL_KEPT_PORTS, LEVEL_SEEN_OPEN,
-};
+use super::levels::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use super::limits::{GPU_INDEX_MAX, LEASE_ALLOCATIONS_MAX, SWAPS_MAX, TOMBSTONES_MAX};
 use super::name::{COUNTER_MAX, InstanceName, LeaseId, Millis, Port, Revision, WorkerName};
 use super::ports::{PastPortState, PortUnavailable, Source};
@@ -107,9 +105,6 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
         if pool.closing_count() > 0 && !worker.has_agent() {
             return fail("it has closing ports, but no agent".into());
         }
-        if state.feature_level < LEVEL_KEPT_PORTS && pool.kept().next().is_some() {
-            return fail("it has kept ports, which its feature level lacks".into());
-        }
         let bounds = (range.first.get(), range.last.get());
         if pool.name != range.name || (pool.first(), pool.last()) != bounds {
             return fail(format!("range {} differs from its spec", range.name));
@@ -151,8 +146,7 @@ fn check_worker(state: &State, name: &WorkerName, worker: &Worker) -> Result<(),
         }
     }
     for index in &worker.foreign_use {
-        if state.feature_level < LEVEL_FOREIGN_USE || worker.gpus.iter().all(|g| g.index != *index)
-        {
+        if worker.gpus.iter().all(|g| g.index != *index) {
             return fail(format!("GPU {index} cannot have a mark of foreign use"));
         }
     }
@@ -270,9 +264,6 @@ fn check_allocation(state: &State, name: &InstanceName, held: &Allocation) -> Re
     }
     if held.overdue && held.request_to_end().is_none() && held.phase != Phase::Lingering {
         return fail("it is overdue, but neither lingers nor was asked to end");
-    }
-    if held.seen_open && state.feature_level < LEVEL_SEEN_OPEN {
-        return fail("it is marked as seen open, which its feature level lacks");
     }
     let mut ports = held.ports.iter();
     if !held.loopback_ports.iter().all(|number| ports.any(|port| port.number == *number)) {

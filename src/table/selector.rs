@@ -113,10 +113,6 @@ impl Selector {
         })
     }
 
-    pub(super) fn excludes_workers(&self) -> bool {
-        self.terms.iter().any(|term| matches!(term, Term::NotWorker(_)))
-    }
-
     pub fn new(terms: Vec<Term>) -> Result<Self, Invalid> {
         if terms.len() > SELECTOR_TERMS_MAX {
             let limit = format!("at most {SELECTOR_TERMS_MAX} terms");

@@ -19,7 +19,6 @@ use std::sync::Arc;
 use portwarden_planted::{self as planted, Bug};
 
 use crate::allocation::{Allocation, StopCause};
-use crate::levels::LEVEL_TIME;
 use crate::limits::{EXPIRIES_PER_TICK_MAX, SPAN_MIN_MS, TIME_MAX_MS};
 use crate::name::{InstanceName, Invalid, Millis, Token};
 use crate::outcome::{Event, Outcome};
@@ -80,9 +79,7 @@ impl State {
 
     /// The interval at which the leader must propose [`Command::Tick`](crate::Command). `None` if no rule needs the clock.
     pub fn tick_interval(&self) -> Option<Millis> {
-        if self.feature_level < LEVEL_TIME {
-            None
-        } else if !self.indexes.ends.is_empty() || self.clock.now < self.clock.short_until {
+        if !self.indexes.ends.is_empty() || self.clock.now < self.clock.short_until {
             Some(ENDS_TICK_INTERVAL)
         } else if !self.queue.is_empty() {
             Some(QUEUE_TICK_INTERVAL)

@@ -1,7 +1,7 @@
 //! Takes an instance out of service discovery before its program receives a SIGTERM that was sent to `run`.
 //!
 //! `run` unlists its own allocation. That is no request to end, so the program gets no second signal and no SIGKILL,
-//! and keeps its exit code. Below feature level 5, the cluster refuses the call, and only the delay remains.
+//! and keeps its exit code.
 //!
 //! - The signal is forwarded in time, whether or not the cluster responds. The request continues in the background.
 //! - Further SIGTERMs during the delay merge with the first, as pending signals do. `timeout`, for example, sends two.

@@ -159,9 +159,8 @@ pub async fn run_in(
         ?on_lease_lost,
         "allocated ports and GPUs"
     );
-    // A hold has its own limit, and a leader of version 0.2.0 ignores the field.
-    if job.terms.time_ms > 0 && (held.is_hold() || held.time_ms == 0) {
-        warn!("--time has no effect in an existing hold, or with a leader of version 0.2");
+    if job.terms.time_ms > 0 && held.is_hold() {
+        warn!("--time has no effect in an existing hold, which has its own limit");
     }
     let may_see_foreign_use = has_agent && !held.gpus.is_empty();
     let foreign_use = foreign::warn_of_processes(client.clone(), held.clone());

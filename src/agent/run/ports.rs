@@ -154,7 +154,7 @@ pub async fn prepare(
 }
 
 /// Whether the cluster would grant another port instead of this one now. Another claim can still take that port first.
-/// The check protects the allocation below feature level 5, where a report without a replacement ends it.
+/// Without the check, a report that cannot succeed would use up one of the retries for real conflicts.
 async fn has_replacement(
     client: &Client,
     claim: &v1::Claim,

@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 
 use crate::gpu_filter::GpuFilter;
-use crate::levels::LEVEL_QUEUE_WORK;
 use crate::limits::PLACEMENT_STEPS_MAX;
 use crate::name::{Millis, Revision};
 use crate::queue::Rank;
@@ -53,9 +52,8 @@ pub(crate) struct Budget {
 
 impl Budget {
     /// The units of work that count against the log entry.
-    pub fn work(&self, feature_level: u32) -> u64 {
-        let overhead = if feature_level >= LEVEL_QUEUE_WORK { self.overhead } else { 0 };
-        (self.spent + overhead) / STEPS_PER_UNIT
+    pub fn work(&self) -> u64 {
+        (self.spent + self.overhead) / STEPS_PER_UNIT
     }
 
     pub fn add_overhead(&mut self, steps: u64) {
@@ -78,10 +76,10 @@ impl Budget {
     }
 
     /// Begins the search for fewer victims. The returned predicate is true for the next [`PLACEMENT_STEPS_MAX`] steps,
-    /// including the overhead. Below feature level 6 it is always true.
-    pub fn begin_improvement(&self, feature_level: u32) -> impl Fn(&Budget) -> bool + use<> {
+    /// including the overhead.
+    pub fn begin_improvement(&self) -> impl Fn(&Budget) -> bool + use<> {
         let limit = self.spent + self.overhead + PLACEMENT_STEPS_MAX;
-        move |budget| budget.spent + budget.overhead < limit || feature_level < LEVEL_QUEUE_WORK
+        move |budget| budget.spent + budget.overhead < limit
     }
 
     pub fn spend(&mut self, steps: u64) {

@@ -13,7 +13,6 @@ use super::gang::{Plan, is_same_request};
 use super::ports::{counted_ports, take_all_ports};
 use super::{Place, fits, gpus};
 use crate::claim::{Claim, GpuChoice, GpuRequest, Placement};
-use crate::levels::LEVEL_QUEUE_WORK;
 use crate::name::WorkerName;
 use crate::refusal::Refusal;
 use crate::shortage::Shortage;
@@ -51,10 +50,6 @@ pub(crate) fn suitable<'a>(
     let (mut chosen, mut is_chosen) = (Vec::new(), BTreeSet::new());
     let mut views = BTreeMap::new();
     for (at, claim) in claims.iter().enumerate() {
-        // Lower levels spend the steps of a view again for each claim.
-        if state.feature_level < LEVEL_QUEUE_WORK {
-            views.clear();
-        }
         if claims[..at].iter().any(|earlier| is_same_request(earlier, claim)) {
             continue;
         }

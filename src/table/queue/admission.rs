@@ -10,7 +10,6 @@ use super::request::{Departure, Request, Shape, Standing, Status, Terms};
 use super::search::QueueSearch;
 use crate::claim::Claim;
 use crate::digest::shape;
-use crate::levels::LEVEL_TIME;
 use crate::limits::{CLAIMS_MAX, LINES_MAX, PRIORITY_MAX, QUEUE_MAX, WAITING_DEFAULT_MAX};
 use crate::name::{InstanceName, Invalid, LeaseId, Millis, Token, Uid, WorkerName};
 use crate::outcome::{Event, Outcome};
@@ -43,10 +42,7 @@ impl Change<'_> {
             None if !claims.iter().map(|c| &c.name).eq(request.claims.iter().map(|c| &c.name)) => {
                 "gang"
             }
-            // From level 5 on, `Update` may have changed the priority and the time limit since the first request.
-            None if terms.priority != request.priority && self.state.feature_level < LEVEL_TIME => {
-                "priority"
-            }
+            // The priority and the time limit are not compared, because `Update` may have changed them.
             None if terms.preemptible != request.preemptible => "preemptible",
             None if terms.wait != Some(request.lease) => "wait",
             None => return Ok(Some(request.clone())),

@@ -20,7 +20,6 @@ use portwarden_planted::{self as planted, Bug};
 use super::request::{Departure, Request, Status};
 use super::scans::Scan;
 use super::search::QueueSearch;
-use crate::levels::LEVEL_QUEUE_WORK;
 use crate::limits::{ACCOUNT_RESERVED_MAX, DISPATCH_WORK_MAX, DISPATCH_WORK_PER_ACCOUNT_MAX};
 use crate::name::{Millis, WorkerName};
 use crate::outcome::{Event, Outcome};
@@ -73,7 +72,7 @@ impl Change<'_> {
 
     /// Checks a head. If it must still wait, it preempts, reserves, or moves its reservation.
     fn serve(&mut self, head: &Arc<Request>, scan: &Scan, may_defer: bool) {
-        let is_limited = head.priority <= 0 && self.state.feature_level >= LEVEL_QUEUE_WORK;
+        let is_limited = head.priority <= 0;
         let account = head.requested_by.as_ref().filter(|by| is_limited && is_user_name(by));
         let payer = account.filter(|_| may_defer);
         let still_waits = self.within_share(head, payer, Stage::Check, |change| {

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use super::index::Index;
 use super::quota::{Limit, single_share};
-use super::request::{Rank, Request, Shape, Standing, Status};
+use super::request::{Rank, Request, Shape, Status};
 use super::scans::{PendingScans, Scan};
 use crate::claim::Claim;
 use crate::footprint::{Footprint, Footprints};
@@ -183,10 +183,9 @@ impl Queue {
             Status::OverQuota(None) => {}
             Status::OverQuota(Some(limit)) => {
                 self.over_quota.set((owner.clone(), *limit), rank, is_present);
-                // From level 5 on, the head is granted as soon as a GPU on which its owner already is has room.
+                // The head is granted as soon as a GPU on which its owner already is has room.
                 if let Some(claim) = single_share(&head.claims)
                     && *limit == Limit::Gpus
-                    && head.standing != Standing::default()
                 {
                     let key = (ResourceKind::Gpus, claim.placement.worker().cloned());
                     self.first_of_shape.set(key, rank, is_present);

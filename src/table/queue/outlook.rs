@@ -23,7 +23,6 @@ use itertools::Itertools as _;
 use super::request::{Rank, Request};
 use super::reservation::Resources;
 use crate::allocation::Allocation;
-use crate::levels::LEVEL_TIME;
 use crate::name::{InstanceName, Millis};
 use crate::place::Budget;
 use crate::state::State;
@@ -52,14 +51,10 @@ impl State {
         !held.overdue && (is_young || ends || held.preemptible.is_some() || held.is_leaving())
     }
 
-    /// Whether the ages of holders matter for this head. Idle ports cost little, so a head without GPUs always reserves.
-    pub(super) fn considers_ages(&self, head: &Request) -> bool {
-        self.feature_level >= LEVEL_TIME && head.wants_gpus()
-    }
-
-    /// Whether the head may reserve resources of this holder.
+    /// Whether the head may reserve resources of this holder. Idle ports cost little, so the holder's age matters only to
+    /// a head that wants GPUs.
     pub(super) fn may_wait_for(&self, head: &Request, held: &Allocation) -> bool {
-        let always = !self.considers_ages(head) || head.priority > held.priority.min(0);
+        let always = !head.wants_gpus() || head.priority > held.priority.min(0);
         !held.overdue && (always || self.is_expected_to_end(held, self.horizon(head)))
     }
 
@@ -109,7 +104,7 @@ impl State {
     pub(super) fn obstacle_steps(&self, head: &Request) -> u64 {
         let workers = head.reserved_workers().filter_map(|name| self.worker(name));
         let holders = workers.map(|worker| worker.allocations.len() as u64);
-        if self.considers_ages(head) && !head.has_victims() {
+        if head.wants_gpus() && !head.has_victims() {
             EXAMINE_HOLDER_STEPS * holders.sum::<u64>()
         } else {
             0
@@ -123,7 +118,7 @@ impl State {
 
     /// The longest time limit with which a request may use the head's reserved GPUs.
     pub(super) fn backfill_window(&self, head: &Request) -> Millis {
-        if head.has_victims() || !self.considers_ages(head) {
+        if head.has_victims() || !head.wants_gpus() {
             return Millis(0);
         }
         let counts = |held: &Allocation| {
@@ -138,7 +133,7 @@ impl State {
     pub(super) fn lends(&self, head: &Request, rank: Rank, time: Option<Millis>) -> bool {
         // A reservation behind old holders exists only because of the head's priority.
         let binds_only_lower = || {
-            self.considers_ages(head)
+            head.wants_gpus()
                 && rank.priority_gap == head.rank().priority_gap
                 && !self.is_expected_to_start(head, self.horizon(head))
         };

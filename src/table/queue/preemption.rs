@@ -14,7 +14,6 @@ use super::reservation::Reservation;
 use super::search::{Clearance, QueueSearch, gangs};
 use crate::allocation::{Allocation, StopCause};
 use crate::claim::Claim;
-use crate::levels::LEVEL_TIME;
 use crate::limits::{PLACEMENT_CANDIDATES_MAX, PLACEMENT_LOOKAHEAD_MAX, REASON_MAX_BYTES};
 use crate::name::{InstanceName, Token};
 use crate::outcome::{Event, Outcome};
@@ -53,13 +52,7 @@ impl Change<'_> {
     ) {
         let reservation = Reservation { places, has_victims: true };
         self.set_status(head, Status::Reserved(Arc::new(reservation)));
-        // The reason is part of the table, so it keeps the repeated prefix of version 0.2.0 at its feature level.
-        let name =
-            match self.state.feature_level < LEVEL_TIME && head.owner.is_prefix_of(head.name()) {
-                true => format!("{}/{}", head.owner.short(), head.name()),
-                false => head.owner.qualify(head.name()),
-            };
-        let mut reason = format!("needed for {name}");
+        let mut reason = format!("needed for {}", head.owner.qualify(head.name()));
         // Names are ASCII.
         reason.truncate(REASON_MAX_BYTES);
         for victim in victims {
@@ -147,9 +140,6 @@ pub(super) fn least_loss<'a>(
     budget: &mut Budget,
 ) -> Option<Clearance<'a>> {
     let state = search.state;
-    if state.feature_level < LEVEL_TIME {
-        return search.clear(names, may_end, |_| 0, budget);
-    }
     let [claim] = search.claims else {
         return search.clear(names, may_end, |held| loss_of(state, held).0, budget);
     };
@@ -205,7 +195,7 @@ fn least_loss_on<'a>(
     };
     let subsets = jobs.into_iter().powerset().filter(could_suffice);
     let better = subsets.filter(|jobs| total(jobs) < greedy.0).sorted_by_key(|jobs| total(jobs));
-    let may_continue = budget.begin_improvement(state.feature_level);
+    let may_continue = budget.begin_improvement();
     for jobs in better {
         if !may_continue(budget) {
             break;

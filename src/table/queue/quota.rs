@@ -20,7 +20,6 @@ use super::scans::Scan;
 use super::search::QueueSearch;
 use crate::allocation::Allocation;
 use crate::claim::{Claim, GpuChoice};
-use crate::levels::{LEVEL_ACCOUNTS, LEVEL_TIME};
 use crate::limits::{GPU_KINDS_MAX, PLACEMENT_CANDIDATES_MAX, QUEUE_MAX, QUOTAS_MAX};
 use crate::name::{InstanceName, Invalid, Millis, WorkerName};
 use crate::outcome::{Event, Outcome};
@@ -61,8 +60,7 @@ pub enum Limit {
     Ports,
 }
 
-/// An amount of each resource. A GPU counts once, however many shares of it an owner has. Below feature level 5, each
-/// share counts as one GPU.
+/// An amount of each resource. A GPU counts once, however many shares of it an owner has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
     pub gpus: u64,
@@ -112,11 +110,6 @@ impl Quota {
         check_time("max_idle", unless_zero(self.max_idle))?;
         check_time("max_grace", self.max_grace)?;
         self.max_priority.map_or(Ok(()), |priority| check_priority("max_priority", priority))
-    }
-
-    /// The lowest feature level that has all fields which the quota sets.
-    pub(crate) fn feature_level(&self) -> u32 {
-        if self.max_time.or(self.max_idle).or(self.max_grace).is_some() { LEVEL_TIME } else { 4 }
     }
 }
 
@@ -207,7 +200,6 @@ impl State {
     fn usage_in(&self, sums: &OrdMap<Owner, Usage>, owner: &Owner, preemptible: bool) -> Usage {
         let sum = sums.get(owner).copied().unwrap_or_default();
         let repeated = self.indexes.repeated_gpus.get(&(owner.clone(), preemptible));
-        let repeated = repeated.filter(|_| self.feature_level >= LEVEL_TIME);
         Usage { gpus: sum.gpus - repeated.unwrap_or(&0), ..sum }
     }
 
@@ -242,8 +234,7 @@ impl State {
     fn excesses(&self, owner: &Owner, claims: &[Arc<Claim>], rank: Rank) -> Vec<Excess> {
         let (quota, usage, queue) = (self.quota_of(owner), self.usage_of(owner), &self.queue);
         let over_quota = Limit::ALL.map(|limit| queue.over_quota.first(&(owner.clone(), limit)));
-        let counted = if self.feature_level < LEVEL_ACCOUNTS { 1 } else { usize::MAX };
-        let reserved = queue.reserved_by.values(owner.clone()).take(counted);
+        let reserved = queue.reserved_by.values(owner.clone());
         let ahead = over_quota.into_iter().flatten().filter(|head| *head < rank);
         let ahead = ahead.chain(reserved.take_while(|head| *head < rank));
         let ahead = ahead.map(|head| queue.get(head.arrived)).collect_vec();
@@ -337,7 +328,7 @@ impl QueueSearch<'_> {
     /// Earlier heads of the owner that are over quota go first, because new shares could keep these GPUs forever.
     pub(crate) fn fit_on_own_gpus(self, budget: &mut Budget) -> Option<Vec<Place>> {
         let QueueSearch { state, claims, owner, rank, .. } = self;
-        let claim = single_share(claims).filter(|_| state.feature_level >= LEVEL_TIME)?;
+        let claim = single_share(claims)?;
         let mut waiting =
             Limit::ALL.iter().filter_map(|l| state.queue.over_quota.first(&(owner.clone(), *l)));
         let is_only_gpus = |it: &Excess| it.limit == Limit::Gpus && it.held <= it.allowed;
@@ -430,8 +421,7 @@ impl Change<'_> {
 
     /// Refuses a priority above that of the owner's quota. Without one, an ordinary Unix user can use at most 0.
     pub(crate) fn check_max_priority(&self, owner: &Owner, priority: i32) -> Result<(), Refusal> {
-        let is_ordinary = self.caller.is_some_and(|caller| caller.is_limited_to_own())
-            && self.state.feature_level >= LEVEL_TIME;
+        let is_ordinary = self.caller.is_some_and(|caller| caller.is_limited_to_own());
         match self.state.quota_of(owner).max_priority.or(is_ordinary.then_some(0)) {
             Some(most) if priority > most => Err(Refusal::Denied {
                 caller: owner.as_str().into(),

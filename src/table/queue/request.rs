@@ -56,8 +56,7 @@ pub struct Request {
     pub standing: Standing,
 }
 
-/// The order of the heads of one priority, before their turns decide. Below feature level 5, all heads have the default
-/// value, which is the lowest.
+/// The order of the heads of one priority, before their turns decide. The default value is the lowest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
     /// The head has had a reservation since this revision.

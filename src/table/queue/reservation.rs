@@ -4,7 +4,7 @@
 //! needs two GPUs reserves when the first one becomes free. A head that needs one GPU just takes it, and never
 //! reserves.
 //!
-//! From feature level 5 on, a head reserves only behind holders that are expected to end: see `outlook`.
+//! A head reserves only behind holders that are expected to end: see `outlook`.
 //!
 //! A reservation overlaps those of earlier heads only if there is no other place. A head ignores the reservations of
 //! later heads, so two gangs cannot deadlock with half of the GPUs each.
@@ -22,7 +22,6 @@ use super::request::{Rank, Request, Status};
 use super::search::{QueueSearch, could_serve};
 use crate::allocation::{Allocation, HeldGpu, HeldPort};
 use crate::claim::{Claim, Ports};
-use crate::levels::LEVEL_QUEUE_WORK;
 use crate::limits::{
     LINES_MAX, PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR,
 };
@@ -155,15 +154,14 @@ impl State {
         worker: Option<&WorkerName>,
         budget: &mut Budget,
     ) -> bool {
-        if self.considers_ages(head)
+        if head.wants_gpus()
             && !head.has_victims()
             && !self.obstacles(head, |held| !self.may_wait_for(head, held)).is_empty()
         {
             return false;
         }
-        // Without `worker`, all reserved workers are checked, because the scan may be a deferred one. Levels below 6 check none.
-        let is_checked =
-            |name| worker.map_or(self.feature_level >= LEVEL_QUEUE_WORK, |it| it == name);
+        // Without `worker`, all reserved workers are checked, because the scan may be a deferred one.
+        let is_checked = |name| worker.is_none_or(|it| it == name);
         let places = head.claims.iter().zip(head.places());
         places.filter(|(_, place)| is_checked(&place.worker)).all(|(claim, place)| {
             self.worker(&place.worker).is_some_and(|worker| {
@@ -326,7 +324,7 @@ fn find(
     budget: &mut Budget,
 ) -> Option<(Vec<Place>, Vec<Arc<Request>>)> {
     let (search, rank) = (QueueSearch::of(state, head), head.rank());
-    let soon = Some(state.short_horizon(head)).filter(|h| h.0 > 0 && state.considers_ages(head));
+    let soon = Some(state.short_horizon(head)).filter(|h| h.0 > 0 && head.wants_gpus());
     let is_moving = head.reservation().is_some();
     if is_moving && soon.is_none_or(|soon| state.is_expected_to_start(head, soon)) {
         return None;
@@ -387,7 +385,7 @@ fn would_jump_ahead(state: &State, head: &Request, places: &[Place], budget: &mu
         let firsts = state.queue.first_of_shape.values((ResourceKind::Gpus, named));
         firsts.take_while(|other| *other < rank).take(LINES_MAX)
     });
-    state.considers_ages(head)
+    head.wants_gpus()
         && earlier.map(|other| state.queue.get(other.arrived)).any(|other| {
             let search = QueueSearch::of(state, other);
             (other.priority, &other.status) == (head.priority, &Status::Waiting)

@@ -11,7 +11,6 @@ use imbl::{OrdMap, OrdSet};
 use super::lines::ResourceKind;
 use super::request::Rank;
 use crate::allocation::Phase;
-use crate::levels::LEVEL_TIME;
 use crate::name::{Revision, WorkerName};
 use crate::outcome::Event;
 use crate::owner::Owner;
@@ -150,8 +149,7 @@ impl State {
     pub(crate) fn schedule_for_gpus(&mut self, old: Option<&Worker>, new: Option<&Worker>) {
         let [old, new] =
             [old, new].map(|worker| worker.map_or(&[][..], |worker| &worker.spec.gpus));
-        let is_relevant = !self.queue.is_empty() && self.feature_level >= LEVEL_TIME;
-        if is_relevant && old != new && self.quotas != Default::default() {
+        if !self.queue.is_empty() && old != new && self.quotas != Default::default() {
             self.schedule_all();
         }
     }
@@ -192,9 +190,7 @@ impl Change<'_> {
                 }
                 Event::Quota(_) | Event::FeatureLevel(_) => self.state.schedule_all(),
                 // The expected end has changed, so heads may now reserve behind this holder, or backfill beside it.
-                Event::Updated(held) | Event::Stopping(held)
-                    if self.state.feature_level >= LEVEL_TIME =>
-                {
+                Event::Updated(held) | Event::Stopping(held) => {
                     let places = self.state.heads_waiting_for(held).flat_map(|head| head.places());
                     let workers = places.map(|place| &place.worker).chain([&held.worker]);
                     for worker in workers.cloned().collect::<BTreeSet<_>>() {

@@ -17,7 +17,6 @@ use super::request::{Rank, Request};
 use super::reservation::Resources;
 use crate::allocation::{Allocation, HeldGpu, HeldPort};
 use crate::claim::{Claim, Ports};
-use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_QUEUE_WORK};
 use crate::limits::PLACEMENT_CANDIDATES_MAX;
 use crate::name::{InstanceName, Millis, Port, WorkerName};
 use crate::owner::Owner;
@@ -143,10 +142,7 @@ impl<'a> QueueSearch<'a> {
         let has_room = match &claim.gpus {
             Some(request) => usable_gpus(&view, request, budget).any(|gpu| view.has_room_on(gpu)),
             // The last holder of a closing port could take it again.
-            None if self.state.feature_level >= LEVEL_KEPT_PORTS => {
-                view.pools.iter().any(|pool| pool.free_count() + pool.closing_count() > 0)
-            }
-            None => view.free_ports() > 0,
+            None => view.pools.iter().any(|pool| pool.free_count() + pool.closing_count() > 0),
         };
         has_room && worker.phase == WorkerPhase::Ready
     }
@@ -170,7 +166,7 @@ impl<'a> QueueSearch<'a> {
         let names = |claim: &'a Claim, budget: &mut Budget| -> Names<'a> {
             let with_room = candidates_for(self.state, claim, Order::Policy, budget);
             // The index of free capacity does not count kept ports.
-            let may_be_kept = claim.names_ports() && self.state.feature_level >= LEVEL_KEPT_PORTS;
+            let may_be_kept = claim.names_ports();
             let all =
                 may_be_kept.then(|| candidates_for(self.state, claim, Order::Installed, budget));
             Box::new(first.into_iter().chain(with_room).chain(all.into_iter().flatten()))
@@ -228,7 +224,7 @@ impl<'a> QueueSearch<'a> {
         }
         let mut found = Clearance { places: self.place_on(&copies, budget)?, holders: Vec::new() };
         let mut gangs = gangs(removed).into_iter().sorted_by_key(|gang| Reverse(weight(gang[0])));
-        let may_continue = budget.begin_improvement(self.state.feature_level);
+        let may_continue = budget.begin_improvement();
         while may_continue(budget)
             && let Some(gang) = gangs.next()
         {
@@ -295,17 +291,15 @@ impl<'a> QueueSearch<'a> {
         let view = self.view(worker, budget);
         let memory_bytes: u64 = claims.iter().map(|claim| claim.memory_bytes).sum();
         let mut copy = worker.clone();
-        // Lower levels also remove holders that cannot be in the way.
-        let is_exact = self.state.feature_level >= LEVEL_QUEUE_WORK;
         let wants_gpus = claims.iter().any(|claim| claim.gpus.is_some());
-        let gpus = worker.gpus.iter().filter(|_| wants_gpus || !is_exact);
+        let gpus = worker.gpus.iter().filter(|_| wants_gpus);
         let mut names: BTreeSet<_> = gpus.flat_map(|gpu| gpu.holders.keys()).collect();
         let has_memory = memory_bytes <= view.free_memory_bytes();
         if !has_memory || !have_ports(&view, &claims, budget) {
             let closing = worker.pools.iter().map(|pool| u64::from(pool.closing_count()));
             budget.add_overhead(PORT_STEPS * closing.sum::<u64>());
             copy.free_closing_ports();
-            match holders_of_named_ports(worker, &claims).filter(|_| has_memory && is_exact) {
+            match holders_of_named_ports(worker, &claims).filter(|_| has_memory) {
                 Some(holders) => names.extend(holders),
                 None => names = worker.allocations.keys().collect(),
             }

@@ -18,7 +18,6 @@ use super::dispatch::HEAD_WORK;
 use super::request::{Request, Standing};
 use crate::allocation::Allocation;
 use crate::claim::Claim;
-use crate::levels::LEVEL_TIME;
 use crate::limits::LINES_MAX;
 use crate::name::{Millis, Revision};
 use crate::owner::Owner;
@@ -38,7 +37,6 @@ impl State {
         preemptible: bool,
     ) -> Standing {
         match preemptible {
-            _ if self.feature_level < LEVEL_TIME => Standing::default(),
             _ if claims.iter().all(|claim| claim.gpus.is_none()) => Standing::Holds(0),
             true => Standing::Holds(self.preemptible_usage_of(owner).gpus),
             false => Standing::Holds(self.usage_of(owner).gpus),
@@ -69,7 +67,7 @@ impl Change<'_> {
     /// An owner can have lines on every worker. To bound the work, this covers only its first heads, and those that name
     /// the allocation's worker. `Dispatch` corrects the others when it examines them.
     pub(super) fn update_standings(&mut self, held: &Allocation) {
-        if held.gpus.is_empty() || self.state.feature_level < LEVEL_TIME {
+        if held.gpus.is_empty() {
             return;
         }
         let (index, owner) = (&self.state.queue.heads_by_owner, &held.owner);

@@ -23,7 +23,6 @@ use super::allocations::check_handle;
 use super::change::Change;
 use crate::allocation::Allocation;
 use crate::claim::{Claim, Placement, Ports};
-use crate::levels::LEVEL_ACCOUNTS;
 use crate::name::Invalid;
 use crate::place::place;
 use crate::ports::Source;
@@ -52,8 +51,7 @@ impl Change<'_> {
         let grant = fit?.take(&mut draft, claim);
         let is_exempt = self.is_by_operator()
             || to.terms.preemptible
-            || before.phase == WorkerPhase::Unverified
-            || self.state.feature_level < LEVEL_ACCOUNTS;
+            || before.phase == WorkerPhase::Unverified;
         if !is_exempt && let Some(excess) = self.state.excess_at(&to.owner, &grant) {
             return Err(Refusal::OverQuota(excess));
         }

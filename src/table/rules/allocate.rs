@@ -13,7 +13,6 @@ use super::change::{Change, PORTS_PER_UNIT};
 use crate::allocation::{Allocation, Phase};
 use crate::claim::Claim;
 use crate::footprint::Footprint;
-use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_TIME};
 use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
 use crate::name::{Invalid, Millis, Revision, Token, check_count};
 use crate::outcome::{Event, Granted, Outcome};
@@ -98,7 +97,7 @@ impl Change<'_> {
         }
         let mut budget = Budget::default();
         let decision = self.decide(claims, &to, &mut budget);
-        self.work += budget.work(self.state.feature_level);
+        self.work += budget.work();
         let allocations = match (decision, terms.wait) {
             (Ok(decision), _) => self.commit(decision, claims, &to),
             (Err(refusal), Some(lease)) if refusal.allows_waiting() => {
@@ -159,7 +158,6 @@ impl Change<'_> {
     fn may_lack_kept_ports(&self, claims: &[Arc<Claim>], refusal: &Refusal) -> bool {
         matches!(refusal, Refusal::NothingFits { shortage, .. } if shortage.is_temporary())
             && claims.iter().any(|claim| claim.names_ports())
-            && self.state.feature_level >= LEVEL_KEPT_PORTS
     }
 
     fn detour(
@@ -314,7 +312,7 @@ impl Change<'_> {
             loopback_ports: Box::default(),
             granted_clock: self.state.clock.now,
             limit: time.map(|time| self.state.start_limit(time)),
-            priority: if self.state.feature_level >= LEVEL_TIME { to.terms.priority } else { 0 },
+            priority: to.terms.priority,
             backfilled: false,
             notice: None,
         };

@@ -13,7 +13,6 @@ use crate::allocation::{
     Replacement,
 };
 use crate::claim::{PortRequest, Ports};
-use crate::levels::LEVEL_ALSO_IN_USE;
 use crate::limits::{CONFLICTS_PER_ALLOCATION_MAX, CONFLICTS_PER_RANGE_DIVISOR, SWAPS_MAX};
 use crate::name::{InstanceName, Invalid, LeaseId, Port, Revision, Token};
 use crate::outcome::{Event, Outcome};
@@ -173,14 +172,10 @@ impl Change<'_> {
         let closing = worker.has_agent().then_some(self.revision);
         let listed: BTreeSet<u16> = also_in_use.iter().map(|port| port.get()).collect();
         // A replacement must not be a port that a waiting request has reserved. So these count as held during the search.
-        let mut withheld = Vec::new();
-        if self.state.feature_level >= LEVEL_ALSO_IN_USE {
-            withheld = self.state.reserved_ports(&held.worker);
-            withheld.retain(|&reserved| worker.take_port(name, reserved));
-            // The search takes and frees each listed, withheld or held port at most once.
-            self.work +=
-                2 * (listed.len() + withheld.len() + held.ports.len()) as u64 / PORTS_PER_UNIT;
-        }
+        let mut withheld = self.state.reserved_ports(&held.worker);
+        withheld.retain(|&reserved| worker.take_port(name, reserved));
+        // The search takes and frees each listed, withheld or held port at most once.
+        self.work += 2 * (listed.len() + withheld.len() + held.ports.len()) as u64 / PORTS_PER_UNIT;
         let moved = match replace_avoiding(&mut worker, &held, number, &listed, closing) {
             Ok(ports) => Ok(ports),
             Err(reason) if or_keep => return Ok(Outcome::NotSwapped { allocation: held, reason }),

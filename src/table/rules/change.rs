@@ -55,7 +55,7 @@ pub(crate) struct Change<'a> {
     pub events: Events,
     /// The units of work that the command has caused: see [`EntryBudget`](crate::EntryBudget).
     pub work: u64,
-    /// The part of `work` that searches have spent on what other owners hold or have reserved. It is valid from feature level 6.
+    /// The part of `work` that searches have spent on what other owners hold or have reserved.
     pub work_of_others: u64,
     /// The work of `Dispatch` in this log entry since the last other command.
     pub account_work: &'a mut AccountWork,
@@ -79,7 +79,7 @@ impl Change<'_> {
     pub(crate) fn with_budget<T>(&mut self, search: impl FnOnce(&State, &mut Budget) -> T) -> T {
         let mut budget = Budget::default();
         let found = search(self.state, &mut budget);
-        self.work += budget.work(self.state.feature_level);
+        self.work += budget.work();
         self.work_of_others += budget.work_of_others();
         found
     }

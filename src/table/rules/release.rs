@@ -9,7 +9,6 @@ use super::change::{Change, check_token};
 use crate::allocation::{
     Allocation, Cause, ChangeKind, LastChange, Phase, ReleaseReason, Stop, StopCause, Tombstone,
 };
-use crate::levels::{LEVEL_KEPT_PORTS, LEVEL_STATED_END, LEVEL_TIME};
 use crate::limits::GRACE_DEFAULT_MS;
 use crate::name::{InstanceName, Millis, Revision, Token};
 use crate::outcome::{Event, Outcome};
@@ -43,16 +42,6 @@ impl Authority {
     /// Whether the release overrides the holder, and so needs no token.
     pub fn is_forced(&self) -> bool {
         matches!(self, Authority::Operator { .. } | Authority::OperatorSawEnded { .. })
-    }
-
-    pub(crate) fn feature_level(&self) -> u32 {
-        match self {
-            Authority::Holder(_) | Authority::Operator { .. } | Authority::HolderSawClosed(_) => 2,
-            Authority::HolderMayRun(_)
-            | Authority::OperatorSawEnded { .. }
-            | Authority::HolderSawExit { .. } => 4,
-            Authority::HolderSawEnded { .. } => LEVEL_STATED_END,
-        }
     }
 
     /// Whether the holder has checked that the ports are closed.
@@ -129,7 +118,6 @@ impl Change<'_> {
         // A holder must not evade the grace with a mark of its own. So the grace is independent of the cause, and each
         // request to end sets it if a waiting request could stop the allocation.
         let sets_grace = match cause {
-            _ if self.state.feature_level < LEVEL_TIME => false,
             StopCause::Unlisted => false,
             StopCause::Preempted | StopCause::Idle | StopCause::Expired => true,
             StopCause::Requested | StopCause::Released | StopCause::Forced => {
@@ -190,9 +178,7 @@ impl Change<'_> {
             Authority::HolderMayRun(_) | Authority::Operator { .. } => true,
             // Closed ports prove nothing: a server closes them before it frees its GPUs.
             Authority::Holder(_) | Authority::HolderSawClosed(_) => {
-                held.liveness.is_some()
-                    && self.state.feature_level >= LEVEL_STATED_END
-                    && !planted::is(Bug::ReleaseIgnoresHandle)
+                held.liveness.is_some() && !planted::is(Bug::ReleaseIgnoresHandle)
             }
             Authority::HolderSawEnded { .. }
             | Authority::HolderSawExit { .. }
@@ -340,11 +326,10 @@ impl Change<'_> {
     pub(super) fn free(&mut self, held: &Arc<Allocation>, why: ReleaseReason, seen_closed: bool) {
         let name = held.name();
         let closing = (!seen_closed).then_some(self.revision);
-        let keeps_ports = self.state.feature_level >= LEVEL_KEPT_PORTS;
         self.state.change_worker(&held.worker, |worker| {
             let closing = closing.filter(|_| worker.has_agent());
             worker.free(held, closing);
-            if keeps_ports && closing.is_some() {
+            if closing.is_some() {
                 worker.keep_ports(held);
             }
         });

@@ -51,9 +51,7 @@ pub fn check_step(before: &State, command: &Command, events: &[Event], after: &S
 
 /// Checks a table that does not need a `Dispatch`.
 pub fn check_settled(state: &State) -> Checked {
-    if state.feature_level >= LEVEL_TIME {
-        check_times(state)?;
-    }
+    check_times(state)?;
     for head in heads(state) {
         let name = head.name();
         if is_surely_within_quota(state, head) {
@@ -74,10 +72,8 @@ pub fn check_settled(state: &State) -> Checked {
         if head.reservation().is_none() {
             continue;
         }
-        let counts = |other: &&Arc<Request>| match state.feature_level < LEVEL_ACCOUNTS {
-            true => other.arrived == head.arrived,
-            false => other.owner == head.owner && other.reservation().is_some(),
-        };
+        let counts =
+            |other: &&Arc<Request>| other.owner == head.owner && other.reservation().is_some();
         let reserved = sum(state.requests().filter(counts).map(|other| wanted(&other.claims, 0)));
         let amounts = held_by(state, &head.owner).into_iter().zip(reserved);
         for ((held, wanted), limit) in amounts.zip(limits_of(state, &head.owner)) {
@@ -176,7 +172,6 @@ fn standing_of_new(
     preemptible: bool,
 ) -> Standing {
     match claims.iter().any(|claim| claim.gpus.is_some()) {
-        _ if state.feature_level < LEVEL_TIME => Standing::default(),
         true => Standing::Holds(gpus_of(state, owner, preemptible)),
         false => Standing::Holds(0),
     }
@@ -396,8 +391,7 @@ impl Step<'_> {
             running.filter(|held| held.preemptible.is_some() && !held.overdue).collect_vec();
         let gangs: BTreeSet<_> = running.iter().map(|held| held.preemptible).collect();
         let is_exact = claim.ports.is_empty() && claim.memory_bytes == 0 && gangs.len() <= 6;
-        if !is_exact || *self.command != Command::Dispatch || self.before.feature_level < LEVEL_TIME
-        {
+        if !is_exact || *self.command != Command::Dispatch {
             return Ok(());
         }
         let loss = |gangs: &[Option<Revision>]| {
@@ -448,7 +442,7 @@ impl Step<'_> {
                     && (head.owner != held.owner && head.priority >= held.priority)
                     && (has_victims(head) && !head.preemptible)
             }
-            Command::Dispatch if self.after.feature_level >= LEVEL_TIME => true,
+            Command::Dispatch => true,
             _ => return Ok(()),
         };
         ensure!(is_justified && stop.grace.is_some(), "{name} is stopped wrongly: {stop:?}");
@@ -566,9 +560,8 @@ fn amounts(held: &Allocation) -> Amounts {
 fn held_by(state: &State, owner: &Owner) -> Amounts {
     let all = state.allocations_after(None);
     let own = all.filter(|held| held.owner == *owner && held.preemptible.is_none());
-    let [shares, bytes, ports] = sum(own.map(|held| amounts(held)));
-    let gpus = if state.feature_level < LEVEL_TIME { shares } else { gpus_of(state, owner, false) };
-    [gpus, bytes, ports]
+    let [_, bytes, ports] = sum(own.map(|held| amounts(held)));
+    [gpus_of(state, owner, false), bytes, ports]
 }
 
 fn wanted(claims: &[Arc<Claim>], bytes_per_gpu: u64) -> Amounts {

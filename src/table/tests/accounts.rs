@@ -6,7 +6,6 @@ use portwarden_identity::{Principal, Role, Scope};
 
 use super::*;
 use crate::footprint::{CLAIM_BYTES, CLAIM_COPY_BYTES};
-use crate::levels::{LEVEL_CLAIM_COPY, LEVEL_QUEUE_WORK};
 use crate::limits::{
     ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, ACCOUNT_SMALL_SHARES_MAX, LABEL_VALUE_MAX_BYTES,
     LABELS_MAX,
@@ -56,8 +55,6 @@ fn only_ordinary_users_have_a_limit_of_leases() {
 #[test]
 fn preemptible_allocations_and_waiting_claims_count_together() {
     let (mut t, ann) = (Table::with_ports(59_989), origin_of("unix:ann"));
-    // At later levels, the limit on bytes is reached first.
-    t.state.feature_level = LEVEL_CLAIM_COPY - 1;
     t.apply_from(&ann, grant_lease(1000)).unwrap();
     let terms = Terms { preemptible: true, ..waiting(LeaseId(2)) };
     let request = |i| submit(&[claim(&format!("a{i}"), "w").count(1)], terms);
@@ -72,9 +69,9 @@ fn bytes_of_labels_are_limited() {
     let keys = (0..LABELS_MAX).map(|i| LabelKey::parse(&format!("k{i}")).unwrap());
     let labels: Labels = keys.map(|key| (key, value.clone())).collect();
     let large = |i| Claim { labels: labels.clone(), ..claim(&format!("a{i:05}"), "w").count(1) };
-    for (level, copy_bytes) in [(LEVEL_CLAIM_COPY - 1, 0), (LEVEL_CLAIM_COPY, CLAIM_COPY_BYTES)] {
+    {
+        let copy_bytes = CLAIM_COPY_BYTES;
         let state = &mut Table::with_ports(60_000).state;
-        state.feature_level = level;
         let count = accepted(state, &origin_of("unix:ann"), |i| allocate(&[large(i)]));
         assert_eq!(count, ACCOUNT_MAX_BYTES / (CLAIM_BYTES + copy_bytes + large(0).data_bytes()));
     }
@@ -143,7 +140,7 @@ fn holder_cannot_change_a_preempted_allocation_after_its_grace() {
 }
 
 #[test]
-fn small_shares_are_limited_from_level_6() {
+fn small_shares_are_limited() {
     let share = |gpus, bytes| {
         let which = GpuChoice::Count(gpus, GpuShare::MemoryBytes(bytes));
         move |i| allocate(&[claim(&format!("a{bytes}-{i}"), "w").gpus(which.clone())])
@@ -157,8 +154,6 @@ fn small_shares_are_limited_from_level_6() {
         "ann has reached its limit of GPU shares below 1 GiB, which is 1024"
     );
     assert_eq!(accepted(&mut t.state, &ann, share(2, 1 << 30)), 23);
-    t.state.feature_level = LEVEL_QUEUE_WORK - 1;
-    apply(&mut t.state, &ann, &share(1, 2)(0)).0.outcome.unwrap();
 }
 
 /// A table in which bob holds the ports from 1 to `holders`, each in a preemptible allocation of its own.

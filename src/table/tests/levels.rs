@@ -23,25 +23,7 @@ fn feature_level_never_falls_or_exceeds_the_supported_one() {
     );
 }
 
-#[test]
-fn lower_level_ignores_the_options_that_it_lacks() {
-    let token = Token(7);
-    for (command, lowered) in [
-        (release_ended("a", token, false), release("a", token)),
-        (release_ended("a", token, true), release_closed("a", token)),
-        (replace("a", token, 8, 40000), report("a", token, 8, 40000)),
-    ] {
-        assert_eq!(command.clone().lowered_to(FEATURE_LEVEL), command);
-        assert_eq!(command.lowered_to(4), lowered);
-        lowered.check_level(4).unwrap();
-    }
-    let many = report_many("a", token, 8, 40000, true, &[40001]);
-    assert_eq!(many.clone().lowered_to(FEATURE_LEVEL), many);
-    assert_eq!(many.clone().lowered_to(5), replace("a", token, 8, 40000));
-    assert_eq!(many.lowered_to(4), report("a", token, 8, 40000));
-}
-
-/// The table begins one level below the one that introduced the command. No rule that runs here depends on the level.
+/// The table begins at a level that only this test has: one below the level that the command needs.
 #[test]
 fn raised_feature_level_is_a_change_that_enables_its_commands() {
     let command = set_team("@team", &["ann"]);

@@ -129,7 +129,7 @@ class Core(Generic[E]):
         - `priority`: requests with a higher one go first.
         - `preemptible`: uses idle capacity, and gets a stop mark when another request needs it.
         - `time`: seconds from the grant until the allocations get a stop mark. None: `max_time_ms`
-          of the quota for claims with GPUs, or else no limit. It needs feature level 5.
+          of the quota for claims with GPUs, or else no limit.
 
         Raises `NoCapacity`, `NameTaken`, `WorkerNotReady` or `RequestEnded`.
         """
@@ -347,7 +347,7 @@ class Core(Generic[E]):
         """Changes the time limit or the priority of an allocation or a waiting request.
 
         None keeps a value. `time` is in seconds. It still counts from the grant, or from now if
-        the allocation had no limit. The call needs feature level 5.
+        the allocation had no limit.
 
         Raises `PermissionDenied` above the owner's quota, and `InvalidRequest` if the instance was
         already asked to end, or would keep GPUs that are reserved for another request.
@@ -386,10 +386,9 @@ class Core(Generic[E]):
         Returns the allocation with another port instead. Start the instance on it, then confirm.
 
         Raises `NoCapacity` if there is no other port. The allocation has then ended. With
-        `or_keep`, it keeps the port instead; this needs feature level 5.
+        `or_keep`, it keeps the port instead.
         """
-        # Older nodes refuse a request with this field.
-        request = {**_holder(allocation), "port": port, **({"orKeep": True} if or_keep else {})}
+        request = {**_holder(allocation), "port": port, "orKeep": or_keep}
         response = await self._caller.call(calls.REPORT_CONFLICT, request)
         if response.reclaimed:
             raise errors.NoCapacity(response.reason, "resource_exhausted", "CAPACITY")
@@ -757,7 +756,7 @@ def _target(target: Allocation | WaitingRequest) -> dict[str, Any]:
 
 
 def _time_limit(seconds: float | None) -> dict[str, Any]:
-    """Returns the field for a time limit. It is omitted for None, because older nodes refuse it."""
+    """Returns the field for a time limit. It is omitted for None."""
     if seconds is None:
         return {}
     # The API reads 0 as no limit, and the caller of a computed 0 means the opposite.

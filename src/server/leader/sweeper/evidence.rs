@@ -73,8 +73,8 @@ use portwarden_proto::{HOLD_PROGRAM, v1};
 use portwarden_table::limits::QUARANTINE_PORTS_MAX;
 use portwarden_table::{
     Actor, Allocation, Cause, ChangeKind, Command, Gpu, GpuShare, GpuSpec, HeldGpu, InstanceName,
-    LEVEL_FOREIGN_USE, LEVEL_SEEN_OPEN, Leader, Liveness, Phase, Port, ReclaimReason, Revision,
-    Source, State, SuspectGpu, Token, Worker, WorkerIdentity, WorkerName, WorkerPhase,
+    Leader, Liveness, Phase, Port, ReclaimReason, Revision, Source, State, SuspectGpu, Token,
+    Worker, WorkerIdentity, WorkerName, WorkerPhase,
 };
 use tokio::time::Instant;
 
@@ -230,7 +230,7 @@ pub(super) struct WorkerEvidence {
     /// Ports in use that no allocation holds: the number of consecutive samples that showed it, and since when.
     foreign_ports: BTreeMap<u16, (u32, Instant)>,
     /// Allocations of which a port was seen in use, with their tokens. This covers the time until the table has
-    /// [`Allocation::seen_open`], and clusters below [`LEVEL_SEEN_OPEN`].
+    /// [`Allocation::seen_open`].
     seen_open: BTreeMap<InstanceName, Token>,
     /// Allocations that show no sign of life and to which no rule applies, with their tokens and since when.
     unprovable: BTreeMap<InstanceName, (Token, Instant)>,
@@ -584,8 +584,8 @@ impl WorkerEvidence {
     /// The commands that record in the table which allocations were seen open. Only those without a handle need it.
     fn marks_of_open_ports(&self, context: SampleContext<'_>) -> impl Iterator<Item = Command> {
         let SampleContext { state, under, .. } = context;
-        let names = self.seen_open.keys().filter(move |_| state.feature_level >= LEVEL_SEEN_OPEN);
-        names
+        self.seen_open
+            .keys()
             .filter_map(move |name| state.allocation(name))
             .filter(|held| held.confirmed && held.liveness.is_none() && !held.seen_open)
             .map(move |held| {
@@ -704,8 +704,8 @@ impl WorkerEvidence {
 
     /// GPUs that foreign processes have begun or ceased to use.
     fn count_foreign_use(&mut self, context: SampleContext<'_>) -> Option<Command> {
-        let SampleContext { state, worker, sample, under, .. } = context;
-        if state.feature_level < LEVEL_FOREIGN_USE || sample.revision < worker.version {
+        let SampleContext { worker, sample, under, .. } = context;
+        if sample.revision < worker.version {
             return None;
         }
         let before = std::mem::take(&mut self.unused);

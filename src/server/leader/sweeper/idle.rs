@@ -23,7 +23,7 @@ use std::time::Duration;
 use humantime::format_duration;
 use itertools::Itertools as _;
 use portwarden_runtime::spawn_blocking;
-use portwarden_table::{Allocation, Command, InstanceName, LEVEL_TIME, Leader, State};
+use portwarden_table::{Allocation, Command, InstanceName, Leader, State};
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
@@ -136,9 +136,7 @@ pub(crate) async fn run(node: Node) {
         sleep(REVIEW_INTERVAL).await;
         let Some(under) = node.inner.leader.timers.leader() else { continue };
         let may_have_warnings = !warned.is_empty() || reviewed_under != Some(under);
-        let is_needed = |state: &State| {
-            state.feature_level >= LEVEL_TIME && (may_have_warnings || state.queue_len() > 0)
-        };
+        let is_needed = |state: &State| may_have_warnings || state.queue_len() > 0;
         if !node.with_state(is_needed) {
             continue;
         }

@@ -328,20 +328,16 @@ async fn port_never_seen_open_does_not_count_as_closed() {
     assert!(!s.is_held("b"));
 }
 
-/// Below feature level 5, only the memory of the agent and of the leader has the fact that the port was open.
 #[tokio::test(start_paused = true)]
 async fn zombie_is_reclaimed_after_the_agent_and_the_leader_have_restarted() {
-    for (level, is_reclaimed) in [(4, false), (5, true)] {
-        let mut s = Scene::new();
-        s.state.feature_level = level;
-        s.ok(make::allocate(&[Claim { bound: true, ..make::claim("a", "w").count(1) }]));
-        s.open(40_000, true);
-        s.report(3).await;
-        assert_eq!(s.done.len(), usize::from(is_reclaimed), "one mark is enough");
-        (s.sweeps, s.sample) = (Sweeps::default(), Sample { run: "second".into(), ..sample() });
-        s.report(61).await;
-        assert_eq!(!s.is_held("a"), is_reclaimed);
-    }
+    let mut s = Scene::new();
+    s.ok(make::allocate(&[Claim { bound: true, ..make::claim("a", "w").count(1) }]));
+    s.open(40_000, true);
+    s.report(3).await;
+    assert_eq!(s.done.len(), 1, "one mark is enough");
+    (s.sweeps, s.sample) = (Sweeps::default(), Sample { run: "second".into(), ..sample() });
+    s.report(61).await;
+    assert!(!s.is_held("a"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -419,7 +415,7 @@ async fn failed_sample_frees_nothing_and_is_named_in_the_status() {
     let worker = state.worker(&s.sample.worker).unwrap();
     for number in 1..200 {
         tokio::time::advance(Duration::from_secs(5)).await;
-        // The first reports have no text, and a leader of 0.2.0 reads none.
+        // The first reports have no text.
         let unknown = if number < 50 { "" } else { "cannot sample the host" };
         let sample = &Sample { number, unknown: unknown.into(), ..sample() };
         let now = Instant::now();
@@ -915,11 +911,6 @@ async fn foreign_use_is_marked_at_once_and_the_mark_does_not_flap() {
     assert_eq!((is_marked(&s), &s.done[..]), (true, &["mark_foreign_use"][..]));
     s.report(1).await;
     assert!(!is_marked(&s));
-
-    s.state.feature_level = 4;
-    s.sample.gpus.insert(0, foreign_use(false));
-    s.report(3).await;
-    assert_eq!(s.done.len(), 2, "level 4 has no marks");
 }
 
 #[tokio::test(start_paused = true)]
