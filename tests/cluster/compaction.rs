@@ -63,6 +63,19 @@ fn follower_catches_up_by_snapshot_under_load() {
     let held = cluster.list();
     assert_unique(&held);
     assert!(held.iter().any(|a| a["name"] == "kept"), "{held:?}");
+
+    // The follower has the same table, also after a second crash.
+    let endpoint = cluster.nodes[away].client();
+    let wait_for_same_table = |cluster: &Cluster| {
+        wait_for("the follower to have the same table", || {
+            let stale = cluster.cli_at(&endpoint, &["list", "--stale", "-o", "json"]).json()?;
+            (*stale.as_array()? == cluster.list()).then_some(())
+        });
+    };
+    wait_for_same_table(&cluster);
+    cluster.kill(away);
+    cluster.spawn(away);
+    wait_for_same_table(&cluster);
 }
 
 /// A few large entries must trigger a snapshot too. If only the number of entries counted, the log could

@@ -17,10 +17,9 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 use tower::ServiceExt as _;
 
-use crate::hostile_clients::{unfinished_message, unfinished_request};
 use crate::support::Cluster;
 use crate::tls::{Certificates, call, call_at, cluster};
-use crate::wire::block_on;
+use crate::wire::{block_on, unfinished_message, unfinished_request};
 
 /// Connects to a listener with TLS, and with a certificate if `name` is given.
 pub fn connect(certificates: &Certificates, address: &str, name: Option<&str>) -> Channel {

@@ -172,6 +172,7 @@ fn every_alert_is_documented_and_tested() {
 
 /// With its feature `runtime-stats`, openraft allocates tables of 25 MiB for histograms, also if nothing reads them.
 #[test]
+#[ignore = "measures memory"]
 fn idle_node_has_no_statistics_of_openraft_in_memory() {
     let cluster = Cluster::start(1);
     cluster.worker("w", 40_063);

@@ -20,13 +20,10 @@ use tonic::Code;
 use tower::ServiceExt as _;
 
 use crate::credentials::connect;
-use crate::hostile_clients::{
-    RESIDENT_MAX_MIB, spawn_small, unfinished_message, unfinished_request,
-};
 use crate::identity::Peer;
 use crate::support::{Cluster, Node, WAIT_MAX, processor_bound, wait_for};
 use crate::tls::{Certificates, call, certify, cluster_with};
-use crate::wire::block_on;
+use crate::wire::{block_on, unfinished_message, unfinished_request};
 
 /// A node that was removed runs for 3 s more, so its end shows only after this time.
 const REMOVED_AFTER: Duration = Duration::from_secs(4);
@@ -330,9 +327,7 @@ fn unfinished_messages_use_little_memory() {
         scene.check_unharmed(&before);
         drop(unfinished);
     });
-    let peak = scene.cluster.peak_resident_mib(0);
-    eprintln!("peak memory: {peak} MiB");
-    assert!(peak < RESIDENT_MAX_MIB, "the node used {peak} MiB");
+    scene.cluster.assert_memory_is_bounded();
 }
 
 /// A restarted leader needs new connections to the other nodes, and they need new ones to it.
@@ -341,7 +336,7 @@ fn unfinished_messages_use_little_memory() {
 fn idle_connections_do_not_separate_the_members() {
     /// More connections than a node of this test accepts from other nodes.
     const IDLE: usize = 80;
-    let mut scene = Scene::start_with(spawn_small);
+    let mut scene = Scene::start_with(Cluster::spawn_with_few_files);
     scene.certificates.create("node outsider 127.0.0.1");
     let before = scene.state();
     block_on(async {
@@ -365,7 +360,7 @@ fn idle_connections_do_not_separate_the_members() {
             scene.cluster.nodes.iter().position(|node| Some(node.id) == leader)
         });
         scene.cluster.kill(leader);
-        spawn_small(&mut scene.cluster, leader);
+        scene.cluster.spawn_with_few_files(leader);
         scene.check_unharmed(&before);
     });
     scene.run("allocate b --worker w --ports 1");

@@ -53,18 +53,6 @@ fn errors_name_the_invalid_value_or_its_limit() {
 }
 
 #[test]
-fn random_bytes_do_not_harm_the_server() {
-    let cluster = Cluster::start(1);
-    cluster.worker("w", 40063);
-    for addr in [cluster.nodes[0].client(), cluster.nodes[0].peer(), cluster.nodes[0].http()] {
-        let mut stream = std::net::TcpStream::connect(&addr).expect("it listens");
-        // The server may close the connection before it has read everything.
-        let _ = stream.write_all(&vec![0xff; 1 << 20]);
-    }
-    cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "1"]).ok();
-}
-
-#[test]
 fn exit_code_is_6_without_a_server() {
     let cluster = Cluster::prepare(1);
     let ran = cluster.cli(&["list", "--timeout", "1s"]);

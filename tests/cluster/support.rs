@@ -28,8 +28,11 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use portwarden_client::{Client, Options};
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
 use rustix::process::Signal;
 use serde_json::Value;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 pub use self::runner::{Node, http_get};
@@ -37,6 +40,9 @@ use self::runner::{PEER_PORT, loopback_addresses, metric, poll_within};
 
 /// The time after which [`wait_for`] panics. It is long enough for a busy machine: no test measures speed.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// The limit for the peak memory of a node under attack, in MiB. A node without load needs less than a quarter of it.
+const RESIDENT_MAX_MIB: u64 = 640;
 
 /// The path of the `portwarden` binary that Cargo built for this test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_portwarden");
@@ -151,6 +157,15 @@ impl Cluster {
         self.nodes[at].start(&mut command).expect("the node starts");
     }
 
+    /// Starts a node that can open 512 files. It then has at most 256 connections of clients, 64 of other nodes, and 32 for
+    /// HTTP.
+    pub fn spawn_with_few_files(&mut self, at: usize) {
+        let mut command = Command::new("bash");
+        command.args(["-c", "ulimit -n 512; exec \"$@\"", "bash", BINARY]);
+        command.args(self.serve_args(at));
+        self.spawn_as(at, command);
+    }
+
     /// Kills a node with SIGKILL, as a crash would.
     pub fn kill(&mut self, at: usize) {
         assert!(self.nodes[at].is_started(), "node {} is not started", self.nodes[at].id);
@@ -200,6 +215,28 @@ impl Cluster {
     /// The peak resident memory of a node, in MiB.
     pub fn peak_resident_mib(&self, at: usize) -> u64 {
         peak_resident_mib(self.nodes[at].process().pid())
+    }
+
+    /// Asserts that each node still allocates a port of the worker `w`, and responds to health checks.
+    pub fn assert_serving(&self) {
+        for node in &self.nodes {
+            let name = format!("through-{}", node.id);
+            self.cli_at(&node.client(), &["allocate", &name, "--worker", "w", "--ports", "1"]).ok();
+            self.cli(&["release", &name, "--force", "--reason", "test"]).ok();
+            for path in ["/healthz", "/readyz"] {
+                let response = http_get(&node.http(), path).expect("a response");
+                assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
+            }
+        }
+    }
+
+    /// Asserts that no node has ever used more than [`RESIDENT_MAX_MIB`].
+    pub fn assert_memory_is_bounded(&self) {
+        for (at, node) in self.nodes.iter().enumerate() {
+            let peak = self.peak_resident_mib(at);
+            eprintln!("node {}: peak memory {peak} MiB", node.id);
+            assert!(peak < RESIDENT_MAX_MIB, "node {} used {peak} MiB", node.id);
+        }
     }
 
     /// Reads a [`metric`] of a node. `None` if the node does not respond or does not export it.
@@ -368,9 +405,8 @@ pub fn wait_within<T>(limit: Duration, what: &str, poll: impl FnMut() -> Option<
 }
 
 /// Creates a client for all nodes, and the runtime that it needs. The caller must keep the runtime.
-pub fn connect_client(cluster: &Cluster) -> (tokio::runtime::Runtime, Client) {
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime");
+pub fn connect_client(cluster: &Cluster) -> (Runtime, Client) {
+    let runtime = client_runtime();
     let endpoints = cluster.nodes.iter().map(Node::client).collect();
     let options = Options { timeout: Duration::from_secs(20), ..Options::default() };
     let client = runtime.block_on(async { Client::connect(endpoints, options) });
@@ -417,4 +453,18 @@ pub fn peak_resident_mib(pid: u32) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("its peak");
     let kib: u64 = line.trim().trim_end_matches("kB").trim().parse().expect("a number");
     kib / 1024
+}
+
+/// A random generator with the seed in `PORTWARDEN_SEED`, or else with a new one. It prints the command that repeats the test.
+pub fn seeded_random() -> StdRng {
+    let seed = number_from_env("PORTWARDEN_SEED").unwrap_or_else(rand::random);
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or_default();
+    eprintln!("PORTWARDEN_SEED={seed} cargo test --test cluster -- {test} --include-ignored");
+    StdRng::seed_from_u64(seed)
+}
+
+/// Creates a runtime for clients whose calls continue while the test waits for something else.
+pub fn client_runtime() -> Runtime {
+    Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
 }

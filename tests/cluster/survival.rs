@@ -1,11 +1,17 @@
-//! Acknowledged changes survive crashes: of the leader under load, of all nodes at once, and pauses of
-//! single nodes.
+//! Acknowledged changes survive crashes: of the leader under load, of random nodes, of all nodes at once, and
+//! during the bootstrap. They also survive pauses of single nodes.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use rand::Rng as _;
 
 use crate::load::under_load;
-use crate::support::{BINARY, Cluster, assert_unique, ports, processor_bound, wait_for};
+use crate::support::{
+    BINARY, Cluster, assert_unique, number_from_env, ports, processor_bound, seeded_random,
+    wait_for,
+};
 
 /// Eight clients allocate and release ports while the leader is killed twice. [`under_load`] describes the
 /// checks.
@@ -163,4 +169,107 @@ fn stopped_leader_transfers_leadership() {
     let log = cluster.log(leader);
     assert!(log.contains("transferring leadership"), "{log}");
     assert_unique(&cluster.list());
+}
+
+/// Kills random nodes at random moments under load, sometimes all of them at once.
+#[test]
+#[ignore = "slow"]
+fn random_crashes_under_load_lose_nothing() {
+    let _cores = processor_bound();
+    let mut random = seeded_random();
+    let rounds = number_from_env("PORTWARDEN_ROUNDS").unwrap_or(5);
+    // With this small interval, nodes write snapshots and purge their logs all the time.
+    let mut cluster = Cluster::start_with(3, &["--snapshot-every", "20"]);
+    under_load(&mut cluster, 6, |cluster, load| {
+        for round in 1..=rounds {
+            load.wait_for_progress(random.random_range(1..15));
+            let victims: Vec<_> = (0..3).filter(|_| random.random_bool(0.5)).collect();
+            for at in &victims {
+                cluster.kill(*at);
+            }
+            if victims.len() < 2 {
+                load.wait_for_progress(random.random_range(1..10));
+            }
+            for at in &victims {
+                cluster.spawn(*at);
+            }
+            eprintln!("round {round}: killed and started again {victims:?}");
+        }
+        load.wait_for_progress(10);
+    });
+}
+
+/// Kills all nodes within their first second, again and again. Afterwards the cluster starts normally.
+#[test]
+#[ignore = "slow"]
+fn crashes_during_bootstrap_do_no_harm() {
+    let mut random = seeded_random();
+    let rounds = number_from_env("PORTWARDEN_ROUNDS").unwrap_or(4);
+    let mut cluster = Cluster::prepare(3);
+    for _ in 0..rounds {
+        let start = Instant::now();
+        let mut kills: Vec<_> =
+            (0..3).map(|at| (Duration::from_millis(random.random_range(0..1000)), at)).collect();
+        kills.sort();
+        for at in 0..3 {
+            cluster.spawn(at);
+        }
+        for (moment, at) in kills {
+            wait_for("the moment", || (start.elapsed() >= moment).then_some(()));
+            cluster.kill(at);
+        }
+    }
+    for at in 0..3 {
+        cluster.spawn(at);
+    }
+    cluster.leader();
+    cluster.worker("w", 40063);
+    cluster.cli(&["allocate", "a", "--worker", "w", "--ports", "2"]).ok();
+    assert_unique(&cluster.list());
+    cluster.wait_until_healthy();
+}
+
+/// A restarted node becomes ready while the others still get many writes.
+#[test]
+#[ignore = "slow"]
+fn restarted_follower_becomes_ready_under_load() {
+    let _cores = processor_bound();
+    let mut cluster = Cluster::start(3);
+    let leader = cluster.leader();
+    let follower = (leader + 1) % 3;
+    let mut bench = Command::new(BINARY)
+        .args(["bench", "--clients", "64", "--seconds", "60", "--endpoints"])
+        .arg(cluster.nodes[leader].client())
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("bench starts");
+    let revision =
+        |cluster: &Cluster| wait_for("writes", || cluster.metric(leader, "portwarden_revision"));
+    let before = revision(&cluster);
+    wait_for("load", || (revision(&cluster) > before + 100.0).then_some(()));
+    cluster.kill(follower);
+    cluster.spawn(follower);
+    let at = cluster.nodes[follower].client();
+    let stale = ["list", "--stale", "-o", "json", "--timeout", "2s"];
+    wait_for("the follower to be ready", || {
+        (cluster.cli_at(&at, &stale).code() == 0).then_some(())
+    });
+    let still_running = bench.try_wait().expect("its status").is_none();
+    bench.kill().expect("a process of our own can be killed");
+    bench.wait().expect("a killed process ends");
+    assert!(still_running, "the follower became ready only after the load had ended");
+}
+
+/// The log of the node goes to a closed pipe, as with `serve … 2>&1 | head`. The node must keep serving.
+#[test]
+fn node_survives_a_closed_log_pipe() {
+    let mut cluster = Cluster::prepare(1);
+    let mut command = Command::new("bash");
+    command.args(["-c", "exec 2> >(true); wait $!; exec \"$@\"", "bash", BINARY]);
+    command.args(cluster.serve_args(0)).args(["--log-level", "trace"]);
+    cluster.spawn_as(0, command);
+    cluster.leader();
+    cluster.worker("w", 40_999);
+    cluster.assert_serving();
+    assert_eq!(cluster.terminate(0), Some(0));
 }

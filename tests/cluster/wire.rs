@@ -3,14 +3,22 @@
 //! The client library retries requests and translates errors. Tests that check the status of a response, or
 //! the behaviour of a specific node, use [`NodeClient`] instead.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
+use portwarden_client::ClientTls;
 use portwarden_proto::v1::allocator_client::AllocatorClient;
 use portwarden_proto::v1::cluster_client::ClusterClient;
 use portwarden_proto::v1::leases_client::LeasesClient;
 use portwarden_proto::v1::workers_client::WorkersClient;
 use portwarden_proto::v1::{self, claim::Placement, port_request::Ports};
 use portwarden_proto::{DOMAIN, Reason};
+use prost::bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tonic::body::Body;
+use tonic::codegen::http::{self, Version};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -131,4 +139,33 @@ pub fn violation<T: std::fmt::Debug>(answer: Result<T, Status>) -> (String, Stri
     let bad = bad.unwrap_or_else(|| panic!("no BadRequest in {status:?}"));
     let first = bad.field_violations.into_iter().next().expect("a violation");
     (first.field, first.description)
+}
+
+/// A gRPC message without its last byte. `bytes` is the size that its header announces.
+pub fn unfinished_message(bytes: u32) -> Bytes {
+    let mut message = vec![0; 4 + bytes as usize];
+    message[1..5].copy_from_slice(&bytes.to_be_bytes());
+    message.into()
+}
+
+/// A gRPC request that never ends. It contains an [`unfinished_message`].
+pub fn unfinished_request(path: &str, message: &Bytes) -> http::Request<Body> {
+    let message = stream::iter([Ok::<_, Infallible>(message.clone())]);
+    let body = axum::body::Body::from_stream(message.chain(stream::pending()));
+    let request = http::Request::post(path)
+        .version(Version::HTTP_2)
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(Body::new(body));
+    request.expect("a request")
+}
+
+/// Opens a TLS connection, and sends nothing on it.
+pub async fn connect_with_tls(
+    address: &str,
+    tls: &ClientTls,
+) -> impl AsyncRead + AsyncWrite + Unpin {
+    let tcp = TcpStream::connect(address).await.expect("the node listens");
+    let (host, _) = address.rsplit_once(':').expect("an address with a port");
+    tls.connect(host, tcp).await.expect("a handshake")
 }

@@ -52,6 +52,7 @@ fn changes_of_a_worker_with_many_used_ports_need_little_memory() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn json_with_empty_claims_needs_little_memory() {
     let cluster = Cluster::start(1);
     cluster.worker("w", 40_063);

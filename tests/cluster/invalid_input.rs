@@ -1,24 +1,25 @@
-//! Invalid and abusive requests. Each gets a clear error, and the nodes neither crash nor run out
-//! of memory.
+//! Invalid, oversized and random input. A request gets a clear error, and the nodes neither crash nor run out of memory.
 
-use std::net::TcpStream;
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use futures::future::Either;
-use portwarden_proto::{Reason, v1};
+use futures::future::join_all;
+use portwarden_client::ClientTls;
+use portwarden_proto::v1;
 use prost::Message as _;
 use prost::bytes::{Buf, BufMut as _, Bytes};
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Status};
 
-use crate::support::{BINARY, Cluster, processor_bound};
-use crate::wire::{NodeClient, block_on, claim, ports, reason, refused, violation};
-
-/// The limit for the peak memory of a node, in MiB. Normal load needs far less. Without size limits the
-/// requests of these tests would need far more.
-const RESIDENT_MAX_MIB: u64 = 1024;
+use crate::support::{Cluster, client_runtime, seeded_random};
+use crate::tls::{self, Certificates};
+use crate::wire::{NodeClient, block_on, claim, connect_with_tls, ports, refused, violation};
 
 /// The path of the method that most of these tests call.
 const ALLOCATE: &str = "/portwarden.v1.Allocator/Allocate";
@@ -81,27 +82,11 @@ fn field(number: u32, content: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Asserts that no node was restarted, that each still allocates, and that its peak memory is below
-/// [`RESIDENT_MAX_MIB`].
-fn assert_unharmed(cluster: &Cluster, pids: &[u32]) {
-    assert_eq!(cluster.pids(), pids);
-    for at in 0..cluster.nodes.len() {
-        let name = format!("after-{at}");
-        let args = ["allocate", &name, "--worker", "w", "--ports", "1"];
-        cluster.cli_at(&cluster.nodes[at].client(), &args).ok();
-        let peak = cluster.peak_resident_mib(at);
-        assert!(peak < RESIDENT_MAX_MIB, "node {} used {peak} MiB", cluster.nodes[at].id);
-        eprintln!("node {}: peak memory {peak} MiB", cluster.nodes[at].id);
-    }
-}
-
 #[test]
 #[ignore = "slow"]
 fn oversized_messages_are_refused() {
-    let _cores = processor_bound();
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_999);
-    let pids = cluster.pids();
     block_on(async {
         for client in NodeClient::all(&cluster) {
             let huge = Bytes::from(vec![0u8; 100 << 20]);
@@ -119,7 +104,7 @@ fn oversized_messages_are_refused() {
             // A message just below the size limit, sent eight times at once.
             let most = Bytes::from([0x0a, 0x00].repeat(500_000));
             let calls = (0..8).map(|_| send(&client, ALLOCATE, most.clone()));
-            for answer in futures::future::join_all(calls).await {
+            for answer in join_all(calls).await {
                 let (field, text) = violation(answer);
                 assert_eq!(field, "claims");
                 assert!(text.contains("500000") && text.contains("16777216"), "{text}");
@@ -132,7 +117,8 @@ fn oversized_messages_are_refused() {
             assert!(text.contains("100000") && text.contains("64"), "{text}");
         }
     });
-    assert_unharmed(&cluster, &pids);
+    cluster.assert_serving();
+    cluster.assert_memory_is_bounded();
 }
 
 #[test]
@@ -140,7 +126,6 @@ fn oversized_messages_are_refused() {
 fn errors_name_the_invalid_field_and_its_limit() {
     let cluster = Cluster::start(3);
     cluster.worker("w", 40_999);
-    let pids = cluster.pids();
     block_on(async {
         for mut client in NodeClient::all(&cluster) {
             let gang = (0..65).map(|i| claim(&format!("g{i}"), "w", 1)).collect();
@@ -229,170 +214,89 @@ fn errors_name_the_invalid_field_and_its_limit() {
             );
         }
     });
-    assert_unharmed(&cluster, &pids);
+    cluster.assert_serving();
+    cluster.assert_memory_is_bounded();
 }
 
-#[test]
-#[ignore = "slow"]
-fn every_one_of_2000_concurrent_calls_gets_a_response() {
-    let _cores = processor_bound();
-    let cluster = Cluster::start(3);
-    cluster.worker("w", 42_999);
-    let before = cluster.pids();
-    let refusals = block_on(async {
-        let mut calls = tokio::task::JoinSet::new();
-        // There are eight connections to each node, with about eighty concurrent calls on each.
-        let clients: Vec<_> = (0..8).flat_map(|_| NodeClient::all(&cluster)).collect();
-        for i in 0..2_000 {
-            let mut client = clients[i % clients.len()].clone();
-            calls.spawn(async move {
-                match i % 4 {
-                    0 => client.allocate(claim(&format!("i{i}"), "w", 1)).await.map(|_| ()),
-                    1 => {
-                        let list = v1::ListRequest { page_size: 10, ..Default::default() };
-                        client.allocator.list(list).await.map(|_| ())
-                    }
-                    2 => client.workers.list(v1::ListWorkersRequest::default()).await.map(|_| ()),
-                    _ => client.cluster.status(v1::StatusRequest {}).await.map(|_| ()),
-                }
-            });
+/// An HTTP/2 frame with a valid length and random content.
+fn frame(random: &mut StdRng) -> Vec<u8> {
+    let mut payload = vec![0u8; random.random_range(0..256)];
+    random.fill(&mut payload[..]);
+    let length = [0, 0, payload.len() as u8];
+    let (kind, flags) = (random.random_range(0..11), random.random());
+    let stream = [0, 0, 0, random.random_range(0..8)];
+    [&length[..], &[kind, flags][..], &stream[..], &payload[..]].concat()
+}
+
+/// Input that begins like a valid connection, continues with random bytes, and ends somewhere.
+fn input(random: &mut StdRng) -> Vec<u8> {
+    let mut input = match random.random_range(0..5) {
+        0 => Vec::new(),
+        1 => b"GET /metrics HTTP/1.1\r\nHost: a\r\nContent-Length: 9".to_vec(),
+        // The begin of a TLS handshake.
+        2 => vec![0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3],
+        _ => {
+            let frames: Vec<_> = (0..random.random_range(1..20)).map(|_| frame(random)).collect();
+            [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec(), frames.concat()]
+                .concat()
         }
-        let mut refusals = 0;
-        for answer in calls.join_all().await {
-            if let Err(status) = answer {
-                // An overloaded node refuses the call, and the error says that nothing was done. If the machine is so
-                // busy that the leader changes, the outcome of a write can be unknown.
-                let refusal = reason(&status);
-                let known = [
-                    Reason::Overloaded,
-                    Reason::NotReady,
-                    Reason::NotExecuted,
-                    Reason::OutcomeUnknown,
-                ];
-                assert!(refusal.is_some_and(|reason| known.contains(&reason)), "{status:?}");
-                refusals += 1;
-            }
-        }
-        refusals
-    });
-    eprintln!("{refusals} of 2000 calls were refused");
-    assert_unharmed(&cluster, &before);
-    crate::support::assert_unique(&cluster.list());
-}
-
-#[test]
-#[ignore = "slow"]
-fn idle_connections_do_not_block_other_clients() {
-    portwarden_net::connections::raise_file_limit();
-    let cluster = Cluster::start(3);
-    cluster.worker("w", 40_999);
-    let pids = cluster.pids();
-    let idle: Vec<_> = (0..500)
-        .map(|i| {
-            let node = &cluster.nodes[i % 3];
-            let addr = match i % 9 {
-                0..3 => node.peer(),
-                3..6 => node.http(),
-                _ => node.client(),
-            };
-            TcpStream::connect(addr).expect("it listens")
-        })
-        .collect();
-    assert_unharmed(&cluster, &pids);
-    drop(idle);
-    cluster.cli(&["status", "--check"]).ok();
-}
-
-/// Idle connections must not use up the file descriptors that the log and the connections to peers need.
-/// Here a process may have 256 of them.
-#[test]
-#[ignore = "slow"]
-fn node_with_too_many_connections_stays_in_the_cluster() {
-    portwarden_net::connections::raise_file_limit();
-    let mut cluster = Cluster::prepare(3);
-    for at in 0..3 {
-        let mut command = Command::new("bash");
-        command.args(["-c", "ulimit -n 256; exec \"$@\"", "bash", BINARY]);
-        command.args(cluster.serve_args(at));
-        cluster.spawn_as(at, command);
-    }
-    let leader = cluster.leader();
-    cluster.worker("w", 40_999);
-    let pids = cluster.pids();
-    let addr = cluster.nodes[leader].client();
-    let connect = |_| {
-        let addr = addr.parse().expect("an address");
-        TcpStream::connect_timeout(&addr, Duration::from_secs(2)).ok()
     };
-    let idle: Vec<_> = (0..600).map_while(connect).collect();
-    assert_eq!(idle.len(), 600, "the node must accept further connections");
-    // The node is still the leader, and commits the requests that the followers forward.
-    for i in 0..20 {
-        cluster.cli(&["allocate", &format!("i{i}"), "--worker", "w", "--ports", "1"]).ok();
-    }
-    assert_eq!(cluster.leader(), leader);
-    // A new client gets the place of an idle connection.
-    cluster.cli_at(&addr, &["list"]).ok();
-    drop(idle);
-    assert_unharmed(&cluster, &pids);
+    let mut end = vec![0u8; random.random_range(0..4096)];
+    random.fill(&mut end[..]);
+    input.extend(end);
+    input.truncate(random.random_range(0..=input.len()));
+    input
 }
 
-/// The log of the node goes to a closed pipe, as with `serve … 2>&1 | head`. The node must keep serving.
-#[test]
-fn node_survives_a_closed_log_pipe() {
-    let mut cluster = Cluster::prepare(1);
-    let mut command = Command::new("bash");
-    command.args(["-c", "exec 2> >(true); wait $!; exec \"$@\"", "bash", BINARY]);
-    command.args(cluster.serve_args(0)).args(["--log-level", "trace"]);
-    cluster.spawn_as(0, command);
-    cluster.leader();
-    cluster.worker("w", 40_999);
-    assert_unharmed(&cluster, &cluster.pids());
-    assert_eq!(cluster.terminate(0), Some(0));
+/// Sends the input, and waits shortly for the answer.
+async fn send_input(mut stream: impl AsyncRead + AsyncWrite + Unpin, input: Vec<u8>) {
+    // Each step fails if the node closes the connection.
+    let _ = stream.write_all(&input).await;
+    let _ = stream.flush().await;
+    let _ = timeout(Duration::from_millis(200), stream.read_to_end(&mut Vec::new())).await;
 }
 
-/// Status requests must not block a new node while it writes. They once did: two tasks waited for the same
-/// lock, and the node stopped responding.
+/// Sends random and truncated input to each listener, before and after the TLS handshake.
 #[test]
 #[ignore = "slow"]
-fn status_requests_do_not_block_a_new_node() {
-    let _cores = processor_bound();
-    /// The number of status requests to each node.
-    const PROBES: usize = 800;
-    /// The test ends after this time on a slow machine, but not before [`PROBES_MIN`] requests. Each request must
-    /// succeed within its timeout.
-    const PROBING: Duration = Duration::from_secs(20);
-    /// The minimum of requests to each node.
-    const PROBES_MIN: usize = 50;
-    let cluster = Cluster::start(3);
-    cluster.worker("w", 49_999);
-    block_on(async {
-        let began = std::time::Instant::now();
-        let probes = NodeClient::all(&cluster).into_iter().map(|mut client| async move {
-            for n in 0..PROBES {
-                if n >= PROBES_MIN && began.elapsed() > PROBING {
-                    return n;
-                }
-                // To answer it, the node sends a probe to each of the others.
-                client.cluster.status(v1::StatusRequest {}).await.expect("a status");
-            }
-            PROBES
+fn random_input_does_no_harm() {
+    const INPUTS: usize = 100;
+    let mut random = seeded_random();
+
+    let clients = client_runtime();
+    let cluster = Cluster::start(1);
+    cluster.worker("w", 40_063);
+    let node = &cluster.nodes[0];
+    for address in [node.client(), node.http(), node.peer()] {
+        let mut inputs: Vec<_> = (0..INPUTS).map(|_| input(&mut random)).collect();
+        inputs.push(vec![0xff; 1 << 20]);
+        let sent = inputs.into_iter().map(|input| async {
+            send_input(TcpStream::connect(&address).await.expect("the node listens"), input).await;
         });
-        let writes = (0..8).map(|writer| {
-            let mut client = NodeClient::to(&cluster, writer % 3);
-            async move {
-                for round in 0.. {
-                    let name = format!("c{writer}-{round}");
-                    let held = client.allocate(claim(&name, "w", 1)).await.expect("a port");
-                    client.release(&name, held.token).await.expect("a release");
-                }
-            }
+        clients.block_on(join_all(sent));
+    }
+    cluster.assert_serving();
+    cluster.assert_memory_is_bounded();
+
+    let certificates = Certificates::new();
+    let mut cluster = tls::cluster(&certificates);
+    let own = |name: &str| -> (PathBuf, PathBuf) {
+        (certificates.path(&format!("{name}.crt")), certificates.path(&format!("{name}.key")))
+    };
+    let node = &cluster.nodes[0];
+    for (address, name) in
+        [(node.client(), "admin"), (node.http(), "admin"), (node.peer(), "node2")]
+    {
+        let tls = ClientTls::load(certificates.path("ca.crt"), Some(own(name)));
+        let tls = tls.expect("valid certificates");
+        let inputs: Vec<_> = (0..INPUTS).map(|_| input(&mut random)).collect();
+        let sent = inputs.into_iter().map(|input| async {
+            let tcp = TcpStream::connect(&address).await.expect("the node listens");
+            send_input(tcp, input.clone()).await;
+            send_input(connect_with_tls(&address, &tls).await, input).await;
         });
-        let probes = futures::future::join_all(probes);
-        let writes = futures::future::join_all(writes);
-        match futures::future::select(Box::pin(probes), Box::pin(writes)).await {
-            Either::Left((answered, _)) => eprintln!("probes answered: {answered:?}"),
-            Either::Right(_) => unreachable!("the writers run until the probes end"),
-        }
-    });
+        clients.block_on(join_all(sent));
+    }
+    cluster.assert_running();
+    tls::call(&cluster, &certificates.flags("admin"), "status --check").ok();
 }
