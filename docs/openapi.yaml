@@ -1,4 +1,4 @@
-# Do not edit. `UPDATE_GOLDENFILES=1 cargo test --test api_docs` generates this file from proto/.
+# Do not edit. `UPDATE_GOLDENFILES=1 cargo test --test repository` generates this file from proto/.
 openapi: 3.0.3
 info:
   title: portwarden

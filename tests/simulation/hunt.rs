@@ -33,8 +33,8 @@ const NOT_SIMULATED: [(Bug, &str); 10] = [
     (Bug::DependsOnProcess, "follower_that_differs"),
 ];
 
-/// The test targets that run for a bug that no seed finds, as arguments of `cargo test`.
-const OTHER_TESTS: [&str; 2] = ["--lib", "--test=planted"];
+/// The test targets that run for a bug that no seed finds, as an argument of `cargo test`.
+const OTHER_TESTS: &str = "--lib";
 /// This target takes too long as a whole, so it runs only with a filter.
 const FILTERED_TESTS: &str = "--test=cluster";
 
@@ -210,7 +210,7 @@ fn tests_with_result<'a>(output: &'a str, result: &'a str) -> impl Iterator<Item
 fn cargo_test(test_args: &[&str], bug: &str) -> Result<String, String> {
     let ran = Command::new("cargo")
         .args(["test", "--locked", "--no-fail-fast"])
-        .args(OTHER_TESTS)
+        .arg(OTHER_TESTS)
         .args((test_args != [""]).then_some(FILTERED_TESTS))
         .args(["--", "--include-ignored"])
         .args(test_args)

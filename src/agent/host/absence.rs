@@ -4,7 +4,7 @@
 //! `Result<bool>`. Only the errors that a probe names count as absent. Any other one, such as `EMFILE` or `ENOMEM`, is
 //! passed on, and the caller then frees nothing and stops no program.
 //!
-//! `tests/tidy.rs` lists the few functions that discard the error of a probe, each with the reason why that is safe.
+//! `tests/repository/tidy.rs` lists the few functions that discard the error of a probe, each with the reason why that is safe.
 
 use std::io;
 

@@ -1,7 +1,7 @@
 //! Generates `docs/api.md` and `docs/openapi.yaml`, and checks that the committed files are current.
 //!
 //! The sources are the files in `proto/` with their comments, and the roles in `src/proto/methods.rs`. After a change
-//! of them, run `UPDATE_GOLDENFILES=1 cargo test --test api_docs`. `tests/api` compares the description with a node.
+//! of them, run `UPDATE_GOLDENFILES=1 cargo test --test repository`. `tests/api` compares the description with a node.
 //!
 //! The usual plug-ins of `protoc` cannot do this: they have neither the roles, nor the server-sent events of `Watch`.
 
@@ -12,7 +12,7 @@ mod reference;
 use std::path::Path;
 use std::{env, fs};
 
-const UPDATE_COMMAND: &str = "UPDATE_GOLDENFILES=1 cargo test --test api_docs";
+const UPDATE_COMMAND: &str = "UPDATE_GOLDENFILES=1 cargo test --test repository";
 
 #[test]
 fn reference_is_current() {

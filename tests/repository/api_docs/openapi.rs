@@ -11,7 +11,7 @@ use prost_reflect::{
 use serde_json::json;
 use serde_norway::{Mapping, Value};
 
-use crate::descriptors::{
+use super::descriptors::{
     comment, field_comment, paragraphs, role, services, short_name, type_name, types_in, url_path,
     value_type,
 };

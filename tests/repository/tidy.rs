@@ -42,7 +42,7 @@ fn import_cycles_are_small() {
 
 #[test]
 fn cli_depends_on_neither_raft_nor_storage() {
-    let manifest: toml::Table = include_str!("../src/cli/Cargo.toml").parse().unwrap();
+    let manifest: toml::Table = include_str!("../../src/cli/Cargo.toml").parse().unwrap();
     for name in ["portwarden-raft", "portwarden-storage"] {
         let advice = "move the code that needs it into src/machine";
         assert!(manifest["dependencies"].get(name).is_none(), "cli depends on {name}: {advice}");

@@ -11,7 +11,7 @@ use prost_reflect::{
     ServiceDescriptor,
 };
 
-use crate::descriptors::{
+use super::descriptors::{
     comment, field_comment, files, paragraphs, role, services, short_name, type_name, types_in,
     value_type,
 };
