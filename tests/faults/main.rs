@@ -12,12 +12,13 @@
 //!    allocated.
 //! 5. The checker ([`checker`]) reads the history and reports every violation.
 //!
-//! `scripts/faults` starts a run with arguments; CI executes a few short ones. docs/testing.md
-//! explains the faults and the results so far.
+//! `scripts/faults` starts a run with arguments; `.ci/run full` executes a few short ones, and `cargo test` has
+//! [`leader_crash`]. docs/testing.md explains the faults and the results so far.
 
 mod caller;
 mod checker;
 mod history;
+mod leader_crash;
 #[allow(dead_code)] // the tests in `cluster` use the rest
 #[path = "../cluster/lossy_fs.rs"]
 mod lossy_fs;

@@ -29,9 +29,9 @@ use crate::workload::{self, Actor, REAL_WORKLOADS, WORKLOADS, Workload, queue};
 
 /// How long the cluster may take to serve again after the last fault. Elections and the replay of the log
 /// take a few seconds; the rest is reserve for busy machines.
-const AVAILABLE_WITHIN: Duration = Duration::from_secs(60);
+pub const AVAILABLE_WITHIN: Duration = Duration::from_secs(60);
 /// The default of `serve --confirm-within`, in milliseconds.
-const CONFIRM_WITHIN_MS: u64 = 600_000;
+pub const CONFIRM_WITHIN_MS: u64 = 600_000;
 /// The quarantine of conflicting ports. It is short, so that some quarantines expire during a run.
 const QUARANTINE: &str = "3s";
 /// How long agents may take to prove that all instances have ended. The longest lease, the longest
