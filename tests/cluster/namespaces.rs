@@ -13,7 +13,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::spawned::Spawned;
-use crate::support::{BINARY, Cluster};
+use crate::support::{BINARY, Cluster, process_number};
 
 /// A network namespace that can reach the nodes of a cluster. Dropping it deletes it.
 pub struct Namespace {
@@ -38,10 +38,10 @@ impl Namespace {
     pub fn new(cluster: &Cluster) -> Namespace {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let process = std::process::id();
+        let process = process_number();
         let name = format!("pw-{process}-{number}");
         let (link, inside) = (format!("pw{process}h{number}"), format!("pw{process}i{number}"));
-        // A /30 network in 10.64.0.0 to 10.127.255.255, chosen by process id and number.
+        // A /30 network in 10.64.0.0 to 10.127.255.255, chosen by process and number.
         let subnet = |last: u8| {
             let third = (process << 2 | number >> 6) as u8;
             Ipv4Addr::new(

@@ -10,7 +10,7 @@ use portwarden_agent::host::sockets::sockets;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use serde_json::Value;
 
-use crate::support::{BINARY, Cluster, wait_for};
+use crate::support::{BINARY, Cluster, PROCESSES_MAX, process_number, wait_for};
 
 /// A running child process, and the files with its output. Dropping it kills the process. If the test is
 /// panicking, it also prints the output.
@@ -137,14 +137,14 @@ pub fn is_running(pid: u32) -> bool {
     states.any(|state| state != 'Z')
 }
 
-/// Finds `count` contiguous free ports, and returns the first. No other test of this process gets the same
+/// Finds `count` contiguous free ports, and returns the first. No other test gets the same
 /// ports. They lie below the ephemeral range of the kernel, so no outgoing connection takes them.
 ///
 /// This function binds no port, because a process that a parallel test is starting would inherit the socket. It also
 /// skips ports with closing connections, which `run` would replace.
 pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    let start = 20_000 + (std::process::id() % 80) as u16 * 100;
+    let start = 20_000 + (process_number() % PROCESSES_MAX) as u16 * 100;
     let used = sockets(&[0..=u16::MAX]).expect("the kernel lists the sockets");
     loop {
         let first = start + NEXT.fetch_add(count, Ordering::Relaxed);

@@ -35,7 +35,7 @@ use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-pub use self::runner::{Node, http_get};
+pub use self::runner::{Node, PROCESSES_MAX, http_get, process_number};
 use self::runner::{PEER_PORT, loopback_addresses, metric, poll_within};
 
 /// The time after which [`wait_for`] panics. It is long enough for a busy machine: no test measures speed.

@@ -7,8 +7,11 @@
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -170,12 +173,32 @@ impl Node {
     }
 }
 
+/// The number of test processes that can run on one machine at the same time.
+pub const PROCESSES_MAX: u32 = 64;
+
+/// A number from which this process derives its addresses and ports. Its remainder modulo [`PROCESSES_MAX`] differs from
+/// that of every other running test process. nextest starts one process for each test, so process ids alone would collide.
+pub fn process_number() -> u32 {
+    // The lock is a socket with an abstract name, which the kernel frees when the process ends.
+    static LOCKED: LazyLock<(u32, UnixListener)> = LazyLock::new(|| {
+        let lock = |number: u32| {
+            let name = format!("portwarden-test-{}", number % PROCESSES_MAX);
+            let address = SocketAddr::from_abstract_name(name).expect("a short name");
+            Some((number, UnixListener::bind_addr(&address).ok()?))
+        };
+        let first = std::process::id();
+        let locked = (first..first + PROCESSES_MAX).find_map(lock);
+        locked.unwrap_or_else(|| panic!("more than {PROCESSES_MAX} test processes run at once"))
+    });
+    LOCKED.0
+}
+
 /// Returns loopback addresses for a cluster of up to four nodes. Each call returns others, also in parallel processes.
 pub fn loopback_addresses() -> [Ipv4Addr; 4] {
     static CLUSTERS: AtomicU32 = AtomicU32::new(0);
     let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
-    let process = std::process::id();
-    // The second octet (64 to 127) and the third depend on the process id, the rest on the number of the cluster. So no
+    let process = process_number();
+    // The second octet (64 to 127) and the third depend on the process, the rest on the number of the cluster. So no
     // address is 127.0.0.1.
     let second = 64 + (process >> 6) as u8 % 64;
     let third = (((process & 63) << 2) + (number >> 6)) as u8;

@@ -121,10 +121,11 @@ mod tests {
         matches!(probe, Probe::InUse(why) if why.starts_with(shown))
     }
 
-    /// A free port that is different for each test. It is below the ephemeral ports, so that it stays free.
+    /// A free port that is different for each test. It is above the ports of the cluster tests and below the ephemeral
+    /// ports, so that it stays free.
     fn free_port() -> u16 {
         static NEXT: AtomicU16 = AtomicU16::new(0);
-        let start = 20_000 + (std::process::id() % 10_000) as u16;
+        let start = 28_000 + (std::process::id() % 4_000) as u16;
         loop {
             let port = start + NEXT.fetch_add(1, Ordering::Relaxed);
             if probe(port) == Probe::Free {
