@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
-use portwarden_identity::is_user_name;
 use portwarden_runtime::guard;
-use portwarden_table::{CLAIM_BYTES, Event, Worker, WorkerName};
+use portwarden_table::{Event, Worker, WorkerName};
 
 pub(crate) const EVENT_BYTES: usize = 256;
 /// An estimate of the memory for a version of a worker, without its spec and the state of its ports.
@@ -32,11 +31,10 @@ impl Weigher {
 
     fn bytes(&self, event: &Event) -> usize {
         match (event, event.allocation()) {
-            (_, Some(held)) => fixed_bytes(held.granted_by.as_deref()) + held.data_bytes(),
+            (_, Some(held)) => held.data_bytes(),
             (Event::Queued(request) | Event::RequestChanged(request), _)
             | (Event::Dequeued { request, .. }, _) => {
-                let fixed = fixed_bytes(request.requested_by.as_deref());
-                let claims = request.claims.iter().map(|claim| fixed + claim.data_bytes());
+                let claims = request.claims.iter().map(|claim| claim.data_bytes());
                 claims.sum::<usize>() + request.reservation_bytes()
             }
             // The versions of a worker share most of their memory. The part that only the previous version keeps is known
@@ -65,12 +63,6 @@ impl LastVersions {
     }
 }
 
-/// The bytes with which the fixed parts of a claim count. They count only if a Unix account has created the claim: for a
-/// fleet, they would shorten the time in which a watch can resume.
-fn fixed_bytes(creator: Option<&str>) -> usize {
-    if creator.is_some_and(is_user_name) { CLAIM_BYTES } else { 0 }
-}
-
 #[cfg(test)]
 mod tests {
     use portwarden_table::make::{self, Ask as _};
@@ -89,14 +81,13 @@ mod tests {
     impl Weighed {
         fn new() -> Weighed {
             let mut table = Weighed::default();
-            table.bytes("fleet", make::register("w", make::spec(&[("s", 1, 4000)], &[])));
+            table.bytes(make::register("w", make::spec(&[("s", 1, 4000)], &[])));
             table
         }
 
         /// Applies a command, and returns the bytes that its events stand for.
-        fn bytes(&mut self, caller: &str, command: Command) -> usize {
-            let origin = if caller == "fleet" { make::ORIGIN } else { make::origin_of(caller) };
-            let (applied, events) = apply(&mut self.state, &origin, &command);
+        fn bytes(&mut self, command: Command) -> usize {
+            let (applied, events) = apply(&mut self.state, &make::ORIGIN, &command);
             applied.outcome.unwrap();
             let weight = self.weigher.weigh(&events);
             self.retained.push(events);
@@ -108,50 +99,38 @@ mod tests {
             let held = self.state.allocation(&"a".parse().unwrap()).unwrap();
             let (port, listed) = (held.ports[0].number, Vec::from_iter(also_in_use));
             let report = make::report_many("a", held.token, held.version.0, port, false, &listed);
-            self.bytes("fleet", report)
-        }
-    }
-
-    #[test]
-    fn claims_of_accounts_count_with_their_fixed_parts() {
-        let bytes_for = |creator| {
-            let mut table = Weighed::new();
-            let granted = table.bytes(creator, make::allocate(&[make::claim("a", "w").count(1)]));
-            [granted, table.bytes("fleet", make::force("a", "over"))]
-        };
-        for (of_account, of_fleet) in bytes_for("unix:bob").into_iter().zip(bytes_for("fleet")) {
-            assert!(of_account + EVENT_BYTES > of_fleet + CLAIM_BYTES);
+            self.bytes(report)
         }
     }
 
     #[test]
     fn worker_counts_with_the_ports_that_have_changed_since_its_last_event() {
         let mut table = Weighed::new();
-        table.bytes("fleet", make::allocate(&[make::claim("a", "w").count(1)]));
+        table.bytes(make::allocate(&[make::claim("a", "w").count(1)]));
         let scattered = || (100..4000).step_by(32);
         table.report(scattered());
         assert!(table.report(scattered()) > 50_000);
         assert!(table.report(std::iter::empty()) < 10_000);
-        table.bytes("fleet", make::force("a", "over"));
-        assert!(table.bytes("fleet", make::remove("w")) > 50_000);
+        table.bytes(make::force("a", "over"));
+        assert!(table.bytes(make::remove("w")) > 50_000);
     }
 
     #[test]
     fn allocation_counts_with_its_replaced_ports() {
         let mut table = Weighed::new();
-        let first = table.bytes("fleet", make::allocate(&[make::claim("a", "w").count(1000)]));
+        let first = table.bytes(make::allocate(&[make::claim("a", "w").count(1000)]));
         table.report(1..=1000);
-        assert!(table.bytes("fleet", make::force("a", "over")) > first + 10_000);
+        assert!(table.bytes(make::force("a", "over")) > first + 10_000);
     }
 
     #[test]
     fn request_counts_with_its_reservation() {
         let mut table = Weighed::new();
-        table.bytes("fleet", make::grant_lease(10_000));
+        table.bytes(make::grant_lease(10_000));
         let lease = LeaseId(table.state.revision.0);
-        table.bytes("fleet", make::allocate(&[make::claim("a", "w").specific(1)]));
+        table.bytes(make::allocate(&[make::claim("a", "w").specific(1)]));
         let claim = make::claim("b", "w").specific(1).count(1000);
-        table.bytes("fleet", make::submit(&[claim], make::waiting(lease)));
+        table.bytes(make::submit(&[claim], make::waiting(lease)));
         let [(_, reserved)] = &settle(&mut table.state, &make::ORIGIN)[..] else { panic!() };
         assert!(table.weigher.weigh(reserved) * EVENT_BYTES > 20_000);
     }

@@ -149,33 +149,3 @@ async fn leader_serves_a_queue_that_is_too_long_for_one_entry() {
     sleep(Duration::from_millis(500)).await;
     assert_eq!(node.with_state(State::queue_len), 0);
 }
-
-#[tokio::test(start_paused = true)]
-async fn leader_pauses_between_the_entries_for_deferred_scans() {
-    let (node, _dir) = start_leader().await;
-    let bob = make::origin_of("unix:bob").caller;
-    let commit = async |command| {
-        let written = node.propose_all(vec![command], bob.as_ref(), deadline()).await.remove(0);
-        written.unwrap().applied.outcome.unwrap()
-    };
-    node.propose(make::register("w", make::spec(&[("s", 1, 4000)], &[])), deadline())
-        .await
-        .unwrap();
-    let Outcome::Lease(lease) = commit(make::grant_lease(60_000)).await else { panic!() };
-    for port in 1..=500 {
-        let held = make::claim(&format!("held-{port}"), "w").specific(port);
-        commit(make::submit(&[held], Terms { preemptible: true, ..Terms::default() })).await;
-    }
-    // No head can preempt its blocker, so each scan repeats its search for victims among those holders.
-    for port in 3000..3050 {
-        let wanting = |name| make::claim(&format!("{name}-{port}"), "w").specific(port);
-        commit(make::allocate(&[wanting("blocker")])).await;
-        commit(make::submit(&[wanting("head").count(1)], make::waiting(lease.id))).await;
-    }
-
-    node.propose(make::force_now("blocker-3049", ""), deadline()).await.unwrap();
-    sleep(Duration::from_millis(200)).await;
-    assert!(node.with_state(State::has_only_deferred_scans), "the leader has not paused");
-    sleep(Duration::from_secs(20)).await;
-    assert!(!node.with_state(State::needs_dispatch));
-}

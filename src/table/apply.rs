@@ -8,14 +8,12 @@ use std::sync::Arc;
 use portwarden_identity::Role;
 use portwarden_planted::{self as planted, Bug};
 
+use super::accounts::{Cap, capped_account};
 use super::command::{Command, Growth, Properties};
-use super::limits::{
-    DISPATCH_WORK_PER_ACCOUNT_MAX, DISPATCH_WORK_PER_ENTRY_MAX, WORK_PER_CALLER_MAX,
-    WORK_PER_ENTRY_MAX,
-};
+use super::limits::{WORK_PER_CALLER_MAX, WORK_PER_ENTRY_MAX};
 use super::name::Revision;
 use super::outcome::{Applied, Events};
-use super::queue::AccountWork;
+use super::place::Budget;
 use super::refusal::Refusal;
 use super::rules::access::check_access;
 use super::rules::change::{Change, Origin};
@@ -40,15 +38,18 @@ pub fn settle(state: &mut State, origin: &Origin) -> Vec<(Applied, Events)> {
 /// After [`WORK_PER_ENTRY_MAX`] units, every caller does, except for operators. Commands that confirm or free resources
 /// are always applied.
 ///
-/// The work of `Dispatch` is counted separately, so a busy queue does not use up the budget of the callers.
+/// The queue runs only until half of the entry's work is used, so a busy queue leaves the other half to the callers. The
+/// leader continues it in further entries.
 ///
-/// An ordinary Unix account is limited further. The work of `Dispatch` after its commands also counts for it, and once it
-/// has used its share, all its commands are refused.
+/// Even a release restarts a scan of the queue, and new requests wait for that scan. So two further rules apply to an
+/// ordinary Unix account:
+///
+/// - The work of the queue after its commands counts as its own. Once it has used its share, all its commands are refused.
+/// - While it has waiting requests and a scan is unfinished, it can only confirm. So it cannot keep the scan from reaching
+///   the requests behind its own.
 #[derive(Debug, Default)]
 pub struct EntryBudget {
     total: u64,
-    of_queue: u64,
-    of_queue_by_account: AccountWork,
     /// The ordinary Unix account that has sent the last command, if any.
     last_account: Option<Arc<str>>,
     /// All callers without a name count as one.
@@ -74,17 +75,17 @@ impl EntryBudget {
         let revision = Revision(state.revision.0 + 1);
         let caller = origin.caller.as_deref();
         let Properties { under, target, growth, .. } = command.properties();
-        let is_over = self.is_spent(origin, growth);
-        let (events, account_work) = (Events::new(), &mut self.of_queue_by_account);
+        let is_over = self.is_spent(origin, growth) || must_await_scans(state, origin, command);
         let mut change = Change {
             revision,
             at: origin.at,
             caller,
             state,
-            events,
+            events: Events::new(),
             work: 0,
-            work_of_others: 0,
-            account_work,
+            // A `Dispatch` of the leader makes progress even in a full entry.
+            dispatch_work_max: self.left_for_queue().max(1),
+            budget: Budget::default(),
         };
         let under = under.filter(|_| !planted::is(Bug::DeposedExpiry));
         let outcome = match under {
@@ -100,10 +101,7 @@ impl EntryBudget {
         };
         change.schedule_for_events();
         let Change { events, work, .. } = change;
-        match command {
-            Command::Dispatch => self.charge_dispatch(work),
-            _ => self.charge(origin, work),
-        }
+        self.charge(origin, command, work);
         debug_assert!(outcome.is_ok() || events.is_empty(), "a refusal changes nothing");
         if !events.is_empty() {
             state.revision.0 += 1;
@@ -114,17 +112,17 @@ impl EntryBudget {
     /// Applies [`Command::Dispatch`] if the queue has work to do and budget left. Each node calls this after every
     /// command until it returns `None`, so a release and the grants that it allows need only one round of the log.
     pub fn dispatch(&mut self, state: &mut State, origin: &Origin) -> Option<(Applied, Events)> {
-        let limit = match state.has_only_deferred_scans() {
-            true => DISPATCH_WORK_PER_ACCOUNT_MAX,
-            false => DISPATCH_WORK_PER_ENTRY_MAX,
-        };
-        (state.needs_dispatch() && self.of_queue < limit)
+        (state.needs_dispatch() && self.left_for_queue() > 0)
             .then(|| self.apply(state, &Origin { caller: None, ..*origin }, &Command::Dispatch))
     }
 
     /// The units of work of the entry so far.
     pub fn work(&self) -> u64 {
-        self.total + self.of_queue
+        self.total
+    }
+
+    fn left_for_queue(&self) -> u64 {
+        (WORK_PER_ENTRY_MAX / 2).saturating_sub(self.total)
     }
 
     fn is_spent(&self, origin: &Origin, growth: Growth) -> bool {
@@ -132,41 +130,40 @@ impl EntryBudget {
             !self.by_caller.is_empty()
                 && self
                     .by_caller
-                    .get(&account(origin))
+                    .get(&caller_name(origin))
                     .is_some_and(|work| *work >= WORK_PER_CALLER_MAX)
         };
         if growth != Growth::Grows {
-            return is_limited_account(origin) && has_used_share();
+            return capped_account(origin.caller.as_deref()).is_some() && has_used_share();
         }
         let has_reserve =
             origin.caller.as_ref().is_some_and(|caller| caller.role.allows(Role::Operator));
         self.total >= WORK_PER_ENTRY_MAX && !has_reserve || has_used_share()
     }
 
-    fn charge_dispatch(&mut self, work: u64) {
-        self.of_queue += work;
-        if self.last_account.is_some() {
-            *self.by_caller.entry(self.last_account.clone()).or_default() += work;
-        }
-    }
-
-    fn charge(&mut self, origin: &Origin, work: u64) {
-        self.of_queue_by_account.clear();
-        self.last_account = is_limited_account(origin).then(|| account(origin)).flatten();
+    fn charge(&mut self, origin: &Origin, command: &Command, work: u64) {
+        self.total += work;
+        let payer = if matches!(command, Command::Dispatch) {
+            let Some(account) = &self.last_account else { return };
+            Some(account.clone())
+        } else {
+            self.last_account = capped_account(origin.caller.as_deref()).cloned();
+            caller_name(origin)
+        };
         if work > 0 {
-            // One costly command of an account must not use up the entry for all others.
-            let is_capped = self.last_account.is_some();
-            self.total += if is_capped { work.min(WORK_PER_CALLER_MAX) } else { work };
-            *self.by_caller.entry(account(origin)).or_default() += work;
+            *self.by_caller.entry(payer).or_default() += work;
         }
     }
 }
 
-/// Whether all commands of the caller, and the work that they cause in the queue, must stay within its share.
-fn is_limited_account(origin: &Origin) -> bool {
-    origin.caller.as_ref().is_some_and(|caller| caller.is_limited_to_own())
+/// Whether the command could restart an unfinished scan over the waiting requests of its own account.
+fn must_await_scans(state: &State, origin: &Origin, command: &Command) -> bool {
+    let is_waiting = |account| state.queue.accounts.get(account, Cap::Claims) > 0;
+    state.needs_dispatch()
+        && !matches!(command, Command::Confirm { .. })
+        && capped_account(origin.caller.as_deref()).is_some_and(is_waiting)
 }
 
-fn account(origin: &Origin) -> Option<Arc<str>> {
+fn caller_name(origin: &Origin) -> Option<Arc<str>> {
     origin.caller.as_ref().map(|caller| caller.name.clone())
 }

@@ -58,6 +58,7 @@
 #![deny(clippy::disallowed_types, clippy::disallowed_methods, clippy::float_arithmetic)]
 
 mod access;
+mod accounts;
 mod address;
 mod allocation;
 mod apply;
@@ -68,7 +69,6 @@ mod command;
 mod demand;
 mod digest;
 mod fence;
-mod footprint;
 mod free;
 mod gpu_filter;
 mod holding;
@@ -109,7 +109,6 @@ pub use command::{Command, Growth, Lane, Properties};
 pub use demand::Demand;
 pub use digest::{Digest, digest};
 pub use fence::{Fence, Fingerprint};
-pub use footprint::CLAIM_BYTES;
 pub use gpu_filter::{GpuFilter, GpuKind};
 pub use invariants::check_invariants;
 pub use levels::*;

@@ -76,16 +76,6 @@ pub const ALLOCATIONS_MAX: usize = 4_000_000;
 pub const LEASES_MAX: usize = 1_000_000;
 /// Part of the limits on allocations, leases and waiting requests that only operators can use: one in this many.
 pub const OPERATOR_RESERVE_DIVISOR: usize = 16;
-/// Most leases of an ordinary Unix account, and most of its allocations and waiting claims together.
-pub const ACCOUNT_OBJECTS_MAX: usize = 20_000;
-/// Most bytes in all claims of an ordinary Unix account, including an estimate for their fixed parts.
-pub const ACCOUNT_MAX_BYTES: usize = 32_000_000;
-/// Most GPU shares below 1 GiB in the claims of an ordinary Unix account. The queue examines every holder of a GPU.
-/// The memory of a GPU bounds the number of large shares, but not of tiny ones.
-pub const ACCOUNT_SMALL_SHARES_MAX: usize = 1024;
-/// Number of reserved ports and GPUs at which a Unix account gets no further reservation. Each search on a worker goes
-/// through all its reservations.
-pub const ACCOUNT_RESERVED_MAX: usize = 4096;
 /// Most allocations on one lease. When the lease ends, a single command handles all of them.
 pub const LEASE_ALLOCATIONS_MAX: usize = 4096;
 /// Shortest time to live of a lease and shortest time to confirm an allocation, in milliseconds.
@@ -166,11 +156,35 @@ pub const CONTIGUOUS_WINDOWS_MAX: usize = 64;
 
 /// Most units of work that one caller can cause in one log entry. Its last command may exceed this.
 pub const WORK_PER_CALLER_MAX: u64 = 16_384;
-/// Most units of work that all callers can cause in one log entry. The last command may exceed this.
+/// Most units of work in one log entry, for its commands and the queue together. The last command may exceed this.
 pub const WORK_PER_ENTRY_MAX: u64 = 65_536;
-/// Most units of work of one `Dispatch` command. Its last head may exceed this.
-pub const DISPATCH_WORK_MAX: u64 = 1024;
-/// Most units of work of the queue in one log entry. The last `Dispatch` may exceed this.
-pub const DISPATCH_WORK_PER_ENTRY_MAX: u64 = 32_768;
-/// Most work for the waiting requests of one Unix account after one command: for their checks, and the same for their searches.
-pub const DISPATCH_WORK_PER_ACCOUNT_MAX: u64 = 4096;
+
+// The caps of an ordinary Unix account (decision 32). Its worst case follows from them by multiplication.
+//
+// Memory: a claim has at most 16 KiB of text. Of these, 6 KiB are labels (32 × 191 bytes), 4 KiB are names of ports and
+// ranges (32 × 126 bytes), and the selector and the cgroup have 1 KiB each. So 2 000 claims have at most 32 MiB of text.
+//
+// Work: a scan of the queue examines one request of each shape, and these have 64 claims together. One search for each
+// of them covers at most:
+//
+//     64 claims × 2 048 steps    = 131 072 steps of backtracking
+//     64 shapes × 1 024 ports    =  65 536 ports that the account has reserved
+//     64 shapes × 2 000 holders  = 128 000 of its allocations, if all of them are in the way of each request
+//
+// The first two fit into one log entry. The third takes several, and the account cannot restart the scan meanwhile.
+
+/// Most claims of an account, granted and waiting ones together.
+pub const ACCOUNT_CLAIMS_MAX: usize = 2_000;
+/// Most leases of an account.
+pub const ACCOUNT_LEASES_MAX: usize = 2_000;
+/// Most GPU shares below 1 GiB in the claims of an account. The memory of a GPU bounds the number of large shares, but
+/// each claim could have a tiny share of every GPU.
+pub const ACCOUNT_SMALL_SHARES_MAX: usize = 2_000;
+/// Most claims in one request of an account.
+pub const ACCOUNT_GANG_MAX: usize = 16;
+/// Most distinct shapes among the waiting requests of an account. The shape of a gang counts once for each claim.
+pub const ACCOUNT_SHAPES_MAX: usize = 64;
+/// Most ports in these shapes together. This also bounds the ports that the account can reserve.
+pub const ACCOUNT_SHAPE_PORTS_MAX: usize = 1024;
+/// Most steps of backtracking for each claim of a gang that a Unix user has in the queue.
+pub const ACCOUNT_BACKTRACKING_STEPS_MAX: u64 = 2048;

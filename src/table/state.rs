@@ -13,12 +13,12 @@ use imbl::{OrdMap, OrdSet};
 use smol_str::SmolStr;
 
 use super::access::AccessTokens;
+use super::accounts::{AccountCounts, Cap};
 use super::address::{self, Site, comparable};
 use super::allocation::{Allocation, Lease, Phase, Tombstone};
 use super::certificates::{CertificateRecord, Certificates};
 use super::demand::Demand;
 use super::fence::Fence;
-use super::footprint::{Footprint, Footprints};
 use super::free::{Entries, Free, FreeAmount, Resource};
 use super::gpu_filter::GpuKind;
 use super::levels::FEATURE_LEVEL;
@@ -123,7 +123,7 @@ pub(super) struct Indexes {
     /// The number of an owner's shares beyond the first of each GPU.
     pub repeated_gpus: OrdMap<(Owner, bool), u64>,
     /// The allocations and leases of each Unix account.
-    pub footprints: Footprints,
+    pub accounts: AccountCounts,
     /// The number of allocations with GPUs.
     pub gpu_holders: usize,
     /// The allocations whose time limit has yet to stop them, by their end on the cluster clock.
@@ -602,8 +602,8 @@ impl Indexes {
             return;
         }
         self.count_gpus(held, new.is_some());
-        let footprint = Footprint::of(std::slice::from_ref(&held.claim));
-        self.footprints.count(held.granted_by.as_ref(), footprint, new.is_some());
+        let amounts = Cap::of_claims(std::slice::from_ref(&held.claim));
+        self.accounts.count(held.granted_by.as_ref(), &amounts, new.is_some());
         match (held.preemptible, new) {
             (Some(gang), Some(_)) => {
                 self.preemptible.insert((gang, held.name().clone()));
@@ -625,7 +625,7 @@ impl Indexes {
     }
 
     pub(super) fn count_lease(&mut self, lease: &Lease, is_added: bool) {
-        self.footprints.count(lease.owner.as_ref(), Footprint::LEASE, is_added);
+        self.accounts.count(lease.owner.as_ref(), &[(Cap::Leases, 1)], is_added);
     }
 
     /// Adds or subtracts the GPUs of an allocation.

@@ -2,9 +2,6 @@
 //!
 //! Every node serves the queue after each command, so most grants need no command of their own. If work is left after
 //! an entry, the leader proposes `Dispatch`, one at a time, until no scan is pending.
-//!
-//! Deferred scans can be pending for many seconds, and each call waits for the entry that is being applied. So the leader
-//! pauses between the entries for such scans.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::Node;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay after a failed proposal, between the entries for deferred scans, and between the checks of a follower whose
-/// table has work left.
+/// Delay after a failed proposal, and between the checks of a follower whose table has work left.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Notified when the table has work left.
@@ -49,7 +45,6 @@ pub(crate) async fn run(node: Node, backlog: Arc<Backlog>) {
                 if node.leads().is_none()
                     || planted::is(Bug::BacklogAbandoned)
                     || node.propose(Command::Dispatch, deadline).await.is_err()
-                    || node.with_state(State::has_only_deferred_scans)
                 {
                     sleep(PAUSE).await;
                 }

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 
 use crate::gpu_filter::GpuFilter;
 use crate::limits::PLACEMENT_STEPS_MAX;
-use crate::name::{Millis, Revision};
-use crate::queue::Rank;
+use crate::name::Revision;
+use crate::queue::Loan;
 
 /// The steps to find a worker in the index and to compare its labels.
 pub(crate) const LOOKUP_STEPS: u64 = 3;
@@ -44,10 +44,10 @@ pub(super) fn model_steps(filter: &GpuFilter) -> u64 {
 pub(crate) struct Budget {
     spent: u64,
     overhead: u64,
-    /// The part of `spent` and `overhead` that the allocations and reservations of other owners have caused.
-    of_others: u64,
-    /// A cache for `State::lends`. The key is the arrival of the head, and the rank and time limit of the later request.
-    pub lends: BTreeMap<(Revision, Rank, Option<Millis>), bool>,
+    /// A lower limit for the steps of backtracking. Without it, backtracking can use the whole budget.
+    pub backtracking_steps_max: Option<u64>,
+    /// A cache for `State::loan_of`, by the arrival of the head. It is valid until the table changes.
+    pub loans: BTreeMap<Revision, Loan>,
 }
 
 impl Budget {
@@ -60,19 +60,14 @@ impl Budget {
         self.overhead += steps;
     }
 
-    /// Runs the part of a search that examines one allocation or reservation. With `is_of_other`, its steps also count in
-    /// [`Budget::work_of_others`].
-    pub fn attribute<T>(&mut self, is_of_other: bool, part: impl FnOnce(&mut Budget) -> T) -> T {
-        let own = self.spent + self.overhead - self.of_others;
-        let result = part(self);
-        if is_of_other {
-            self.of_others = self.spent + self.overhead - own;
-        }
-        result
+    /// Begins another search, with the same limits and the same cache.
+    pub fn reset(&mut self) {
+        self.spent = 0;
+        self.overhead = 0;
     }
 
-    pub fn work_of_others(&self) -> u64 {
-        self.of_others / STEPS_PER_UNIT
+    pub fn spent(&self) -> u64 {
+        self.spent
     }
 
     /// Begins the search for fewer victims. The returned predicate is true for the next [`PLACEMENT_STEPS_MAX`] steps,

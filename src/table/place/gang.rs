@@ -158,6 +158,8 @@ struct Member<'a> {
 struct Backtracking<'a> {
     state: &'a State,
     budget: &'a mut Budget,
+    /// The number of spent steps at which the search ends, even if the budget has more.
+    last_step: Option<u64>,
     members: Vec<Member<'a>>,
     /// For each of the first members, the position in its `workers` and its GPUs.
     chosen: Vec<(usize, GpuSet)>,
@@ -173,8 +175,14 @@ impl<'a> Backtracking<'a> {
         order: &[usize],
         budget: &'a mut Budget,
     ) -> Result<Self, Refused> {
-        let mut search =
-            Backtracking { state, budget, members: Vec::new(), chosen: Vec::new(), ended_by: None };
+        let mut search = Backtracking {
+            state,
+            budget,
+            last_step: None,
+            members: Vec::new(),
+            chosen: Vec::new(),
+            ended_by: None,
+        };
         for &position in order {
             let claim = &*claims[position];
             let workers = match search.members.iter().find(|m| is_same_request(m.claim, claim)) {
@@ -204,7 +212,13 @@ impl<'a> Backtracking<'a> {
         if workers.is_empty() { Err(search.refusal(self.budget)) } else { Ok(workers) }
     }
 
+    fn is_spent(&self) -> bool {
+        self.budget.is_spent() || self.last_step.is_some_and(|last| self.budget.spent() >= last)
+    }
+
     fn plan(&mut self) -> Option<Plan> {
+        self.last_step =
+            self.budget.backtracking_steps_max.map(|steps| self.budget.spent() + steps);
         if !self.has_enough_in_total() || !self.place_rest() {
             return None;
         }
@@ -257,14 +271,14 @@ impl<'a> Backtracking<'a> {
             workers.drain(..*before);
         }
         for (at, worker) in workers {
-            if self.budget.is_spent() {
+            if self.is_spent() {
                 break;
             }
             if self.place_rest_from(claim, at, worker) {
                 return true;
             }
         }
-        if self.budget.is_spent() {
+        if self.is_spent() {
             self.ended_by = Some(SearchLimit::Steps);
         }
         false

@@ -8,6 +8,7 @@ use super::dispatch::HEAD_WORK;
 use super::lines::{ResourceKind, named_workers};
 use super::request::{Departure, Request, Shape, Standing, Status, Terms};
 use super::search::QueueSearch;
+use crate::accounts::{Cap, capped_account};
 use crate::claim::Claim;
 use crate::digest::shape;
 use crate::limits::{CLAIMS_MAX, LINES_MAX, PRIORITY_MAX, QUEUE_MAX, WAITING_DEFAULT_MAX};
@@ -139,7 +140,24 @@ impl Change<'_> {
             let (owner, what) = (owner.clone(), "waiting requests");
             return Err(Refusal::OwnerAtLimit { owner, what, limit: most });
         }
+        self.check_shape_room(request, shape, None)?;
         self.check_line_room(request, shape)
+    }
+
+    /// Refuses a further shape of an account that is at its cap. `old` is the shape that an updated request had before.
+    fn check_shape_room(
+        &self,
+        request: &Request,
+        shape: Shape,
+        old: Option<Shape>,
+    ) -> Result<(), Refusal> {
+        let Some(account) = capped_account(self.caller) else { return Ok(()) };
+        let count = |shape| self.state.queue.count_with_shape(account, shape);
+        let replaces_old = old.is_some_and(|old| count(old) == 1);
+        if count(shape) > 0 || replaces_old {
+            return Ok(());
+        }
+        self.check_caps(&Cap::of_shape(&request.claims))
     }
 
     fn check_line_room(&self, request: &Request, shape: Shape) -> Result<(), Refusal> {
@@ -157,12 +175,8 @@ impl Change<'_> {
 
     /// Schedules a new head whose owner has a quota, even if it is not the first of its shape. `Dispatch` must mark it
     /// if it is over quota, because only then do the owner's later requests leave a part of the quota for it.
-    ///
-    /// Any new head is scheduled while heads are deferred, because the first of its shape may be one of them.
     fn schedule_new_head(&mut self, request: &Request) {
-        let is_needed =
-            self.state.is_limited(&request.owner) || self.state.queue.scans.has_deferred();
-        if is_needed && self.state.queue.is_head(request) {
+        if self.state.is_limited(&request.owner) && self.state.queue.is_head(request) {
             self.state.queue.scans.schedule_head(request.rank());
         }
     }
@@ -210,6 +224,7 @@ impl Change<'_> {
             return Ok(Outcome::Waiting(old.clone()));
         }
         let [from, to] = [&**old, &new].map(|request| shape(&request.claims, request.terms()));
+        self.check_shape_room(&new, to, Some(from))?;
         self.check_line_room(&new, to)?;
         let [left, joined] =
             [from, to].map(|of| self.state.queue.head_of_line(of, &old.owner).cloned());

@@ -1,17 +1,6 @@
 //! The command `Dispatch`, which runs the pending scans and serves their heads.
-//!
-//! # The share of an account
-//!
-//! New requests wait for the scans of earlier heads, and each change starts a scan again. So hundreds of costly heads could
-//! delay all others forever. After each command, a Unix account therefore has [`DISPATCH_WORK_PER_ACCOUNT_MAX`] units of work
-//! for each [`Stage`]. Its further heads are *deferred*: each gets a scan of its own, which runs after all other scans.
-//!
-//! - The first stage is usually cheap. So an account's heads are granted in their order even if its searches are deferred.
-//! - The share begins again with each command, and excludes the work for the allocations and reservations of others. So others
-//!   cannot use it up.
-//! - A head with a positive priority is never deferred, because an operator has allowed that priority.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use portwarden_identity::is_user_name;
@@ -20,38 +9,23 @@ use portwarden_planted::{self as planted, Bug};
 use super::request::{Departure, Request, Status};
 use super::scans::Scan;
 use super::search::QueueSearch;
-use crate::limits::{ACCOUNT_RESERVED_MAX, DISPATCH_WORK_MAX, DISPATCH_WORK_PER_ACCOUNT_MAX};
+use crate::limits::ACCOUNT_BACKTRACKING_STEPS_MAX;
 use crate::name::{Millis, WorkerName};
 use crate::outcome::{Event, Outcome};
 use crate::place::{Budget, Place};
 use crate::rules::allocate::Grantee;
-use crate::rules::change::{Change, PORTS_PER_UNIT};
+use crate::rules::change::Change;
 use crate::state::State;
 
 /// The units of work to update the indexes for one head.
 pub(super) const HEAD_WORK: u64 = 8;
-/// The units of work to schedule a scan for one head.
-const SCHEDULING_WORK: u64 = 4;
-
-/// A part of the work for a head.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Stage {
-    /// The check whether the head can be granted now. Its work counts against the share only if the head stays unchanged.
-    Check,
-    /// The search for victims or for a reservation.
-    Search,
-}
-
-/// The units of work for the heads of each Unix account.
-pub(crate) type AccountWork = BTreeMap<(Arc<str>, Stage), u64>;
 
 impl Change<'_> {
     /// Runs the pending scans until a head changes, which adds an event. Stopping there gives each grant a revision,
-    /// and therefore a fencing token, of its own. A deferred scan runs only at the start of the command.
+    /// and therefore a fencing token, of its own.
     pub(crate) fn dispatch(&mut self) -> Outcome {
         while self.events.is_empty()
-            && self.work < DISPATCH_WORK_MAX
-            && (self.work == 0 || !self.state.has_only_deferred_scans())
+            && self.work < self.dispatch_work_max
             && let Some((cursor, scan)) = self.state.queue.scans.pop()
         {
             self.work += 1;
@@ -65,61 +39,21 @@ impl Change<'_> {
                 scans.schedule(scan.clone(), rank.successor());
             }
             let head = self.state.queue.get(rank.arrived).clone();
-            self.serve(&head, &scan, !cursor.is_deferred());
+            self.serve(&head, &scan);
         }
         Outcome::Dispatched
     }
 
     /// Checks a head. If it must still wait, it preempts, reserves, or moves its reservation.
-    fn serve(&mut self, head: &Arc<Request>, scan: &Scan, may_defer: bool) {
-        let is_limited = head.priority <= 0;
-        let account = head.requested_by.as_ref().filter(|by| is_limited && is_user_name(by));
-        let payer = account.filter(|_| may_defer);
-        let still_waits = self.within_share(head, payer, Stage::Check, |change| {
-            change.with_budget(|state, budget| concerns(state, scan, head, budget))
-                && change.check(head, scan.worker())
-        });
-        if still_waits == Some(true) && !head.preemptible {
-            self.within_share(head, payer, Stage::Search, |change| {
-                let may_reserve = account.is_none() || change.has_room_for_reservation(head);
-                if may_reserve && !change.preempt(head) {
-                    change.reserve(head, scan.worker());
-                }
-            });
+    fn serve(&mut self, head: &Arc<Request>, scan: &Scan) {
+        let is_of_user = head.requested_by.as_deref().is_some_and(is_user_name);
+        self.budget.backtracking_steps_max =
+            is_of_user.then_some(ACCOUNT_BACKTRACKING_STEPS_MAX * head.claims.len() as u64);
+        let still_waits = self.with_budget(|state, budget| concerns(state, scan, head, budget))
+            && self.check(head, scan.worker());
+        if still_waits && !head.preemptible && !self.preempt(head) {
+            self.reserve(head, scan.worker());
         }
-    }
-
-    /// Whether the head of an account has a reservation, or its owner is below [`ACCOUNT_RESERVED_MAX`].
-    fn has_room_for_reservation(&mut self, head: &Request) -> bool {
-        if head.reservation().is_some() {
-            return true;
-        }
-        let reserved = self.state.reserved_count(&head.owner);
-        self.work += reserved as u64 / PORTS_PER_UNIT;
-        reserved < ACCOUNT_RESERVED_MAX
-    }
-
-    /// Runs a stage and counts its work for the account. Defers the head instead if the account has used its share.
-    fn within_share<T>(
-        &mut self,
-        head: &Request,
-        account: Option<&Arc<str>>,
-        stage: Stage,
-        run: impl FnOnce(&mut Self) -> T,
-    ) -> Option<T> {
-        let Some(account) = account else { return Some(run(self)) };
-        let key = (account.clone(), stage);
-        if self.account_work.get(&key).is_some_and(|work| *work >= DISPATCH_WORK_PER_ACCOUNT_MAX) {
-            self.work += SCHEDULING_WORK * self.state.queue.defer(head);
-            return None;
-        }
-        let own_work = |change: &Self| change.work - change.work_of_others;
-        let before = own_work(self);
-        let result = run(self);
-        if stage == Stage::Search || self.events.is_empty() {
-            *self.account_work.entry(key).or_default() += own_work(self) - before;
-        }
-        Some(result)
     }
 
     /// Takes the first of these steps that applies to a head: correct its standing, mark it as over quota, grant it, or

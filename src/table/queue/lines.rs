@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use portwarden_identity::is_user_name;
 use smallvec::SmallVec;
 
 use super::index::Index;
 use super::quota::{Limit, single_share};
 use super::request::{Rank, Request, Shape, Status};
 use super::scans::{PendingScans, Scan};
+use crate::accounts::{AccountCounts, Cap};
 use crate::claim::Claim;
-use crate::footprint::{Footprint, Footprints};
 use crate::name::{InstanceName, LeaseId, Revision, WorkerName};
 use crate::owner::Owner;
 use crate::state::{State, count};
@@ -45,8 +46,10 @@ pub(crate) struct Queue {
     by_lease: Index<LeaseId, Revision>,
     claims_by_lease: OrdMap<LeaseId, u64>,
     pub(super) count_by_owner: OrdMap<Owner, u64>,
-    /// The waiting claims of each Unix account.
-    pub footprints: Footprints,
+    /// The waiting claims and the shapes of each Unix account.
+    pub accounts: AccountCounts,
+    /// The number of requests of each Unix account with each shape. Unlike a line, this is independent of teams.
+    account_shapes: OrdMap<(Arc<str>, Shape), u64>,
 
     pub(super) heads: OrdSet<Rank>,
     pub(super) heads_by_owner: Index<(Owner, NamedWorker), Revision>,
@@ -135,20 +138,9 @@ impl Queue {
         demoted
     }
 
-    /// Schedules a head after all other scans. The first head of a group stands for all of them, so the later ones get scans
-    /// of their own. Returns the number of scheduled heads.
-    pub(super) fn defer(&mut self, head: &Request) -> u64 {
-        let (rank, shape) = (head.rank(), self.requests[&head.arrived].1);
-        self.scans.schedule(Scan::Head(head.arrived), rank.deferred());
-        let mut group = self.groups.values((shape, head.reservation().map(|it| it.has_victims)));
-        let mut scheduled = 1;
-        if group.next() == Some(rank) {
-            for later in group {
-                self.scans.schedule_head(later);
-                scheduled += 1;
-            }
-        }
-        scheduled
+    /// The number of waiting requests of a Unix account that have this shape.
+    pub(super) fn count_with_shape(&self, account: &Arc<str>, shape: Shape) -> u64 {
+        self.account_shapes.get(&(account.clone(), shape)).copied().unwrap_or(0)
     }
 
     fn index_request(&mut self, request: &Request, shape: Shape, is_present: bool) {
@@ -165,8 +157,15 @@ impl Queue {
         }
         self.lines.set((shape, owner.clone()), *arrived, is_present);
         count(&mut self.count_by_owner, owner, is_present);
-        let footprint = Footprint::of(&request.claims);
-        self.footprints.count(request.requested_by.as_ref(), footprint, is_present);
+        if let Some(account) = request.requested_by.as_ref().filter(|name| is_user_name(name)) {
+            self.accounts.count(Some(account), &Cap::of_claims(&request.claims), is_present);
+            let had_shape = self.count_with_shape(account, shape) > 0;
+            count(&mut self.account_shapes, &(account.clone(), shape), is_present);
+            let has_shape = self.count_with_shape(account, shape) > 0;
+            if had_shape != has_shape {
+                self.accounts.count(Some(account), &Cap::of_shape(&request.claims), is_present);
+            }
+        }
     }
 
     fn index_head(&mut self, head: &Request, shape: Shape, is_present: bool) {

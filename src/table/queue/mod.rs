@@ -27,8 +27,7 @@
 //!
 //! - A request cannot take resources that a head with an earlier rank has reserved. So large requests do not starve.
 //! - Of the heads with the same shape, only the first one is tried. `cy1` needs the same resources as `ann1`, and must
-//!   respect at least the same reservations. So if `ann1` does not fit, `cy1` cannot fit. The others are tried
-//!   only if the first one is deferred: see `dispatch`.
+//!   respect at least the same reservations. So if `ann1` does not fit, `cy1` cannot fit.
 //! - A release does not search the queue. It only schedules a [`Scan`] of the heads that could use its worker, and the
 //!   command `Dispatch` runs the pending scans. So the cost of a command does not depend on the length of the queue.
 //!
@@ -65,8 +64,8 @@ mod snapshot;
 mod teams;
 
 pub(crate) use self::admission::{check_cancelled, check_priority, check_terms};
-pub(crate) use self::dispatch::AccountWork;
 pub(crate) use self::lines::Queue;
+pub(crate) use self::outlook::Loan;
 pub(crate) use self::quota::Quotas;
 pub use self::quota::{Excess, Limit, Quota, Usage};
 pub use self::reason::{Busy, WaitReason};

@@ -20,7 +20,7 @@ use std::cell::LazyCell;
 
 use itertools::Itertools as _;
 
-use super::request::{Rank, Request};
+use super::request::Request;
 use super::reservation::Resources;
 use crate::allocation::Allocation;
 use crate::name::{InstanceName, Millis};
@@ -34,6 +34,16 @@ const WAIT_DIVISOR: u64 = 8;
 const UNKNOWN_REMAINING: Millis = Millis(900_000);
 /// The steps to find a holder by its name, and to examine it.
 pub(super) const EXAMINE_HOLDER_STEPS: u64 = 5;
+
+/// The conditions under which later requests may use the resources that a head without victims has reserved.
+#[derive(Clone, Copy)]
+pub(crate) struct Loan {
+    /// The longest time limit with which a request may backfill.
+    pub backfill_window: Millis,
+    /// The reservation is behind old holders, and exists only because of the head's priority. So requests of the same
+    /// priority may ignore it.
+    pub binds_only_lower: bool,
+}
 
 impl State {
     /// An eighth of the head's wait. Unlike the horizon, it has no minimum. It decides whether a reservation moves.
@@ -129,16 +139,12 @@ impl State {
         last.unwrap_or_default().min(self.horizon(head))
     }
 
-    /// Whether a later request with this rank and time limit may use the head's reserved resources.
-    pub(super) fn lends(&self, head: &Request, rank: Rank, time: Option<Millis>) -> bool {
-        // A reservation behind old holders exists only because of the head's priority.
-        let binds_only_lower = || {
-            head.wants_gpus()
-                && rank.priority_gap == head.rank().priority_gap
-                && !self.is_expected_to_start(head, self.horizon(head))
-        };
-        let backfills = || time.is_some_and(|time| time <= self.backfill_window(head));
-        !head.has_victims() && (rank.preemptible || backfills() || binds_only_lower())
+    pub(super) fn loan_of(&self, head: &Request) -> Loan {
+        Loan {
+            backfill_window: self.backfill_window(head),
+            binds_only_lower: head.wants_gpus()
+                && !self.is_expected_to_start(head, self.horizon(head)),
+        }
     }
 
     /// The heads that have reserved a resource of this allocation.

@@ -83,9 +83,6 @@ pub enum Status {
     Reserved(Arc<Reservation>),
 }
 
-/// The number of different priorities.
-const PRIORITIES: u32 = 2 * PRIORITY_MAX.unsigned_abs() + 1;
-
 /// The position of a request in the order of the queue. The fields are compared from top to bottom, and the lowest rank
 /// goes first. The default value is before all requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -109,16 +106,6 @@ impl Rank {
     /// The lowest rank after this one.
     pub(super) fn successor(self) -> Rank {
         Rank { arrived: Revision(self.arrived.0 + 1), ..self }
-    }
-
-    /// The cursor of a deferred scan for the head with this rank. Such cursors are after all ranks, and keep their order.
-    pub(super) fn deferred(self) -> Rank {
-        let priority_gap = self.priority_gap + PRIORITIES * (1 + u32::from(self.preemptible));
-        Rank { preemptible: true, priority_gap, ..self }
-    }
-
-    pub(super) fn is_deferred(self) -> bool {
-        self.priority_gap >= PRIORITIES
     }
 }
 
@@ -198,25 +185,5 @@ pub enum Departure {
 impl Departure {
     pub fn name(&self) -> &'static str {
         self.into()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn deferred_heads_keep_their_order_behind_all_others() {
-        let ranks = [
-            (false, PRIORITY_MAX),
-            (false, -PRIORITY_MAX),
-            (true, PRIORITY_MAX),
-            (true, -PRIORITY_MAX),
-        ]
-        .map(|(preemptible, priority)| Terms { preemptible, priority, ..Terms::default() })
-        .map(|terms| Rank::new(terms, Standing::default(), Revision(1)));
-        let cursors = [ranks, ranks.map(Rank::deferred)];
-        assert!(cursors.as_flattened().is_sorted_by(|a, b| a < b));
-        assert_eq!(cursors.map(|all| all.map(Rank::is_deferred)), [[false; 4], [true; 4]]);
     }
 }

@@ -26,7 +26,6 @@ use crate::limits::{
     LINES_MAX, PLACEMENT_CANDIDATES_MAX, RESERVATIONS_MAX, RESERVED_WORKERS_DIVISOR,
 };
 use crate::name::{InstanceName, WorkerName};
-use crate::owner::Owner;
 use crate::place::{Budget, LOOKUP_STEPS, Order, Place, candidates_for, usable_gpus};
 use crate::ports::PortUnavailable;
 use crate::rules::change::Change;
@@ -154,13 +153,14 @@ impl State {
         worker: Option<&WorkerName>,
         budget: &mut Budget,
     ) -> bool {
+        budget.add_overhead(self.obstacle_steps(head));
         if head.wants_gpus()
             && !head.has_victims()
             && !self.obstacles(head, |held| !self.may_wait_for(head, held)).is_empty()
         {
             return false;
         }
-        // Without `worker`, all reserved workers are checked, because the scan may be a deferred one.
+        // Without `worker`, all reserved workers are checked.
         let is_checked = |name| worker.is_none_or(|it| it == name);
         let places = head.claims.iter().zip(head.places());
         places.filter(|(_, place)| is_checked(&place.worker)).all(|(claim, place)| {
@@ -195,13 +195,6 @@ impl State {
     pub(super) fn has_room_for(&self, places: &[Place]) -> bool {
         let count = |place: &Place| self.queue.reserved_workers.get(&place.worker).copied();
         places.iter().all(|place| count(place).unwrap_or(0) < RESERVATIONS_MAX)
-    }
-
-    /// The number of ports and GPUs in all reservations of an owner. Overlapping ones count several times.
-    pub(super) fn reserved_count(&self, owner: &Owner) -> usize {
-        let heads = self.queue.reserved_by.values(owner.clone());
-        let places = heads.flat_map(|head| self.queue.get(head.arrived).places());
-        places.map(|place| place.ports.len() + place.gpus.len()).sum()
     }
 
     /// The indexes of the reserved GPUs of a worker, each with its claim, in the order of the queue. A GPU can appear

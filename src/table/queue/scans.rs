@@ -26,8 +26,8 @@ pub enum Scan {
     WorkerChanged(WorkerName),
     /// A reservation on the worker has ended. The first head of each shape may now fit there, or be allowed to reserve.
     ReservationEnded(WorkerName),
-    /// The scan covers only the head that arrived at this revision. It has become the first of its shape, its owner's
-    /// usage has changed, or another scan has deferred it.
+    /// The scan covers only the head that arrived at this revision. It has become the first of its shape, or its owner's
+    /// usage has changed.
     Head(Revision),
     /// The owner's usage has changed, so its heads with reservations may now exceed its quota.
     Owner(Owner),
@@ -68,10 +68,6 @@ impl PendingScans {
         self.by_cursor.get_min().map(|(cursor, _)| *cursor)
     }
 
-    pub fn has_deferred(&self) -> bool {
-        self.by_cursor.get_max().is_some_and(|(cursor, _)| cursor.is_deferred())
-    }
-
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&Scan, &Rank)> {
         self.cursors.iter()
     }
@@ -81,11 +77,6 @@ impl State {
     /// Whether [`Command::Dispatch`](crate::Command) has work to do.
     pub fn needs_dispatch(&self) -> bool {
         !self.queue.scans.cursors.is_empty()
-    }
-
-    /// Whether scans are pending, and all of them were deferred because their accounts had used up their shares of the work.
-    pub fn has_only_deferred_scans(&self) -> bool {
-        self.queue.scans.lowest_cursor().is_some_and(Rank::is_deferred)
     }
 
     /// The next head of a scan: the first one at or after the cursor.

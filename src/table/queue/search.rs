@@ -80,14 +80,22 @@ impl<'a> QueueSearch<'a> {
     }
 
     /// Whether the head lends its reserved resources to this request. That can depend on all holders of its workers, so
-    /// each search computes it only once.
+    /// the budget caches the conditions.
     fn may_borrow_from(self, head: &Request, budget: &mut Budget) -> bool {
         let QueueSearch { state, rank, time, .. } = self;
-        let key = (head.arrived, rank, time);
-        let known = budget.lends.get(&key).copied();
-        let steps = LOOKUP_STEPS + if known.is_some() { 0 } else { state.obstacle_steps(head) };
-        budget.attribute(head.owner != *self.owner, |budget| budget.add_overhead(steps));
-        known.unwrap_or_else(|| *budget.lends.entry(key).or_insert(state.lends(head, rank, time)))
+        budget.add_overhead(LOOKUP_STEPS);
+        if head.has_victims() {
+            return false;
+        }
+        if rank.preemptible {
+            return true;
+        }
+        if !budget.loans.contains_key(&head.arrived) {
+            budget.add_overhead(state.obstacle_steps(head));
+        }
+        let loan = budget.loans.entry(head.arrived).or_insert_with(|| state.loan_of(head));
+        time.is_some_and(|time| time <= loan.backfill_window)
+            || loan.binds_only_lower && rank.priority_gap == head.rank().priority_gap
     }
 
     /// Finds an earlier head that has reserved, on this worker, a kind of resource that the claim needs. Refusals name
@@ -122,8 +130,7 @@ impl<'a> QueueSearch<'a> {
         };
         for head in self.ahead_on(&worker.name, budget) {
             for (claim, place) in head.reserved_on(&worker.name) {
-                let steps = COPY_STEPS + place.ports.len() as u64;
-                budget.attribute(head.owner != *self.owner, |budget| budget.spend(steps));
+                budget.spend(COPY_STEPS + place.ports.len() as u64);
                 view.to_mut().withhold(claim, place);
             }
         }
@@ -228,10 +235,7 @@ impl<'a> QueueSearch<'a> {
         while may_continue(budget)
             && let Some(gang) = gangs.next()
         {
-            let is_spared = budget.attribute(gang[0].owner != *self.owner, |budget| {
-                self.put_back(&gang, &mut copies, &mut found.places, budget)
-            });
-            if !is_spared {
+            if !self.put_back(&gang, &mut copies, &mut found.places, budget) {
                 found.holders.extend(gang);
             }
         }
@@ -299,22 +303,21 @@ impl<'a> QueueSearch<'a> {
             let closing = worker.pools.iter().map(|pool| u64::from(pool.closing_count()));
             budget.add_overhead(PORT_STEPS * closing.sum::<u64>());
             copy.free_closing_ports();
-            match holders_of_named_ports(worker, &claims).filter(|_| has_memory) {
-                Some(holders) => names.extend(holders),
-                None => names = worker.allocations.keys().collect(),
+            if has_memory && has_unnamed_ports(&view, &claims) {
+                names.extend(holders_of_named_ports(worker, &claims));
+            } else {
+                names = worker.allocations.keys().collect();
             }
         }
         budget.spend(COPY_STEPS);
         let mut holders = Vec::new();
         for held in names.into_iter().filter_map(|name| self.state.allocation(name)) {
-            budget.attribute(held.owner != *self.owner, |budget| {
-                budget.spend(COPY_STEPS);
-                budget.add_overhead(EXAMINE_HOLDER_STEPS);
-                if may_end(held) {
-                    budget.add_overhead(holding_steps(&held.ports, &held.gpus));
-                    holders.push(held);
-                }
-            });
+            budget.spend(COPY_STEPS);
+            budget.add_overhead(EXAMINE_HOLDER_STEPS);
+            if may_end(held) {
+                budget.add_overhead(holding_steps(&held.ports, &held.gpus));
+                holders.push(held);
+            }
         }
         holders.sort_by_key(|held| held.token);
         holders.iter().for_each(|held| copy.free(held, None));
@@ -375,18 +378,29 @@ impl<'a> QueueSearch<'a> {
     }
 }
 
-/// The holders of the ports that the claims request by number. `None` if they also request other ports.
-fn holders_of_named_ports<'w>(
-    worker: &'w Worker,
-    claims: &[&Claim],
-) -> Option<Vec<&'w InstanceName>> {
+/// Whether the worker certainly has all ports that the claims do not request by number.
+fn has_unnamed_ports(worker: &Worker, claims: &[&Claim]) -> bool {
+    let total: u64 = claims.iter().map(|claim| claim.port_count()).sum();
+    claims.iter().flat_map(|claim| &claim.ports).all(|ask| match ask.ports {
+        Ports::Specific(..) => true,
+        Ports::Contiguous(_) => false,
+        Ports::Count(_) => {
+            let pool = ask.range.as_ref().map_or(worker.pools.first(), |name| worker.pool(name));
+            pool.is_some_and(|pool| u64::from(pool.free_count()) >= total)
+        }
+    })
+}
+
+/// The holders of the ports that the claims request by number.
+fn holders_of_named_ports<'w>(worker: &'w Worker, claims: &[&Claim]) -> Vec<&'w InstanceName> {
     let mut holders = Vec::new();
     for ask in claims.iter().flat_map(|claim| &claim.ports) {
-        let Ports::Specific(first, count) = ask.ports else { return None };
-        let numbers = first.run_of(count).map(Port::get);
-        holders.extend(numbers.filter_map(|port| worker.pool_of(port)?.holder(port)));
+        if let Ports::Specific(first, count) = ask.ports {
+            let numbers = first.run_of(count).map(Port::get);
+            holders.extend(numbers.filter_map(|port| worker.pool_of(port)?.holder(port)));
+        }
     }
-    Some(holders)
+    holders
 }
 
 /// The overhead to take or to free these resources on a copy of a worker.

@@ -10,9 +10,9 @@ use portwarden_planted::{self as planted, Bug};
 
 use super::access::may_change;
 use super::change::{Change, PORTS_PER_UNIT};
+use crate::accounts::Cap;
 use crate::allocation::{Allocation, Phase};
 use crate::claim::Claim;
-use crate::footprint::Footprint;
 use crate::limits::{ALLOCATIONS_MAX, CLAIMS_MAX, PORTS_PER_ALLOCATE_MAX};
 use crate::name::{Invalid, Millis, Revision, Token, check_count};
 use crate::outcome::{Event, Granted, Outcome};
@@ -111,7 +111,8 @@ impl Change<'_> {
 
     /// Checks the limits on allocations. Waiting claims count too, so that their later grant cannot exceed them.
     pub(super) fn check_allocation_room(&self, claims: &[Arc<Claim>]) -> Result<(), Refusal> {
-        self.check_footprint(Footprint::of(claims))?;
+        self.check_caps(&[(Cap::Gang, claims.len())])?;
+        self.check_caps(&Cap::of_claims(claims))?;
         let have = self.state.allocation_count() + self.state.queue.claim_count();
         self.check_shared_room("allocations", have, claims.len(), ALLOCATIONS_MAX)
     }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use portwarden_identity::{Principal, Role};
 
 use crate::allocation::Allocation;
+use crate::limits::OPERATOR_RESERVE_DIVISOR;
 use crate::name::{InstanceName, Leader, Millis, Revision, Token, WorkerName};
 use crate::outcome::{Event, Events, Outcome};
 use crate::place::Budget;
-use crate::queue::AccountWork;
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::worker::Worker;
@@ -55,10 +55,10 @@ pub(crate) struct Change<'a> {
     pub events: Events,
     /// The units of work that the command has caused: see [`EntryBudget`](crate::EntryBudget).
     pub work: u64,
-    /// The part of `work` that searches have spent on what other owners hold or have reserved.
-    pub work_of_others: u64,
-    /// The work of `Dispatch` in this log entry since the last other command.
-    pub account_work: &'a mut AccountWork,
+    /// The units of work that the log entry has left for `Dispatch`.
+    pub dispatch_work_max: u64,
+    /// The budget that [`Change::with_budget`] resets for each search.
+    pub budget: Budget,
 }
 
 /// The number of ports that one unit of work can take or copy.
@@ -77,11 +77,26 @@ impl Change<'_> {
 
     /// Runs a search with a budget of its own, and counts its work.
     pub(crate) fn with_budget<T>(&mut self, search: impl FnOnce(&State, &mut Budget) -> T) -> T {
-        let mut budget = Budget::default();
-        let found = search(self.state, &mut budget);
-        self.work += budget.work();
-        self.work_of_others += budget.work_of_others();
+        self.budget.reset();
+        if !self.events.is_empty() {
+            // The table has changed, so the cache may be stale.
+            self.budget.loans.clear();
+        }
+        let found = search(self.state, &mut self.budget);
+        self.work += self.budget.work();
         found
+    }
+
+    /// Like [`check_room`], for a limit of which only operators can use the last part.
+    pub(crate) fn check_shared_room(
+        &self,
+        what: &'static str,
+        have: usize,
+        more: usize,
+        limit: usize,
+    ) -> Result<(), Refusal> {
+        let reserve = if self.is_by_operator() { 0 } else { limit / OPERATOR_RESERVE_DIVISOR };
+        check_room(what, have, more, limit - reserve)
     }
 
     pub(super) fn worker(&self, name: &WorkerName) -> Result<Arc<Worker>, Refusal> {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::change::Change;
+use crate::accounts::Cap;
 use crate::allocation::{Cause, Lease};
-use crate::footprint::Footprint;
 use crate::limits::{LEASE_ALLOCATIONS_MAX, LEASES_MAX};
 use crate::name::{LeaseId, Millis};
 use crate::outcome::{Event, Outcome};
@@ -15,7 +15,7 @@ use crate::refusal::Refusal;
 
 impl Change<'_> {
     pub(crate) fn grant_lease(&mut self, ttl: Millis) -> Result<Outcome, Refusal> {
-        self.check_footprint(Footprint::LEASE)?;
+        self.check_caps(&[(Cap::Leases, 1)])?;
         self.check_shared_room("leases", self.state.lease_count(), 1, LEASES_MAX)?;
         let id = LeaseId(self.revision.0);
         let lease = Arc::new(Lease { id, ttl, owner: self.by(), allocations: OrdMap::new() });

@@ -5,11 +5,7 @@ use std::sync::Arc;
 use portwarden_identity::{Principal, Role, Scope};
 
 use super::*;
-use crate::footprint::{CLAIM_BYTES, CLAIM_COPY_BYTES};
-use crate::limits::{
-    ACCOUNT_MAX_BYTES, ACCOUNT_OBJECTS_MAX, ACCOUNT_SMALL_SHARES_MAX, LABEL_VALUE_MAX_BYTES,
-    LABELS_MAX,
-};
+use crate::limits::*;
 use crate::rules::change::Change;
 
 fn root() -> Origin {
@@ -17,10 +13,22 @@ fn root() -> Origin {
     Origin { caller: Some(Arc::new(root)), ..ORIGIN }
 }
 
+/// Applies a command, and serves the queue until no scan is pending.
+fn run(state: &mut State, origin: &Origin, command: Command) -> Result<Outcome, Refusal> {
+    let outcome = apply(state, origin, &command).0.outcome;
+    settle(state, &ORIGIN);
+    outcome
+}
+
+/// Grants a lease, and returns the terms to wait on it.
+fn waiting_terms(state: &mut State, origin: &Origin) -> Terms {
+    waiting(LeaseId(apply(state, origin, &grant_lease(10_000)).0.revision.0))
+}
+
 /// Applies commands until one is refused, or one more than an account can have. Returns how many were accepted.
 fn accepted(state: &mut State, origin: &Origin, command: impl Fn(usize) -> Command) -> usize {
-    let is_accepted = |i: &usize| apply(state, origin, &command(*i)).0.outcome.is_ok();
-    (0..=ACCOUNT_OBJECTS_MAX).take_while(is_accepted).count()
+    let is_accepted = |i: &usize| run(state, origin, command(*i)).is_ok();
+    (0..=ACCOUNT_CLAIMS_MAX.max(ACCOUNT_LEASES_MAX)).take_while(is_accepted).count()
 }
 
 fn gpu(index: u32, share: GpuShare) -> GpuChoice {
@@ -39,14 +47,14 @@ fn only_ordinary_users_have_a_limit_of_leases() {
     let (mut t, ann) = (Table::default(), origin_of("unix:ann"));
     for origin in [root(), origin_of("fleet")] {
         assert!(
-            accepted(&mut State::default(), &origin, |_| grant_lease(1000)) > ACCOUNT_OBJECTS_MAX
+            accepted(&mut State::default(), &origin, |_| grant_lease(1000)) > ACCOUNT_LEASES_MAX
         );
     }
-    assert_eq!(accepted(&mut t.state, &ann, |_| grant_lease(1000)), ACCOUNT_OBJECTS_MAX);
+    assert_eq!(accepted(&mut t.state, &ann, |_| grant_lease(1000)), ACCOUNT_LEASES_MAX);
     t.state = rebuilt(&t.state).unwrap();
     let refusal = t.apply_from(&ann, grant_lease(1000)).unwrap_err();
-    assert_eq!(refusal.to_string(), "ann has reached its limit of leases, which is 20000");
-    assert!(t.state.full_accounts().any(|text| text.starts_with("unix:ann has 20000 leases")));
+    assert_eq!(refusal.to_string(), "ann has reached its limit of leases, which is 2000");
+    assert!(t.state.full_accounts().any(|text| text.starts_with("unix:ann has 2000 leases")));
     t.apply_from(&origin_of("unix:bob"), grant_lease(1000)).unwrap();
     t.ok(revoke(LeaseId(1)));
     t.apply_from(&ann, grant_lease(1000)).unwrap();
@@ -54,27 +62,85 @@ fn only_ordinary_users_have_a_limit_of_leases() {
 
 #[test]
 fn preemptible_allocations_and_waiting_claims_count_together() {
-    let (mut t, ann) = (Table::with_ports(59_989), origin_of("unix:ann"));
+    let (mut t, ann) = (Table::with_ports(41_989), origin_of("unix:ann"));
     t.apply_from(&ann, grant_lease(1000)).unwrap();
     let terms = Terms { preemptible: true, ..waiting(LeaseId(2)) };
     let request = |i| submit(&[claim(&format!("a{i}"), "w").count(1)], terms);
-    assert_eq!(accepted(&mut t.state, &ann, request), ACCOUNT_OBJECTS_MAX);
+    assert_eq!(accepted(&mut t.state, &ann, request), ACCOUNT_CLAIMS_MAX);
     assert_eq!(t.state.queue_len(), 10);
     assert!(apply(&mut t.state, &ann, &request(0)).0.outcome.is_ok(), "a retry adds nothing");
 }
 
 #[test]
-fn bytes_of_labels_are_limited() {
-    let value = LabelValue::parse(&"v".repeat(LABEL_VALUE_MAX_BYTES)).unwrap();
-    let keys = (0..LABELS_MAX).map(|i| LabelKey::parse(&format!("k{i}")).unwrap());
-    let labels: Labels = keys.map(|key| (key, value.clone())).collect();
-    let large = |i| Claim { labels: labels.clone(), ..claim(&format!("a{i:05}"), "w").count(1) };
-    {
-        let copy_bytes = CLAIM_COPY_BYTES;
-        let state = &mut Table::with_ports(60_000).state;
-        let count = accepted(state, &origin_of("unix:ann"), |i| allocate(&[large(i)]));
-        assert_eq!(count, ACCOUNT_MAX_BYTES / (CLAIM_BYTES + copy_bytes + large(0).data_bytes()));
+fn only_ordinary_users_have_small_gangs() {
+    let gang = |size| {
+        let claims: Vec<_> = (0..size).map(|i| claim(&format!("a{i}"), "w").count(1)).collect();
+        allocate(&claims)
+    };
+    let ask = |origin, size| Table::with_ports(40_099).apply_from(&origin, gang(size));
+    ask(origin_of("unix:ann"), ACCOUNT_GANG_MAX).unwrap();
+    let refusal = ask(origin_of("unix:ann"), ACCOUNT_GANG_MAX + 1).unwrap_err();
+    assert_eq!(
+        refusal.to_string(),
+        "ann has reached its limit of claims in one request, which is 16"
+    );
+    ask(root(), CLAIMS_MAX).unwrap();
+    ask(origin_of("fleet"), CLAIMS_MAX).unwrap();
+}
+
+/// A table in which all requests wait.
+fn cordoned() -> State {
+    let mut t = Table::with_ports(43_999);
+    t.ok(phase("w", WorkerPhase::Cordoned));
+    t.state
+}
+
+/// Returns terms that give a request another shape for each number.
+fn distinct(terms: Terms, number: usize) -> Terms {
+    Terms { time: Some(Millis(86_400_000 + number as u64)), ..terms }
+}
+
+#[test]
+fn claims_and_ports_of_distinct_shapes_are_limited() {
+    for (caller, size, ports, most) in [
+        ("unix:ann", 1, 1, ACCOUNT_SHAPES_MAX),
+        ("unix:ann", 16, 1, ACCOUNT_SHAPES_MAX / 16),
+        ("unix:ann", 1, 256, ACCOUNT_SHAPE_PORTS_MAX / 256),
+        ("fleet", 1, 256, LINES_MAX),
+    ] {
+        let (mut state, origin) = (cordoned(), origin_of(caller));
+        let terms = waiting_terms(&mut state, &origin);
+        let gang = |i: usize| -> Vec<_> {
+            (0..size).map(|member| claim(&format!("g{i}-{member}"), "w").count(ports)).collect()
+        };
+        assert_eq!(accepted(&mut state, &origin, |i| submit(&gang(i), distinct(terms, i))), most);
+        state = rebuilt(&state).unwrap();
+
+        // An equal request adds no shape. The shape counts until its last request has left.
+        run(&mut state, &origin, submit(&gang(1000), distinct(terms, 0))).unwrap();
+        let further = submit(&gang(1001), terms);
+        for leaving in [0, 1000] {
+            let outcome = run(&mut state, &origin, further.clone());
+            assert!(matches!(outcome, Err(Refusal::OwnerAtLimit { .. })));
+            run(&mut state, &origin, cancel(&gang(leaving))).unwrap();
+        }
+        run(&mut state, &origin, further).unwrap();
     }
+}
+
+#[test]
+fn update_at_the_cap_can_replace_a_shape_but_not_add_one() {
+    let (mut state, ann) = (cordoned(), origin_of("unix:ann"));
+    let terms = waiting_terms(&mut state, &ann);
+    let job = |name: &str, shape| submit(&[claim(name, "w").count(1)], distinct(terms, shape));
+    accepted(&mut state, &ann, |i| job(&format!("j{i}"), i));
+    run(&mut state, &ann, job("twin", 0)).unwrap();
+    let mut lower = |name| {
+        let token = state.request(&instance(name)).unwrap().token();
+        run(&mut state, &ann, update_terms(name, token, None, Some(-1)))
+    };
+    assert!(matches!(lower("twin"), Err(Refusal::OwnerAtLimit { .. })));
+    lower("j1").unwrap();
 }
 
 #[test]
@@ -89,8 +155,8 @@ fn last_part_of_a_shared_limit_is_for_operators() {
             revision: Revision(1),
             at: Millis(0),
             work: 0,
-            work_of_others: 0,
-            account_work: &mut Default::default(),
+            dispatch_work_max: 0,
+            budget: Default::default(),
         };
         let room = |have| change.check_shared_room("leases", have, 1, 32).is_ok();
         assert!(room(most - 1) && !room(most));
@@ -151,12 +217,12 @@ fn small_shares_are_limited() {
     let refusal = apply(&mut t.state, &ann, &share(1, 2)(0)).0.outcome.unwrap_err();
     assert_eq!(
         refusal.to_string(),
-        "ann has reached its limit of GPU shares below 1 GiB, which is 1024"
+        "ann has reached its limit of GPU shares below 1 GiB, which is 2000"
     );
     assert_eq!(accepted(&mut t.state, &ann, share(2, 1 << 30)), 23);
 }
 
-/// A table in which bob holds the ports from 1 to `holders`, each in a preemptible allocation of its own.
+/// A table in which a scheduler holds the ports from 1 to `holders`, each in a preemptible allocation of its own.
 fn with_holders(holders: u16) -> (State, Terms) {
     let mut state = State::default();
     apply(&mut state, &ORIGIN, &register("w", spec(&[("s", 1, 4000)], &[24])));
@@ -164,7 +230,7 @@ fn with_holders(holders: u16) -> (State, Terms) {
     let preemptible = Terms { preemptible: true, ..Terms::default() };
     for port in 1..=holders {
         let held = submit(&[claim(&format!("held{port}"), "w").specific(port)], preemptible);
-        apply(&mut state, &origin_of("unix:bob"), &held).0.outcome.unwrap();
+        apply(&mut state, &origin_of("fleet"), &held).0.outcome.unwrap();
     }
     (state, waiting(lease))
 }
@@ -172,170 +238,130 @@ fn with_holders(holders: u16) -> (State, Terms) {
 #[test]
 fn preemption_among_thousands_of_holders_stops_only_those_in_the_way() {
     let (mut state, terms) = with_holders(3000);
-    let request = submit(&[claim("next", "w").specific(2990).count(1)], terms);
+    let request = submit(&[claim("next", "w").specific(2990).contiguous(2)], terms);
     apply(&mut state, &ORIGIN, &request).0.outcome.unwrap();
     settle(&mut state, &ORIGIN);
     let stopped: Vec<_> = state.leaving().map(|held| held.name().as_str()).collect();
     assert_eq!(stopped, ["held2990"]);
 }
 
-/// bob's heads wait for a port that cannot be preempted, so each scan repeats their searches for victims.
-fn with_costly_heads() -> (State, Terms) {
-    let (mut state, terms) = with_holders(500);
-    let bob = origin_of("unix:bob");
-    let lease = LeaseId(apply(&mut state, &bob, &grant_lease(10_000)).0.revision.0);
-    for port in 3000..3050 {
-        let wanting = |name| claim(&format!("{name}{port}"), "w").specific(port);
-        let head = submit(&[wanting("head").count(1)], waiting(lease));
-        for command in [allocate(&[wanting("blocker")]), head] {
-            apply(&mut state, &bob, &command).0.outcome.unwrap();
-            settle(&mut state, &ORIGIN);
-        }
-    }
-    (state, terms)
-}
-
-/// Applies these commands as one log entry, and returns their outcomes.
+/// Applies commands of these callers as one log entry. Returns their outcomes, and the work of the entry.
 fn apply_entry(
     state: &mut State,
-    origin: &Origin,
-    commands: &[Command],
-) -> Vec<Result<Outcome, Refusal>> {
+    commands: &[(&str, Command)],
+) -> (Vec<Result<Outcome, Refusal>>, u64) {
     let mut budget = EntryBudget::default();
-    let apply = |command| {
-        let outcome = budget.apply(state, origin, command).0.outcome;
-        while budget.dispatch(state, origin).is_some() {}
-        outcome
-    };
-    commands.iter().map(apply).collect()
-}
-
-/// Queues so many further heads of bob that even their checks exceed his share.
-fn add_many_heads(state: &mut State) {
-    let bob = origin_of("unix:bob");
-    let lease = LeaseId(apply(state, &bob, &grant_lease(10_000)).0.revision.0);
-    let blocker = allocate(&[claim("blocker", "w").ask(None, Ports::Specific(port(3100), 150))]);
-    apply(state, &bob, &blocker).0.outcome.unwrap();
-    for port in 3100..3250 {
-        let head = submit(&[claim(&format!("head{port}"), "w").specific(port)], waiting(lease));
-        apply(state, &bob, &head).0.outcome.unwrap();
+    let mut outcomes = Vec::new();
+    for (caller, command) in commands {
+        outcomes.push(budget.apply(state, &origin_of(caller), command).0.outcome);
+        while budget.dispatch(state, &ORIGIN).is_some() {}
     }
-    settle(state, &ORIGIN);
+    (outcomes, budget.work())
 }
 
-#[test]
-fn costly_searches_of_an_account_delay_neither_its_grants_nor_later_requests() {
-    let (mut state, terms) = with_costly_heads();
-    let later = submit(&[claim("later", "w").count(1)], terms);
-    apply_entry(&mut state, &ORIGIN, &[force_now("blocker3049", ""), later]);
-    assert!(["head3049", "later"].iter().all(|name| state.allocation(&instance(name)).is_some()));
-    assert!(state.has_only_deferred_scans());
-    assert_eq!(rebuilt(&state).as_ref(), Ok(&state));
-    settle(&mut state, &ORIGIN);
-}
-
-#[test]
-fn changes_of_another_account_do_not_use_up_the_share_of_a_head() {
-    let (mut state, _) = with_holders(500);
-    let [ann, bob] = ["unix:ann", "unix:bob"].map(origin_of);
-    let job = |name| [claim(name, "w").gpus_alone(1)];
-    let token = Token(apply(&mut state, &bob, &allocate(&job("runs"))).0.revision.0);
-    let lease = LeaseId(apply(&mut state, &ann, &grant_lease(10_000)).0.revision.0);
-    apply(&mut state, &ann, &submit(&job("waits"), waiting(lease))).0.outcome.unwrap();
-    let held = state.allocations_on(state.worker(&worker("w")).unwrap(), None);
-    let ports = held.filter(|held| held.gpus.is_empty());
-    let mut commands: Vec<_> =
-        ports.map(|held| release(held.name().as_str(), held.token)).collect();
-    commands.extend([release_closed("runs", token), allocate(&job("again"))]);
-    apply_entry(&mut state, &bob, &commands);
-    assert!(state.allocation(&instance("again")).is_none());
-}
-
-#[test]
-fn account_cannot_restart_costly_scans_without_end() {
-    let (mut state, _) = with_costly_heads();
-    let held = |port| state.allocation(&instance(&format!("held{port}"))).unwrap();
-    let releases: Vec<_> =
-        (1..=20).map(held).map(|it| release(it.name().as_str(), it.token)).collect();
-    let outcomes = apply_entry(&mut state, &origin_of("unix:bob"), &releases);
-    assert_eq!(outcomes.last(), Some(&Err(Refusal::Overloaded)));
-    assert!(state.has_only_deferred_scans());
-}
-
-#[test]
-fn deferred_head_does_not_hide_equal_requests_of_another_owner() {
-    let ((mut state, terms), bob) = (with_holders(0), origin_of("unix:bob"));
-    add_many_heads(&mut state);
-    let lease = LeaseId(apply(&mut state, &bob, &grant_lease(10_000)).0.revision.0);
-    let job = |name| [claim(name, "w").gpu_gib(1, 12)];
-    let runs = [claim("runs", "w").gpus_alone(1)];
-    apply(&mut state, &ORIGIN, &allocate(&runs)).0.outcome.unwrap();
-    apply(&mut state, &bob, &submit(&job("first"), waiting(lease))).0.outcome.unwrap();
-    for name in ["second", "third"] {
-        apply(&mut state, &ORIGIN, &submit(&job(name), terms)).0.outcome.unwrap();
+/// A table in which bob is at his caps. He holds the ports 1 to 64, and has as many of these gangs waiting as he can. All
+/// his other claims are preemptible allocations, each with a port and a tiny share of GPU 0.
+fn flooded(gang: fn(u16) -> Vec<Claim>) -> State {
+    let (mut state, bob) = (State::default(), origin_of("unix:bob"));
+    run(&mut state, &ORIGIN, register("w", spec(&[("s", 1, 4000)], &[80; 8]))).unwrap();
+    let blocker = claim("blocker", "w").ask(None, Ports::Specific(port(1), 64));
+    run(&mut state, &bob, allocate(&[blocker])).unwrap();
+    for i in 1..ACCOUNT_CLAIMS_MAX - ACCOUNT_SHAPES_MAX {
+        let held = claim(&format!("held{i}"), "w").count(1).gpus(gpu(0, GpuShare::MemoryBytes(1)));
+        let preemptible = Terms { preemptible: true, ..Terms::default() };
+        run(&mut state, &bob, submit(&[held], preemptible)).unwrap();
     }
-    settle(&mut state, &ORIGIN);
-    apply_entry(&mut state, &ORIGIN, &[force_now("runs", "")]);
-    let is_granted = |name| state.allocation(&instance(name)).is_some();
-    assert_eq!(["first", "second", "third"].map(is_granted), [false, true, true]);
+    let terms = waiting_terms(&mut state, &bob);
+    accepted(&mut state, &bob, |i| submit(&gang(i as u16 + 1), distinct(terms, i)));
+    assert_eq!(state.queue.claim_count(), ACCOUNT_SHAPES_MAX);
+    state
+}
+
+/// A request for a port that cannot be preempted, so each scan repeats its search for victims.
+fn blocked(number: u16) -> Claim {
+    claim(&format!("head{number}"), "w").specific(number)
+}
+
+/// Commands of bob that each restart the scan of the worker.
+fn restarts(state: &State) -> Vec<(&'static str, Command)> {
+    let held = state.allocations_after(None).filter(|held| held.preemptible.is_some());
+    held.take(100).map(|held| ("unix:bob", release(held.name().as_str(), held.token))).collect()
+}
+
+/// Checks that a scan costs less than the share of one caller, and that ann gets a port in an entry that bob floods.
+fn assert_scan_is_cheap(mut state: State) {
+    let mut commands = restarts(&state);
+    let (_, work) = apply_entry(&mut state.clone(), &commands[..1]);
+    println!("WORK {work}");
+    assert!(work < WORK_PER_CALLER_MAX, "a scan costs {work} units");
+
+    commands.push(("unix:ann", allocate(&[claim("run", "w").count(1)])));
+    let (mut outcomes, _) = apply_entry(&mut state, &commands);
+    outcomes.pop().unwrap().unwrap();
+    assert_eq!(outcomes.pop(), Some(Err(Refusal::Overloaded)));
+    assert!(!state.needs_dispatch());
 }
 
 #[test]
-fn deferred_head_loses_a_reservation_that_cannot_be_met() {
-    let (mut state, _) = with_holders(0);
-    add_many_heads(&mut state);
-    let held = claim("last", "w").specific(1);
-    apply(&mut state, &ORIGIN, &allocate(&[held])).0.outcome.unwrap();
-    let bob = origin_of("unix:bob");
-    let lease = LeaseId(apply(&mut state, &bob, &grant_lease(10_000)).0.revision.0);
-    let head = submit(&[claim("head", "w").specific(1).specific(2)], waiting(lease));
-    apply(&mut state, &bob, &head).0.outcome.unwrap();
-    settle(&mut state, &ORIGIN);
-    apply_entry(&mut state, &ORIGIN, &[quarantine("w", &[2])]);
-    assert!(state.reserved_ports(&worker("w")).contains(&2), "the head is deferred");
-    settle(&mut state, &ORIGIN);
-    assert!(!state.reserved_ports(&worker("w")).contains(&2));
-}
-
-/// Queues requests of bob that all preempt `held1`, each with a higher priority and the same 1000 further ports.
-fn add_stacked_heads(state: &mut State) {
-    let bob = origin_of("unix:bob");
-    let lease = LeaseId(apply(state, &bob, &grant_lease(10_000)).0.revision.0);
-    for priority in -10..0 {
-        let claim = claim(&format!("head{}", -priority), "w").specific(1);
-        let claim = claim.ask(None, Ports::Specific(port(2000), 1000));
-        apply(state, &bob, &submit(&[claim], Terms { priority, ..waiting(lease) }))
-            .0
-            .outcome
-            .unwrap();
-        settle(state, &ORIGIN);
-    }
+fn heads_behind_a_reserved_gpu_with_many_holders_are_cheap() {
+    assert_scan_is_cheap(flooded(|number| match number {
+        1 => vec![blocked(number).count(1).gpus(gpu(0, GpuShare::Exclusive))],
+        _ => vec![blocked(number).count(1)],
+    }));
 }
 
 #[test]
-fn overlapping_reservations_of_an_account_are_limited() {
-    let (mut state, _) = with_holders(1);
-    add_stacked_heads(&mut state);
-    assert_eq!(state.reserved_ports(&worker("w")).len(), 5 * 1001);
+fn heads_behind_the_largest_reservation_are_cheap() {
+    assert_scan_is_cheap(flooded(|number| match number {
+        1 => vec![blocked(number).count((ACCOUNT_SHAPE_PORTS_MAX - ACCOUNT_SHAPES_MAX) as u32)],
+        _ => vec![blocked(number)],
+    }));
 }
 
 #[test]
-fn reservations_of_others_do_not_use_up_the_share_of_an_account() {
-    let ((mut state, _), ann) = (with_holders(1), origin_of("unix:ann"));
-    add_stacked_heads(&mut state);
-    let lease = LeaseId(apply(&mut state, &ann, &grant_lease(10_000)).0.revision.0);
-    for port in 3500..3530 {
-        let wanting = |name| [claim(&format!("{name}{port}"), "w").specific(port)];
-        apply(&mut state, &ORIGIN, &allocate(&wanting("blocker"))).0.outcome.unwrap();
-        let terms = Terms { priority: -20, ..waiting(lease) };
-        apply(&mut state, &ann, &submit(&wanting("waits"), terms)).0.outcome.unwrap();
-        settle(&mut state, &ORIGIN);
+fn largest_gangs_are_cheap() {
+    assert_scan_is_cheap(flooded(|number| {
+        let others = (1..ACCOUNT_GANG_MAX).map(|i| claim(&format!("g{number}-{i}"), "w").count(17));
+        others.chain([blocked(number)]).collect()
+    }));
+}
+
+/// Returns the work of one scan, and checks that it serves ann's later request although bob keeps trying to restart it.
+fn work_until_ann_is_served(mut state: State) -> u64 {
+    let terms = waiting_terms(&mut state, &origin_of("unix:ann"));
+    let later = submit(&[claim("run", "w").count(1)], Terms { priority: -1, ..terms });
+    let mut total = 0;
+    for _ in 0..ACCOUNT_SHAPES_MAX {
+        let mut commands = restarts(&state);
+        commands.push(("unix:ann", later.clone()));
+        let (_, work) = apply_entry(&mut state, &commands);
+        assert!(work < WORK_PER_ENTRY_MAX, "an entry costs {work} units");
+        total += work;
+        if state.allocation(&instance("run")).is_some() {
+            println!("WORK {total}");
+            return total;
+        }
     }
-    apply_entry(&mut state, &ORIGIN, &[force_now("blocker3529", "")]);
-    while state.needs_dispatch() && !state.has_only_deferred_scans() {
-        apply_entry(&mut state, &ORIGIN, &[Command::Dispatch]);
-    }
-    assert!(state.allocation(&instance("waits3529")).is_some());
+    panic!("ann starves");
+}
+
+/// No GPU has room for three of the shares, and the largest leaves no room for a second one. Backtracking cannot prove that.
+#[test]
+fn gangs_that_exhaust_their_backtracking_do_not_starve_others() {
+    let work = work_until_ann_is_served(flooded(|number| {
+        let member = |gib| claim(&format!("g{number}-{gib}"), "w").gpu_gib(1, gib);
+        (27..42).chain([79]).map(member).collect()
+    }));
+    assert!(work < 2 * WORK_PER_ENTRY_MAX, "the scan costs {work} units");
+}
+
+#[test]
+fn heads_with_all_holders_in_their_way_do_not_starve_others() {
+    let state = flooded(|number| vec![blocked(number).gpus(gpu(0, GpuShare::Exclusive))]);
+    let work = work_until_ann_is_served(state);
+    // A search needs two units to remove a holder from a copy of the worker.
+    let pairs = (ACCOUNT_SHAPES_MAX * ACCOUNT_CLAIMS_MAX) as u64;
+    assert!(work < 2 * pairs + WORK_PER_ENTRY_MAX, "the scan costs {work} units");
 }
 
 #[test]
@@ -351,7 +377,7 @@ fn holders_of_others_do_not_keep_a_head_from_reserving() {
         apply(&mut state, &ann, &submit(&[head], waiting(lease))).0.outcome.unwrap();
         settle(&mut state, &ORIGIN);
     }
-    apply_entry(&mut state, &ORIGIN, &[force_now("small", "")]);
+    apply_entry(&mut state, &[("fleet", force_now("small", ""))]);
     assert!(!state.needs_dispatch() && state.reserved_gpus(&worker("w")).count() == 1);
 }
 
@@ -359,7 +385,7 @@ fn holders_of_others_do_not_keep_a_head_from_reserving() {
 fn large_gang_can_preempt_among_thousands_of_holders() {
     let (mut state, terms) = with_holders(3000);
     let gang: Vec<_> =
-        (1..=64).map(|port| claim(&format!("g{port}"), "w").specific(port).count(1)).collect();
+        (1..=64).map(|port| claim(&format!("g{port}"), "w").specific(port).contiguous(2)).collect();
     apply(&mut state, &ORIGIN, &submit(&gang, terms)).0.outcome.unwrap();
     settle(&mut state, &ORIGIN);
     assert_eq!(state.leaving().count(), 64);

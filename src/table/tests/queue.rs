@@ -62,7 +62,7 @@ fn work_of_a_grant_does_not_depend_on_the_length_of_the_queue() {
 #[test]
 fn leader_continues_what_exceeds_the_budget_of_an_entry() {
     let (mut state, terms) = full_fleet(1);
-    for i in 0..2 * DISPATCH_WORK_MAX as usize {
+    for i in 0..10 {
         let claim = claim(&format!("j{i}"), "any").select(&format!("!spot,!l{i}"), Policy::Binpack);
         run(&mut state, &format!("o{i}"), submit(&[claim.gpus_alone(1)], terms)).unwrap();
     }
@@ -70,9 +70,13 @@ fn leader_continues_what_exceeds_the_budget_of_an_entry() {
     let spot = WorkerSpec { labels: labels(&[("spot", "")]), ..spec(&[("service", 1, 9)], &[80]) };
     apply(&mut state, &ORIGIN, &register("spot", spot));
 
+    // Scans on copies of the table use up the queue's part of the entry. A `Dispatch` then examines only one head.
     let mut budget = EntryBudget::default();
+    while budget.dispatch(&mut state.clone(), &ORIGIN).is_some() {}
+    let spent = budget.work();
+    assert!((WORK_PER_ENTRY_MAX / 2..WORK_PER_ENTRY_MAX).contains(&spent));
     let (_, events) = budget.apply(&mut state, &ORIGIN, &Command::Dispatch);
-    assert_eq!((budget.work(), events.len()), (DISPATCH_WORK_MAX, 0));
+    assert_eq!((budget.work() - spent, events.len()), (1, 0));
     assert_eq!(rebuilt(&state).as_ref(), Ok(&state));
 
     // The GPU is not given away in the meantime, and other work continues.
@@ -81,9 +85,6 @@ fn leader_continues_what_exceeds_the_budget_of_an_entry() {
     let port = allocate(&[claim("port", "spot").count(1)]);
     budget.apply(&mut state, &ORIGIN, &port).0.outcome.unwrap();
 
-    while budget.work() < DISPATCH_WORK_PER_ENTRY_MAX {
-        budget.apply(&mut state.clone(), &ORIGIN, &Command::Dispatch);
-    }
     assert_eq!(budget.dispatch(&mut state, &ORIGIN), None);
     settle(&mut state, &ORIGIN);
     assert_eq!(state.allocation(&instance("last")).unwrap().worker, worker("spot"));
