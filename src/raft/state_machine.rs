@@ -282,7 +282,7 @@ fn check_feature_level(batch: &Batch) -> Result<(), StoreError> {
     }
 }
 
-/// The processor time that the current thread has used. The clocks of `rustix` would crash under valgrind 3.19.
+/// The processor time that the current thread has used.
 fn processor_time() -> Duration {
     ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default()
 }

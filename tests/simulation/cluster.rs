@@ -44,7 +44,6 @@ pub struct Settings {
     pub disk_latency: Duration,
     /// The number of voters that the cluster keeps automatically, if it does.
     pub sizing: Option<Sizing>,
-    pub history: Retention,
 }
 
 /// The state of a node, as the simulation set it.
@@ -183,7 +182,8 @@ impl NodeSlot {
                 checkpoint_every: settings.checkpoint_every,
                 // The free space of the real disk would make the run unrepeatable.
                 low_space_bytes: 0,
-                history: settings.history,
+                // The history depends on that space too, and the simulated disk does not hold its file.
+                history: Retention { bytes: 0, ..Retention::default() },
                 ..Upkeep::default()
             },
             lifecycle: settings.lifecycle.clone(),

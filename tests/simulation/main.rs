@@ -24,7 +24,6 @@
 //! | [`invariants`] | the checks after each step |
 //! | [`runner`] | many seeds, each in its own process |
 //! | [`hunt`] | the search for planted bugs |
-//! | [`cost`] | the heap allocations and instructions of a request |
 //!
 //! Each seed runs in its own process, because libraries keep counters and caches for the whole process.
 //! `scripts/simulate` passes its arguments in the environment variable [`ARGUMENTS`]. Without them this
@@ -41,7 +40,6 @@ mod caller;
 mod checker;
 mod clients;
 mod cluster;
-mod cost;
 mod entropy;
 #[path = "../faults/history.rs"]
 mod history;
@@ -79,17 +77,15 @@ const ARGUMENTS: &str = "PORTWARDEN_SIMULATION";
 /// Environment variable with the arguments of `scripts/planted`.
 const HUNT_ARGUMENTS: &str = "PORTWARDEN_HUNT";
 
+/// The same allocator as in the server, which is faster than that of glibc.
 #[global_allocator]
-static ALLOCATOR: cost::CountingAllocator = cost::CountingAllocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     // The child processes of `scripts/planted` inherit its variable too, so this one has priority.
     let Ok(arguments) = std::env::var(ARGUMENTS) else { return without_simulation() };
     let args =
         Args::parse_from(std::iter::once("scripts/simulate").chain(arguments.split_whitespace()));
-    if let Some(workload) = args.cost {
-        return cost::count(workload);
-    }
     if let Some(seed) = args.one {
         return runner::run_one(&args, seed);
     }
@@ -120,11 +116,10 @@ const TESTS: &[Test] = &[
     ("hunt_counts_only_test_failures_that_the_bug_causes", hunt::test_by_tests),
 ];
 
-/// These tests are ignored by default, for the reason beside them.
-const IGNORED_TESTS: &[(Test, &str)] = &[
-    (("seed_has_same_trace_in_any_process_and_at_any_log_level", same_trace), "slow"),
-    (("short_runs_have_no_violations", short_runs), "slow"),
-    (("request_costs_as_much_as_recorded", cost::test_counts), "needs valgrind"),
+/// These tests are ignored by default.
+const SLOW_TESTS: &[Test] = &[
+    ("seed_has_same_trace_in_any_process_and_at_any_log_level", same_trace),
+    ("short_runs_have_no_violations", short_runs),
 ];
 
 /// Runs the tests with the options of other test binaries.
@@ -135,8 +130,8 @@ fn run_tests() -> ExitCode {
             Ok(())
         })
     };
-    let ignored = |(test, why): &(Test, &str)| trial(test).with_kind(*why).with_ignored_flag(true);
-    let trials = TESTS.iter().map(trial).chain(IGNORED_TESTS.iter().map(ignored));
+    let slow = SLOW_TESTS.iter().map(|test| trial(test).with_kind("slow").with_ignored_flag(true));
+    let trials = TESTS.iter().map(trial).chain(slow);
     libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
 }
 

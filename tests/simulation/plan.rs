@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use portwarden_server::{Lifecycle, Retention};
+use portwarden_server::Lifecycle;
 use portwarden_table::{Millis, Sizing};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -68,8 +68,6 @@ impl Plan {
             lifecycle,
             disk_latency: Duration::from_micros(rng.random_range(100..3_000)),
             sizing,
-            // The history depends on the free space of the real disk, and the simulated disk does not hold its file.
-            history: Retention { bytes: 0, ..Retention::default() },
         };
         let delay_max = Duration::from_micros(rng.random_range(1_000..8_000));
         let network = Quality { delay_max, ..Quality::default() };

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::Targets;
 
 use crate::plan::{self, Plan};
-use crate::{ARGUMENTS, cost, entropy, log, run, world};
+use crate::{ARGUMENTS, entropy, log, run, world};
 
 /// Maximum real duration of one run, in seconds. The kernel then kills the process.
 const RUN_MAX_SECONDS: u32 = 600;
@@ -49,9 +49,6 @@ pub struct Args {
     /// Stop after the first seed with a violation
     #[arg(long)]
     pub first: bool,
-    /// Run no seed, and count the heap allocations of this workload
-    #[arg(long)]
-    pub cost: Option<cost::Workload>,
     /// Run only this seed, in this process
     #[arg(long, hide = true)]
     pub one: Option<u64>,
@@ -82,8 +79,13 @@ pub fn run_one(args: &Args, seed: u64) -> ExitCode {
     if let Some(filter) = &args.log {
         log::print(filter.clone(), args.unseen);
     }
-    let dir = enter_simulation(seed);
+    let dir = data_dir();
+    // The paths in the run must not depend on the process, so it only uses relative ones.
+    std::env::set_current_dir(dir.path()).expect("a directory that was just made");
     let began = entropy::processor_time();
+    entropy::start_simulation(seed);
+    portwarden_runtime::disable_blocking_threads();
+    portwarden_storage::set_exit_handler(world::exit);
     let plan = Plan::of(seed, args.seconds);
     let (nodes, faults) = (plan.nodes, plan.faults.len());
     let outcome = run::run(plan, Path::new("."), command_of(args, seed)).expect("a history");
@@ -117,16 +119,9 @@ pub fn run_one(args: &Args, seed: u64) -> ExitCode {
     std::process::exit(0)
 }
 
-/// Makes this process deterministic. Returns its new working directory, for the data of the nodes.
-pub fn enter_simulation(seed: u64) -> tempfile::TempDir {
+fn data_dir() -> tempfile::TempDir {
     let made = tempfile::tempdir_in(MEMORY).or_else(|_| tempfile::tempdir());
-    let dir = made.expect("a directory for the data of the nodes");
-    // The paths in the run must not depend on the process, so it only uses relative ones.
-    std::env::set_current_dir(dir.path()).expect("a directory that was just made");
-    entropy::start_simulation(seed);
-    portwarden_runtime::disable_blocking_threads();
-    portwarden_storage::set_exit_handler(world::exit);
-    dir
+    made.expect("a directory for the data of the nodes")
 }
 
 fn kept(args: &Args, seed: u64) -> PathBuf {
