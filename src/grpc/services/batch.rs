@@ -93,19 +93,14 @@ impl Method for Batch {
         }
         let mut applied = applied.into_iter();
         let mut bytes_of_account = 0;
-        // Each result is encoded at once, as a response of its own, so that the next one can reuse its memory.
-        let (mut response, mut part) = (Encoded::default(), v1::BatchResponse::default());
-        for command in commands {
-            let spare = part.results.pop().and_then(into_allocation).unwrap_or_default();
+        let result = |command: &ParsedCommand| {
             let answer = match (command, &read) {
                 (ParsedCommand::Rejected(status), _) => Err(status.clone()),
                 _ if bytes_of_account > ACCOUNT_BATCH_RESPONSE_MAX_BYTES => {
                     Err(errors::outcome_unknown("the results of the batch are too large"))
                 }
                 (ParsedCommand::Allocate(_) | ParsedCommand::Write(_), _) => match applied.next() {
-                    Some(Ok(written)) => {
-                        respond(node, written, write_answer, spare).map_err(Status::from)
-                    }
+                    Some(Ok(written)) => respond(node, written, write_answer).map_err(Status::from),
                     Some(Err(error)) => Err(errors::call(error)),
                     None => Err(errors::outcome_unknown("the command got no answer")),
                 },
@@ -124,10 +119,10 @@ impl Method for Batch {
             if context.caller.is_account() {
                 bytes_of_account += answer.encoded_len();
             }
-            part.results.push(v1::BatchResult { answer: Some(answer) });
-            response.append(&part);
-        }
-        Ok(response)
+            v1::BatchResult { answer: Some(answer) }
+        };
+        let results = commands.iter().map(result).collect();
+        Ok(Encoded::new(&v1::BatchResponse { results }))
     }
 }
 
@@ -208,16 +203,6 @@ fn write_answer(revision: u64, outcome: Outcome, lookup: &dyn Lookup) -> Option<
         Outcome::Swapped(_) | Outcome::NotSwapped { .. } | Outcome::Reclaimed { .. } => {
             ReportConflict::answer(revision, outcome, lookup).map(Answer::ReportConflict)
         }
-        _ => None,
-    }
-}
-
-/// Returns an allocation from a result of one of the frequent commands.
-fn into_allocation(result: v1::BatchResult) -> Option<v1::Allocation> {
-    match result.answer? {
-        Answer::Allocate(mut response) => response.allocations.pop(),
-        Answer::Confirm(response) => response.allocation,
-        Answer::Release(response) => response.allocation,
         _ => None,
     }
 }

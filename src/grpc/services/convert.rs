@@ -4,7 +4,6 @@
 //! in the message, its value and the limit, for example `claims[0].ports[1].count`. Converting
 //! responses cannot fail.
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use portwarden_net::connections::Caller;
 use portwarden_proto::v1;
 use portwarden_server::Node;
 use portwarden_server::leader::sweeper::{Drift, GpuUse, InUse, Sample};
-use portwarden_server::messages::{held_gpu, labels, reuse, reuse_list, stop_message};
+use portwarden_server::messages::{held_gpu, labels, stop_message};
 use portwarden_table::{
     Allocation, Claim, ClaimList, Gpu, GpuChoice, GpuFilter, GpuLinks, GpuRequest, GpuShare,
     GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId, Liveness,
@@ -502,11 +501,6 @@ pub trait Lookup {
 
     /// Returns the cluster clock.
     fn now(&self) -> Millis;
-
-    /// Returns a message that was already encoded, so that the next one can reuse its memory.
-    fn take_spare(&self) -> v1::Allocation {
-        v1::Allocation::default()
-    }
 }
 
 impl Lookup for State {
@@ -524,7 +518,6 @@ impl Lookup for State {
 pub struct NodeLookup<'a> {
     pub specs: &'a Specs,
     pub node: &'a Node,
-    pub spare: Cell<v1::Allocation>,
 }
 
 impl Lookup for NodeLookup<'_> {
@@ -534,10 +527,6 @@ impl Lookup for NodeLookup<'_> {
 
     fn now(&self) -> Millis {
         self.node.with_state(|state| state.clock().now)
-    }
-
-    fn take_spare(&self) -> v1::Allocation {
-        self.spare.take()
     }
 }
 
@@ -559,17 +548,19 @@ pub fn sees_token(caller: &Caller, allocation: &Allocation) -> bool {
 }
 
 pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
-    let (claim, spec, old) = (&held.claim, lookup.find_spec(&held.worker), lookup.take_spare());
+    let claim = &held.claim;
+    let spec = lookup.find_spec(&held.worker);
+    let ports = held.ports.iter().map(|port| v1::Port {
+        name: held.port_name(port).map_or("", |name| name.as_str()).into(),
+        range: port.range.as_str().into(),
+        number: port.number.into(),
+    });
     v1::Allocation {
-        name: reuse(old.name, claim.name.as_str()),
-        uid: reuse(old.uid, claim.uid.as_str()),
-        worker: reuse(old.worker, held.worker.as_str()),
-        address: reuse(old.address, spec.map(WorkerSpec::client_address).unwrap_or_default()),
-        ports: reuse_list(old.ports, held.ports.iter(), |port, old| v1::Port {
-            name: reuse(old.name, held.port_name(port).map_or("", |name| name.as_str())),
-            range: reuse(old.range, port.range.as_str()),
-            number: port.number.into(),
-        }),
+        name: claim.name.as_str().into(),
+        uid: claim.uid.as_str().into(),
+        worker: held.worker.as_str().into(),
+        address: spec.map(WorkerSpec::client_address).unwrap_or_default().into(),
+        ports: ports.collect(),
         gpus: held.gpus.iter().map(|gpu| held_gpu(spec, gpu)).collect(),
         token: held.token.0,
         version: held.version.0,
@@ -582,12 +573,12 @@ pub fn allocation(held: &Allocation, lookup: &dyn Lookup) -> v1::Allocation {
         confirm_within_ms: held.confirm_within.0,
         granted_at_ms: held.granted_at.0,
         changed_at_ms: held.changed_at.0,
-        granted_by: reuse(old.granted_by, held.granted_by.as_deref().unwrap_or_default()),
-        changed_by: reuse(old.changed_by, held.changed_by.as_deref().unwrap_or_default()),
+        granted_by: held.granted_by.as_deref().unwrap_or_default().into(),
+        changed_by: held.changed_by.as_deref().unwrap_or_default().into(),
         memory_bytes: claim.memory_bytes,
-        program: reuse(old.program, claim.program.as_deref().unwrap_or_default()),
+        program: claim.program.as_deref().unwrap_or_default().into(),
         stop: held.stop.as_deref().map(stop_message),
-        owner: reuse(old.owner, held.owner.as_str()),
+        owner: held.owner.as_str().into(),
         preemptible: held.preemptible.is_some(),
         loopback_ports: held.loopback_ports.iter().copied().map(u32::from).collect(),
         time_ms: held.limit.map_or(0, |limit| limit.time.0),

@@ -14,7 +14,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use portwarden_identity::{Principal, Role};
-use portwarden_proto::{methods, v1};
+use portwarden_proto::methods;
 use portwarden_server::{CallError, Node, Written};
 use portwarden_table::{Command, Outcome, Revision, State};
 use prost::Message;
@@ -70,20 +70,14 @@ pub(crate) trait Method: Send + Sync + 'static {
 pub(crate) type Reply<M> = Result<Encoded<<M as Method>::Response>, Failure>;
 
 /// An encoded message of type `M`.
-#[derive(Default)]
 pub(crate) struct Encoded<M> {
-    bytes: Vec<u8>,
+    bytes: Bytes,
     message: PhantomData<fn() -> M>,
 }
 
 impl<M: Message> Encoded<M> {
     pub fn new(message: &M) -> Self {
-        Encoded { bytes: message.encode_to_vec(), message: PhantomData }
-    }
-
-    /// Appends the items of the repeated fields of a message. Protobuf merges concatenated messages.
-    pub fn append(&mut self, message: &M) {
-        message.encode(&mut self.bytes).expect("the buffer grows");
+        Encoded { bytes: encode(message), message: PhantomData }
     }
 }
 
@@ -110,8 +104,7 @@ impl<M: Method> ParsedCall<Services> for MethodCall<M> {
     }
 
     async fn run(&self, services: &Services, context: &Context) -> Result<Bytes, Failure> {
-        // The limits on responses count their length, so a buffer that has grown must not keep spare capacity.
-        Ok(M::run(services, &self.0, context).await?.bytes.into_boxed_slice().into())
+        Ok(M::run(services, &self.0, context).await?.bytes)
     }
 }
 
@@ -186,19 +179,14 @@ pub(super) async fn propose<R>(
     let written = results.into_iter().next().expect("one result for one command")?;
     let applied = &written.applied;
     tracing::debug!(revision = applied.revision.0, refused = applied.outcome.is_err(), "applied");
-    respond(node, written, answer, v1::Allocation::default())
+    respond(node, written, answer)
 }
 
-/// Creates the response to an applied command. A refusal by the table is an error. See [`Lookup::take_spare`] for
-/// `spare`.
-pub(super) fn respond<R>(
-    node: &Node,
-    Written { applied, specs }: Written,
-    answer: Answer<R>,
-    spare: v1::Allocation,
-) -> Result<R, Failure> {
+/// Creates the response to an applied command. A refusal by the table is an error.
+pub(super) fn respond<R>(node: &Node, written: Written, answer: Answer<R>) -> Result<R, Failure> {
+    let Written { applied, specs } = written;
     let refused = |refusal| errors::timed_refusal(refusal, node.worker_lost_after());
-    let lookup = NodeLookup { specs: &specs, node, spare: spare.into() };
+    let lookup = NodeLookup { specs: &specs, node };
     let response = answer(applied.revision.0, applied.outcome.map_err(refused)?, &lookup);
     // The change is made at this point, so an error must not suggest that it was not.
     let mismatch = || CallError::Unknown("the outcome does not match the command".into());

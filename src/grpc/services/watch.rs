@@ -246,7 +246,7 @@ impl Watcher {
             let (caller, from, batch) = (self.identity.caller.clone(), self.from, batch.clone());
             let make = move || {
                 let specs = batch.specs(|workers| node.specs_of(workers));
-                let lookup = NodeLookup { specs, node: &node, spare: Default::default() };
+                let lookup = NodeLookup { specs, node: &node };
                 let next = next_message(&filter, &caller, from, &batch.batch, &lookup, position);
                 (next.0.as_ref().map(encode), next.1)
             };

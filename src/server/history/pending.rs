@@ -128,7 +128,6 @@ mod tests {
     use portwarden_table::make::{self, Ask as _};
     use portwarden_table::{Millis, ReleaseReason, apply};
 
-    use super::super::record::encode_all;
     use super::*;
 
     fn released() -> Event {
@@ -169,7 +168,7 @@ mod tests {
                 let (applied, events) = apply(&mut state, &make::ORIGIN, command);
                 push(&mut pending, applied.revision.0, &events);
             }
-            let stored = encode_all(pending.ended).pop().unwrap();
+            let stored = pending.ended.pop_back().unwrap().into_stored();
             let record = crate::history::decode_record(&stored.data).unwrap();
             assert_eq!(record.gpu_capacity_bytes, [(0, 80 << 30)].into());
         }

@@ -1,22 +1,16 @@
 //! Converts allocations into records of the API, and those into the records of the store.
 
-use std::collections::VecDeque;
-use std::iter::{once, successors, zip};
+use std::io;
 use std::sync::Arc;
-use std::{io, mem};
 
 use portwarden_history::{EXPORT_TERMS_MAX, Export, IndexTerm, Record, Span, Tag};
 use portwarden_proto::{peer, v1};
-use portwarden_table::{
-    Allocation, Cause, HeldPort, Millis, Ports, ReleaseReason, Revision, Worker,
-};
+use portwarden_table::{Allocation, Cause, Millis, Ports, ReleaseReason, Revision, Worker};
 use prost::Message as _;
-use prost::bytes::{Bytes, BytesMut};
+use prost::bytes::Bytes;
 
-use crate::messages::{held_gpu, labels, reuse, reuse_list, stop_message};
+use crate::messages::{held_gpu, labels, stop_message};
 
-/// The encoded records of one write share buffers of this size.
-const BUFFER_BYTES: usize = 64 << 10;
 /// With these causes, the cluster has noticed an end that nobody reported.
 const INFERRED_CAUSES: [Cause; 4] =
     [Cause::Unconfirmed, Cause::LeaseEnded, Cause::Gone, Cause::NamespaceEnded];
@@ -33,60 +27,46 @@ pub(super) struct Ended {
 }
 
 impl Ended {
-    /// Builds the record in the memory of an `old` one.
-    fn into_record(self, mut old: v1::HistoryRecord) -> v1::HistoryRecord {
+    pub fn into_stored(self) -> Record {
         let (cause, reason) = match self.why {
             ReleaseReason::ByHolder => ("released", String::new()),
             ReleaseReason::Forced { reason } => ("forced", reason),
             ReleaseReason::Reclaimed { cause, reason } => (cause.name(), reason),
         };
-        let old_end = old.end.take().unwrap_or_default();
         let end = v1::HistoryEnd {
             at_ms: self.at.0,
             revision: self.revision.0,
-            cause: reuse(old_end.cause, cause),
+            cause: cause.into(),
             reason,
-            by: reuse(old_end.by, self.by.as_deref().unwrap_or_default()),
+            by: self.by.as_deref().unwrap_or_default().into(),
             exit_code: self.exit_code,
             ..Default::default()
         };
-        record_of(&self.allocation, self.worker.as_ref(), Some(end), old)
+        let record = record_of(&self.allocation, self.worker.as_ref(), Some(end));
+        stored(&record, record.encode_to_vec().into())
     }
 }
 
-/// Encodes the records of ended allocations for the store.
-pub(super) fn encode_all(ended: VecDeque<Ended>) -> Vec<Record> {
-    let mut record = v1::HistoryRecord::default();
-    let mut buffer = BytesMut::with_capacity(BUFFER_BYTES);
-    let encode = |ended: Ended| {
-        record = ended.into_record(mem::take(&mut record));
-        record.encode(&mut buffer).expect("the buffer grows");
-        stored(&record, buffer.split().freeze())
-    };
-    ended.into_iter().map(encode).collect()
-}
-
-/// Returns the record of an allocation, in the memory of an `old` one. Without `end`, the allocation still exists.
+/// Returns the record of an allocation. Without `end`, it still exists.
 pub fn record_of(
     held: &Allocation,
     worker: Option<&Arc<Worker>>,
     end: Option<v1::HistoryEnd>,
-    old: v1::HistoryRecord,
 ) -> v1::HistoryRecord {
     let claim = &held.claim;
     let is_shared = |index| held.gpus.iter().any(|gpu| gpu.index == index && !gpu.exclusive);
     let shared = worker.iter().flat_map(|worker| &worker.gpus).filter(|gpu| is_shared(gpu.index));
     v1::HistoryRecord {
-        name: reuse(old.name, claim.name.as_str()),
-        uid: reuse(old.uid, claim.uid.as_str()),
+        name: claim.name.as_str().into(),
+        uid: claim.uid.as_str().into(),
         token: held.token.0,
-        owner: reuse(old.owner, held.owner.as_str()),
-        granted_by: reuse(old.granted_by, held.granted_by.as_deref().unwrap_or_default()),
-        program: reuse(old.program, claim.program.as_deref().unwrap_or_default()),
+        owner: held.owner.as_str().into(),
+        granted_by: held.granted_by.as_deref().unwrap_or_default().into(),
+        program: claim.program.as_deref().unwrap_or_default().into(),
         labels: labels(&claim.labels),
-        worker: reuse(old.worker, held.worker.as_str()),
+        worker: held.worker.as_str().into(),
         gpus: held.gpus.iter().map(|gpu| held_gpu(None, gpu)).collect(),
-        ports: port_periods(held, end.as_ref().map_or(0, |end| end.at_ms), old.ports),
+        ports: port_periods(held, end.as_ref().map_or(0, |end| end.at_ms)),
         requested_at_ms: held.granted_at.0.saturating_sub(held.waited.0),
         granted_at_ms: held.granted_at.0,
         end,
@@ -96,26 +76,27 @@ pub fn record_of(
 }
 
 /// Lists each port or block of an allocation, after those that it has replaced.
-fn port_periods(held: &Allocation, end_ms: u64, old: Vec<v1::PortPeriod>) -> Vec<v1::PortPeriod> {
-    let count_at = |port: &HeldPort| match held.claim.ports[usize::from(port.request)].ports {
-        Ports::Count(_) => 1,
-        block => block.count(),
-    };
-    // A port that was granted alone is a block of one. `at` is the position of the first port of a block.
-    let next_block = |&at: &usize| Some(at + count_at(held.ports.get(at)?) as usize);
-    let blocks = successors(Some(0), next_block).map_while(|at| Some((at, held.ports.get(at)?)));
-    let periods = blocks.flat_map(|(at, port)| {
-        let replaced = held.replaced.iter().filter(move |old| usize::from(old.position) == at);
-        let starts = once(held.granted_at.0).chain(replaced.clone().map(|old| old.at.0));
-        let ends = replaced.map(|old| (old.number, old.at.0)).chain([(port.number, end_ms)]);
-        zip(starts, ends)
-            .map(move |(from_ms, (number, until_ms))| (port, number, from_ms, until_ms))
-    });
-    reuse_list(old, periods, |(port, number, from_ms, until_ms), old| {
-        let name = reuse(old.name, held.port_name(port).map_or("", |name| name.as_str()));
-        let (range, count) = (reuse(old.range, port.range.as_str()), count_at(port));
-        v1::PortPeriod { name, range, number: number.into(), count, from_ms, until_ms }
-    })
+fn port_periods(held: &Allocation, end_ms: u64) -> Vec<v1::PortPeriod> {
+    let mut periods = Vec::new();
+    let mut position = 0;
+    while let Some(port) = held.ports.get(position) {
+        let count = match held.claim.ports[usize::from(port.request)].ports {
+            Ports::Count(_) => 1,
+            block => block.count(),
+        };
+        let replaced = held.replaced.iter().filter(|old| usize::from(old.position) == position);
+        let mut from_ms = held.granted_at.0;
+        for (number, until_ms) in
+            replaced.map(|old| (old.number, old.at.0)).chain([(port.number, end_ms)])
+        {
+            let name = held.port_name(port).map_or("", |name| name.as_str()).into();
+            let (range, number) = (port.range.as_str().into(), number.into());
+            periods.push(v1::PortPeriod { name, range, number, count, from_ms, until_ms });
+            from_ms = until_ms;
+        }
+        position += count as usize;
+    }
+    periods
 }
 
 /// A Unix user has the same tag as a token of that name, so one query finds both.
@@ -202,7 +183,7 @@ mod tests {
             let origin = Origin { at: Millis(at), ..make::ORIGIN };
             apply(&mut state, &origin, command).0.outcome.unwrap();
         }
-        let periods = port_periods(state.allocation(&make::instance("a")).unwrap(), 9, Vec::new());
+        let periods = port_periods(state.allocation(&make::instance("a")).unwrap(), 9);
         let periods: Vec<_> =
             periods.iter().map(|p| (p.numbers(), p.from_ms, p.until_ms)).collect();
         let expected = [

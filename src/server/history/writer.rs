@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
 use super::History;
-use super::record::encode_all;
+use super::record::Ended;
 use crate::{Node, wall_clock};
 
 /// How long the writer collects changes, unless a reader waits for them.
@@ -72,7 +72,9 @@ impl History {
             return;
         }
         let taken = guard(&self.pending).take();
-        let written = taken.map_or(Ok(()), |(span, ended)| self.write(span, &encode_all(ended)));
+        let written = taken.map_or(Ok(()), |(span, ended)| {
+            self.write(span, &ended.into_iter().map(Ended::into_stored).collect::<Vec<_>>())
+        });
         if written.is_ok() && guard(&self.error).take().is_some() {
             info!("writing the history again");
         }

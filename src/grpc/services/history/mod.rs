@@ -306,7 +306,7 @@ impl Walk<'_> {
             None => Either::Right(self.view.allocations_named(prefix, after)),
         };
         held.filter(|held| held.token.0 <= self.revision.0)
-            .map(|held| record_of(held, self.view.worker(&held.worker), None, Default::default()))
+            .map(|held| record_of(held, self.view.worker(&held.worker), None))
     }
 
     /// The allocations of the first page's revision that have ended since, by name. `None` if finding them takes too
