@@ -18,7 +18,6 @@ use portwarden_client::{Client, ClientTls, Options, TOKEN_PREFIX, TokenFile, rea
 use portwarden_net::host_of;
 use portwarden_net::tls::{MachineCertificates, MachineRequest, find_authority, fingerprint};
 use portwarden_proto::v1;
-use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tonic::Code;
@@ -31,10 +30,6 @@ use crate::settings::{LOOPBACK, PORTS};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of the request for certificates. It is long because a whole fleet may join at once.
 const ISSUE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum wait until a member has recorded its new address.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two checks during that wait.
-const MOVE_CHECK_PAUSE: Duration = Duration::from_millis(200);
 
 /// Returns the address for clients of the machine that `--join` names as `HOST` or `HOST:PORT`.
 pub(crate) fn endpoint(machine: &str) -> HostPort {
@@ -47,26 +42,10 @@ pub(crate) fn machine_at(endpoint: &str) -> &str {
 }
 
 /// Returns the member that serves the requests of this client.
-async fn serving_member(client: &Client) -> anyhow::Result<v1::Member> {
+pub(crate) async fn serving_member(client: &Client) -> anyhow::Result<v1::Member> {
     let status = client.status().await?;
     let member = status.members.into_iter().find(|member| member.id == status.node);
     member.with_context(|| format!("node {} is no member of its cluster; try again", status.node))
-}
-
-/// Returns the address at which the member that serves this client accepts other nodes.
-///
-/// A member that has just started with a new `--address` already serves clients there, while the membership still has its
-/// old address. So this function waits until both addresses have the same host. It stops waiting after [`MOVE_TIMEOUT`],
-/// because they may be two names of one host.
-pub(crate) async fn peer_address(client: &Client) -> anyhow::Result<String> {
-    let deadline = Instant::now() + MOVE_TIMEOUT;
-    loop {
-        let v1::Member { endpoint, peer_endpoint, .. } = serving_member(client).await?;
-        if host_of(&peer_endpoint) == host_of(&endpoint) || Instant::now() > deadline {
-            return Ok(peer_endpoint);
-        }
-        sleep(MOVE_CHECK_PAUSE).await;
-    }
 }
 
 /// Returns the value of `--join` for the node that serves this client. Fails if other machines cannot reach it.

@@ -201,7 +201,10 @@ async fn ask_to_record(node: &Node) -> Result<(), JoinError> {
 }
 
 /// Records the new address of this node, once it leads as the only voter.
-pub(super) async fn record_own(node: Node) {
+///
+/// The node must not serve clients before this returns. A joining machine would read the old address from the
+/// membership, and wait for it forever.
+pub(super) async fn record_own(node: &Node) {
     let address = &node.inner.config.advertise_peer;
     while node.wait_for_raft(|now| now.state == ServerState::Leader).await {
         let membership_view = node.membership_view();

@@ -236,14 +236,20 @@ impl Node {
         if credentials.has_certificates() {
             spawn_critical("the certificates", credentials.maintain(node.clone()));
         }
-        if !node.inner.recovery.pristine {
+        let settled = if node.inner.recovery.pristine {
+            moves::Settled::Known
+        } else {
             let probed = rollback_check::check(&node).await?;
-            if moves::settle(&node, &probed).await? == moves::Settled::RecordsItself {
-                tokio::spawn(moves::record_own(node.clone()));
-            }
-        }
+            moves::settle(&node, &probed).await?
+        };
         raft.runtime_config().elect(true);
         cell.set(raft);
+        if settled == moves::Settled::RecordsItself {
+            tokio::select! {
+                () = moves::record_own(&node) => {}
+                why = node.refused() => return Err(StartError::Refused { id: node.id(), why }),
+            }
+        }
         let (hub, network) = (node.hub().clone(), node.inner.network.clone());
         spawn_critical("the watch hub", async move {
             tokio::select! {

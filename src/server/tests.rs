@@ -29,13 +29,19 @@ fn deadline() -> Deadline {
 /// Starts the leader of a cluster of one node.
 async fn start_leader() -> (Node, TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let data = DataDir::simulated(dir.path(), 1, SimulatedDisk::default()).unwrap();
+    let node = start_at(PEER_ADDRESS, &dir, SimulatedDisk::default()).await;
+    wait_until_leading(&node).await;
+    (node, dir)
+}
+
+async fn start_at(peer_address: &str, dir: &TempDir, disk: SimulatedDisk) -> Node {
+    let data = DataDir::simulated(dir.path(), 1, disk).unwrap();
     let history = Retention { bytes: 0, ..Retention::default() };
     let config = NodeConfig {
         id: 1,
         data_dir: dir.path().into(),
         entry: ClusterStart::Create([(1, PEER_ADDRESS.into())].into()),
-        advertise_peer: PEER_ADDRESS.into(),
+        advertise_peer: peer_address.into(),
         advertise: String::new(),
         snapshot_every: 20_000,
         upkeep: Upkeep { low_space_bytes: 0, history, ..Upkeep::default() },
@@ -45,11 +51,30 @@ async fn start_leader() -> (Node, TempDir) {
         machine: None,
     };
     let peers = stream::pending::<io::Result<Connection>>();
-    let node = Node::start_with(config, data, peers, Dial::default()).await.unwrap();
+    Node::start_with(config, data, peers, Dial::default()).await.unwrap()
+}
+
+async fn wait_until_leading(node: &Node) {
     node.enter_cluster().await.unwrap();
     assert_eq!(node.route(deadline()).await, Ok(None));
     node.read(deadline()).await.unwrap();
-    (node, dir)
+}
+
+/// The client port opens right after the start. The test has one thread, so no background task can run before its check.
+#[tokio::test(start_paused = true)]
+async fn only_voter_records_its_new_address_before_its_start_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = SimulatedDisk::default();
+    let node = start_at(PEER_ADDRESS, &dir, disk.clone()).await;
+    wait_until_leading(&node).await;
+    node.stop().await;
+
+    // The first move changes only the port.
+    for address in ["127.0.0.1:2", "127.0.0.2:2"] {
+        let node = start_at(address, &dir, disk.clone()).await;
+        assert_eq!(node.membership().members[0].peer_endpoint, address);
+        node.stop().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

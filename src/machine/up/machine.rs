@@ -271,7 +271,7 @@ impl Machine {
         } else {
             // `--join` has the port for clients, so only the cluster has the port for other nodes. The node never
             // bootstraps a cluster, because the seeds do not include its own address.
-            let addresses = [join::peer_address(&self.client()?).await?].into();
+            let addresses = [join::serving_member(&self.client()?).await?.peer_endpoint].into();
             (id, ClusterStart::Find(Seeds { addresses, expected: 1 }))
         };
         Ok(plan)
