@@ -30,7 +30,8 @@ pub(super) const INTERRUPTED: u8 = 130;
 A higher priority goes first. At equal priority, the owner on the fewest GPUs
 goes first. The position is an estimate: a request can pass those that need
 other ports and GPUs. STARTS IN is an estimate too, from the time limits of the
-jobs in the way. An array is one row, except with -o wide.
+jobs in the way. An array is one row, except with -o wide. Only the next jobs of
+a large array are in the queue; `portwarden jobs` shows all of yours.
 
 `portwarden stop NAME` takes a request out of the queue.")]
 pub struct Args {

@@ -1,16 +1,18 @@
 //! `portwarden update`: changes the time limit or the priority of waiting requests and allocations.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::ArgGroup;
 use itertools::Itertools as _;
 use portwarden_client::{Client, ClientError};
+use portwarden_jobs::{State, Update};
 use portwarden_proto::{Precondition, v1};
 use serde_json::json;
 
 use super::error::{CONFLICT, with_hint};
 use super::globals::Globals;
-use super::targets::Targets;
+use super::targets::{Found, Targets};
 use super::{output, parse, queue};
 
 #[derive(Debug, clap::Args)]
@@ -42,7 +44,11 @@ pub struct Args {
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let client = globals.client()?;
-    let found = args.targets.find(&client, "Update them?", globals.output).await?;
+    let mut found = args.targets.find(&client, "Update them?", globals.output).await?;
+    // The records change first, so that the scheduler does not mistake this command for that of an operator.
+    let (recorded, mut errors) = update_records(&client, &mut found, &args).await;
+    let (jobs, unchanged): (Vec<_>, Vec<_>) =
+        found.unqueued().into_iter().partition(|name| recorded.contains(name));
     let mut results = Vec::new();
     for request in &found.waiting {
         results.extend(update_request(&client, request, &args).await);
@@ -50,35 +56,67 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     for held in &found.held {
         results.push(client.update(&held.name, held.token, args.time, args.priority).await);
     }
-    let (updated, mut errors): (Vec<_>, Vec<_>) = results.into_iter().partition_result();
+    let (updated, refusals): (Vec<_>, Vec<_>) = results.into_iter().partition_result();
+    errors.extend(refusals.into_iter().map(anyhow::Error::from));
     let allocations = updated.iter().flat_map(|it| &it.allocation).unique_by(|held| &held.name);
     let requests = updated.iter().flat_map(|it| &it.waiting);
     let json = json!({
         "allocations": allocations.clone().map(output::Allocation).collect_vec(),
         "waiting": requests.clone().map(queue::Request).collect_vec(),
+        "jobs": jobs,
     });
-    if !updated.is_empty() || errors.is_empty() {
+    if !updated.is_empty() || !jobs.is_empty() || errors.is_empty() {
         output::print(globals.output, &json, || {
             let requests = requests.map(|it| line(it.name(), it.priority, it.time_ms, None));
             let held =
                 allocations.map(|it| line(&it.name, it.priority, it.time_ms, it.remaining_ms));
-            let lines = requests.chain(held).join("\n");
-            if lines.is_empty() { "no allocation is selected".into() } else { lines }
+            let mut lines = requests.chain(held).collect_vec();
+            match &jobs[..] {
+                [] => {}
+                [name] => lines.push(format!("updated {name}, which is not in the queue yet")),
+                _ => {
+                    lines.push(format!("updated {} jobs that are not in the queue yet", jobs.len()))
+                }
+            }
+            if lines.is_empty() { "no allocation is selected".into() } else { lines.join("\n") }
         })?;
     }
     let last = errors.pop();
     errors.iter().for_each(|error| output::note(&error.to_string()));
-    match (last, &found.unqueued()[..]) {
-        (Some(error), _) => Err(error.into()),
-        (None, []) => Ok(()),
-        (None, all @ [first, ..]) => {
-            let count = all.len();
-            let text = format!(
-                "jobs that are not in the queue yet are unchanged: {count}, from {first} on"
-            );
-            Err(with_hint(CONFLICT, text, "update them later, or stop them and submit them again"))
+    if let Some(error) = last {
+        return Err(error);
+    }
+    if let Some(first) = unchanged.first() {
+        let count = unchanged.len();
+        let text = format!(
+            "started jobs whose allocation was not found are unchanged: {count}, from {first} on"
+        );
+        return Err(with_hint(CONFLICT, text, "check them with `portwarden jobs`, and try again"));
+    }
+    Ok(())
+}
+
+/// Updates the records of the user's jobs that have no grant yet. Returns their names, and the errors.
+async fn update_records(
+    client: &Client,
+    found: &mut Found,
+    args: &Args,
+) -> (BTreeSet<String>, Vec<anyhow::Error>) {
+    let update = Update { priority: args.priority, time_ms: args.time.map(parse::ms) };
+    let granted: BTreeSet<_> = found.held.iter().map(|held| &held.name).collect();
+    let mut names = BTreeSet::new();
+    let mut errors = Vec::new();
+    for submission in &mut found.submitted {
+        let mut waiting = submission.in_state(State::Waiting);
+        waiting.retain(|index| !granted.contains(&submission.spec.name_of(*index)));
+        match submission.update(client, &waiting, update).await {
+            Ok(updated) => {
+                names.extend(updated.iter().map(|index| submission.spec.name_of(*index)))
+            }
+            Err(error) => errors.push(error.into()),
         }
     }
+    (names, errors)
 }
 
 /// Updates a waiting request, or its allocations if it was granted in the meantime.

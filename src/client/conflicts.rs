@@ -8,6 +8,9 @@ use portwarden_proto::{methods, v1};
 
 use super::{Client, ClientError};
 
+/// Most further ports in one report. At 3 bytes each, they fit into the 64 KiB that an ordinary Unix account can send.
+const LISTED_PORTS_MAX: usize = 20_000;
+
 /// The result of one attempt to start an instance.
 pub enum StartAttempt<T> {
     /// The instance runs. `T` is passed through to the caller, for example a process handle.
@@ -112,8 +115,11 @@ impl Client {
                 StartAttempt::InUse { port, why } => (port, why, false),
                 StartAttempt::PrefersOther { port, why } => (port, why, true),
             };
-            let also_in_use =
-                if tried.is_empty() { Vec::new() } else { ports_in_use(or_keep).await };
+            let also_in_use = if tried.is_empty() {
+                Vec::new()
+            } else {
+                next_after(port, ports_in_use(or_keep).await)
+            };
             tried.push((port, why));
             // Also report the last port, so that no other instance gets it.
             let (name, token, version) = (held.name.clone(), held.token, held.version);
@@ -140,9 +146,26 @@ impl Client {
     }
 }
 
+/// Keeps the ports that fit into one report, from `port` upwards. So the report of the next conflict lists other ones.
+fn next_after(port: u32, mut in_use: Vec<u32>) -> Vec<u32> {
+    if in_use.len() > LISTED_PORTS_MAX {
+        in_use.sort_by_key(|other| other.wrapping_sub(port));
+        in_use.truncate(LISTED_PORTS_MAX);
+    }
+    in_use
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_list_of_ports_begins_at_the_conflict() {
+        itertools::assert_equal(
+            next_after(50_000, (1..60_000).collect()),
+            (50_000..60_000).chain(1..=10_000),
+        );
+    }
 
     #[test]
     fn the_error_lists_each_port_and_why() {

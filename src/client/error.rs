@@ -79,6 +79,11 @@ impl ClientError {
         refused.details.error_info().is_some_and(|info| info.metadata.contains_key("quota"))
     }
 
+    /// Whether the caller's role, scope or quota does not permit the request.
+    pub fn is_denied(&self) -> bool {
+        self.code() == Some(Code::PermissionDenied)
+    }
+
     /// The machine-readable reason of a refusal. `None` for other errors, for refusals whose gRPC
     /// code says enough, and for reasons that only newer versions have.
     pub fn reason(&self) -> Option<Reason> {

@@ -1,7 +1,7 @@
 //! Submitted jobs: a scheduler on top of the cluster, which runs as the user (decision 34).
 //!
 //! 1. `portwarden submit` adds a [`Submission`] to the user's [`Store`]. It has one job, or an array of them.
-//! 2. The [`Service`] of this user and machine runs the scheduler, which keeps each waiting job in the cluster's queue.
+//! 2. The [`Service`] of this user and machine runs the scheduler, which keeps the next jobs in the cluster's queue.
 //! 3. After a grant, the scheduler sends an [`Order`] to the granted worker, through `ssh` if that is another machine.
 //! 4. The receiver takes over the grant, stores a [`Record`] of the start, runs the program, and records its end.
 //!
@@ -13,6 +13,7 @@
 //! - The crate uses the cluster like any other client, and sends it neither arguments nor environments.
 
 mod array;
+mod change;
 mod error;
 mod files;
 mod line;
@@ -28,8 +29,10 @@ mod status;
 mod store;
 mod submission;
 mod transitions;
+mod window;
 
 pub use self::array::{Array, INDEX, array_of, with_index};
+pub use self::change::Update;
 pub use self::error::JobError;
 pub use self::logout::{LOGOUT_KILLS, logout_kills};
 pub use self::order::{Action, Order, Sender, accept};

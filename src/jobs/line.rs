@@ -1,4 +1,4 @@
-//! Keeps the waiting jobs of one submission in the queue of the cluster.
+//! Keeps the next waiting jobs of one submission in the queue of the cluster.
 //!
 //! The requests wait on one lease. To change their placement, the line revokes that lease and sends them again, so they
 //! stay in order. The uid of a request has the submission, the lease and the version of the job's record. So a retry is
@@ -14,10 +14,12 @@ use portwarden_proto::v1::await_response::State::Ended;
 use portwarden_proto::v1::claim::Placement;
 use tokio::time::Instant;
 
+use crate::change::{self, Change, Terms, Update};
 use crate::error::Result;
 use crate::record::{Record, State};
-use crate::status::Queue;
+use crate::status::{Held, Queue};
 use crate::submission::Submission;
+use crate::window::{Group, Shape};
 
 const LEASE_TTL: Duration = Duration::from_secs(30);
 /// The delay after a refusal, for example because of the quota's limit on waiting requests.
@@ -33,15 +35,22 @@ pub(crate) struct Line {
     /// The requests whose grant or end has not been seen yet, by the index of the job.
     pub queued: BTreeMap<u32, Queued>,
     /// The earliest time of the next request.
-    pub paused_until: Option<Instant>,
+    paused_until: Option<Instant>,
     /// The submissions of `--after`, once they were read.
     pub dependencies: Vec<Submission>,
+    /// The jobs that need a request, as of the last round, in ascending order.
+    pub unsent: Vec<u32>,
+    /// The start of `--wait` for each job that has or needs a request.
+    waiting_since: BTreeMap<u32, Instant>,
     lease: Option<Holding>,
 }
 
 pub(crate) struct Queued {
     id: v1::ClaimId,
-    sent_at: Instant,
+    /// The terms in the job's record, when it last agreed with the request.
+    recorded: Terms,
+    /// The terms of the request at that time. The cluster may have added the time limit of the quota.
+    listed: Terms,
     /// The request was not granted before this time.
     waited_at: Instant,
 }
@@ -67,7 +76,8 @@ impl Line {
         if let Some(lease) = &self.lease {
             client.lease_revoke(lease.id()).await?;
         }
-        (self.lease, self.queued) = (None, BTreeMap::new());
+        self.lease = None;
+        self.queued.clear();
         Ok(())
     }
 
@@ -93,6 +103,94 @@ impl Line {
         Ok(true)
     }
 
+    /// Finds the jobs that need a request. A job whose name is still allocated follows later.
+    pub fn find_unsent(&mut self, held: &Held, granted: usize) {
+        let spec = &self.submission.spec;
+        let throttle = spec.throttle().unwrap_or(usize::MAX);
+        self.unsent = self.submission.in_state(State::Waiting);
+        self.unsent
+            .retain(|it| !self.queued.contains_key(it) && !held.contains_key(&spec.name_of(*it)));
+        self.unsent.truncate(throttle.saturating_sub(granted + self.queued.len()));
+
+        let now = Instant::now();
+        let waiting = self.unsent.iter().chain(self.queued.keys());
+        self.waiting_since =
+            waiting.map(|index| (*index, *self.waiting_since.get(index).unwrap_or(&now))).collect();
+    }
+
+    /// Forgets the unsent jobs, because none can be sent.
+    pub fn clear_unsent(&mut self) {
+        self.unsent.clear();
+        self.waiting_since.clear();
+    }
+
+    /// Divides the waiting jobs by their shape.
+    pub fn groups(&self, held: &Held) -> Vec<Group> {
+        let Some(placement) = &self.placement else { return Vec::new() };
+        let submission = &self.submission;
+        let is_paused = self.paused_until.is_some_and(|until| Instant::now() < until);
+        let mut groups = BTreeMap::<Terms, Group>::new();
+        for index in submission.in_state(State::Waiting) {
+            let queued = self.queued.get(&index);
+            let terms = queued.map_or(submission.terms(index), |queued| queued.recorded);
+            let group = groups.entry(terms).or_default();
+            if queued.is_some() {
+                group.queued += 1;
+            } else if held
+                .get(&submission.spec.name_of(index))
+                .is_some_and(|it| it.phase() == v1::Phase::Reserved)
+            {
+                group.starting += 1;
+            } else if !is_paused && self.unsent.binary_search(&index).is_ok() {
+                group.unsent.push(index);
+            }
+        }
+        let v1::Claim { ports, gpus, memory_bytes, .. } = &submission.spec.claim;
+        let preemptible = submission.spec.preemptible;
+        for (&(priority, time_ms), group) in &mut groups {
+            let resources = format!("{placement:?} {ports:?} {gpus:?} {memory_bytes}");
+            group.shape = Shape { preemptible, priority, time_ms, resources };
+        }
+        groups.into_values().rev().collect()
+    }
+
+    /// Whether the cluster would grant a job at once.
+    pub async fn fits_now(&self, client: &Client, index: u32) -> Result<bool> {
+        match client.submit(v1::AllocateRequest { dry_run: true, ..self.request(index) }).await {
+            Ok(_) => Ok(true),
+            Err(ClientError::Refused(_)) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Fails those of the jobs whose `--wait` is over. The caller must have seen that their shape is not granted now.
+    pub fn fail_overdue(&mut self, indexes: &[u32]) -> Result {
+        for &index in indexes {
+            let record = &self.submission.jobs[&index];
+            if record.state == State::Waiting && self.is_overdue(index) {
+                let failed = record.next(State::Failed, "not granted within --wait");
+                self.submission
+                    .advance(index, Record { exit_code: Some(NOT_GRANTED), ..failed })?;
+                self.waiting_since.remove(&index);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_overdue(&self, index: u32) -> bool {
+        match (self.waiting_since.get(&index), self.submission.spec.wait) {
+            (Some(since), Some(wait)) => since.elapsed() > wait,
+            _ => false,
+        }
+    }
+
+    fn request(&self, index: u32) -> v1::AllocateRequest {
+        let mut request = self.submission.spec.request(index);
+        (request.priority, request.time_ms) = self.submission.terms(index);
+        request.claims[0].placement.clone_from(&self.placement);
+        request
+    }
+
     /// Sends the request of a job. Returns the text of a refusal, after which the line is paused.
     pub async fn enqueue(
         &mut self,
@@ -104,23 +202,30 @@ impl Line {
             Some(lease) => lease.id(),
             None => self.lease.insert(keeper.grant(LEASE_TTL).await?).id(),
         };
-        let mut request = v1::AllocateRequest { wait_lease, ..self.submission.spec.request(index) };
-        (request.priority, request.time_ms) = self.terms(index);
+        let mut request = v1::AllocateRequest { wait_lease, ..self.request(index) };
         let claim = &mut request.claims[0];
         let version = self.submission.jobs[&index].version;
         claim.uid = format!("{}{wait_lease}:{version}", self.submission.uid_prefix());
         claim.known_revision = client.known_revision().await?;
-        claim.placement.clone_from(&self.placement);
-        let queued =
-            Queued { id: (&*claim).into(), sent_at: Instant::now(), waited_at: Instant::now() };
+        let id = v1::ClaimId::from(&*claim);
+        let waited_at = Instant::now();
         match client.submit(request).await {
-            Ok(_) => drop(self.queued.insert(index, queued)),
+            Ok(response) => {
+                let recorded = self.submission.terms(index);
+                let listed = response.waiting.map_or(recorded, |it| (it.priority, it.time_ms));
+                self.queued.insert(index, Queued { id, recorded, listed, waited_at });
+                self.unsent.retain(|unsent| *unsent != index);
+            }
             // The grant has expired. The next version of the record has another uid.
             Err(error) if error.reason() == Some(Reason::UidExpired) => {
                 self.submission.set(index, State::Waiting, "")?;
             }
             Err(error @ ClientError::Refused(_)) => {
                 self.paused_until = Some(Instant::now() + REFUSAL_DELAY);
+                // Thousands of refused submissions would otherwise use all leases of the account.
+                if self.queued.is_empty() {
+                    self.withdraw(client).await?;
+                }
                 return Ok(Some(error.to_string()));
             }
             Err(error) => return Err(error.into()),
@@ -131,16 +236,35 @@ impl Line {
     /// Compares the jobs with a listing of the queue, to find the effects of `stop`, `update` and `--wait`. It also removes
     /// the requests of an earlier scheduler.
     pub async fn audit(&mut self, client: &Client, queue: &Queue) -> Result {
+        let queued = self.queued.len();
         let mut leases = Vec::new();
+        let mut changes = BTreeMap::new();
+        let mut overdue = Vec::new();
         for index in self.submission.in_state(State::Waiting) {
             let name = self.submission.spec.name_of(index);
-            match queue.get(&name).filter(|it| self.submission.owns(&it.uid)) {
+            let change = match queue.get(&name).filter(|it| self.submission.owns(&it.uid)) {
                 Some(request) => {
                     leases.push(request.lease);
-                    self.observe(index, request)?;
+                    if self.is_overdue(index) {
+                        overdue.push(index);
+                    }
+                    self.observe(client, index, request).await?
                 }
                 None => self.explain_absence(client, index).await?,
+            };
+            if let Some(change) = change {
+                changes.insert(index, change);
             }
+        }
+        if !overdue.is_empty() {
+            // The held-back jobs have waited behind these.
+            overdue.extend(&self.unsent);
+            self.fail_overdue(&overdue)?;
+        }
+        if !self.unsent.is_empty()
+            && let Some((change, last)) = change::of_whole_array(&changes, queued)
+        {
+            self.extend_change(client, change, last).await?;
         }
         let own = self.lease.as_ref().map(Holding::id);
         for lease in leases.into_iter().unique().filter(|lease| Some(*lease) != own) {
@@ -149,47 +273,93 @@ impl Line {
         Ok(())
     }
 
-    fn observe(&mut self, index: u32, request: &v1::WaitingRequest) -> Result {
-        let (record, terms) = (&self.submission.jobs[&index], (request.priority, request.time_ms));
-        let waited = self.queued.get_mut(&index).map(|queued| {
-            queued.waited_at = Instant::now();
-            queued.sent_at.elapsed()
-        });
-        let next =
-            if waited.zip(self.submission.spec.wait).is_some_and(|(waited, max)| waited > max) {
-                let failed = record.next(State::Failed, "not granted within --wait");
-                Record { exit_code: Some(NOT_GRANTED), ..failed }
-            } else if terms != self.terms(index) {
-                Record { terms: Some(terms), ..record.next(State::Waiting, "") }
-            } else {
-                return Ok(());
-            };
-        self.submission.advance(index, next)?;
+    /// Applies an operator's change to the waiting jobs after the index `last`.
+    async fn extend_change(&mut self, client: &Client, change: Change, last: u32) -> Result {
+        let mut behind = self.submission.in_state(State::Waiting);
+        behind.retain(|index| *index > last);
+        match change {
+            Change::Stop => {
+                for index in behind {
+                    self.submission.set(
+                        index,
+                        State::Stopped,
+                        "its array was removed from the queue",
+                    )?;
+                }
+            }
+            Change::Update(update) => {
+                self.submission.update(client, &behind, update).await?;
+            }
+        }
         Ok(())
     }
 
+    /// Copies new terms from a request to the record of its job, or in the other direction.
+    async fn observe(
+        &mut self,
+        client: &Client,
+        index: u32,
+        request: &v1::WaitingRequest,
+    ) -> Result<Option<Change>> {
+        let recorded = self.submission.terms(index);
+        let listed = (request.priority, request.time_ms);
+        let Some(queued) = self.queued.get_mut(&index) else {
+            // An earlier scheduler has sent the request.
+            if listed != recorded {
+                self.submission.set_terms(index, listed)?;
+            }
+            return Ok(None);
+        };
+        queued.waited_at = Instant::now();
+        if listed != queued.listed {
+            let update = Update::between(queued.listed, listed);
+            let terms = update.apply(recorded);
+            if terms == recorded || self.submission.set_terms(index, terms)? {
+                queued.recorded = update.apply(queued.recorded);
+                queued.listed = listed;
+            }
+            return Ok((terms != recorded).then_some(Change::Update(update)));
+        }
+        if recorded != queued.recorded {
+            // The job has joined the queue after the user's `update` had listed it.
+            let update = Update::between(queued.recorded, recorded);
+            let time = update.time_ms.map(Duration::from_millis);
+            match client.update(request.name(), request.ticket, time, update.priority).await {
+                Ok(_) => {
+                    queued.recorded = recorded;
+                    queued.listed = update.apply(listed);
+                }
+                Err(ClientError::Refused(_)) => {
+                    self.submission.set_terms(index, queued.recorded)?;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(None)
+    }
+
     /// Handles a request that has left the queue. It was stopped if neither its lease nor an unused grant can have expired.
-    async fn explain_absence(&mut self, client: &Client, index: u32) -> Result {
-        let Some((queued, lease)) = self.queued.get(&index).zip(self.lease.as_ref()) else {
-            return Ok(());
+    async fn explain_absence(&mut self, client: &Client, index: u32) -> Result<Option<Change>> {
+        let (Some(queued), Some(lease)) = (self.queued.get(&index), &self.lease) else {
+            return Ok(None);
         };
         let found = client.await_request(std::slice::from_ref(&queued.id), Duration::ZERO).await?;
         let confirm_within = Duration::from_millis(self.submission.spec.claim.confirm_within_ms);
+        let mut change = None;
         if found.state() == Ended && queued.waited_at.elapsed() < confirm_within / 2 {
             match client.lease_get(lease.id(), None).await {
-                Err(ClientError::Refused(_)) => return self.withdraw(client).await,
+                Err(ClientError::Refused(_)) => {
+                    self.withdraw(client).await?;
+                    return Ok(None);
+                }
                 exists => exists?,
             };
             self.submission.set(index, State::Stopped, "it was removed from the queue")?;
+            change = Some(Change::Stop);
         }
         if found.waiting.is_none() && found.allocations.is_empty() {
             self.queued.remove(&index);
         }
-        Ok(())
-    }
-
-    fn terms(&self, index: u32) -> (i32, u64) {
-        let Submission { spec, jobs, .. } = &self.submission;
-        jobs[&index].terms.unwrap_or((spec.priority, spec.time_ms))
+        Ok(change)
     }
 }

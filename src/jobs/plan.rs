@@ -18,8 +18,8 @@ use crate::submission::Spec;
 const PROBES_AT_ONCE: usize = 16;
 /// The TTL of the lease for a dry run, which expires if the command is killed.
 const DRY_RUN_TTL: Duration = Duration::from_secs(60);
-/// An array counts as waiting if this many of its jobs cannot start together.
-const TRIAL_JOBS: usize = 17;
+/// An array counts as waiting if this many of its jobs cannot start together. An account can have no larger gang.
+const TRIAL_JOBS: usize = 16;
 
 /// A job, and the workers on other machines that its claim accepts.
 pub struct Plan {

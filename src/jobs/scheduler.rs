@@ -5,7 +5,7 @@
 //!
 //! | job | allocation | action |
 //! |---|---|---|
-//! | waits, and its dependencies have succeeded | none | send its request |
+//! | waits, and its dependencies have succeeded | none | send its request, unless the [`Window`] holds it back |
 //! | waits | a new grant | send the order to start |
 //! | waits or has ended | a grant that it cannot use | advance the record, then give the grant back |
 //! | runs | none, or one that lingers | check its process |
@@ -33,6 +33,7 @@ use crate::record::State;
 use crate::service::Service;
 use crate::status::{Held, Queue, read_held, read_queue};
 use crate::submission::Submission;
+use crate::window::{Admission, Group, Window};
 
 const NOTIFICATION_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time between two rounds. The end of a job causes no event after its record is written.
@@ -58,6 +59,8 @@ pub async fn schedule(service: Service, client: Client, prefix: String) -> io::R
         audit_at: Instant::now(),
         held: BTreeMap::new(),
         requests_left: 0,
+        other_requests: 0,
+        dry_runs_at: Instant::now(),
     };
     let mut lines = Lines::new();
     while let Some(lock) = scheduler.service.lock()? {
@@ -89,6 +92,10 @@ struct Scheduler {
     held: Held,
     /// The number of requests that this round can still send. At 0, the next round follows at once.
     requests_left: usize,
+    /// The number of the user's waiting requests that no line tracks, at the last audit.
+    other_requests: usize,
+    /// The earliest time of the next dry runs for the shapes outside the queue.
+    dry_runs_at: Instant,
 }
 
 /// An order that is no longer in flight.
@@ -175,7 +182,8 @@ impl Scheduler {
             self.audit_at = Instant::now() + AUDIT_INTERVAL;
         }
         let mut result = Ok(());
-        for line in lines.values_mut() {
+        let mut groups = Vec::new();
+        for (id, line) in lines.iter_mut() {
             let has_work = line.submission.is_active()
                 || line.placement.is_some()
                 || self.held.values().any(|held| line.submission.owns(&held.uid));
@@ -184,11 +192,20 @@ impl Scheduler {
                     Err(error @ JobError::Cluster(ClientError::Unavailable { .. })) => {
                         return Err(error);
                     }
-                    stepped => result = result.and(stepped),
+                    Err(error) => {
+                        line.unsent.clear();
+                        result = result.and(Err(error));
+                    }
+                    Ok(()) => {}
                 }
+                groups.extend(line.groups(&self.held).into_iter().map(|group| (id.clone(), group)));
             }
         }
-        result
+        if let Some(queue) = &queue {
+            let tracked = lines.values().map(|line| line.queued.len()).sum();
+            self.other_requests = queue.len().saturating_sub(tracked);
+        }
+        result.and(self.fill_queue(lines, groups, queue.is_some()).await)
     }
 
     /// Acts on one submission. A round with an audit passes its listing of the queue.
@@ -226,12 +243,19 @@ impl Scheduler {
         }
         line.queued.retain(|index, _| line.submission.jobs[index].state.is_active());
         if waits && line.is_ready()? {
-            self.enqueue(line, grants.len()).await?;
+            line.find_unsent(&self.held, grants.len());
+            if line.placement.is_none()
+                && let Some(&first) = line.unsent.first()
+            {
+                self.record_obstacles(line, first, None)?;
+            }
             let outages = self.outages.of(&line.submission.spec).iter();
             let due = outages.filter(|(_, outage)| outage.probe_at <= Instant::now());
             for worker in due.map(|(worker, _)| worker.clone()).collect_vec() {
                 self.send(&line.submission, &worker, Action::Probe).await?;
             }
+        } else {
+            line.clear_unsent();
         }
         Ok(())
     }
@@ -267,32 +291,75 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Sends the missing requests. A job whose name is still allocated follows later.
-    async fn enqueue(&mut self, line: &mut Line, granted: usize) -> Result {
-        let spec = &line.submission.spec;
-        let throttle = spec.throttle().unwrap_or(usize::MAX);
-        let mut missing = line.submission.in_state(State::Waiting);
-        missing.retain(|it| {
-            !line.queued.contains_key(it) && !self.held.contains_key(&spec.name_of(*it))
-        });
-        missing.truncate(throttle.saturating_sub(granted + line.queued.len()));
-        for index in missing {
-            if self.requests_left == 0 || Some(Instant::now()) < line.paused_until {
-                break;
+    /// Sends the requests that the window admits. Each group comes with the id of its line.
+    async fn fill_queue(
+        &mut self,
+        lines: &mut Lines,
+        groups: Vec<(String, Group)>,
+        is_audited: bool,
+    ) -> Result {
+        let all = groups.iter().map(|(_, group)| group).collect_vec();
+        let mut window = Window::new(&all, self.held.len() + self.other_requests);
+        let has_dry_runs = self.dry_runs_at <= Instant::now();
+        let mut result = Ok(());
+        for (id, group) in groups {
+            let line = lines.get_mut(&id).expect("the group is from this round");
+            // Without an audit, the withdrawal would undo a recent `stop` or `update`.
+            if is_audited && window.evicts(&group) {
+                line.withdraw(&self.client).await?;
+                // This round's allocations may lack a grant from just before the withdrawal.
+                self.requests_left = 0;
             }
-            let mut refusal = None;
-            if line.placement.is_some() {
-                self.requests_left -= 1;
-                refusal = line.enqueue(&self.client, &self.keeper, index).await?;
-            }
-            if line.placement.is_none() || refusal.is_some() {
-                let outages = self.outages.of(&line.submission.spec).values().map(|it| &it.why);
-                let reason = outages.chain(&refusal).join("; ");
-                if line.submission.jobs[&index].reason != reason {
-                    line.submission.set(index, State::Waiting, &reason)?;
+            match self.enqueue(line, group, &mut window, has_dry_runs).await {
+                Err(error @ JobError::Cluster(ClientError::Unavailable { .. })) => {
+                    return Err(error);
                 }
+                sent => result = result.and(sent),
+            }
+        }
+        // After a request, the next job of its shape may fit too.
+        if has_dry_runs && self.requests_left == REQUESTS_PER_ROUND {
+            self.dry_runs_at = Instant::now() + ROUND_INTERVAL;
+        }
+        result
+    }
+
+    async fn enqueue(
+        &mut self,
+        line: &mut Line,
+        mut group: Group,
+        window: &mut Window,
+        has_dry_runs: bool,
+    ) -> Result {
+        let unsent = std::mem::take(&mut group.unsent);
+        for &index in &unsent {
+            if self.requests_left == 0 {
                 break;
             }
+            match window.admit(&group) {
+                Admission::Send => {}
+                Admission::SendIfItFits if has_dry_runs => {
+                    if !line.fits_now(&self.client, index).await? {
+                        return line.fail_overdue(&unsent);
+                    }
+                }
+                Admission::SendIfItFits | Admission::HoldBack => break,
+            }
+            self.requests_left -= 1;
+            if let Some(refusal) = line.enqueue(&self.client, &self.keeper, index).await? {
+                return self.record_obstacles(line, index, Some(refusal));
+            }
+            window.count_request(&mut group);
+        }
+        Ok(())
+    }
+
+    /// Records why a job cannot join the queue, for `portwarden jobs`.
+    fn record_obstacles(&mut self, line: &mut Line, index: u32, refusal: Option<String>) -> Result {
+        let outages = self.outages.of(&line.submission.spec).values().map(|it| &it.why);
+        let reason = outages.chain(&refusal).join("; ");
+        if line.submission.jobs[&index].reason != reason {
+            line.submission.set(index, State::Waiting, &reason)?;
         }
         Ok(())
     }

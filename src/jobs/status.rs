@@ -105,6 +105,7 @@ impl View {
             _ if !record.reason.is_empty() => record.reason.clone(),
             _ if !after.is_empty() => format!("starts after {after}"),
             (.., Some(throttle)) => format!("{throttle} may run at a time"),
+            _ if !self.queue.is_empty() => "held back behind your jobs in the queue".into(),
             _ => "not seen in the queue".into(),
         };
         match &spec.origin {

@@ -22,6 +22,7 @@ use portwarden_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use crate::array::{ARRAY_UID, Array};
+use crate::change::Terms;
 use crate::files;
 use crate::program::Program;
 use crate::record::{Record, State};
@@ -143,6 +144,16 @@ impl Submission {
 
     pub fn names_in(&self, state: State) -> impl Iterator<Item = String> {
         self.in_state(state).into_iter().map(|index| self.spec.name_of(index))
+    }
+
+    pub(crate) fn terms(&self, index: u32) -> Terms {
+        self.jobs[&index].terms.unwrap_or((self.spec.priority, self.spec.time_ms))
+    }
+
+    /// Changes the terms of a job, unless its record has changed since it was read.
+    pub(crate) fn set_terms(&mut self, index: u32, terms: Terms) -> io::Result<bool> {
+        let next = self.jobs[&index].next(State::Waiting, "");
+        self.advance(index, Record { terms: Some(terms), ..next })
     }
 
     pub fn program(&self) -> io::Result<Program> {

@@ -6,10 +6,11 @@ use std::io;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use portwarden_client::Client;
+use portwarden_client::{Client, ClientError};
 use portwarden_proto::v1;
 use tracing::warn;
 
+use crate::change::Update;
 use crate::error::{JobError, Result};
 use crate::record::{Record, Start, State};
 use crate::status::read_held;
@@ -72,12 +73,44 @@ impl Submission {
 
     /// Stops the waiting jobs, and marks the running ones. None of them starts afterwards.
     pub fn stop(&mut self) -> io::Result<()> {
-        for index in self.indexes() {
+        // The held-back jobs stop first, or the scheduler would refill the queue with them.
+        for index in self.indexes().into_iter().rev() {
             while self.jobs[&index].state.is_active() && !self.jobs[&index].is_stopping {
                 self.advance(index, self.jobs[&index].stopping())?;
             }
         }
         Ok(())
+    }
+
+    /// Changes the records of these jobs, and returns the indexes of those that still wait.
+    ///
+    /// It is an error if the user's quota forbids the new values, because the cluster would refuse each later request.
+    pub async fn update(
+        &mut self,
+        client: &Client,
+        indexes: &[u32],
+        update: Update,
+    ) -> Result<Vec<u32>> {
+        let Some(&first) = indexes.first() else { return Ok(Vec::new()) };
+        let mut trial = v1::AllocateRequest { dry_run: true, ..self.spec.request(first) };
+        trial.claims[0].name = client.new_uid();
+        (trial.priority, trial.time_ms) = update.apply(self.terms(first));
+        match client.submit(trial).await {
+            Err(error) if error.is_denied() => return Err(error.into()),
+            // The job does not have to fit now.
+            Ok(_) | Err(ClientError::Refused(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let mut updated = Vec::new();
+        for &index in indexes {
+            while self.jobs[&index].state == State::Waiting {
+                if self.set_terms(index, update.apply(self.terms(index)))? {
+                    updated.push(index);
+                    break;
+                }
+            }
+        }
+        Ok(updated)
     }
 
     /// Continues [`Submission::stop`] without the scheduler, whose machine may be down. It gives unused grants back, and ends

@@ -47,9 +47,9 @@ pub mod batch {
     pub const BATCH_CLAIMS_MAX: usize = 1024;
     /// The largest possible gang requests this number of ports.
     pub const BATCH_PORTS_MAX: u64 = 16_384;
-    /// Maximum size of the commands that the client library puts into one request. It is below the maximum size of a
-    /// request.
-    pub const BATCH_MAX_BYTES: usize = 1_000_000;
+    /// Maximum size of the commands that the client library puts into one request. It is below the 64 KiB that an
+    /// ordinary Unix account can send.
+    pub const BATCH_MAX_BYTES: usize = 60_000;
     /// Maximum size of the tags and length prefixes of one command.
     const COMMAND_OVERHEAD_BYTES: usize = 12;
 

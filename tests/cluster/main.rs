@@ -38,6 +38,7 @@ mod members;
 mod monitoring;
 mod moves;
 mod namespaces;
+mod ordinary_work;
 mod outcomes;
 mod overload;
 mod pause;

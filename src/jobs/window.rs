@@ -1,0 +1,196 @@
+//! Decides which waiting jobs are in the queue of the cluster. The scheduler holds the others back.
+//!
+//! The cluster limits the claims and the waiting shapes of an account, and the user's own `run` needs some of both. But
+//! of a user's requests with one [`Shape`], the queue only ever grants the first. So a job loses nothing outside the
+//! queue while a job of its shape is in it.
+//!
+//! # Example
+//!
+//! ```text
+//! submission        shape    in the queue  held back
+//! sweep, 4000 jobs  1 GPU    256           3744, and each start admits one more
+//! large, 10 jobs    4 GPUs   10            0
+//! ```
+//!
+//! If there are too many shapes, those with the highest priority wait in the queue. A job of another shape is sent
+//! when a dry run shows that it would be granted at once.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use itertools::Itertools as _;
+
+/// Most jobs of one [`Group`] that have a request or an unused grant.
+const GROUP_REQUESTS_MAX: usize = 256;
+/// Once the user's jobs have this many claims, only the first job of each shape joins the queue.
+const BACKLOG_CLAIMS_MAX: usize = 1000;
+/// Most claims of the user's jobs, granted or waiting. This leaves a quarter of an account's claims and leases.
+const JOB_CLAIMS_MAX: usize = 1500;
+/// Most shapes that one scheduler keeps in the queue. The schedulers of two machines leave a quarter of an account's.
+const QUEUED_SHAPES_MAX: usize = 24;
+
+/// The properties of a request that decide when it is granted.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Shape {
+    pub preemptible: bool,
+    pub priority: i32,
+    pub time_ms: u64,
+    /// The placement, ports, GPUs and memory, as a text for comparisons.
+    pub resources: String,
+}
+
+/// The waiting jobs of one submission that have the same shape. A submission has several groups only after an `update`.
+#[derive(Default)]
+pub(crate) struct Group {
+    pub shape: Shape,
+    /// The number of jobs in the queue.
+    pub queued: usize,
+    /// The number of jobs that have a grant, and have not started yet.
+    pub starting: usize,
+    /// The indexes of the jobs that need a request, in ascending order.
+    pub unsent: Vec<u32>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    Send,
+    /// The job cannot wait in the queue, and no request of its shape would notice a free GPU.
+    SendIfItFits,
+    HoldBack,
+}
+
+/// The use of the queue during one round of the scheduler.
+pub(crate) struct Window {
+    claims: usize,
+    /// The shapes that are in the queue.
+    queued: BTreeSet<Shape>,
+    /// The shapes that should be in the queue.
+    chosen: BTreeSet<Shape>,
+}
+
+impl Window {
+    /// `groups` has the oldest submission first. `other_claims` counts the allocations of the user's jobs, and the
+    /// requests from other machines.
+    pub fn new(groups: &[&Group], other_claims: usize) -> Window {
+        let in_queue = groups.iter().filter(|group| group.queued > 0);
+        let queued = in_queue.map(|group| group.shape.clone()).collect();
+        let claims = other_claims + groups.iter().map(|group| group.queued).sum::<usize>();
+
+        // At equal priority, a shape keeps its place in the queue.
+        let ranked = groups
+            .iter()
+            .filter(|group| group.queued > 0 || !group.unsent.is_empty())
+            .sorted_by_key(|it| (it.shape.preemptible, Reverse(it.shape.priority), it.queued == 0));
+        let mut chosen = BTreeSet::new();
+        for group in ranked {
+            if chosen.len() < QUEUED_SHAPES_MAX {
+                chosen.insert(group.shape.clone());
+            }
+        }
+        Window { claims, queued, chosen }
+    }
+
+    /// Whether the requests of a group must leave the queue in favour of another shape.
+    pub fn evicts(&self, group: &Group) -> bool {
+        group.queued > 0 && !self.chosen.contains(&group.shape)
+    }
+
+    /// Decides on the next job of a group.
+    pub fn admit(&self, group: &Group) -> Admission {
+        if self.claims >= JOB_CLAIMS_MAX || group.queued + group.starting >= GROUP_REQUESTS_MAX {
+            return Admission::HoldBack;
+        }
+        let is_chosen = self.chosen.contains(&group.shape);
+        if self.queued.contains(&group.shape) {
+            if is_chosen && self.claims < BACKLOG_CLAIMS_MAX {
+                Admission::Send
+            } else {
+                Admission::HoldBack
+            }
+        } else if is_chosen && self.queued.len() < QUEUED_SHAPES_MAX {
+            Admission::Send
+        } else {
+            Admission::SendIfItFits
+        }
+    }
+
+    /// Counts a new request of a group.
+    pub fn count_request(&mut self, group: &mut Group) {
+        group.queued += 1;
+        self.claims += 1;
+        self.queued.insert(group.shape.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Groups with different time limits have different shapes.
+    fn group(jobs: u32, time_ms: u64) -> Group {
+        let shape = Shape { time_ms, ..Shape::default() };
+        Group { shape, unsent: (0..jobs).collect(), ..Group::default() }
+    }
+
+    /// Runs a round in which nothing is granted.
+    fn fill(groups: &mut [Group], other_claims: usize) -> Window {
+        let mut window = Window::new(&groups.iter().collect_vec(), other_claims);
+        for group in groups {
+            while window.admit(group) == Admission::Send && group.unsent.pop().is_some() {
+                window.count_request(group);
+            }
+        }
+        window
+    }
+
+    #[test]
+    fn each_shape_gets_into_the_queue_behind_large_arrays() {
+        let mut groups = [1, 1, 1, 1, 1, 2, 3].map(|time_ms| group(4000, time_ms));
+        fill(&mut groups, 0);
+        assert_eq!(groups.map(|group| group.queued), [256, 256, 256, 232, 0, 1, 1]);
+    }
+
+    #[test]
+    fn loop_of_single_jobs_is_held_back_too() {
+        let mut groups = (0..4000).map(|_| group(1, 0)).collect_vec();
+        assert_eq!(fill(&mut groups, 300).claims, BACKLOG_CLAIMS_MAX);
+        assert_eq!(groups.iter().position(|group| group.queued == 0), Some(700));
+    }
+
+    #[test]
+    fn jobs_that_are_granted_at_once_do_not_use_all_claims() {
+        let mut unstarted = [Group { starting: GROUP_REQUESTS_MAX, ..group(4000, 0) }];
+        assert_eq!(fill(&mut unstarted, GROUP_REQUESTS_MAX).claims, GROUP_REQUESTS_MAX);
+        for running in [JOB_CLAIMS_MAX - 1, JOB_CLAIMS_MAX] {
+            assert_eq!(fill(&mut [group(4000, 0)], running).claims, JOB_CLAIMS_MAX);
+        }
+    }
+
+    #[test]
+    fn further_shapes_are_sent_if_they_fit() {
+        let mut groups = (0..100).map(|time_ms| group(1, time_ms)).collect_vec();
+        let window = fill(&mut groups, 0);
+        assert_eq!(window.claims, QUEUED_SHAPES_MAX);
+        for group in &groups[QUEUED_SHAPES_MAX..] {
+            assert_eq!(window.admit(group), Admission::SendIfItFits);
+        }
+    }
+
+    #[test]
+    fn only_a_higher_priority_evicts_a_shape() {
+        let mut groups = (0..100).map(|time_ms| group(1, time_ms)).collect_vec();
+        fill(&mut groups[1..], 0);
+        let window = fill(&mut groups, 0);
+        assert!(!groups.iter().any(|group| window.evicts(group)));
+
+        groups[99].shape.priority = 1;
+        let window = fill(&mut groups, 0);
+        let evicted = groups.iter().positions(|group| window.evicts(group)).collect_vec();
+        assert_eq!(evicted, [QUEUED_SHAPES_MAX]);
+        assert_eq!(groups[99].queued, 0, "the evicted shape must leave first");
+
+        groups[evicted[0]].queued = 0;
+        fill(&mut groups, 0);
+        assert_eq!(groups[99].queued, 1);
+    }
+}
