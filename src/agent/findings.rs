@@ -24,7 +24,8 @@ pub fn answer(
         ports.filter_map(|port| u16::try_from(*port).ok()).map(|port| port..=port).collect();
     let handles = inquiries.iter().filter_map(|it| it.handle.as_ref()?.handle.clone()).collect();
     let wanted = SampleRequest { ports, handles };
-    let (seen, boot_id) = (host.look(&wanted)?, host.identity()?.boot_id);
+    let seen = host.look(&wanted)?;
+    let boot_id = host.identity()?.boot_id;
     let answer = |inquiry: v1::Inquiry| {
         let liveness = inquiry.handle.as_ref().filter(|liveness| liveness.boot_id == boot_id);
         let handle =

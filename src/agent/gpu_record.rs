@@ -57,7 +57,8 @@ fn gpu_in_use<'a>(
     seen: &GpuSeen,
     holder: impl Fn(u32) -> Option<&'a str>,
 ) -> v1::GpuInUse {
-    let (mut holders, mut strangers) = (BTreeMap::<_, u64>::new(), Vec::new());
+    let mut holders = BTreeMap::<_, u64>::new();
+    let mut strangers = Vec::new();
     for (pid, bytes) in &seen.processes {
         match holder(*pid) {
             // The driver does not report the memory of this process.
@@ -143,7 +144,9 @@ pub fn follow(
             Some(old) if seen(old).is_some() => displaced.push(new),
             // The new GPU replaces the old one once that is released.
             Some(old) if held.contains(&old.index) => {}
-            _ => drop(gpus.insert(new.index, spec(new.index, new))),
+            _ => {
+                gpus.insert(new.index, spec(new.index, new));
+            }
         }
     }
     for new in displaced {

@@ -412,12 +412,15 @@ impl Agent {
     ) -> Result<(v1::ReportRequest, Option<Seen>), AgentError> {
         // The sample must show the GPUs after the end of these jobs.
         let ended_jobs = self.enforcer.as_deref().map(Enforcer::ended_jobs).unwrap_or_default();
-        let (host, boot_id) = (self.host.clone(), self.identity.boot_id.clone());
-        let (known, seen_open) = (view.clone(), self.seen_open.clone());
+        let host = self.host.clone();
+        let boot_id = self.identity.boot_id.clone();
+        let known = view.clone();
+        let seen_open = self.seen_open.clone();
         // The cost of the report grows with the allocations, so it is built outside the async runtime, too.
         let sampled = spawn_blocking(move || {
             let plan = Plan::of(&known, &boot_id);
-            let (kernel, seen) = (host.local_ports()?, host.look(&plan.wanted)?);
+            let kernel = host.local_ports()?;
+            let seen = host.look(&plan.wanted)?;
             let report = sample::report(&kernel, &known, &plan, &seen, &mut guard(&seen_open));
             Ok((kernel, seen, report))
         });
@@ -462,7 +465,8 @@ impl Agent {
         if self.inquiries.is_empty() {
             return Vec::new();
         }
-        let (host, inquiries) = (self.host.clone(), std::mem::take(&mut self.inquiries));
+        let host = self.host.clone();
+        let inquiries = std::mem::take(&mut self.inquiries);
         let gpus = view.spec().map(|spec| spec.gpus.clone()).unwrap_or_default();
         let found = spawn_blocking(move || findings::answer(&*host, &gpus, inquiries)).await;
         let mut found = found.ok().and_then(Result::ok).unwrap_or_default();

@@ -151,7 +151,8 @@ impl Processes {
     /// The pids of all processes that descend from `ancestor`. The depth of other process trees adds no cost.
     pub(crate) fn descendants(&self, ancestor: u32) -> BTreeSet<u32> {
         let edges: BTreeSet<_> = self.iter().map(|process| (process.parent, process.pid)).collect();
-        let (mut found, mut pending) = (BTreeSet::new(), vec![ancestor]);
+        let mut found = BTreeSet::new();
+        let mut pending = vec![ancestor];
         while let Some(parent) = pending.pop() {
             let children = edges.range((parent, 0)..=(parent, u32::MAX)).map(|(_, pid)| *pid);
             pending.extend(children.filter(|pid| found.insert(*pid)));

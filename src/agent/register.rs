@@ -90,7 +90,9 @@ pub async fn attempt(
             "cannot update {} of the worker; restart the agent to try again",
             fields.join(", ")
         ),
-        answer => drop(answer?),
+        answer => {
+            answer?;
+        }
     }
     Ok(())
 }

@@ -210,8 +210,12 @@ pub fn emptied(ended_jobs: Vec<(u64, bool)>, handles: &[v1::HandleState]) -> Vec
 pub fn trimmed(mut report: v1::ReportRequest) -> v1::ReportRequest {
     if report.encoded_len() > REPORT_MAX_BYTES {
         report.drift.clear();
-        report.gpus.iter_mut().for_each(|gpu| gpu.holders.clear());
-        report.ports.iter_mut().for_each(|port| port.pid = 0);
+        for gpu in &mut report.gpus {
+            gpu.holders.clear();
+        }
+        for port in &mut report.ports {
+            port.pid = 0;
+        }
     }
     while report.encoded_len() > REPORT_MAX_BYTES
         && !(report.handles.is_empty() && report.closed.is_empty())

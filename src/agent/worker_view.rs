@@ -72,7 +72,9 @@ impl WorkerView {
             let is_advertised = !spec.advertise_address.is_empty();
             let address = if is_advertised { &spec.advertise_address } else { &spec.address };
             let outdated = view.allocations.values_mut().filter(|held| held.address != *address);
-            outdated.for_each(|held| Arc::make_mut(held).address.clone_from(address));
+            for held in outdated {
+                Arc::make_mut(held).address.clone_from(address);
+            }
         }
         view
     }
@@ -134,7 +136,8 @@ async fn follow_from_listing(
     }
     let allocations = items.into_iter().collect();
     shown.send_replace(WorkerView { revision, worker, allocations, last_release: 0 });
-    let (from_revision, worker) = (revision + 1, name.into());
+    let from_revision = revision + 1;
+    let worker = name.into();
     let request = v1::WatchRequest { from_revision, worker, ..Default::default() };
     // A revision can have an event for every allocation, which would take much memory at once. The watch may then repeat
     // events. That does no harm, because each one replaces a whole entry.

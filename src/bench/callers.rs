@@ -76,7 +76,8 @@ impl Caller for Batches {
             return failed.map_or(Ok(done), |error| Err(error.to_string()));
         }
         let calls = self.gangs.iter().map(|claims| self.client.allocate(claims.clone()));
-        let (answers, mut failed) = (join_all(calls).await, None);
+        let answers = join_all(calls).await;
+        let mut failed = None;
         for (answer, claims) in answers.into_iter().zip(&mut self.gangs) {
             match answer {
                 Ok(granted) => {

@@ -231,7 +231,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let mut claims = args.source.claims()?;
     for claim in &mut claims {
         if claim.uid.is_empty() || claim.uid == uid {
-            (claim.uid, claim.known_revision) = (uid.clone(), known);
+            claim.uid = uid.clone();
+            claim.known_revision = known;
         }
         if !gang {
             claim.lease = args.lease.unwrap_or(0);
@@ -246,7 +247,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             // Remove the uids that this command has generated. The client then chooses them, and so it can choose new
             // ones if a restore from a backup has dropped the request.
             let chosen = request.claims.iter_mut().filter(|claim| !has_own_uid && claim.uid == uid);
-            chosen.for_each(|claim| claim.uid.clear());
+            for claim in chosen {
+                claim.uid.clear();
+            }
             queue::wait_for_grant(&client, request, Some(args.wait)).await?
         }
         Err(error) => {
@@ -431,7 +434,8 @@ pub(super) fn read<T>(file: &str, parse: fn(&str) -> Result<T, String>) -> anyho
 pub(super) fn parse_claims(text: &str) -> Result<Vec<v1::Claim>, String> {
     let claims: Vec<ClaimInFile> = list_or_key(text, "claims")?;
     if claims.is_empty() || claims.len() > limits::CLAIMS_MAX {
-        let (count, max) = (claims.len(), limits::CLAIMS_MAX);
+        let count = claims.len();
+        let max = limits::CLAIMS_MAX;
         return Err(format!("claims: the file has {count} claims; 1 to {max} are allowed"));
     }
     parse::each("claims", claims, |claim| claim_from_file(claim).map_err(|why| format!(".{why}")))

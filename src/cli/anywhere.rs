@@ -94,7 +94,9 @@ pub async fn run(client: &Client, job: &Job, mut plan: Plan) -> anyhow::Result<u
             plan.avoid(&worker.name, &why);
             continue;
         }
-        let (record, name, worker) = (&draft.jobs[&0], &job.claim.name, &worker.name);
+        let record = &draft.jobs[&0];
+        let name = &job.claim.name;
+        let worker = &worker.name;
         match record.exit_code {
             Some(_) if record.state == State::Waiting => warn!("waiting again"),
             Some(code) => break code,

@@ -85,7 +85,8 @@ struct Outcome {
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     // The demo causes elections and broken connections on purpose: logs about them would only confuse.
     log_to_stderr("off", LogFormat::Text)?;
-    let (Args { replicas, schedulers }, naive) = (args, naive(&args).await);
+    let Args { replicas, schedulers } = args;
+    let naive = naive(&args).await;
     let Outcome { placed, table: stored, killed, nodes } = place(&args).await?;
 
     // The responses must contain no port twice, and must match the state of the cluster.
@@ -112,7 +113,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         .column(Fixed, "GPU MEMORY", |_| "1 GiB")
         .column(Fixed, "TOKEN", |it| it.allocation.token)
         .column(Fixed, "SCHEDULER", |it| scheduler_name(&it.scheduler))
-        .column(Fixed, "NODE", |it| nodes.get(&it.endpoint).iter().join(""));
+        .column(Fixed, "NODE", |it| {
+            nodes.get(&it.endpoint).map(|node| node.to_string()).unwrap_or_default()
+        });
     let naive_ports = Table::of(&naive)
         .column(Fixed, "PORT", |(port, _)| port)
         .column(Fixed, "GIVEN BY", |(_, by)| by.iter().map(scheduler_name).join(", "))

@@ -69,8 +69,8 @@ fn export(cluster: &Cluster) -> String {
 }
 
 async fn announce(cluster: &Cluster) -> anyhow::Result<()> {
-    let (endpoints, Settings { data_dir, listen_http, .. }) =
-        (cluster.endpoints(), &cluster.settings);
+    let endpoints = cluster.endpoints();
+    let Settings { data_dir, listen_http, .. } = &cluster.settings;
     output::emit(&format!(
         "{nodes} nodes are running, and node {leader} is the leader
 clients connect to {endpoints}; the data is in {dir}

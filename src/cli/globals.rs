@@ -131,7 +131,9 @@ impl Globals {
         // A flag for a certificate or a token overrides both in the file. Otherwise the token of the file would take
         // precedence over --cert.
         if self.cert.is_none() && self.key.is_none() && self.token_file.is_none() {
-            (self.cert, self.key, self.token_file) = (cert, key, token_file);
+            self.cert = cert;
+            self.key = key;
+            self.token_file = token_file;
         }
         self
     }
@@ -186,7 +188,8 @@ impl Globals {
     pub async fn wait_for_up(&self, limit: Duration) -> anyhow::Result<()> {
         let has_flags =
             !self.endpoints.is_empty() || self.ca.is_some() || self.client_config.is_some();
-        let (began, mut reported) = (Instant::now(), String::new());
+        let began = Instant::now();
+        let mut reported = String::new();
         while !has_flags && self.config()? == ClientConfig::default() {
             let client = self.client_for(ClientConfig::default())?.failing_fast();
             let Err(error) = client.member_endpoints().await else { break };
@@ -244,7 +247,8 @@ impl Globals {
                 Ok(new) => {
                     client.switch_to(&new);
                     info!(endpoints = ?current.endpoints, is_remote, "following client.toml");
-                    (used, was_remote) = (current, is_remote);
+                    used = current;
+                    was_remote = is_remote;
                 }
                 // The certificates may come later than the file that names them.
                 Err(error) if error == reported => {}
@@ -282,7 +286,9 @@ impl Globals {
     pub fn connection_flags(&self) -> std::io::Result<Vec<String>> {
         let mut flags: Vec<_> =
             self.endpoints.iter().map(|it| format!("--endpoints={it}")).collect();
-        flags.extend(self.only_endpoints.then(|| "--only-endpoints".into()));
+        if self.only_endpoints {
+            flags.push("--only-endpoints".into());
+        }
         let files = [&self.ca, &self.cert, &self.key, &self.token_file, &self.client_config];
         for (flag, file) in ["ca", "cert", "key", "token-file", "client-config"].iter().zip(files) {
             if let Some(file) = file {

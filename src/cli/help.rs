@@ -68,7 +68,8 @@ fn root_pages(program: &Command, groups: &[Group]) -> (String, String) {
         let mut text = format!("{header}{}:{header:#}\n", group.title);
         let (described, named) = group.commands.split_at(described.min(group.commands.len()));
         for command in described {
-            let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
+            let name = command.get_name();
+            let about = command.get_about().unwrap_or_default();
             let _ = writeln!(text, "  {literal}{name:<16}{literal:#} {about}");
         }
         if !named.is_empty() {

@@ -131,7 +131,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         selector: args.selector.unwrap_or_default(),
         with_gpus: false,
     };
-    let (client, format) = (globals.client()?, globals.output);
+    let client = globals.client()?;
+    let format = globals.output;
     if !filter.name.is_empty() {
         let own = v1::HistoryFilter { name: account::qualify(&filter.name), ..filter.clone() };
         if client.history(own.clone(), 1).await.is_ok_and(|found| !found.items.is_empty()) {
@@ -236,7 +237,10 @@ fn print_records(format: Format, records: &[v1::HistoryRecord]) -> anyhow::Resul
             })
             .column(Remark, "OUTCOME", outcome)
             .column(Wide, "REQUESTED", |r| time(r.requested_at_ms))
-            .column(Wide, "EXIT CODE", |r| r.end.iter().flat_map(|end| end.exit_code).join(""))
+            .column(Wide, "EXIT CODE", |r| {
+                let code = r.end.as_ref().and_then(|end| end.exit_code);
+                code.map(|code| code.to_string()).unwrap_or_default()
+            })
             .column(Wide, "UID", |r| &r.uid)
             .column(Wide, "LABELS", |r| output::labels_text(&r.labels))
             .column(Fixed, &format!("DURATION{unit}"), held)
@@ -311,7 +315,8 @@ fn time(text: &str) -> Result<u64, String> {
 }
 
 fn past_time(text: &str) -> Result<u64, String> {
-    let (ms, now_ms) = (time(text)?, wall_clock_ms());
+    let ms = time(text)?;
+    let now_ms = wall_clock_ms();
     if ms <= now_ms {
         Ok(ms)
     } else {

@@ -80,7 +80,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         variables.iter().map(|(key, value)| format!("export {key}='{}'", quoted(value))).join("\n")
     })?;
     let time = held.remaining_ms.map(|ms| format!(", for {}", output::duration(ms)));
-    let (summary, time) = (run::summary(&held), time.unwrap_or_default());
+    let summary = run::summary(&held);
+    let time = time.unwrap_or_default();
     output::note(&format!("holding {summary}{time}; `portwarden stop {name}` ends it"));
     Ok(())
 }

@@ -50,7 +50,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         return internal::run(role, file, globals).await;
     }
     log_to_stderr("warn", LogFormat::Plain)?;
-    let (store, here) = (account::store()?, globals.own_worker()?);
+    let store = account::store()?;
+    let here = globals.own_worker()?;
     let named = args.names.iter().map(|name| account::find_jobs(name));
     let mut submissions =
         if args.names.is_empty() { store.list()? } else { named.try_collect()? };
@@ -64,8 +65,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
             submission.reap(&submission.spec.local.clone())?;
         }
         if !args.retry.is_empty() {
-            let (count, name) =
-                (submission.retry(&args.retry, &here)?, &submission.spec.claim.name);
+            let count = submission.retry(&args.retry, &here)?;
+            let name = &submission.spec.claim.name;
             let states = args.retry.iter().join(",");
             output::note(&format!(
                 "jobs of {name} that wait again after --retry={states}: {count}"
@@ -77,7 +78,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let mut view = View { here, ..View::default() };
     if submissions.iter().any(Submission::is_active) {
         let read = read_cluster(&mut view, &submissions, &globals).await;
-        read.unwrap_or_else(|error| output::note(&format!("cannot read the cluster: {error}")));
+        if let Err(error) = read {
+            output::note(&format!("cannot read the cluster: {error}"));
+        }
     }
     let mut jobs = Vec::new();
     for it in &mut submissions {
@@ -96,8 +99,10 @@ async fn read_cluster(view: &mut View, of: &[Submission], globals: &Globals) -> 
     let client = globals.client()?.with_timeout(globals.optional_timeout());
     view.queue = read_queue(&client, &account::prefix()).await?;
     let is_queued = |name| view.queue.contains_key::<String>(&name);
-    if let Some(first) = of.iter().find(|it| it.names_in(State::Waiting).any(is_queued)) {
-        free_elsewhere(&client, &first.spec.claim).await.iter().for_each(|hint| output::note(hint));
+    if let Some(first) = of.iter().find(|it| it.names_in(State::Waiting).any(is_queued))
+        && let Some(hint) = free_elsewhere(&client, &first.spec.claim).await
+    {
+        output::note(&hint);
     }
     view.held = read_held(&client, &account::prefix()).await?;
     Ok(())
@@ -126,7 +131,9 @@ fn table<'a>(rows: &'a [&'a [Status]]) -> Table<'a, &'a [Status]> {
         })
         .column(Fixed, "STATE", states)
         .column(Elastic, "WORKER", workers)
-        .column(Optional, "EXIT", |jobs| code(jobs).iter().join(""))
+        .column(Optional, "EXIT", |jobs| {
+            code(jobs).map(|code| code.to_string()).unwrap_or_default()
+        })
         .column(Fixed, "TIME", |jobs| time(jobs).map(output::duration).unwrap_or_default())
         .column(Fixed, "AGE", |jobs| output::since(jobs[0].submitted_at_ms))
         .column(Wide, "SUBMITTED ON", |jobs| &jobs[0].submitted_on)

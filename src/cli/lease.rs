@@ -133,7 +133,8 @@ async fn revoke(client: &Client, id: u64, format: Format) -> anyhow::Result<()> 
 }
 
 async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyhow::Result<()> {
-    let (format, timeout) = (globals.output, globals.timeout());
+    let format = globals.output;
+    let timeout = globals.timeout();
     let mut leases = Vec::new();
     for id in args.ids.into_iter().unique() {
         // This returns an error immediately if a lease does not exist.
@@ -157,7 +158,8 @@ async fn keep_alive(client: Client, args: KeepAlive, globals: &Globals) -> anyho
 /// Prints a line for each renewal of a lease. Returns after the first one with `once`, or if the reader has closed
 /// stdout. Returns an error when the lease has ended.
 async fn keep_one(mut lease: Holding, once: bool, format: Format) -> anyhow::Result<()> {
-    let (id, ttl_ms) = (lease.id(), parse::ms(lease.ttl()));
+    let id = lease.id();
+    let ttl_ms = parse::ms(lease.ttl());
     loop {
         match lease.changed().await {
             LeaseStatus::Held { .. } => {

@@ -308,7 +308,8 @@ fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, ExitCode> {
     if let (Command::Everyday(Everyday::Up(up)), Some((_, given))) =
         (&mut cli.command, given.subcommand())
     {
-        (up.options.flags, up.options.file_flags) = (settings::chosen_flags(given), from_file);
+        up.options.flags = settings::chosen_flags(given);
+        up.options.file_flags = from_file;
     }
     Ok(cli)
 }

@@ -36,7 +36,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     log_to_stderr("warn", LogFormat::Plain)?;
     let mut submission = account::find_jobs(&args.name)?;
     if args.follow && submission.is_active() {
-        let (store, here) = (account::store()?, globals.own_worker()?);
+        let store = account::store()?;
+        let here = globals.own_worker()?;
         resume(&store, std::slice::from_ref(&submission), &here, account::name());
     }
     let mut code = 0;

@@ -276,7 +276,8 @@ pub struct GpuFlag {
 }
 
 pub fn gpu(text: &str) -> Result<GpuFlag, String> {
-    let (mut index, mut spec) = (None, v1::GpuSpec::default());
+    let mut index = None;
+    let mut spec = v1::GpuSpec::default();
     let mut given = BTreeSet::new();
     for part in text.split(',') {
         let (key, value) = part

@@ -11,7 +11,8 @@ use super::error::usage;
 /// `what` describes the objects that the operation affects. Without a terminal, as in a
 /// script, the function returns an error that demands `--yes`.
 pub fn ask(what: &str, question: &str) -> anyhow::Result<()> {
-    let (stdin, mut stderr) = (std::io::stdin(), Escaping(std::io::stderr()));
+    let stdin = std::io::stdin();
+    let mut stderr = Escaping(std::io::stderr());
     if !(stdin.is_terminal() && stderr.0.is_terminal()) {
         return Err(usage(format!(
             "--yes is required, because there is no terminal for the question: {what}"

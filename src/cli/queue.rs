@@ -99,7 +99,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 
 /// Merges the requests of each array into its first one, which then has all their names.
 pub(super) fn rows(requests: &[v1::WaitingRequest]) -> Vec<v1::WaitingRequest> {
-    let (mut rows, mut arrays) = (Vec::<v1::WaitingRequest>::new(), BTreeMap::new());
+    let mut rows = Vec::<v1::WaitingRequest>::new();
+    let mut arrays = BTreeMap::new();
     for request in requests {
         let array = array_of(request.name(), &request.uid);
         let row = array.map(|array| *arrays.entry((array, request.lease)).or_insert(rows.len()));

@@ -159,7 +159,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     if is_change && let [changed] = &shown[..] {
         let has_account = |user: &str| !matches!(User::from_name(user), Ok(None));
         let all = rows(&client, None).await?;
-        notes(changed, &all, has_account).iter().for_each(|text| output::note(text));
+        for text in notes(changed, &all, has_account).iter() {
+            output::note(text);
+        }
     }
     Ok(())
 }
@@ -221,7 +223,9 @@ async fn rows(client: &Client, only: Option<&str>) -> anyhow::Result<Vec<Row>> {
             preemptible_gpus: row.preemptible_gpus,
             preemptible_ports: row.preemptible_ports,
         };
-        let (owner, quota, members) = (row.owner, row.quota.unwrap_or_default(), row.members);
+        let owner = row.owner;
+        let quota = row.quota.unwrap_or_default();
+        let members = row.members;
         let default =
             match owner.starts_with("unix:") || members.iter().any(|it| it.starts_with("unix:")) {
                 true => default,
@@ -253,7 +257,9 @@ fn print(format: Format, rows: &[Row]) -> anyhow::Result<()> {
         .column(Fixed, "PORTS", |r| cell(r.used.map(|it| it.ports), r.limits.ports, number))
         .column(Elastic, "PREEMPTIBLE", |r| r.used.map(preemptible).unwrap_or_default())
         .column(Fixed, "WAITING", waiting)
-        .column(Fixed, "MAX PRIORITY", |r| r.limits.max_priority.iter().join(""))
+        .column(Fixed, "MAX PRIORITY", |r| {
+            r.limits.max_priority.map(|most| most.to_string()).unwrap_or_default()
+        })
         .column(Remark, "NOTE", note);
     output::print(format, &rows, || table.render(format))
 }

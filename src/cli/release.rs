@@ -115,7 +115,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
 }
 
 fn request(name: &str, authority: Authority, now: bool) -> v1::ReleaseRequest {
-    let (name, authority) = (name.into(), Some(authority));
+    let name = name.into();
+    let authority = Some(authority);
     v1::ReleaseRequest { name, authority, closed: false, may_run: !now, now, exit_code: None }
 }
 
@@ -147,7 +148,8 @@ async fn release_selected(
     let mut done = ReleasedMany::default();
     let mut results = stream::iter(calls).buffered(RELEASES_AT_ONCE_MAX);
     while let Some((name, released)) = results.try_next().await.inspect_err(|_| {
-        let (released, all) = (done.released.len(), found.held.len());
+        let released = done.released.len();
+        let all = found.held.len();
         output::note(&format!("{released} of {all} allocations were released before the error"));
     })? {
         if released.as_ref().is_some_and(|response| response.lingering) {

@@ -115,8 +115,8 @@ struct Query {
 
 impl Query {
     fn follow(&self, client: &Client) -> Follow {
-        let (selector, name_prefix) =
-            (self.selector.clone(), self.name.clone().unwrap_or_default());
+        let selector = self.selector.clone();
+        let name_prefix = self.name.clone().unwrap_or_default();
         client.follow(Filter { selector, name_prefix, ..Filter::default() })
     }
 
@@ -270,11 +270,14 @@ impl RestoreGrace {
 /// Publishes each change of the instances, and retries after errors. Returns only if the cluster refuses the first
 /// listing, which means that the flags or the credentials are wrong.
 async fn publish(client: &Client, query: &Query, to: &watch::Sender<Instances>) -> ClientError {
-    let (mut copy, mut listed_at) = (query.follow(client), Instant::now());
-    let (mut is_failing, mut grace) = (false, RestoreGrace::default());
+    let mut copy = query.follow(client);
+    let mut listed_at = Instant::now();
+    let mut is_failing = false;
+    let mut grace = RestoreGrace::default();
     loop {
         if listed_at.elapsed() > RELIST_INTERVAL {
-            (copy, listed_at) = (query.follow(client), Instant::now());
+            copy = query.follow(client);
+            listed_at = Instant::now();
         }
         match copy.next().await {
             Ok(_) => {

@@ -227,7 +227,8 @@ pub struct Args {
 }
 
 pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
-    let (anywhere, has_placement) = (args.anywhere, args.claim.has_placement());
+    let anywhere = args.anywhere;
+    let has_placement = args.claim.has_placement();
     start_log(&args, &globals)?;
     let mut job = to_job(args, &globals)?;
     if let Err(error) = run::check_executable(&job.command[0]) {
@@ -274,7 +275,9 @@ pub(super) fn to_job(args: Args, globals: &Globals) -> anyhow::Result<Job> {
         if args.anywhere { args.claim } else { args.claim.or_worker(|| globals.own_worker())? };
     let mut claim = flags.claim(name)?;
     claim.program = program_name(&args.command[0]);
-    claim.labels.extend(args.private.then(|| (PRIVATE_LABEL.into(), "true".into())));
+    if args.private {
+        claim.labels.insert(PRIVATE_LABEL.into(), "true".into());
+    }
     run::check_command(&args.command, &claim).map_err(usage)?;
     if let Some(within) = confirm_within
         && within < args.start_timeout
@@ -381,8 +384,8 @@ pub(super) fn generated_name(program: &OsStr) -> String {
 }
 
 pub(super) fn start_log(args: &Args, globals: &Globals) -> anyhow::Result<()> {
-    let (filter, format) =
-        (args.log_level.as_deref().or(globals.verbose.then_some("info")), args.log_format);
+    let filter = args.log_level.as_deref().or(globals.verbose.then_some("info"));
+    let format = args.log_format;
     let quiet = format!("warn,{}=info", run::SUMMARY_TARGET);
     match (filter, format) {
         (None, LogFormat::Text) => log_to_stderr(&quiet, LogFormat::Plain),

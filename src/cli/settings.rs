@@ -59,7 +59,8 @@ pub fn check_refused(given: &ArgMatches) -> anyhow::Result<()> {
 pub fn chosen_flags(given: &ArgMatches) -> Vec<String> {
     let mut chosen = Vec::new();
     for flag in flags_of::<Settings>().into_iter().chain(flags_of::<Enforcement>()) {
-        let (id, long) = (flag.get_id().as_str(), flag.get_long().unwrap_or_default());
+        let id = flag.get_id().as_str();
+        let long = flag.get_long().unwrap_or_default();
         if let Ok(Some(path)) = given.try_get_one::<PathBuf>(id) {
             chosen.push(format!(
                 "--{long}={}",

@@ -140,7 +140,8 @@ pub(super) fn print_created(
     output::print(globals.output, created, || {
         let NewCluster { data_dir, id, initial_cluster } = cluster;
         let Created { cluster_id, workers, allocations, .. } = created;
-        let (dir, peer) = (data_dir.display(), &initial_cluster.0[id]);
+        let dir = data_dir.display();
+        let peer = &initial_cluster.0[id];
         // If the peer address is not on loopback, suggest to listen for clients on the same host, with TLS.
         let host = peer.rsplit_once(':').map_or(peer.as_str(), |(host, _)| host);
         let addr = peer.parse::<SocketAddr>();

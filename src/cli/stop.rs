@@ -123,7 +123,11 @@ async fn mark(client: &Client, found: &[v1::Allocation], reason: &str) -> Result
     let mut marked = Marked::new();
     for held in found {
         match client.stop(&held.name, held.token, reason).await {
-            Ok(answer) => marked.extend(answer.allocation.map(|held| (held.name.clone(), held))),
+            Ok(answer) => {
+                if let Some(held) = answer.allocation {
+                    marked.insert(held.name.clone(), held);
+                }
+            }
             // The allocation has ended, and another instance has its name.
             Err(ClientError::Refused(refused)) if refused.is_for(Precondition::Token) => {}
             Err(error) => {
@@ -152,8 +156,8 @@ async fn wait_while(
     let mut reported = BTreeMap::new();
     while left.values().any(is_awaited) {
         let is_quiet = Instant::now() < quiet_until;
-        for held in left.values().filter(|_| !is_quiet) {
-            if reported.insert(held.name.clone(), held.phase) != Some(held.phase) {
+        for held in left.values() {
+            if !is_quiet && reported.insert(held.name.clone(), held.phase) != Some(held.phase) {
                 output::note(&format!("waiting for {}", describe_wait(held)));
             }
         }
@@ -164,8 +168,10 @@ async fn wait_while(
                 Err(error) if error.code() == Some(Code::NotFound) => None,
                 answer => answer?.allocation.filter(|found| found.uid == held.uid),
             };
-            left.remove(&name);
-            left.extend(found.map(|found| (name, found)));
+            match found {
+                Some(found) => left.insert(name, found),
+                None => left.remove(&name),
+            };
         }
     }
     Ok(())

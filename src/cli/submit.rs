@@ -61,7 +61,8 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     let anywhere = args.run.anywhere;
     start_log(&args.run, &globals)?;
     let mut job = to_job(args.run, &globals)?;
-    let (name, prefix) = (account::qualify(&job.claim.name), account::prefix());
+    let name = account::qualify(&job.claim.name);
+    let prefix = account::prefix();
     if !name.starts_with(&prefix) {
         return Err(usage(format!("name {name} must have no slash, or begin with {prefix}")));
     }
@@ -74,7 +75,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         output::note("for a script in this directory, write `-- bash job.sh` or `-- ./job.sh`");
         return to_exit_code(error).and_then(exit_with);
     }
-    let (client, store, here) = (globals.client()?, account::store()?, globals.own_worker()?);
+    let client = globals.client()?;
+    let store = account::store()?;
+    let here = globals.own_worker()?;
     let mut plan = anywhere::plan(&globals, &job, anywhere).await?;
     plan.spec.array = args.array;
     for name in args.after.iter().map(|name| account::qualify(name)) {
@@ -82,17 +85,23 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
     }
     store.check_name(&plan.spec)?;
     anywhere::check(&client, &globals, &mut plan).await?;
-    let (hint, mut spec) = (plan.hint(&client).await, plan.spec);
+    let hint = plan.hint(&client).await;
+    let mut spec = plan.spec;
     if let Some(origin) = std::env::var(ORIGIN_VARIABLE).ok().filter(|origin| *origin != here) {
-        (spec.local, spec.origin) = (vec![origin.clone()], origin);
+        spec.local = vec![origin.clone()];
+        spec.origin = origin;
     }
     let added = store.add(&spec)?;
-    store.notify().unwrap_or_else(|error| warn!("the jobs start with a delay: {error}"));
+    if let Err(error) = store.notify() {
+        warn!("the jobs start with a delay: {error}");
+    }
     resume(&store, &[added], &here, account::name());
     if logout_kills(account::name()) {
         warn!("{LOGOUT_KILLS}");
     }
-    hint.iter().for_each(|hint| output::note(hint));
+    if let Some(hint) = hint {
+        output::note(&hint);
+    }
     let jobs = spec.indexes().into_iter().map(|index| spec.name_of(index)).collect_vec();
     output::print(globals.output, &json!({"name": name, "jobs": jobs}), || name.clone())
 }

@@ -77,7 +77,8 @@ impl Targets {
 impl Found {
     /// Adds the instance or the array with a name, and returns its full name. The caller's prefix has precedence.
     async fn add_named(&mut self, client: &Client, name: &str) -> anyhow::Result<String> {
-        let (own, jobs) = (account::qualify(name), account::find_jobs(name).ok());
+        let own = account::qualify(name);
+        let jobs = account::find_jobs(name).ok();
         if InstanceName::parse(&own).is_ok() {
             let is_named = |name: &str, uid: &str| name == own || array_of(name, uid) == Some(&own);
             let selection = Selection::with_prefix(own.clone());
@@ -87,7 +88,7 @@ impl Found {
             let held = selection.list(client, v1::ReadOptions::default(), false).await?;
             self.held.extend(held.into_iter().filter(|it| is_named(&it.name, &it.uid)));
             if before != (self.waiting.len(), self.held.len())
-                || jobs.iter().any(Submission::is_active)
+                || jobs.as_ref().is_some_and(Submission::is_active)
             {
                 return Ok(own);
             }
@@ -120,7 +121,8 @@ impl Found {
 
     /// Shows the targets, and fails unless the user agrees to `question`. Without targets, it asks nothing.
     pub fn ask(&self, question: &str, format: Format) -> anyhow::Result<()> {
-        let (unqueued, rows) = (self.unqueued(), queue::rows(&self.waiting));
+        let unqueued = self.unqueued();
+        let rows = queue::rows(&self.waiting);
         let mut parts = vec![
             (self.waiting.len(), "waiting requests", queue::table(&rows).render(format)),
             (self.held.len(), "allocations", output::allocations(&self.held).render(format)),

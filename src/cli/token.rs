@@ -196,7 +196,8 @@ async fn bootstrap(args: Bootstrap, globals: Globals) -> anyhow::Result<()> {
     if created.as_ref().is_err_and(|error| error.code() == Some(Code::Unauthenticated)) {
         bail!("the secret in --data-dir belongs to another node than --endpoints");
     }
-    let (name, role) = (FIRST_TOKEN.into(), Role::Admin.name().into());
+    let name = FIRST_TOKEN.into();
+    let role = Role::Admin.name().into();
     let token = v1::AccessToken { name, role, ..Default::default() };
     secret.deliver(token, created, globals.output)
 }

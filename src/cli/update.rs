@@ -82,7 +82,9 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         })?;
     }
     let last = errors.pop();
-    errors.iter().for_each(|error| output::note(&error.to_string()));
+    for error in errors {
+        output::note(&error.to_string());
+    }
     if let Some(error) = last {
         return Err(error);
     }

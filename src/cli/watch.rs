@@ -122,7 +122,8 @@ impl Event<'_> {
         if !self.reason.is_empty() {
             detail = format!("{detail}  ({})", self.reason);
         }
-        let (revision, time) = (self.revision.to_string(), output::timestamp(self.at_ms));
+        let revision = self.revision.to_string();
+        let time = output::timestamp(self.at_ms);
         let line = columns(&revision, &time, self.r#type, &self.name, &detail);
         line.trim_end().to_string()
     }

@@ -376,12 +376,14 @@ pub async fn run(args: Args, globals: Globals) -> anyhow::Result<()> {
         Args::Cordon(Named { name }) => client.worker_set_phase(&name, Cordoned).await,
         Args::Uncordon(Named { name }) => client.worker_set_phase(&name, Ready).await,
         Args::Quarantine(Quarantine { name: worker, resources, reason }) => {
-            let (ports, gpus) = (parse::expand(&resources.port), resources.gpu);
+            let ports = parse::expand(&resources.port);
+            let gpus = resources.gpu;
             let request = v1::QuarantineRequest { worker, ports, reason, gpus };
             client.worker_quarantine(request).await
         }
         Args::Lift(Lift { name: worker, resources }) => {
-            let (ports, gpus) = (parse::expand(&resources.port), resources.gpu);
+            let ports = parse::expand(&resources.port);
+            let gpus = resources.gpu;
             let request = v1::LiftQuarantineRequest { worker, ports, gpus };
             client.worker_lift_quarantine(request).await
         }
@@ -425,7 +427,8 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
         true => {
             held = allocations_on(client, &name).await?.into_iter().map(|a| a.name).collect();
             if !yes && !held.is_empty() {
-                let (count, names) = (held.len(), first_names(&held));
+                let count = held.len();
+                let names = first_names(&held);
                 let what = format!("worker {name} has {count} allocations ({names})");
                 question::ask(&what, "Remove the worker and release them?")?;
             }
@@ -436,7 +439,8 @@ async fn remove(client: &Client, args: Remove, format: Format) -> anyhow::Result
     output::print(format, &Removed(&response, &held), || match (response.removed, &held[..]) {
         (true, []) => format!("removed worker {name}"),
         (true, held) => {
-            let (count, names) = (held.len(), first_names(held));
+            let count = held.len();
+            let names = first_names(held);
             format!("removed worker {name}, and released its {count} allocations: {names}")
         }
         (false, _) => format!("worker {name} does not exist"),
@@ -476,7 +480,8 @@ async fn drain(client: &Client, args: Drain, globals: &Globals) -> anyhow::Resul
 
 /// The error if a draining worker has allocations left after the timeout.
 pub(super) fn still_held(worker: &str, left: &[v1::Allocation]) -> anyhow::Error {
-    let (count, names) = (left.len(), left.iter().map(|held| &held.name).join(", "));
+    let count = left.len();
+    let names = left.iter().map(|held| &held.name).join(", ");
     timed_out(format!(
         "timed out: worker {worker} still has {count} allocations: {names}; it is still draining, and --timeout \
          waits longer"
@@ -506,7 +511,9 @@ pub(super) async fn wait_until_empty(
             output::note(&format!("allocations left on worker {worker}: {left} ({names})"));
         }
         match timeout_at(deadline, held.next()).await {
-            Ok(change) => drop(change?),
+            Ok(change) => {
+                change?;
+            }
             Err(_) => break,
         }
     }

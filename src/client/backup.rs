@@ -83,8 +83,8 @@ impl Client {
             };
             let left = self.timeout.saturating_sub(last_progress.elapsed());
             if rotation.failed(&why) || left.is_zero() {
-                let (why, overloaded) =
-                    (with_endpoint(rotation.endpoint(), why), requested_pause.is_some());
+                let why = with_endpoint(rotation.endpoint(), why);
+                let overloaded = requested_pause.is_some();
                 return Err(ClientError::Unavailable { why, overloaded }.into());
             }
             let pause = rotation.move_on(requested_pause);
@@ -111,8 +111,9 @@ async fn copy<W: Write>(
         };
         let v1::SnapshotChunk { data, revision, allocations, workers } = piece;
         if revision > 0 || allocations > 0 || workers > 0 {
-            (copied.revision, copied.allocations, copied.workers) =
-                (revision, allocations, workers);
+            copied.revision = revision;
+            copied.allocations = allocations;
+            copied.workers = workers;
         }
         out.write_all(&data).map_err(CopyError::Write)?;
         copied.bytes += data.len() as u64;

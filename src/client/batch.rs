@@ -56,7 +56,8 @@ impl Payload {
         };
         let mut encoded = Vec::with_capacity(command.encoded_len());
         command.encode(&mut encoded);
-        let (encoded, size) = (Bytes::from(encoded), Size::of_outgoing(command));
+        let encoded = Bytes::from(encoded);
+        let size = Size::of_outgoing(command);
         Payload {
             unary: first_field(encoded.clone()).expect("a command is one field"),
             command: (is_allowed && size.exceeded_limit().is_none()).then_some((encoded, size)),
@@ -93,7 +94,8 @@ pub(super) async fn send(
         && time_limit >= SHORTEST_SHARED_TIMEOUT
         && !is_denied.load(Relaxed)
     {
-        let (deadline, (done, result)) = (Instant::now() + time_limit, oneshot::channel());
+        let deadline = Instant::now() + time_limit;
+        let (done, result) = oneshot::channel();
         join(endpoint, Member { command: command.clone(), deadline, done }, *size, time_limit);
         match result.await.unwrap_or_else(|_| Err(uncertain("the batch has no result for it"))) {
             // The node has executed nothing, perhaps because of another command. So each command is sent alone.
@@ -118,7 +120,8 @@ fn join(endpoint: &Arc<NamedChannel>, mut member: Member, size: Size, time_limit
             Err(too_late) => member = too_late.0,
         }
     }
-    let ((members, joined), (_is_open, closed)) = (mpsc::unbounded_channel(), oneshot::channel());
+    let (members, joined) = mpsc::unbounded_channel();
+    let (_is_open, closed) = oneshot::channel();
     let _ = members.send(member); // the receiver exists
     *open = Some(OpenBatch { members, size, time_limit, _is_open });
     tokio::spawn(send_batch(endpoint.clone(), joined, closed));

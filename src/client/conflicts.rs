@@ -122,7 +122,9 @@ impl Client {
             };
             tried.push((port, why));
             // Also report the last port, so that no other instance gets it.
-            let (name, token, version) = (held.name.clone(), held.token, held.version);
+            let name = held.name.clone();
+            let token = held.token;
+            let version = held.version;
             let request =
                 v1::ReportConflictRequest { name, token, version, port, or_keep, also_in_use };
             let answer = self.call(methods::REPORT_CONFLICT, request).await?;

@@ -57,7 +57,9 @@ impl Client {
             asked.extend(next.next());
             match timeout(hedge_delay, asked.next()).await {
                 Ok(Some(Ok(found))) => return Ok(found),
-                Ok(Some(Err((name, why)))) => drop(errors.insert(name, why)),
+                Ok(Some(Err((name, why)))) => {
+                    errors.insert(name, why);
+                }
                 Ok(None) => break,
                 // No endpoint has responded in time. One may be a DNS name whose first address hangs, so its other
                 // addresses are tried too.

@@ -102,8 +102,12 @@ impl Follow {
         for event in &update.events {
             let Some(allocation) = &event.allocation else { continue };
             match event.r#type.as_str() {
-                "released" | "reclaimed" => drop(self.allocations.remove(&allocation.name)),
-                _ => drop(self.allocations.insert(allocation.name.clone(), allocation.clone())),
+                "released" | "reclaimed" => {
+                    self.allocations.remove(&allocation.name);
+                }
+                _ => {
+                    self.allocations.insert(allocation.name.clone(), allocation.clone());
+                }
             }
         }
         self.revision = update.revision;

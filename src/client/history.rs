@@ -62,8 +62,8 @@ impl Client {
     ) -> Result<HistoryResult<v1::HistorySum>> {
         let mut request =
             v1::SumHistoryRequest { filter: Some(filter), by: by.into(), ..Default::default() };
-        let (mut found, mut sums) =
-            (HistoryResult::default(), BTreeMap::<_, v1::HistorySum>::new());
+        let mut found = HistoryResult::default();
+        let mut sums = BTreeMap::<_, v1::HistorySum>::new();
         loop {
             let page = self.call(methods::HISTORY_SUM, request.clone()).await?;
             for sum in page.sums {

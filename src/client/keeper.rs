@@ -194,7 +194,8 @@ impl Holding {
 
 impl Drop for Holding {
     fn drop(&mut self) {
-        let (id, status) = (self.id, self.status.clone());
+        let id = self.id;
+        let status = self.status.clone();
         let _ = self.commands.send(Command::Stop { id, status });
     }
 }
@@ -296,7 +297,8 @@ impl LeaseQueue {
                     }
                     _ => Duration::ZERO,
                 };
-                let (next, wake_at) = (NextRenewal::At(due), Duration::ZERO);
+                let next = NextRenewal::At(due);
+                let wake_at = Duration::ZERO;
                 self.put(
                     id,
                     LeaseEntry { ttl, status: known, senders: vec![status], next, wake_at },
@@ -476,7 +478,8 @@ impl KeeperTask {
             let response = match rotation.find(Effect::Read, began + time_limit).await {
                 Ok(()) => {
                     let left = time_limit.saturating_sub(began.elapsed());
-                    let (method, endpoint) = (methods::LEASE_KEEP_ALIVE, rotation.endpoint());
+                    let method = methods::LEASE_KEEP_ALIVE;
+                    let endpoint = rotation.endpoint();
                     client.call_once(method, endpoint, &request, left).await
                 }
                 Err(error) => Err(error),

@@ -438,7 +438,9 @@ impl Client {
     fn renew_uids(&self, claims: &mut [v1::Claim], refused: &Refused) -> bool {
         let Some(revision) = refused.uid_expired_at() else { return false };
         self.record_revision(revision);
-        claims.iter_mut().for_each(|claim| claim.uid.clear());
+        for claim in claims.iter_mut() {
+            claim.uid.clear();
+        }
         self.give_uids(claims, revision);
         true
     }
@@ -462,7 +464,8 @@ impl Client {
     /// Sets a new uid and this revision in each claim without a uid.
     fn give_uids(&self, claims: &mut [v1::Claim], known: u64) {
         for claim in claims.iter_mut().filter(|claim| claim.uid.is_empty()) {
-            (claim.uid, claim.known_revision) = (self.new_uid(), known);
+            claim.uid = self.new_uid();
+            claim.known_revision = known;
         }
     }
 
@@ -480,10 +483,13 @@ impl Client {
         let deadline = Instant::now() + self.timeout;
         let confirm = |version, uncertain| {
             let liveness = None;
-            let (name, token, lease) = (name.clone(), *token, *lease);
+            let name = name.clone();
+            let token = *token;
+            let lease = *lease;
             let request = v1::ConfirmRequest { name, token, version, lease, liveness };
             let left = deadline.saturating_duration_since(Instant::now());
-            let (client, command) = (self.with_timeout(left), Command::Confirm(request));
+            let client = self.with_timeout(left);
+            let command = Command::Confirm(request);
             async move { client.call_after(methods::CONFIRM, command, uncertain).await }
         };
         let failed = match confirm(held.version, None).await {

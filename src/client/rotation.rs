@@ -160,7 +160,8 @@ impl EndpointRotation {
     /// Continues with the current list of endpoints, at the one that last answered.
     fn reload(&mut self) {
         self.list = self.client.endpoint_list();
-        (self.endpoints, self.at) = (self.list.endpoints(), 0);
+        self.endpoints = self.list.endpoints();
+        self.at = 0;
         self.in_round = self.in_round.min(self.endpoints.len() - 1);
     }
 
@@ -231,7 +232,8 @@ impl EndpointRotation {
     pub fn streamed(&mut self) {
         // The cluster has responded, so it exists. If it stops later, this rotation retries instead of failing fast.
         self.client.fails_fast = false;
-        (self.rounds, self.in_round) = (0, 0);
+        self.rounds = 0;
+        self.in_round = 0;
         self.errors.clear();
         if self.list.is_due() {
             tokio::spawn(refresh_members(self.client.clone(), self.endpoint().clone()));

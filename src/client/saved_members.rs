@@ -67,8 +67,8 @@ impl SavedMembers {
 
     fn write(&self, Members { cluster_id, endpoints }: &Members) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
-        let (path, text) =
-            (self.path(), [&self.configured, cluster_id].into_iter().chain(endpoints));
+        let path = self.path();
+        let text = [&self.configured, cluster_id].into_iter().chain(endpoints);
         if !path.exists() {
             self.remove_oldest()?;
         }

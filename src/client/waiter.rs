@@ -185,7 +185,8 @@ impl Waiter {
         let Some(waiting) = response.waiting else {
             return Ok(Some(self.grant(response.allocations)));
         };
-        (self.stage, self.has_waited) = (Stage::Queued(Duration::ZERO), true);
+        self.stage = Stage::Queued(Duration::ZERO);
+        self.has_waited = true;
         // The response of `Allocate` lacks the position in the queue, so `Await` fetches it. If that fails, the next
         // step tries again.
         Ok(self.poll(Duration::ZERO).await.unwrap_or(Some(Progress::Waiting(waiting))))
@@ -212,7 +213,8 @@ impl Waiter {
         self.client.record_revision(response.revision);
         match response.state() {
             State::Waiting | State::Unspecified => {
-                (self.stage, self.not_granted_at) = (Stage::Queued(AWAIT_TIMEOUT), sent_at);
+                self.stage = Stage::Queued(AWAIT_TIMEOUT);
+                self.not_granted_at = sent_at;
                 Ok(response.waiting.map(Progress::Waiting))
             }
             State::Granted => Ok(Some(self.grant(response.allocations))),
@@ -258,7 +260,9 @@ impl Waiter {
     /// Returns a future that cancels the request, unless its grant was returned, and revokes the waiter's own lease.
     fn withdrawal(&mut self) -> impl Future<Output = Result<()>> + use<> {
         let is_open = !matches!(replace(&mut self.stage, Stage::New), Stage::New | Stage::Granted);
-        let (client, claims, lease) = (self.client.clone(), self.claim_ids(), self.lease.take());
+        let client = self.client.clone();
+        let claims = self.claim_ids();
+        let lease = self.lease.take();
         async move {
             if is_open {
                 client.cancel(&claims).await?;

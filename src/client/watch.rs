@@ -146,7 +146,8 @@ impl Watch {
             };
             self.check_compacted(deadline)?;
             let gives_up = self.rotation.failed(&why);
-            let (why, overloaded) = (with_endpoint(self.rotation.endpoint(), why), pause.is_some());
+            let why = with_endpoint(self.rotation.endpoint(), why);
+            let overloaded = pause.is_some();
             tracing::debug!(why, seen = self.seen, "the watch moves to the next endpoint");
             let pause = self.rotation.move_on(pause).max(self.client.jitter(RECONNECT_DELAY));
             let left = deadline.saturating_duration_since(Instant::now());

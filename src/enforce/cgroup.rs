@@ -38,7 +38,9 @@ pub fn remove(dir: &Path) {
     // A user may have replaced the cgroup by a large tree.
     let is_of_root = |it: &DirEntry| it.metadata().is_ok_and(|it| it.is_dir() && it.uid() == 0);
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter(is_of_root).for_each(|below| remove(&below.path()));
+    for below in entries.filter(is_of_root) {
+        remove(&below.path());
+    }
     let _ = fs::remove_dir(dir);
 }
 

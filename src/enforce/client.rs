@@ -32,7 +32,8 @@ pub struct Call {
 
 impl Call {
     pub fn new(held: &v1::Allocation, action: Action) -> io::Result<Call> {
-        let (family, flags) = (AddressFamily::UNIX, SocketFlags::CLOEXEC);
+        let family = AddressFamily::UNIX;
+        let flags = SocketFlags::CLOEXEC;
         let socket =
             UnixStream::from(net::socket_with(family, net::SocketType::STREAM, flags, None)?);
         socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;

@@ -55,10 +55,16 @@ impl Filters {
         }
         // Some of the programs are attached if an attempt has failed, or if root has detached the others.
         self.is_attached = false;
-        self.programs.iter().try_for_each(|program| program.detach(&self.root))?;
+        for program in &self.programs {
+            program.detach(&self.root)?;
+        }
         let earlier = Program::attached_to(&self.root)?;
-        self.programs.iter().try_for_each(|program| program.attach(&self.root))?;
-        earlier.iter().try_for_each(|program| program.detach(&self.root))?;
+        for program in &self.programs {
+            program.attach(&self.root)?;
+        }
+        for program in earlier.iter() {
+            program.detach(&self.root)?;
+        }
         self.is_attached = true;
         Ok(())
     }

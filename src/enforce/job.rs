@@ -116,7 +116,8 @@ impl Job {
     }
 
     fn kill_within(&mut self, within: Duration) -> io::Result<()> {
-        self.kill_at = self.kill_at.into_iter().chain([now().saturating_add(within)]).min();
+        let deadline = now().saturating_add(within);
+        self.kill_at = Some(self.kill_at.map_or(deadline, |earlier| earlier.min(deadline)));
         self.save()
     }
 
@@ -130,7 +131,8 @@ impl Job {
             return Ok(());
         };
         let Some(cgroup) = self.remove_if_empty()? else {
-            (self.cgroups.has_ended, self.run) = (true, None);
+            self.cgroups.has_ended = true;
+            self.run = None;
             return Ok(());
         };
         // A process that waits for a device can take minutes to die, and one log line is enough.

@@ -103,7 +103,8 @@ impl Assembler {
     /// Reads `struct bpf_cgroup_dev_ctx`. Block devices are allowed, and so is `mknod`, which container runtimes need.
     fn read_device(&mut self) {
         let (access_type, major, minor) = (0, 4, 8);
-        let (character_device, read_or_write) = (2, 6 << 16);
+        let character_device = 2;
+        let read_or_write = 6 << 16;
         for mask in [character_device, read_or_write] {
             self.load(R0, access_type);
             self.immediate(Op::And, R0, mask);

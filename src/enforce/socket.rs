@@ -46,8 +46,10 @@ pub fn bind() -> io::Result<UnixListener> {
 /// `SO_LINGER`. Linux can refuse descriptors only from version 6.16 on, so a failure of that option is ignored.
 pub fn listen_for_all_users(path: &Path) -> io::Result<UnixListener> {
     const SO_PASSRIGHTS: libc::c_int = 83;
-    let (listener, off) = (UnixListener::bind(path)?, libc::c_int::from(false));
-    let (value, size) = ((&raw const off).cast(), size_of_val(&off) as libc::socklen_t);
+    let listener = UnixListener::bind(path)?;
+    let off = libc::c_int::from(false);
+    let value = (&raw const off).cast();
+    let size = size_of_val(&off) as libc::socklen_t;
     // SAFETY: the descriptor is open, and `value` points to `size` bytes.
     unsafe { libc::setsockopt(listener.as_raw_fd(), libc::SOL_SOCKET, SO_PASSRIGHTS, value, size) };
     rustix::net::listen(&listener, BACKLOG)?;
@@ -94,7 +96,8 @@ pub async fn serve(listener: &UnixListener, callers: &Callers, handler: Handler)
 }
 
 async fn answer(stream: &mut UnixStream, caller: &Caller, handler: Handler) -> io::Result<()> {
-    let (pid, uid) = (stream.peer_cred()?.pid().unwrap_or(0), caller.uid);
+    let pid = stream.peer_cred()?.pid().unwrap_or(0);
+    let uid = caller.uid;
     let mut line = String::new();
     let mut reader = BufReader::new(stream.take(REQUEST_MAX_BYTES as u64));
     timeout(REQUEST_TIMEOUT, reader.read_line(&mut line)).await??;
@@ -129,7 +132,9 @@ impl Handler {
             Action::Finish => {
                 // The driver can take seconds, too.
                 let held = guard(state).finish_job(&request.key)?;
-                held.map_or(Ok(()), |held| check_driver(&held))?;
+                if let Some(held) = held {
+                    check_driver(&held)?;
+                }
             }
         }
         Ok(visible)

@@ -74,7 +74,8 @@ impl State {
             warn!("the rules were removed; nothing is enforced until the next start");
             self.jobs.clear();
             store::remove()?;
-            (self.is_removed, self.filters.is_attached) = (true, false);
+            self.is_removed = true;
+            self.filters.is_attached = false;
         }
         Ok(())
     }
@@ -151,7 +152,9 @@ impl State {
         }
         // The rights come first, so that a holder is never denied.
         let keys: BTreeSet<_> = self.grants.keys().chain(self.jobs.keys()).cloned().collect();
-        keys.iter().try_for_each(|key| self.update(key))?;
+        for key in keys.iter() {
+            self.update(key)?;
+        }
         self.update_machine()?;
         self.filters.attach().map_err(cannot("attach the filters"))?;
         store::write(store::NOTICE, &notice(&self.machine))?;
@@ -197,7 +200,9 @@ impl State {
     pub fn add_job(&mut self, job: Job) -> io::Result<()> {
         let key = job.key.clone();
         self.admit_job(&key, job.uid)?;
-        self.jobs.get(&key).map_or(Ok(()), Job::delete)?;
+        if let Some(job) = self.jobs.get(&key) {
+            job.delete()?;
+        }
         job.save()?;
         self.jobs.insert(key.clone(), job);
         self.update(&key)
@@ -226,19 +231,24 @@ impl State {
     /// Kills the jobs that are due, and forgets those that have ended with their allocations. Calls `on_end` if a job
     /// has just ended while its allocation remains.
     pub fn review_jobs(&mut self, on_end: impl Fn()) -> io::Result<()> {
-        let (mut result, mut due) = (Ok(()), Vec::new());
+        let mut result = Ok(());
+        let mut due = Vec::new();
         for (key, job) in &mut self.jobs {
             if !job.cgroups.has_ended || !self.grants.contains_key(key) {
                 result = result.and(job.kill_if_due().map_err(cannot("end a job")));
                 let Cgroups { was_killed, has_ended, .. } = job.cgroups;
-                due.extend((was_killed || has_ended).then(|| (key.clone(), has_ended)));
+                if was_killed || has_ended {
+                    due.push((key.clone(), has_ended));
+                }
             }
         }
         for (key, has_ended) in due {
             if has_ended && self.grants.contains_key(&key) {
                 on_end();
             } else if has_ended && self.is_observed {
-                result = result.and(self.jobs.remove(&key).as_ref().map_or(Ok(()), Job::delete));
+                if let Some(job) = self.jobs.remove(&key) {
+                    result = result.and(job.delete());
+                }
             }
             result = result.and(self.update(&key));
         }

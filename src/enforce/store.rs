@@ -107,6 +107,8 @@ pub fn remove() -> io::Result<bool> {
     });
     let root = File::open(cgroup::root()?)?.into();
     let programs = Program::attached_to(&root)?;
-    programs.iter().try_for_each(|program| program.detach(&root))?;
+    for program in programs.iter() {
+        program.detach(&root)?;
+    }
     files.map(|()| !programs.is_empty())
 }

@@ -259,7 +259,9 @@ fn departure_facts(departed: &Tombstone) -> HashMap<String, String> {
         ("revision", departed.revision.to_string()),
         ("at_ms", departed.at.0.to_string()),
     ]);
-    facts.extend(departed.by.iter().map(|by| ("by".into(), by.to_string())));
+    if let Some(by) = &departed.by {
+        facts.insert("by".into(), by.to_string());
+    }
     facts
 }
 

@@ -136,7 +136,9 @@ fn missing(segments: &Segments, revisions: RangeInclusive<u64>) -> Vec<RangeIncl
         }
         next = next.max(span.last + 1);
     }
-    found.extend((next <= last).then_some(next..=last));
+    if next <= last {
+        found.push(next..=last);
+    }
     found
 }
 

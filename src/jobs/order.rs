@@ -84,14 +84,19 @@ impl Sender {
     pub async fn send(&mut self, action: Action) -> io::Result<()> {
         let files = self.write(action)?;
         let mut errors = Vec::new();
-        for host in self.hosts.iter().map(Some).pad_using(1, |_| None) {
+        // `None` is this machine.
+        let destinations =
+            if self.hosts.is_empty() { vec![None] } else { self.hosts.iter().map(Some).collect() };
+        for host in destinations {
             let mut command = self.command(host, &files[0], false)?;
             let output = command.stdin(Stdio::null()).output();
             let late = |_| io::Error::other(format!("no response within {ORDER_TIMEOUT:?}"));
             let output = tokio::time::timeout(ORDER_TIMEOUT, output).await.map_err(late)?;
             let output = output.map_err(files::at(command.as_std().get_program().as_ref()))?;
             if String::from_utf8_lossy(&output.stdout).contains(ACCEPTED) {
-                self.hosts = Vec::from_iter(host.cloned());
+                if let Some(host) = host {
+                    self.hosts = vec![host.clone()];
+                }
                 return Ok(());
             }
             // Earlier lines can come from the startup files of the shell.
@@ -104,7 +109,9 @@ impl Sender {
         }
         let is_refused =
             errors.iter().any(|why| why.contains("Host key") || why.contains("denied"));
-        errors.extend(is_refused.then(|| SSH_ADVICE.into()));
+        if is_refused {
+            errors.push(SSH_ADVICE.into());
+        }
         Err(io::Error::other(errors.join("; ")))
     }
 
@@ -135,7 +142,7 @@ impl Sender {
         let unproven =
             |error| io::Error::other(format!("cannot prove a shared directory: {error}"));
         let marker =
-            needs_proof.then(|| new_in(&self.working_dir)).transpose().map_err(unproven)?;
+            if needs_proof { Some(new_in(&self.working_dir).map_err(unproven)?) } else { None };
         let path = marker.as_ref().map(|marker| marker.path().into());
         let order = Order { action, worker: self.worker.clone(), is_remote, marker: path };
         let mut file = new_in(&self.dir)?;
@@ -186,7 +193,8 @@ impl Order {
         let (order, submission) = Order::read(file)?;
         let spec = &submission.spec;
         if let Some(Err(error)) = order.marker.as_ref().map(fs::remove_file) {
-            let (dir, why) = (spec.directory.display(), error.kind());
+            let dir = spec.directory.display();
+            let why = error.kind();
             return Err(io::Error::other(format!(
                 "it does not share {dir} (cannot remove a test file: {why}); use a shared directory"
             )));
@@ -228,7 +236,8 @@ fn executable() -> io::Result<PathBuf> {
 pub fn accept(log: Option<&File>) -> io::Result<()> {
     // A job does not depend on its sender, which may be gone. This write bypasses the buffer, so it cannot end in the log.
     let _ = rustix::io::write(io::stdout(), ACCEPTED.as_bytes());
-    for (log, output) in log.iter().cartesian_product([libc::STDOUT_FILENO, libc::STDERR_FILENO]) {
+    let Some(log) = log else { return Ok(()) };
+    for output in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {
         // SAFETY: both descriptors are open, and stay open.
         if unsafe { libc::dup2(log.as_raw_fd(), output) } < 0 {
             return Err(io::Error::last_os_error());

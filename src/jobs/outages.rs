@@ -35,7 +35,8 @@ impl Outages {
     }
 
     pub fn record(&mut self, spec: &Spec, worker: &str, why: &str) {
-        let (outages, now) = (self.of(spec), Instant::now());
+        let outages = self.of(spec);
+        let now = Instant::now();
         let since = outages.get(worker).map_or(now, |outage| outage.since);
         let probe_at = now + (now - since).clamp(PROBE_DELAY_MIN, PROBE_DELAY_MAX);
         let why = format!("cannot start on {worker}: {why}");

@@ -73,7 +73,8 @@ impl Plan {
             let mut probes = stream::iter(self.remote.clone()).map(probe).buffered(PROBES_AT_ONCE);
             while let Some((probed, worker)) = probes.next().await {
                 match probed {
-                    Ok(sent) => sent.unwrap_or_else(|why| self.avoid(&worker, &why.to_string())),
+                    Ok(Ok(())) => {}
+                    Ok(Err(why)) => self.avoid(&worker, &why.to_string()),
                     Err(_) => {
                         warn!("{worker} may be unusable: no response to ssh within {limit:?}")
                     }
@@ -84,7 +85,8 @@ impl Plan {
         request.wait_lease = client.lease_grant(DRY_RUN_TTL).await?.lease.unwrap_or_default().id;
         let tried = client.submit(request.clone()).await;
         client.lease_revoke(request.wait_lease).await?;
-        Ok(tried.map(drop)?)
+        tried?;
+        Ok(())
     }
 
     pub fn avoid(&mut self, worker: &str, why: &str) {
@@ -112,7 +114,7 @@ impl Plan {
 
 /// Returns a hint if a claim for the GPUs of one worker would be granted on another one.
 pub async fn free_elsewhere(client: &Client, claim: &v1::Claim) -> Option<String> {
-    let (Placement::Worker(own), _) = claim.placement.as_ref().zip(claim.gpus.as_ref())? else {
+    let v1::Claim { placement: Some(Placement::Worker(own)), gpus: Some(_), .. } = claim else {
         return None;
     };
     let placement = excluding(&v1::Claim::default(), [own].into_iter());

@@ -57,7 +57,8 @@ impl Record {
     pub fn next(&self, state: State, reason: impl Into<String>) -> Record {
         let is_stopped = self.is_stopping && matches!(state, State::Waiting | State::Interrupted);
         let state = if is_stopped { State::Stopped } else { state };
-        let (version, reason) = (self.version + 1, reason.into());
+        let version = self.version + 1;
+        let reason = reason.into();
         Record { version, state, at_ms: now_ms(), reason, exit_code: None, ..self.clone() }
     }
 

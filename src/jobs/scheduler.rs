@@ -111,7 +111,9 @@ impl Scheduler {
         let store = self.service.store.clone();
         let mut events =
             self.client.follow(Filter { name_prefix: self.prefix.clone(), ..Filter::default() });
-        let (mut loaded, mut sent, mut reported) = (None, None, String::new());
+        let mut loaded = None;
+        let mut sent = None;
+        let mut reported = String::new();
         loop {
             let notification = Some(store.last_notification());
             let round = async {
@@ -162,13 +164,19 @@ impl Scheduler {
             // The probes of a recent `submit` are newer than the known outages.
             let spec = &submission.spec;
             if now_ms() < spec.submitted_at_ms + PROBE_TTL_MS {
-                self.outages.of(spec).values_mut().for_each(|it| it.probe_at = Instant::now());
-                spec.unusable.iter().for_each(|(name, why)| self.outages.record(spec, name, why));
+                for outage in self.outages.of(spec).values_mut() {
+                    outage.probe_at = Instant::now();
+                }
+                for (name, why) in &spec.unusable {
+                    self.outages.record(spec, name, why);
+                }
             }
             lines.insert(submission.id(), Line::new(submission));
         }
         for line in lines.values_mut() {
-            line.submission.refresh().unwrap_or_else(|error| warn!(%error, "cannot read a job"));
+            if let Err(error) = line.submission.refresh() {
+                warn!(%error, "cannot read a job");
+            }
         }
         Ok(())
     }
@@ -266,15 +274,17 @@ impl Scheduler {
         let [index] = submission.spec.select(&held.name)[..] else { return Ok(()) };
         line.queued.remove(&index);
         let record = &submission.jobs[&index];
-        let is_stopped = held.stop.iter().any(|stop| stop.cause() == Cause::Requested);
+        let is_stopped = held.stop.as_ref().is_some_and(|stop| stop.cause() == Cause::Requested);
         let can_stop = record.state.is_active() && !record.is_stopping;
         if is_stopped && can_stop && record.is_current(&held.uid) {
             submission.advance(index, record.stopping())?;
         }
         let record = &submission.jobs[&index];
         // A released grant lingers until the agent frees it, so giving it back would change nothing.
-        let is_released =
-            held.stop.iter().any(|stop| matches!(stop.cause(), Cause::Released | Cause::Forced));
+        let is_released = held
+            .stop
+            .as_ref()
+            .is_some_and(|stop| matches!(stop.cause(), Cause::Released | Cause::Forced));
         if is_released || record.has_started_in(held) || self.busy.contains(&held.worker) {
             return Ok(());
         }
@@ -373,7 +383,8 @@ impl Scheduler {
             Err(removed @ ClientError::Refused(_)) => Err(io::Error::other(removed)),
             found => Ok(Sender::new(submission, &found?.worker.unwrap_or_default())),
         };
-        let (id, worker) = (submission.id(), worker.to_string());
+        let id = submission.id();
+        let worker = worker.to_string();
         self.busy.insert(worker.clone());
         self.orders.spawn(async move {
             let sent = async { sender?.send(action.clone()).await }.await;
@@ -386,7 +397,9 @@ impl Scheduler {
         self.busy.remove(&worker);
         let Some(Line { submission, .. }) = lines.get_mut(&id) else { return Ok(()) };
         match (action, error) {
-            (Action::Probe, None) => drop(self.outages.of(&submission.spec).remove(&worker)),
+            (Action::Probe, None) => {
+                self.outages.of(&submission.spec).remove(&worker);
+            }
             (Action::Probe, Some(why)) => self.outages.record(&submission.spec, &worker, &why),
             (Action::Start { index, version, .. }, Some(why))
                 if submission.jobs[&index].version == version =>

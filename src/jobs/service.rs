@@ -24,7 +24,9 @@ pub fn resume(store: &Store, submissions: &[Submission], here: &str, account: &s
             warn!("your jobs wait until you run `portwarden jobs` in a new login here: {error}");
         }
     }
-    store.expire(here).unwrap_or_else(|error| warn!("cannot delete old jobs: {error}"));
+    if let Err(error) = store.expire(here) {
+        warn!("cannot delete old jobs: {error}");
+    }
 }
 
 pub struct Service {

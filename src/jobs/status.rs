@@ -65,8 +65,10 @@ pub struct View {
 
 impl View {
     pub fn status(&self, submission: &Submission, index: u32) -> Status {
-        let (spec, record) = (&submission.spec, &submission.jobs[&index]);
-        let (name, waits) = (spec.name_of(index), record.state == State::Waiting);
+        let spec = &submission.spec;
+        let record = &submission.jobs[&index];
+        let name = spec.name_of(index);
+        let waits = record.state == State::Waiting;
         let unconfirmed = record.unconfirmed(self.held.get(&name));
         let reason = match unconfirmed {
             Some(start) => format!("outcome unknown: no contact with the job on {}", start.worker),

@@ -70,11 +70,8 @@ impl Store {
             found => found?,
         };
         let mut failed = old.names_in(State::Failed).chain(old.names_in(State::Interrupted));
-        failed.find(|job| !is_new(job)).map_or(Ok(()), |job| {
-            refuse(format!(
-                "the new jobs would hide that {job} has failed; use `jobs {name} --retry`"
-            ))
-        })
+        let Some(job) = failed.find(|job| !is_new(job)) else { return Ok(()) };
+        refuse(format!("the new jobs would hide that {job} has failed; use `jobs {name} --retry`"))
     }
 
     pub(crate) fn ids(&self) -> io::Result<Vec<String>> {

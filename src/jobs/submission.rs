@@ -81,7 +81,7 @@ impl Spec {
     /// The jobs that a name stands for: all, one or none.
     pub fn select(&self, name: &str) -> Vec<u32> {
         let index = name.rsplit('-').next().and_then(|index| index.parse().ok());
-        let exists = |index: &u32| self.array.iter().any(|it| it.indexes.contains(index));
+        let exists = |index: &u32| self.array.as_ref().is_some_and(|it| it.indexes.contains(index));
         let job = index.filter(|index| exists(index) && self.name_of(*index) == name);
         if name == self.claim.name { self.indexes() } else { Vec::from_iter(job) }
     }

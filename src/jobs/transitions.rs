@@ -23,7 +23,8 @@ impl Submission {
     /// Records that this process starts a job. It is an error if the record no longer has this version.
     pub fn start(&mut self, index: u32, version: u32, held: &v1::Allocation) -> Result {
         self.refresh_jobs(&[index])?;
-        let (record, start) = (&self.jobs[&index], Some(Start::by_this_process(held)?));
+        let record = &self.jobs[&index];
+        let start = Some(Start::by_this_process(held)?);
         let next = Record { start, ..record.next(State::Running, "") };
         let is_stored = record.version == version && self.advance(index, next)?;
         if is_stored { Ok(()) } else { Err(JobError::Conflict("the start was withdrawn".into())) }
@@ -123,7 +124,9 @@ impl Submission {
                 Some(held) if self.jobs[&index].has_started_in(&held) => running.push(held),
                 Some(held) => self.give_back(client, index, &held).await?,
                 None if self.jobs[&index].state != State::Running => {}
-                None => _ = self.set(index, State::Stopped, "outcome unknown: no allocation")?,
+                None => {
+                    self.set(index, State::Stopped, "outcome unknown: no allocation")?;
+                }
             }
         }
         Ok(running)
@@ -131,7 +134,8 @@ impl Submission {
 
     /// Makes the jobs in these final states wait again, and returns their number. `here` is the worker of this machine.
     pub fn retry(&mut self, states: &[State], here: &str) -> Result<usize> {
-        let (name, origin) = (&self.spec.claim.name, &self.spec.origin);
+        let name = &self.spec.claim.name;
+        let origin = &self.spec.origin;
         if origin != here {
             return Err(JobError::Conflict(format!(
                 "{name} was submitted on {origin}; retry it there"

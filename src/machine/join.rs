@@ -74,7 +74,8 @@ fn ca_sha256(token: &str) -> Option<&str> {
 /// Whether the file has a join token of a cluster that does not have this CA.
 pub(crate) fn is_of_other_cluster(file: &Path, ca: &Path) -> bool {
     let (Ok(join_token), Ok(ca)) = (read_token(file), fs::read_to_string(ca)) else { return false };
-    let (created_by, own) = (ca_sha256(&join_token), parse_pem(&ca).map(|ca| fingerprint(&ca)));
+    let created_by = ca_sha256(&join_token);
+    let own = parse_pem(&ca).map(|ca| fingerprint(&ca));
     created_by.is_some_and(|sha256| own.is_ok_and(|own| own != sha256))
 }
 
@@ -90,7 +91,8 @@ pub(crate) async fn redeem(
     name: &str,
     request: MachineRequest,
 ) -> anyhow::Result<MachineCertificates> {
-    let (host, endpoint) = (&member.host, member.to_string());
+    let host = &member.host;
+    let endpoint = member.to_string();
     let bad = |why: String| usage(format!("--join-token-file: {why}"));
     let join_token = read_token(file).map_err(|error| bad(error.to_string()))?;
     let ca_sha256 = ca_sha256(&join_token).ok_or_else(|| {
@@ -108,7 +110,8 @@ pub(crate) async fn redeem(
         return Err(conflict(text));
     };
     let token = TokenFile::load(file.into()).map_err(|error| bad(error.to_string()))?;
-    let (tls, refresh_members_every) = (Some(ClientTls::trusting(ca)?), Duration::MAX);
+    let tls = Some(ClientTls::trusting(ca)?);
+    let refresh_members_every = Duration::MAX;
     let options = Options { tls, token: Some(token), refresh_members_every, ..Options::default() };
     let client =
         Client::connect(vec![endpoint], options)?.failing_fast().with_timeout(ISSUE_TIMEOUT);

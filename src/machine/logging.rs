@@ -79,7 +79,8 @@ impl RateLimit {
         let mut intervals = guard(&self.0);
         let (began, count) = intervals.entry(statement).or_insert((now, 0));
         if now - *began >= LOG_INTERVAL {
-            (*began, *count) = (now, 0);
+            *began = now;
+            *count = 0;
         }
         *count += 1;
         *count

@@ -174,7 +174,8 @@ impl Summary {
     /// Reads and checks a backup.
     pub fn read(file: &Path) -> anyhow::Result<Summary> {
         let backup = read(file)?;
-        let (head, state) = (backup.file.head(), &backup.state);
+        let head = backup.file.head();
+        let state = &backup.state;
         let members = head.membership.nodes.iter();
         let unverified = |w: &&Arc<Worker>| w.phase == WorkerPhase::Unverified;
         Ok(Summary {

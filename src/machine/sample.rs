@@ -59,7 +59,8 @@ impl<'a> Sample<'a> {
         }
         let lease = Keeper::start(client.clone()).grant(LEASE_TTL).await?;
         let mut sample = Sample { cluster, client, lease, submitted: [0; JOBS.len()] };
-        let (mut ago, mut steps) = (PAST, PAST_STEPS_MINUTES.iter().cycle());
+        let mut ago = PAST;
+        let mut steps = PAST_STEPS_MINUTES.iter().cycle();
         while !ago.is_zero()
             && let Some(minutes) = steps.next()
         {
@@ -143,7 +144,8 @@ impl<'a> Sample<'a> {
 
     async fn confirm(&self, held: &v1::Allocation) {
         let Some(job) = Job::of(&held.name) else { return };
-        let (name, token) = (held.name.clone(), held.token);
+        let name = held.name.clone();
+        let token = held.token;
         let request = v1::ConfirmRequest { name, token, ..Default::default() };
         self.send(job.user, methods::CONFIRM, request).await;
     }

@@ -140,14 +140,17 @@ async fn start(settings: &Settings, options: &Options, report: Report<'_>) -> an
             };
         }
     };
-    let (client, own) = (machine.client()?, machine.own_node(&started));
-    let (scope, dir) = (options.enforcement.enforce, Some(machine.data_dir.clone()));
+    let client = machine.client()?;
+    let own = machine.own_node(&started);
+    let scope = options.enforcement.enforce;
+    let dir = Some(machine.data_dir.clone());
     let agent = machine.agent(&client)?.enforcing(scope, dir, machine.ports().into());
     let agent = agent.map_err(machine::agent_error)?.run(stop_signals(1)?);
     // No other machine can reach a node on loopback.
     let only_node =
         own.as_ref().filter(|_| machine.address().is_none()).map(|own| own.node.clone());
-    let (worker, boot_id) = (machine.worker().parse()?, boot_id()?);
+    let worker = machine.worker().parse()?;
+    let boot_id = boot_id()?;
     let agent = async {
         if let Some(node) = only_node
             && let Err(error) = node.lose_earlier_boot(worker, &boot_id).await
@@ -199,7 +202,8 @@ async fn serve_users(
             warn!("cannot store the name of the worker for later starts: {error:#}");
         }
     }
-    let (worker, path) = (Some(machine.worker()), Some(socket.into()));
+    let worker = Some(machine.worker());
+    let path = Some(socket.into());
     let local = ClientConfig { socket: path, worker, ..ClientConfig::default() };
     if ClientConfig::written_by_up(config_path).is_none() {
         store(&machine.client_config(local.clone(), &[]), config_path);
@@ -221,7 +225,9 @@ async fn serve_users(
         }
         let config = machine.client_config(local, &client.members().await.unwrap_or_default());
         store(&config, config_path);
-        let (host, has_node, data_dir) = (machine.host(), !machine.is_worker(), &*machine.data_dir);
+        let host = machine.host();
+        let has_node = !machine.is_worker();
+        let data_dir = &*machine.data_dir;
         report(Event::Ready(Ready {
             worker: &worker,
             host,
@@ -317,7 +323,8 @@ async fn wait_for_worker(
     machine: &Machine,
     excluded: &[v1::WorkerPhase],
 ) -> anyhow::Result<v1::Worker> {
-    let (name, here) = (&machine.worker(), Linux::new(Box::new(NoGpus)).identity()?);
+    let name = &machine.worker();
+    let here = Linux::new(Box::new(NoGpus)).identity()?;
     let started = Instant::now();
     let mut warn_at = Some(started + SLOW_START);
     loop {

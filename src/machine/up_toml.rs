@@ -55,7 +55,8 @@ impl UpToml {
         if after == before {
             return Ok(());
         }
-        let (path, text) = (data_dir.join(FILE), toml::to_string(&after)?);
+        let path = data_dir.join(FILE);
+        let text = toml::to_string(&after)?;
         write_file(&path, &text, 0o644, true)
             .with_context(|| format!("cannot write {}", path.display()))
     }

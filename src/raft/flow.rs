@@ -97,8 +97,9 @@ impl InFlight {
     }
 
     fn send(&mut self, request: &Request) {
-        let (bytes, at, has_entries) =
-            (bytes(request), Instant::now(), !request.entries.is_empty());
+        let bytes = bytes(request);
+        let at = Instant::now();
+        let has_entries = !request.entries.is_empty();
         self.bytes += bytes;
         self.sent.push_back(Sent { bytes, at, has_entries });
     }

@@ -29,7 +29,8 @@ pub(super) async fn respond(
     let mut requests = Box::pin(requests.peekable());
     let heartbeat = requests.as_mut().next_if(|request| is_confirmed(&log, request)).await;
     let response = heartbeat.map(|heartbeat| {
-        let (raft, matched) = (raft.clone(), heartbeat.prev_log_id);
+        let raft = raft.clone();
+        let matched = heartbeat.prev_log_id;
         // Raft still needs the heartbeat for its election timer and its commit index.
         tokio::spawn(async move { raft.append_entries(heartbeat).await });
         Ok(Ok(matched))

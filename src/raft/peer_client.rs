@@ -338,7 +338,9 @@ impl PeerNetwork {
     fn end_because_of(&self, demand: ShutdownDemand, why: &str) {
         match demand {
             ShutdownDemand::Removed => self.note_removed(),
-            ShutdownDemand::Replaced => drop(self.refusal.send_replace(Some(why.into()))),
+            ShutdownDemand::Replaced => {
+                self.refusal.send_replace(Some(why.into()));
+            }
         }
     }
 

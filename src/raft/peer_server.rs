@@ -296,7 +296,9 @@ impl Peer for PeerService {
             codec::decode_head(&head.meta).map_err(|error| malformed(error.to_string()))?;
         let meta = convert::meta(&announced).map_err(|error| malformed(error.to_string()))?;
         let last = meta.last_log_id.as_ref();
-        last.map_or(Ok(()), |last| check_entry_term(&vote, last)).map_err(malformed)?;
+        if let Some(last) = last {
+            check_entry_term(&vote, last).map_err(malformed)?;
+        }
 
         let snapshot = receive(self.snapshots.clone(), messages, head.length, announced).await;
         let snapshot = snapshot.inspect_err(|why| warn!(%why, "could not receive a snapshot"))?;
@@ -346,7 +348,8 @@ impl Peer for PeerService {
     async fn probe(&self, request: Request<proto::ProbeRequest>) -> Reply<proto::ProbeResponse> {
         let certificate = self.certificate_of(&request)?;
         let message = request.into_inner();
-        let (network, header) = (&self.network, message.header.as_ref());
+        let network = &self.network;
+        let header = message.header.as_ref();
         let strict = if message.removed { Strictness::Member } else { Strictness::Probe };
         let is_sender = check_header(network, certificate.as_ref(), header, strict)?;
         if let Some(header) = header.filter(|_| is_sender && message.removed) {
@@ -386,7 +389,8 @@ impl Peer for PeerService {
         request: Request<proto::ForwardRequest>,
     ) -> Reply<proto::ForwardResponse> {
         let certificate = self.certificate_of(&request)?;
-        let (message, came) = (request.into_inner(), Instant::now());
+        let message = request.into_inner();
+        let came = Instant::now();
         admit_member(&self.network, certificate.as_ref(), message.header.as_ref()).await?;
         let from = sender(message.header.as_ref());
         if certificate.is_some()

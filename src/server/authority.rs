@@ -94,7 +94,8 @@ impl Node {
         name: &str,
         request: &MachineRequest,
     ) -> Result<MachineCertificates, CertifyError> {
-        let (name, request) = (name.to_string(), request.clone());
+        let name = name.to_string();
+        let request = request.clone();
         let now = Duration::from_millis(wall_clock().0);
         self.with_ca(move |ca| ca.certify_machine(&name, &request, now)).await
     }
@@ -121,8 +122,8 @@ impl Node {
         if worker.is_none() && self.membership_view().members().len() >= MEMBERS_MAX {
             return Err(NotChanged::TooMany.into());
         }
-        let (name, request) =
-            (unique_name(machine.as_str()), MachineRequest { worker, ..request.clone() });
+        let name = unique_name(machine.as_str());
+        let request = MachineRequest { worker, ..request.clone() };
         let certificates = self.certify(&name, &request).await?;
         if state.certificates().has_records() {
             let [node, client] = request.fingerprints(&name)?;
@@ -224,9 +225,11 @@ fn find_recorded<'a>(
 }
 
 fn load(dir: &Path, id: NodeId) -> Result<CertificateAuthority, CertifyError> {
-    match [dir.join("ca.crt"), dir.join("ca.key")].map(|file| file.exists()) {
-        [false, _] => Err(CertifyError::NoCa),
-        [true, false] => Err(CertifyError::NoKey(id)),
-        [true, true] => CertificateAuthority::load(dir).map_err(CertifyError::Unusable),
+    if !dir.join("ca.crt").exists() {
+        return Err(CertifyError::NoCa);
     }
+    if !dir.join("ca.key").exists() {
+        return Err(CertifyError::NoKey(id));
+    }
+    CertificateAuthority::load(dir).map_err(CertifyError::Unusable)
 }

@@ -105,7 +105,9 @@ pub(super) async fn create_cluster(
         sleep(PROBE_INTERVAL).await;
     }
     check_certificates(&members)?;
-    members.values_mut().for_each(|member| member.begins_at_level = level);
+    for member in members.values_mut() {
+        member.begins_at_level = level;
+    }
     raft.initialize(members).await.map_err(|e| BootstrapError::Raft(e.to_string()))?;
     info!(cluster_id, "the cluster has begun");
     Ok(())

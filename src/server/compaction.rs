@@ -28,11 +28,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Requests snapshots and deletes old log entries while Raft runs.
 pub(super) async fn run(node: Node, log: LogStore) {
     let Inner { config, raft, network, .. } = &*node.inner;
-    let (every_entries, every_bytes) = (config.snapshot_every, config.upkeep.snapshot_every_bytes);
+    let every_entries = config.snapshot_every;
+    let every_bytes = config.upkeep.snapshot_every_bytes;
     let index = |metrics: &Metrics| metrics.snapshot.map(|at| at.index);
     let mut every = ticks(CHECK_INTERVAL);
     let at_start = node.inner.metrics();
-    let (mut newest, mut before) = (index(&at_start), None);
+    let mut newest = index(&at_start);
+    let mut before = None;
     let mut since = 0;
     let mut requested = false;
     // Whether this node has already written its first, shortened span. Starts again after a restart, and when a
@@ -57,10 +59,12 @@ pub(super) async fn run(node: Node, log: LogStore) {
                 since = appended;
             }
             staggered = requested || staggered && metrics.purged < metrics.snapshot;
-            (newest, requested) = (now, false);
+            newest = now;
+            requested = false;
         }
         let shortening = |every| if staggered { 0 } else { shortening(node.id(), &metrics, every) };
-        let (span, entries) = (every_bytes - shortening(every_bytes), shortening(every_entries));
+        let span = every_bytes - shortening(every_bytes);
+        let entries = shortening(every_entries);
         // Entries that were in the log at the start do not count: all members may have started with the same log.
         let from = now.max(at_start.last_log_index).unwrap_or(0);
         let taken = metrics.last_applied.map_or(0, |at| at.index).saturating_sub(from);

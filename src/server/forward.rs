@@ -185,8 +185,8 @@ impl PeerHooks for Hooks {
             }
             Some(calls) => match caller.as_ref().map(Principal::try_from).transpose() {
                 Ok(caller) => {
-                    let (caller, certificate) =
-                        (caller.map(Arc::new), certificate.as_ref().map(Into::into));
+                    let caller = caller.map(Arc::new);
+                    let certificate = certificate.as_ref().map(Into::into);
                     let message = request.request.clone();
                     calls.call(method, message, request_id, caller, certificate, deadline).await
                 }

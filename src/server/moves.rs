@@ -67,7 +67,8 @@ pub(super) enum Settled {
 /// Returns once this node can take part at its peer address. If it has moved, this takes a leader and a majority of the
 /// other voters.
 pub(super) async fn settle(node: &Node, probed: &Probed) -> Result<Settled, StartError> {
-    let (id, address) = (node.id(), &node.inner.config.advertise_peer);
+    let id = node.id();
+    let address = &node.inner.config.advertise_peer;
     let Some(old) = earlier_address(node, probed).await else { return Ok(Settled::Known) };
     check_directory(node, probed)?;
     if node.membership_view().is_only_voter() {
@@ -165,7 +166,8 @@ async fn wait_until_recorded(node: &Node, old: &str) -> Result<(), StartError> {
                 return Ok(());
             }
             Err(JoinError::Refused(why)) => {
-                let (id, address) = (node.id(), address.clone());
+                let id = node.id();
+                let address = address.clone();
                 return Err(StartError::CannotMove { id, address, why });
             }
             Err(JoinError::NotNow(why)) => why,

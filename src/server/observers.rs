@@ -10,19 +10,27 @@ pub(super) struct Observers(pub Vec<Arc<dyn ApplyObserver>>);
 
 impl ApplyObserver for Observers {
     fn applied(&self, origin: &Origin, command: &Command, applied: &Applied, events: &[Event]) {
-        self.0.iter().for_each(|observer| observer.applied(origin, command, applied, events));
+        for observer in &self.0 {
+            observer.applied(origin, command, applied, events);
+        }
     }
 
     fn checkpoint(&self, at: CommandAt, checkpoint: &Checkpoint, state: &State) {
-        self.0.iter().for_each(|observer| observer.checkpoint(at, checkpoint, state));
+        for observer in &self.0 {
+            observer.checkpoint(at, checkpoint, state);
+        }
     }
 
     fn published(&self, state: &State) {
-        self.0.iter().for_each(|observer| observer.published(state));
+        for observer in &self.0 {
+            observer.published(state);
+        }
     }
 
     fn installed(&self, state: &State) {
-        self.0.iter().for_each(|observer| observer.installed(state));
+        for observer in &self.0 {
+            observer.installed(state);
+        }
     }
 
     fn before_snapshot(&self) -> BoxFuture<'_, ()> {

@@ -87,7 +87,8 @@ impl Node {
         if let Some(proposal) = data.proposal().filter(|_| data.cluster_id().is_none())
             && config.entry.initial_cluster() != proposal.peers()
         {
-            let (path, cluster) = (config.data_dir.clone(), proposal.cluster_id().into());
+            let path = config.data_dir.clone();
+            let cluster = proposal.cluster_id().into();
             return Err(StartError::Agreed { path, cluster });
         }
         let last_index_at_start = log.bounds().1.map(|at| at.index);
@@ -120,7 +121,8 @@ impl Node {
         let credentials = Credentials::new(&config.data_dir);
         let certificates =
             CertificateCache::new(config.machine.is_some() && credentials.has_certificates());
-        let (departures, backlog) = (Departures::default(), Arc::<dispatcher::Backlog>::default());
+        let departures = Departures::default();
+        let backlog = Arc::<dispatcher::Backlog>::default();
         let last_change = Arc::<LastChange>::default();
         let history = Arc::new(History::new(&config));
         if pristine {
@@ -250,7 +252,8 @@ impl Node {
                 why = node.refused() => return Err(StartError::Refused { id: node.id(), why }),
             }
         }
-        let (hub, network) = (node.hub().clone(), node.inner.network.clone());
+        let hub = node.hub().clone();
+        let network = node.inner.network.clone();
         spawn_critical("the watch hub", async move {
             tokio::select! {
                 () = hub.run() => {}
@@ -301,7 +304,8 @@ impl Node {
     async fn bootstrap_or_wait(&self) -> Result<(), StartError> {
         let Inner { config, data, cluster, raft, network, .. } = &*self.inner;
         let begun = raft.is_initialized().await.map_err(|e| StartError::Raft(e.to_string()))?;
-        let (listed, proposal) = (config.entry.initial_cluster(), data.proposal());
+        let listed = config.entry.initial_cluster();
+        let proposal = data.proposal();
         if !begun && listed.keys().next() == Some(&config.id) {
             // An earlier attempt may have stopped in the middle. Its cluster id is used again.
             let agreed = proposal.as_ref().map(|proposal| proposal.cluster_id().to_string());

@@ -154,7 +154,8 @@ impl Node {
             ));
         }
         if let Some(example) = table.state.lingering().next() {
-            let (name, worker) = (example.name(), &example.worker);
+            let name = example.name();
+            let worker = &example.worker;
             let reason = example.reason.as_deref().unwrap_or_default();
             problems.push(match table.state.phase_count(Phase::Lingering) {
                 1 => format!("{name} on worker {worker} is LINGERING ({reason})"),
@@ -178,11 +179,14 @@ pub(crate) fn oldest_request(state: &State) -> Option<(&Request, Duration)> {
 /// Describes a request that has waited for too long, and a holder that does not end.
 fn queue_problems(state: &State) -> impl Iterator<Item = String> {
     let waits = oldest_request(state).filter(|(_, age)| *age > LONG_WAIT).map(|(request, age)| {
-        let (name, hours) = (request.name(), age.as_secs() / 3600);
+        let name = request.name();
+        let hours = age.as_secs() / 3600;
         format!("{name} has waited in the queue for {hours} h; `portwarden queue` shows why")
     });
     let stays = state.overdue().next().map(|held| {
-        let (name, worker, owner) = (held.name(), &held.worker, held.owner.short());
+        let name = held.name();
+        let worker = &held.worker;
+        let owner = held.owner.short();
         format!("{name} of {owner} on worker {worker} was asked to end, and has not ended in time; end its processes there")
     });
     waits.into_iter().chain(stays)
@@ -280,7 +284,8 @@ fn own_problems(leader: Option<NodeId>, answers: &Answers<'_>) -> Vec<String> {
         .map(|(id, ..)| format!("member {id} is still recovering its table after a restart"))
         .collect();
     let low = answered().filter(|(.., answer)| answer.low_space).map(|(id, member, answer)| {
-        let (peer, free) = (&member.peer, answer.free_bytes);
+        let peer = &member.peer;
+        let free = answer.free_bytes;
         format!(
             "member {id} at {peer} is low on disk space: {free} bytes free for its data directory"
         )
@@ -323,7 +328,8 @@ fn problems(
         problems.push("no leader: an election is in progress".into());
     }
     for member in members {
-        let (id, endpoint) = (member.id, &member.peer_endpoint);
+        let id = member.id;
+        let endpoint = &member.peer_endpoint;
         if member.state == "unreachable" {
             let hint = match member.spare {
                 true => {

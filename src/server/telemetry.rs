@@ -162,10 +162,13 @@ pub fn describe() {
     ] {
         describe_gauge!(name, text);
     }
-    let (version, level) = (env!("CARGO_PKG_VERSION"), FEATURE_LEVEL.to_string());
+    let version = env!("CARGO_PKG_VERSION");
+    let level = FEATURE_LEVEL.to_string();
     gauge!("portwarden_build_info", "version" => version, "feature_level" => level).set(1.0);
     let start_at_zero = |name: &'static str, label: &'static str, values: &[&'static str]| {
-        values.iter().for_each(|value| counter!(name, label => *value).absolute(0));
+        for value in values.iter() {
+            counter!(name, label => *value).absolute(0);
+        }
     };
     start_at_zero("portwarden_proposals_refused_total", "reason", &["overloaded", "low_space"]);
     start_at_zero("portwarden_checkpoints_total", "result", &["agrees", "unknown"]);
@@ -282,7 +285,9 @@ impl Tally {
             }
             _ => {}
         }
-        events.iter().for_each(|event| self.event(at, event));
+        for event in events.iter() {
+            self.event(at, event);
+        }
         match &applied.outcome {
             Ok(Outcome::Swapped(_)) => self.count(Counted::Conflict { outcome: "swapped" }),
             Ok(Outcome::Reclaimed { .. }) => self.count(Counted::Conflict { outcome: "reclaimed" }),

@@ -78,7 +78,9 @@ impl ClientTls {
     /// Reads the certificates of the CA, and the client's own certificate with its key.
     pub fn load(ca: PathBuf, own: Option<(PathBuf, PathBuf)>) -> Result<ClientTls, TlsError> {
         let mut files = vec![ca.clone()];
-        files.extend(own.iter().flat_map(|(cert, key)| [cert.clone(), key.clone()]));
+        if let Some((cert, key)) = &own {
+            files.extend([cert.clone(), key.clone()]);
+        }
         Reloaded::new(files, move || connector(read_roots(&ca)?, own.as_ref())).map(ClientTls::new)
     }
 

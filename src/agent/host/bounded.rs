@@ -50,7 +50,8 @@ pub fn read_each<'a, T: Send + 'static>(
     processes: impl Iterator<Item = &'a Process>,
     read: impl Fn(u32) -> io::Result<T> + Send + Sync + 'static,
 ) -> BTreeMap<u32, T> {
-    let (read, mut readers) = (Arc::new(read), Vec::new());
+    let read = Arc::new(read);
+    let mut readers = Vec::new();
     let (sender, receiver) = mpsc::channel();
     for (account, pids) in by_account(processes) {
         let key = (account, Any::type_id(&read));
@@ -58,7 +59,9 @@ pub fn read_each<'a, T: Send + 'static>(
         if overdue.len() >= OVERDUE_READS_MAX {
             continue;
         }
-        let (read, sender, current) = (read.clone(), sender.clone(), Arc::new(AtomicU32::new(0)));
+        let read = read.clone();
+        let sender = sender.clone();
+        let current = Arc::new(AtomicU32::new(0));
         readers.push((key, Arc::downgrade(&current)));
         // If the thread cannot start, its processes are unknown.
         let _ = thread::Builder::new().spawn(move || {
@@ -70,7 +73,8 @@ pub fn read_each<'a, T: Send + 'static>(
         });
     }
     drop(sender);
-    let (began, mut results) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut results = Vec::new();
     while let Some(left) = READ_TIMEOUT.checked_sub(began.elapsed())
         && let Ok(result) = receiver.recv_timeout(left)
     {
@@ -93,7 +97,8 @@ fn overdue_pids(key: Key) -> Vec<u32> {
 pub fn by_account<'a>(processes: impl Iterator<Item = &'a Process>) -> BTreeMap<u32, Vec<u32>> {
     let ranges = fs::read_to_string("/etc/subuid").unwrap_or_default();
     let account_of = |uid: &u32| find_range(&ranges, *uid).map_or(*uid, |(_, first)| first);
-    let (mut accounts, mut pids) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut accounts = BTreeMap::new();
+    let mut pids = BTreeMap::<_, Vec<_>>::new();
     for process in processes {
         let account = accounts.entry(process.uid).or_insert_with_key(account_of);
         pids.entry(*account).or_default().push(process.pid);

@@ -105,7 +105,9 @@ fn is_populated(dir: &Path) -> Option<bool> {
 /// Lists `roots` and the directories below them, each after its parent. Also returns whether the list is complete. An
 /// empty list counts as incomplete.
 fn walk(roots: impl Into<Vec<PathBuf>>) -> (Vec<PathBuf>, bool) {
-    let (mut found, mut next, mut is_complete) = (roots.into(), 0, true);
+    let mut found = roots.into();
+    let mut next = 0;
+    let mut is_complete = true;
     while next < found.len() && found.len() <= CGROUPS_MAX {
         match children(&found[next]) {
             Ok(children) => found.extend(children),

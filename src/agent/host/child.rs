@@ -286,7 +286,9 @@ impl Child {
         };
         let others: Vec<_> = self.members(&all).filter(|p| !is_shutting_down(p)).collect();
         for signal in [Signal::TERM, Signal::CONT] {
-            others.iter().for_each(|process| send(process, signal));
+            for process in others.iter() {
+                send(process, signal);
+            }
         }
         !others.is_empty()
     }
@@ -314,7 +316,9 @@ impl Child {
             } else if is_missed {
                 let _ = kill_process(self.pid, signal);
             }
-            others.iter().for_each(|process| send(process, signal));
+            for process in others.iter() {
+                send(process, signal);
+            }
         }
     }
 

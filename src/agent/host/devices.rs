@@ -32,7 +32,8 @@ pub fn of_slice(device: &Device<'_>, slice: &Device<'_>) -> Option<GpuDevices> {
     let major = majors.lines().find_map(|line| line.strip_suffix(" nvidia-caps"))?.trim();
     // The lines have the forms `gpu0/gi1/access 12` and `gpu0/gi1/ci0/access 13`.
     let minors = fs::read_to_string("/proc/driver/nvidia-caps/mig-minors").ok()?;
-    let (mut found, mut path) = (of_nvidia(device)?, format!("gpu{}", device.minor_number().ok()?));
+    let mut found = of_nvidia(device)?;
+    let mut path = format!("gpu{}", device.minor_number().ok()?);
     for (level, query) in ["gi", "ci"].into_iter().zip(queries) {
         let mut id = 0;
         // SAFETY: the handle is valid while `slice` exists, and the function writes one integer.

@@ -70,7 +70,8 @@ impl Firewall {
         self.samples += 1;
         if self.generation != Some(generation) || self.samples >= RULES_KEPT_SAMPLES {
             self.published = published(&read_effects()?);
-            (self.generation, self.samples) = (Some(generation), 0);
+            self.generation = Some(generation);
+            self.samples = 0;
         }
         Ok(&self.published)
     }
@@ -224,8 +225,12 @@ impl Rule {
                 };
                 self.registers.retain(|byte, _| !(at..at + length as usize).contains(byte));
                 match (base, offset, length) {
-                    (2, 2, 2) => drop(self.registers.insert(at, Value::DestinationPort)),
-                    (2, 0, 4) => drop(self.registers.insert(at + 2, Value::DestinationPort)),
+                    (2, 2, 2) => {
+                        self.registers.insert(at, Value::DestinationPort);
+                    }
+                    (2, 0, 4) => {
+                        self.registers.insert(at + 2, Value::DestinationPort);
+                    }
                     (1, 16, 1..=4) | (1, 24, 1..=16) => {
                         let value = Value::DestinationAddress(length as usize);
                         self.registers.insert(at, value);
@@ -358,7 +363,9 @@ impl Rule {
             all_ports.extend(ports.clone());
             if let Some(name) = &element.chain {
                 let before = self.ports.clone();
-                ports.into_iter().for_each(|ports| self.matches(vec![ports]));
+                for ports in ports {
+                    self.matches(vec![ports]);
+                }
                 self.leads_to(Next::Jump(self.beside(name.clone())));
                 self.ports = before;
             }

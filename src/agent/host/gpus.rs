@@ -201,14 +201,17 @@ impl Visible {
                 None => (Some(gpu.index), &gpu.uuid),
             };
             let with_index = self.names.iter_mut().filter(|name| name.parse().ok() == index);
-            with_index.for_each(|name| name.clone_from(uuid));
+            for name in with_index {
+                name.clone_from(uuid);
+            }
         }
         let is_listed = |uuid: &String| self.names.iter().any(|name| uuid.starts_with(name));
         let hidden =
             gpus.iter().filter(|gpu| !gpu.slice_of.iter().chain([&gpu.uuid]).any(is_listed));
         let hidden: BTreeSet<_> = hidden.map(|gpu| gpu.uuid.clone()).collect();
         if !hidden.is_subset(&self.logged) {
-            let (offered, all) = (gpus.len() - hidden.len(), gpus.len());
+            let offered = gpus.len() - hidden.len();
+            let all = gpus.len();
             warn!(
                 ?hidden,
                 "offering only {offered} of {all} GPUs, because CUDA_VISIBLE_DEVICES is set"
@@ -240,9 +243,11 @@ impl Open {
         let uuids: Vec<_> = look.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
         let has_all_answered = look.failed.is_empty() && look.pending.is_empty();
         if has_all_answered && uuids != self.linked && !call.is_started() {
-            let (nvml, count) = (self.nvml.clone(), self.count);
+            let nvml = self.nvml.clone();
+            let count = self.count;
             call.start(move || links::read(&nvml, count)).ok()?;
-            (self.linked, self.links) = (uuids, None);
+            self.linked = uuids;
+            self.links = None;
         }
         if call.is_started() {
             match call.wait(at_most) {
@@ -292,7 +297,8 @@ impl Gpus for Nvidia {
                 Err(NvmlError::LibloadingError(_)) if !*was_open => return Ok(None),
                 Err(error) => return Err(error.to_string()),
             };
-            let (nvml, since) = (Arc::new(nvml), Instant::now());
+            let nvml = Arc::new(nvml);
+            let since = Instant::now();
             let opened =
                 Open { nvml, count, since, has_failed: false, linked: Vec::new(), links: None };
             *open = Some(opened);
@@ -377,8 +383,8 @@ const MIG_ENABLED: u32 = 1;
 
 fn seen_one(device: &Device<'_>, index: u32) -> Result<GpuSeen, NvmlError> {
     let mut processes = BTreeMap::new();
-    let (compute, graphics) =
-        (device.running_compute_processes()?, device.running_graphics_processes()?);
+    let compute = device.running_compute_processes()?;
+    let graphics = device.running_graphics_processes()?;
     let graphics_only = graphics.iter().map(|process| process.pid);
     let graphics_only =
         graphics_only.filter(|pid| compute.iter().all(|it| it.pid != *pid)).collect();

@@ -306,7 +306,8 @@ impl Host for Linux {
 /// Adds the ports that firewall rules publish to a sample, and links the port proxies to their containers. Returns all
 /// processes behind the ports of the sample.
 fn add_containers(published: Vec<(u16, Option<IpAddr>)>, seen: &mut Seen) -> BTreeSet<u32> {
-    let (containers, state) = (Containers::of(&seen.processes), SocketState::Listening);
+    let containers = Containers::of(&seen.processes);
+    let state = SocketState::Listening;
     for (port, to) in published {
         let socket = Socket { port, state, udp: false, loopback: false, inode: 0 };
         seen.sockets.push((socket, containers.behind(to.map(Target::Address))));
@@ -332,7 +333,8 @@ fn process_of(handle: &Handle) -> Option<&v1::Process> {
 ///
 /// Each cgroup and container needs reads of its own. Those that are left after [`CGROUPS_TIMEOUT`] are unknown.
 fn check_liveness(handles: &[Handle], all: &Processes) -> Vec<Option<bool>> {
-    let (is_alive, began) = (all.liveness(), Instant::now());
+    let is_alive = all.liveness();
+    let began = Instant::now();
     let sees_all = LazyCell::new(|| all.unread.is_none() && processes::blind_spot().is_none());
     let cgroups = LazyCell::new(|| cgroups::Hierarchies::mounted().ok());
     let check = |handle: &Handle| match handle {

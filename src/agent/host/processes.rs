@@ -44,7 +44,8 @@ pub fn processes() -> io::Result<Processes> {
 
 /// Lists the processes with the wanted pids, and their ancestors. The others are not read, and so cost little.
 pub fn with_ancestors(is_wanted: impl Fn(&u32) -> bool) -> io::Result<Processes> {
-    let (mut found, mut unread) = (BTreeMap::new(), None);
+    let mut found = BTreeMap::new();
+    let mut unread = None;
     // Processes that `hidepid` protects are a blind spot, and no error.
     let hidden = if sees_other_users() { &[] } else { FORBIDDEN };
     for entry in fs::read_dir("/proc")? {

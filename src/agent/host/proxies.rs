@@ -83,7 +83,8 @@ impl<'a> Containers<'a> {
 fn index(all: &Processes) -> BTreeMap<Target, Vec<u32>> {
     let namespaces = read_each(all.iter(), namespace_of);
     let own = namespace_of(std::process::id()).ok();
-    let (mut members, mut targets) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+    let mut members = BTreeMap::<_, Vec<_>>::new();
+    let mut targets = BTreeSet::new();
     for process in all.select(namespaces.keys()).filter(|it| Some(namespaces[&it.pid]) != own) {
         let namespace = namespaces[&process.pid];
         members.entry(namespace).or_default().push(process.pid);

@@ -57,8 +57,8 @@ impl StandIn {
 
     /// Replaces the file atomically, so that the library never reads half of it.
     pub fn shows(&self, gpus: &str) {
-        let (new, place) =
-            (self.0.path().join("new"), self.0.path().join("libnvidia-ml.so.1.gpus"));
+        let new = self.0.path().join("new");
+        let place = self.0.path().join("libnvidia-ml.so.1.gpus");
         let write = |to: &Path| std::fs::write(to, gpus).and_then(|()| std::fs::rename(to, &place));
         write(&new).expect("the directory is there");
     }

@@ -79,21 +79,24 @@ impl ContainerLookup {
     /// it starts the container's program, but may add one below the first, or restart the container.
     async fn share(self, held: v1::Allocation) -> io::Result<()> {
         let container = loop {
-            let (lookup, started) = (self.clone(), Instant::now());
+            let lookup = self.clone();
+            let started = Instant::now();
             match spawn_blocking(move || lookup.find()).await? {
                 Ok(Some(container)) => break container,
                 // An `inspect` costs much more than the read of a file.
                 _ => sleep(SHARE_PAUSE_MIN.max(started.elapsed())).await,
             }
         };
-        let (mut shared, mut pause) = (Vec::new(), SHARE_PAUSE_MIN);
+        let mut shared = Vec::new();
+        let mut pause = SHARE_PAUSE_MIN;
         loop {
             let dirs = dirs_of(cgroup_root()?, &container).into_iter();
             let dirs = dirs.filter(|dir| is_genuine(dir, &container)).flat_map(fs::metadata);
             let found: Vec<_> = dirs.map(|dir| dir.ino()).take(CONTAINER_CGROUPS_MAX).collect();
             if found != shared {
                 client::request(&held, Action::Share(found.clone())).await?;
-                (shared, pause) = (found, SHARE_PAUSE_MIN);
+                shared = found;
+                pause = SHARE_PAUSE_MIN;
             }
             sleep(pause).await;
             pause = pause.mul_f32(1.01).min(CHECK_PAUSE_MAX);
@@ -310,7 +313,8 @@ impl Running {
     /// Asks the engine to kill the container, because its processes usually belong to another user.
     fn kill_through_engine(&mut self) {
         if let (Some(lookup), Some(Handle::Container(id))) = (&self.lookup, &self.found) {
-            (self.has_asked_engine, self.was_terminated) = (true, true);
+            self.has_asked_engine = true;
+            self.was_terminated = true;
             let mut kill = Command::new(&lookup.engine);
             kill.args(["kill", id]).stdout(Stdio::null()).stderr(Stdio::null());
             if let Err(error) = kill.spawn() {

@@ -47,7 +47,8 @@ struct Observed {
 impl Deadlines {
     /// Records the allocation as the cluster has just sent it, and logs a new notice.
     pub fn observe(&self, found: &v1::Allocation) {
-        let (now, ms) = (Instant::now(), Duration::from_millis);
+        let now = Instant::now();
+        let ms = Duration::from_millis;
         let grace = found.stop.as_ref().map(|stop| stop.grace_ms).filter(|grace| *grace > 0);
         self.0.send_modify(|seen| {
             seen.limit = found.remaining_ms.map(|left| (ms(found.time_ms), now + ms(left)));
@@ -66,7 +67,8 @@ impl Deadlines {
 
     /// Logs a warning shortly before the end, once for each value of the time limit.
     pub async fn warn_before_end(self, name: String) -> Infallible {
-        let (mut changes, mut warned_of) = (self.0.subscribe(), None);
+        let mut changes = self.0.subscribe();
+        let mut warned_of = None;
         loop {
             let limit = changes.borrow_and_update().limit;
             let due = async {

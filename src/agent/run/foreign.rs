@@ -19,7 +19,8 @@ const CHECK_PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// Logs each foreign compute process on the GPUs of the allocation once.
 pub async fn warn_of_processes(client: Client, held: v1::Allocation) -> Infallible {
-    let (mut pause, mut logged) = (CHECK_PAUSE_MIN, BTreeSet::new());
+    let mut pause = CHECK_PAUSE_MIN;
+    let mut logged = BTreeSet::new();
     loop {
         sleep(pause).await;
         pause = (pause * 3 / 2).min(CHECK_PAUSE_MAX);

@@ -296,7 +296,8 @@ impl Hold {
     /// Takes an allocation of `portwarden hold` off the lease, so that the next program can enter it. The caller ensures
     /// that the program has ended.
     pub async fn leave(self) -> Result<(), ClientError> {
-        let (client, lease) = (&self.client, self.lease.id());
+        let client = &self.client;
+        let lease = self.lease.id();
         // `held` is outdated if the end of the program has interrupted a confirmation.
         if let Some(found) = find_again(client, &self.held).await?.filter(|it| it.lease == lease) {
             client.attach(&found.name, found.token, found.version, 0).await?;

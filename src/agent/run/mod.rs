@@ -127,7 +127,8 @@ async fn run_job(
 ) -> Result<u8, RunError> {
     let keeper = Keeper::start_with(client.clone(), boot_clock());
     // `reserve` has its own retry loop, and logs why.
-    let (impatient, pending) = (client.failing_fast(), Pending::default());
+    let impatient = client.failing_fast();
+    let pending = Pending::default();
     let mut reserver = Reserver { client: &impatient, host: &host, keeper: &keeper, job, pending };
     let reserved = tokio::select! {
         reserved = reserver.reserve() => reserved,
@@ -148,7 +149,8 @@ pub async fn run_in(
     signals: &mut Signals,
     grant: Grant,
 ) -> Result<u8, RunError> {
-    let (held, has_agent) = (&grant.held, grant.has_agent);
+    let held = &grant.held;
+    let has_agent = grant.has_agent;
     let default = if has_agent { OnLeaseLost::Keep } else { OnLeaseLost::Stop };
     let on_lease_lost = job.on_lease_lost.unwrap_or(default);
     info!(

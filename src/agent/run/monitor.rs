@@ -144,7 +144,8 @@ impl Monitor {
     /// Tries once to claim the ports and GPUs of the program again. `missing` describes the failed lookup.
     async fn adopt(&mut self, missing: String) -> Result<(), RunError> {
         let handle = self.handle().map_err(|why| RunError::Gone(format!("{missing}; {why}")))?;
-        let (claims, preemptible) = (vec![adoption(&self.held, handle)], self.held.preemptible);
+        let claims = vec![adoption(&self.held, handle)];
+        let preemptible = self.held.preemptible;
         let time_ms =
             self.deadlines.remaining().map_or(0, |left| ms(left).max(limits::SPAN_MIN_MS));
         let request = v1::AllocateRequest { claims, preemptible, time_ms, ..Default::default() };

@@ -59,7 +59,9 @@ pub fn probe_ports(ports: &[u16]) -> Probed {
     for (port, probe) in probe_each(ports) {
         match probe {
             Probe::Free => {}
-            Probe::Closing { reusable } => drop(probed.closing.insert(port, reusable)),
+            Probe::Closing { reusable } => {
+                probed.closing.insert(port, reusable);
+            }
             Probe::InUse(why) => {
                 probed.in_use = Some(Conflict { port, why, is_tolerable: false });
                 break;

@@ -111,7 +111,8 @@ pub async fn find_remains(held: v1::Allocation, host: &Arc<dyn Host>) -> Predece
 
 /// The blocking part of [`find_remains`], which reads `/proc`.
 fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor> {
-    let (this, supervisor) = (Supervisor::this_process()?, Supervisor::of(&held.uid));
+    let this = Supervisor::this_process()?;
+    let supervisor = Supervisor::of(&held.uid);
     let supervisor = match supervisor {
         Some(supervisor) if supervisor == this => return Ok(Predecessor::Own),
         Some(supervisor) if supervisor.is_beside(&this) => Some(supervisor.process),
@@ -140,7 +141,9 @@ fn remains_of(held: &v1::Allocation, host: &dyn Host) -> io::Result<Predecessor>
         // The driver is slow to load, so `host` does not read it.
         seen.gpus = Driver::of_all_gpus().look().map_err(io::Error::other)?;
         // A single failed query does not show that a GPU is lost, and its processes with it.
-        seen.gpus.iter_mut().for_each(|look| look.pending.extend(look.failed.keys()));
+        if let Some(look) = &mut seen.gpus {
+            look.pending.extend(look.failed.keys());
+        }
         read_starts(&mut seen.processes, |_| true);
     }
     if let Some(pid) = seen.orphan_on_gpus(held) {

@@ -128,7 +128,8 @@ pub fn program(
     all_gpus_visible: bool,
     indexes: Indexes,
 ) -> Program {
-    let number = |port: Option<&v1::Port>| port.iter().map(|it| it.number).join("").into();
+    let number =
+        |port: Option<&v1::Port>| port.map(|it| it.number.to_string()).unwrap_or_default().into();
     let by_index = matches!(indexes, Indexes::InPlaceholder | Indexes::Everywhere);
     let value = |placeholder: Placeholder<'_>| match placeholder {
         Placeholder::First => number(held.ports.first()),

@@ -184,7 +184,8 @@ impl Reserver<'_> {
     /// Handles a name that is already allocated. If the holder is an earlier `run` on this host whose processes have all
     /// ended, its allocation is released, and the job can have the name at once. The same holds for a waiting request.
     async fn take_over_name(&self, refused: RunError) -> AfterRefusal {
-        let (client, name) = (self.client, &self.job.claim.name);
+        let client = self.client;
+        let name = &self.job.claim.name;
         let held = match client.get(name, None).await {
             Ok(answer) => answer.allocation.unwrap_or_default(),
             Err(ClientError::Refused(why)) if why.status.code() == Code::NotFound => {

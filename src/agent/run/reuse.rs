@@ -52,7 +52,9 @@ pub async fn find_hold(
         || held.gpus.iter().any(is_too_small)
         || (ports.sum::<usize>(), gpus) != (held.ports.len(), held.gpus.len())
     {
-        let (worker, ports, gpus) = (&held.worker, held.ports.len(), held.gpus.len());
+        let worker = &held.worker;
+        let ports = held.ports.len();
+        let gpus = held.gpus.len();
         return Err(RunError::Held(format!(
             "{name} is a hold with other resources (worker {worker}, ports: {ports}, GPUs: \
              {gpus}); request the same, or end it with `portwarden stop {name}`"

@@ -413,7 +413,9 @@ impl<'a> Supervisor<'a> {
         let mut received: Vec<_> = std::iter::from_fn(|| self.signals.try_next()).collect();
         received.retain(|received| received.signal != Signal::CONT);
         child.process.resume();
-        received.into_iter().for_each(|received| self.forward(child, received));
+        for received in received {
+            self.forward(child, received);
+        }
     }
 
     /// Ends all remaining processes of the program with SIGTERM. SIGKILL follows after the stop timeout, or before the

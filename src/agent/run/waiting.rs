@@ -21,15 +21,18 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// lines become rarer as the wait gets longer.
 pub fn report_places(mut show: impl FnMut(&str)) -> impl FnMut(&v1::WaitingRequest) {
     // The last line without the ages of the holders, the time of the first line, and the earliest time of the next one.
-    let (mut shown, mut times) = (String::new(), None);
+    let mut shown = String::new();
+    let mut times = None;
     move |place| {
-        let (text, now) = (place.to_string(), Instant::now());
+        let text = place.to_string();
+        let now = Instant::now();
         let is_digit = |c: char| c.is_ascii_digit();
         let ageless: String =
             text.split(" for ").map(|part| part.trim_start_matches(is_digit)).collect();
         let (first, next) = times.get_or_insert((now, now));
         if ageless != shown && now >= *next {
-            (*next, shown) = (now + (now - *first).min(REPORT_INTERVAL_MAX), ageless);
+            *next = now + (now - *first).min(REPORT_INTERVAL_MAX);
+            shown = ageless;
             show(&text);
         }
     }

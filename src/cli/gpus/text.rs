@@ -197,7 +197,8 @@ fn users(gpu: &Gpu, now_ms: u64) -> impl Iterator<Item = String> {
 }
 
 fn foreign_text(process: &ForeignProcess) -> String {
-    let (used, pid) = (process.used_bytes.map(gib), format!("(pid {}, foreign)", process.pid));
+    let used = process.used_bytes.map(gib);
+    let pid = format!("(pid {}, foreign)", process.pid);
     let user = process.user.as_deref().map(short_owner);
     [user, process.program.as_deref(), used.as_deref(), Some(&pid)].into_iter().flatten().join(" ")
 }
@@ -218,7 +219,8 @@ fn short_owner(owner: &str) -> &str {
 fn marks(gpu: &Gpu) -> Vec<String> {
     let mut marks = Vec::new();
     for holder in gpu.holders.iter().filter(|holder| holder.overused == Some(true)) {
-        let (used, granted) = (gib(holder.used_bytes.unwrap_or(0)), gib(holder.granted_bytes));
+        let used = gib(holder.used_bytes.unwrap_or(0));
+        let granted = gib(holder.granted_bytes);
         marks.push(format!("overused: {} uses {used} of {granted}", holder.name));
     }
     if marks.is_empty() && gpu.overused == Some(true) {
@@ -227,7 +229,9 @@ fn marks(gpu: &Gpu) -> Vec<String> {
     if gpu.idle == Some(true) {
         marks.push(format!("idle for {}", duration(gpu.idle_ms.unwrap_or(0))));
     }
-    marks.extend(gpu.quarantined.iter().map(|reason| format!("quarantined: {reason}")));
+    if let Some(reason) = &gpu.quarantined {
+        marks.push(format!("quarantined: {reason}"));
+    }
     marks
 }
 

@@ -52,7 +52,9 @@ async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
         }
         Action::Signal(number) => {
             submission.refresh()?;
-            submission.jobs[&0].running().map_or(Ok(()), |start| start.signal(*number))?;
+            if let Some(start) = submission.jobs[&0].running() {
+                start.signal(*number)?;
+            }
         }
         &Action::Start { index, version, ref held } => {
             let mut job = load_job(&submission, &order, &globals)?;
@@ -62,17 +64,21 @@ async fn execute(file: &Path, globals: Globals) -> anyhow::Result<()> {
                 job.command = job.command.iter().map(|word| with_index(word, index)).collect();
             }
             let log =
-                (!submission.spec.is_attached).then(|| submission.open_log(index)).transpose()?;
+                if submission.spec.is_attached { None } else { Some(submission.open_log(index)?) };
             let grant = Grant::take_over(&client, held, check_host().await?, job.lease_ttl).await?;
             let mut signals = Signals::listen()?;
             submission.start(index, version, held)?;
-            log.iter().try_for_each(|log| accept(Some(log)))?;
+            if let Some(log) = &log {
+                accept(Some(log))?;
+            }
             let ended = run_in(client.clone(), host(), &job, &mut signals, grant).await;
             // At the end of a session, systemd sends SIGHUP after SIGTERM.
             let is_terminated = log.is_some() && signals.last_termination().is_some();
             let (state, reason, code) = describe_end(&submission, ended, is_terminated);
             // On NFS, this lets `logs` see all output before the end. The end is also recorded after an error.
-            let _ = log.map(|log| log.sync_data());
+            if let Some(log) = log {
+                let _ = log.sync_data();
+            }
             return Ok(submission.end(index, state, &reason, code).await?);
         }
     }

@@ -25,7 +25,8 @@ fn record(revision: u64, count: u64) -> Record {
     };
     let ended_ms = START_MS + revision * (90 * DAY_MS / count);
     let held_ms = if draw(0, 100) == 0 { draw(1, 30 * DAY_MS) } else { 600_000 };
-    let (port, gpu) = (40_000 + draw(2, 1000) as u32, draw(3, 8) as u32);
+    let port = 40_000 + draw(2, 1000) as u32;
+    let gpu = draw(3, 8) as u32;
     Record {
         revision,
         granted_ms: ended_ms - held_ms,
@@ -44,11 +45,13 @@ fn record(revision: u64, count: u64) -> Record {
 
 /// Writes the revisions from `first` to `last`, and prints the time for each record.
 fn fill(store: &Store, first: u64, last: u64, count: u64, bytes: u64) -> Result<u64, Error> {
-    let (began, mut stored) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut stored = 0;
     for start in (first..=last).step_by(RECORDS_PER_WRITE as usize) {
         let end = last.min(start + RECORDS_PER_WRITE - 1);
         let records: Vec<_> = (start..=end).map(|revision| record(revision, count)).collect();
-        let (from_ms, until_ms) = (records[0].ended_ms, records[records.len() - 1].ended_ms);
+        let from_ms = records[0].ended_ms;
+        let until_ms = records[records.len() - 1].ended_ms;
         let span = Span { first: start, last: end, from_ms, until_ms };
         stored = store.write(span, &records, Retention { age_ms: u64::MAX, bytes }, 0)?;
     }
@@ -68,7 +71,8 @@ fn main() -> Result<(), Error> {
     println!("open and verify: {:.1?}", began.elapsed());
 
     let worker = Some(Tag::of("gpu1"));
-    let (port, gpu) = (Some(IndexTerm::port(40_052)), Some(IndexTerm::gpu(2)));
+    let port = Some(IndexTerm::port(40_052));
+    let gpu = Some(IndexTerm::gpu(2));
     let moment_ms = START_MS + 10 * DAY_MS;
     let at = Query { since_ms: moment_ms, until_ms: moment_ms, ..Query::ALL };
     let recent = Query { since_ms: START_MS + 90 * DAY_MS - DAY_MS / 2, ..Query::ALL };
@@ -81,7 +85,8 @@ fn main() -> Result<(), Error> {
         ("GPU, 12 hours", Query { term: gpu, ..recent }),
         ("name, 90 days", Query { term: Some(IndexTerm::name("job-7")), ..Query::ALL }),
     ] {
-        let (began, mut found) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut found = 0;
         let reader = store.read()?;
         black_box(reader.gaps(count));
         reader.scan(&query, |data| {

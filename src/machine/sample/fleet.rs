@@ -150,7 +150,8 @@ impl Worker {
 }
 
 fn gpu_usage(index: u32, allocations: &[&v1::Allocation], now_ms: u64) -> v1::GpuInUse {
-    let (mut usage, mut utilization) = (v1::GpuInUse { index, ..Default::default() }, 0);
+    let mut usage = v1::GpuInUse { index, ..Default::default() };
+    let mut utilization = 0;
     for held in allocations {
         let share = held.gpus.iter().find(|gpu| gpu.index == index);
         let (Some(share), Some(job)) = (share, Job::of(&held.name)) else { continue };

@@ -117,7 +117,9 @@ impl Machine {
                  --data-dir"
             )));
         }
-        address.as_deref().map_or(Ok(()), check_address)?;
+        if let Some(address) = &address {
+            check_address(address)?;
+        }
         let is_name_tentative = stored.is_name_tentative || stored.worker.is_none();
         if let Some(name) = &stored.worker
             && !is_name_tentative
@@ -400,7 +402,8 @@ impl Machine {
         let (first, last) = RANGE;
         let ranges = vec![v1::PortRange { name: "service".into(), first, last }];
         let spec = v1::WorkerSpec { address: self.host().into(), ranges, ..Default::default() };
-        let fields = self.stored.address.iter().map(|_| "address".into()).collect();
+        let fields =
+            if self.stored.address.is_some() { vec!["address".into()] } else { Vec::new() };
         let options = WorkerOptions { spec, fields, ..WorkerOptions::default() };
         let host = Arc::new(Linux::new(Box::new(Driver::new(None))));
         Agent::new(client.clone(), host, self.worker(), agent::INTERVAL, options)

@@ -90,7 +90,8 @@ impl PeerClient {
     }
 
     fn malformed(&self, why: Malformed) -> Rejected {
-        let (target, address) = (self.target, self.address());
+        let target = self.target;
+        let address = self.address();
         let text = format!("node {target} at {address} sent a malformed response: {why}");
         NetworkError::from_string(text).into()
     }
@@ -130,7 +131,8 @@ impl PeerClient {
         let answer = self.within(RPCTypes::Vote, option.soft_ttl(), peer.vote(request)).await?;
         let bound = &self.member.incarnation;
         if !bound.is_empty() && *bound != answer.incarnation {
-            let (target, found) = (self.target, &answer.incarnation);
+            let target = self.target;
+            let found = &answer.incarnation;
             let why = format!("incarnation {found} voted as node {target}, which is {bound}");
             return Err(Unreachable::from_string(why).into());
         }
@@ -190,7 +192,8 @@ impl AppendResponses<'_> {
     async fn next(&mut self) -> Option<AppendReply> {
         let client = self.client;
         let broke = |how: &str| {
-            let (target, address) = (client.target, &self.address);
+            let target = client.target;
+            let address = &self.address;
             let why = format!("node {target} at {address} {how}");
             Some(Err(NetworkError::from_string(why).into()))
         };

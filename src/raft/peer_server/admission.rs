@@ -62,7 +62,9 @@ pub(super) fn check_header(
             (refusal.kind, &is_sender, header)
         {
             // The sender has another incarnation for this node's id. So this node may have the wrong data directory.
-            let (network, by, why) = (network.clone(), header.from, refusal.why.clone());
+            let network = network.clone();
+            let by = header.from;
+            let why = refusal.why.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(DEMAND_DELAY).await;
                 network.note_demand(ShutdownDemand::Replaced, by, &why);
@@ -229,7 +231,8 @@ async fn confirm_voter(
     from: NodeId,
     certificate: &CertificateId,
 ) -> Result<(), Status> {
-    let (identities, CertificateId { name, fingerprint }) = (&network.identities, certificate);
+    let identities = &network.identities;
+    let CertificateId { name, fingerprint } = certificate;
     if identities.is_confirmed_voter(from, certificate) {
         return Ok(());
     }

@@ -64,7 +64,8 @@ pub fn before_accepting(own: &str, seeds: &Seeds, reports: &Reports) -> Step {
     }
 
     let mut reasons = Vec::new();
-    let (count, expected) = (seeds.addresses.len(), seeds.expected);
+    let count = seeds.addresses.len();
+    let expected = seeds.expected;
     if count != expected {
         reasons.push(format!(
             "--join has {count} addresses and --expect is {expected}: a new cluster needs exactly as many addresses as \

@@ -114,7 +114,8 @@ struct Found {
 fn begin(data: &DataDir) -> Result<Found, StartError> {
     let found = data.proposal().and_then(|proposal| {
         let own = proposal.member(data.incarnation())?;
-        let (id, own_peer) = (own.id, own.peer.to_string());
+        let id = own.id;
+        let own_peer = own.peer.to_string();
         Some(Found { id, own_peer, entry: ClusterStart::Create(proposal.peers()) })
     });
     let what = "its proposal for a cluster belongs to another data directory";

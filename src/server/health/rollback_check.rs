@@ -58,7 +58,8 @@ pub(crate) async fn check(node: &Node) -> Result<Probed, StartError> {
         if let Some((leader, answer)) = leader
             && let Some(acknowledged) = missing_entry((leader, answer), last_vote, last)
         {
-            let (id, path) = (node.id(), node.inner.config.data_dir.clone());
+            let id = node.id();
+            let path = node.inner.config.data_dir.clone();
             return Err(StartError::OutdatedData { id, path, leader, acknowledged, last });
         }
         let reported_missing = |(id, answer): &Answer<'_>| {

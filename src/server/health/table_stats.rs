@@ -70,7 +70,8 @@ impl Ranges {
 
 impl TableStats {
     fn of(state: &State) -> TableStats {
-        let (revision, idle) = (state.revision, state.idle_reserved());
+        let revision = state.revision;
+        let idle = state.idle_reserved();
         let mut stats = TableStats { revision, idle, ..TableStats::default() };
         stats.load.waiting = state.queue_len() as u64;
         for worker in state.workers_after(None) {
@@ -114,7 +115,8 @@ impl TableStats {
     fn count_if_idle(&mut self, state: &State, gpu: &Gpu) {
         let mut holders = gpu.holders().filter_map(|(name, _)| state.allocation(name));
         let Some(held) = holders.find(|held| held.notice.is_some()) else { return };
-        let (name, owner) = (held.name(), held.owner.short());
+        let name = held.name();
+        let owner = held.owner.short();
         self.idle_held_gpus += 1;
         self.idle_held_gpu.get_or_insert_with(|| {
             format!(

@@ -58,11 +58,14 @@ impl Pending {
         if self.span.first > self.span.last {
             self.span.from_ms = at.0;
         }
-        (self.span.last, self.span.until_ms) = (revision.0, at.0);
+        self.span.last = revision.0;
+        self.span.until_ms = at.0;
         for event in events {
             match event {
                 Event::Worker(worker) => self.track(worker),
-                Event::WorkerRemoved(name) => drop(self.workers.remove(name)),
+                Event::WorkerRemoved(name) => {
+                    self.workers.remove(name);
+                }
                 _ => {}
             }
             let Event::Released { allocation, why } = event else { continue };
@@ -89,7 +92,8 @@ impl Pending {
         while let Some(oldest) = self.ended.front()
             && (self.bytes > PENDING_MAX_BYTES || oldest.revision.0 < self.span.first)
         {
-            (self.span.first, self.span.from_ms) = (oldest.revision.0 + 1, oldest.at.0);
+            self.span.first = oldest.revision.0 + 1;
+            self.span.from_ms = oldest.at.0;
             self.bytes -= weight(oldest);
             self.ended.pop_front();
         }
@@ -106,13 +110,17 @@ impl Pending {
     pub fn restart_at(&mut self, state: &State) {
         self.skip_to(state.revision);
         self.workers.clear();
-        state.workers_after(None).for_each(|worker| self.track(worker));
+        for worker in state.workers_after(None) {
+            self.track(worker);
+        }
     }
 
     /// Empties the queue, which then continues after this revision.
     fn skip_to(&mut self, revision: Revision) {
-        (self.span.first, self.span.last) = (revision.0 + 1, revision.0);
-        (self.ended, self.bytes) = (VecDeque::new(), 0);
+        self.span.first = revision.0 + 1;
+        self.span.last = revision.0;
+        self.ended = VecDeque::new();
+        self.bytes = 0;
     }
 
     /// Removes and returns everything. `None`: there is no new revision.

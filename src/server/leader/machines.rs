@@ -78,7 +78,8 @@ impl Node {
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
         let state = self.read(deadline).await?;
-        let (certificates, membership_view) = (state.certificates(), self.membership_view());
+        let certificates = state.certificates();
+        let membership_view = self.membership_view();
         let mut members = membership_view.members();
         members.retain(|_, member| name_of(certificates, member) == name.as_str());
         if let Some(id) = members
@@ -116,7 +117,8 @@ impl Node {
         caller: Caller<'_>,
         deadline: Deadline,
     ) -> Result<(), NotChanged> {
-        let (phase, by) = (WorkerPhase::Draining, Actor::Operator);
+        let phase = WorkerPhase::Draining;
+        let by = Actor::Operator;
         let command = Command::SetWorkerPhase { name: name.clone(), phase, by };
         match self.write(command, caller, deadline).await? {
             Outcome::Worker(worker) => Ok(worker.check_unused()?),

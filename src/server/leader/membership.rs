@@ -562,7 +562,8 @@ impl Node {
             0 => self.id_for(&incarnation, &peer),
             id => id,
         };
-        let (level, known) = (self.table().state.feature_level, feature_level_max);
+        let level = self.table().state.feature_level;
+        let known = feature_level_max;
         if known < level {
             let why = format!(
                 "the cluster has feature level {level}, and node {id} supports only up to {known}: start \

@@ -95,7 +95,8 @@ impl Node {
         let own = worker.spec.identity.as_ref();
         let Some(own) = own.filter(|own| own.is_same_namespace(&sample.identity)) else {
             counted("other_identity");
-            let (held, given) = (worker.spec.identity.clone(), sample.identity);
+            let held = worker.spec.identity.clone();
+            let given = sample.identity;
             return Err(ReportError::OtherIdentity { worker: sample.worker, held, given });
         };
         // The agent may report the same namespace with another machine id, or with a cookie that the table lacks.
@@ -114,7 +115,8 @@ impl Node {
         if !sample.has_failed() {
             let can_be_ready = self.inner.leader.timers.agent_reported(worker);
             if worker.phase == WorkerPhase::Lost && can_be_ready {
-                let (name, phase) = (worker.name.clone(), WorkerPhase::Ready);
+                let name = worker.name.clone();
+                let phase = WorkerPhase::Ready;
                 commands.push(Command::SetWorkerPhase { name, phase, by: Actor::Leader(under) });
             }
         }

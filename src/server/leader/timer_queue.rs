@@ -161,7 +161,8 @@ impl TimerQueue {
         F: Fn(Leader) -> Command + Send + 'static,
     {
         let Some(term) = &self.leader_term else { return };
-        let (at, leader) = (term.now() + Duration::from_millis(within.0), term.leader);
+        let at = term.now() + Duration::from_millis(within.0);
+        let leader = term.leader;
         let command = Box::new(move || command(leader));
         self.stop(&key);
         self.queue.insert((at, key.clone()));
@@ -186,7 +187,8 @@ impl TimerQueue {
     /// Starts or stops the confirmation timer for the current version of an allocation. Each version gets a new
     /// timer.
     fn track(&mut self, allocation: &Allocation) {
-        let (name, &Allocation { token, version, .. }) = (allocation.name().clone(), allocation);
+        let name = allocation.name().clone();
+        let &Allocation { token, version, .. } = allocation;
         let key = TimerKey::Confirm(name.clone());
         if allocation.phase != Phase::Reserved {
             return self.stop(&key);
@@ -200,7 +202,8 @@ impl TimerQueue {
     /// Starts the timer of an allocation when it begins to linger or gets a stop mark. Only a stop with a grace
     /// restarts it.
     fn track_end(&mut self, allocation: &Allocation) {
-        let (name, token) = (allocation.name().clone(), allocation.token);
+        let name = allocation.name().clone();
+        let token = allocation.token;
         let key = TimerKey::Overdue(name.clone());
         if !allocation.is_leaving() {
             self.stop(&key);
@@ -277,9 +280,11 @@ impl TimerQueue {
     }
 
     fn start_silence(&mut self, worker: &Worker) {
-        let (name, within) = (worker.name.clone(), millis(self.lifecycle.worker_lost_after));
+        let name = worker.name.clone();
+        let within = millis(self.lifecycle.worker_lost_after);
         self.start(TimerKey::Silent(name.clone()), within, move |leader| {
-            let (phase, by) = (WorkerPhase::Lost, Actor::Leader(leader));
+            let phase = WorkerPhase::Lost;
+            let by = Actor::Leader(leader);
             Command::SetWorkerPhase { name: name.clone(), phase, by }
         });
     }
@@ -306,7 +311,9 @@ impl TimerQueue {
         else {
             return false;
         };
-        (deadline.at, deadline.ending, deadline.is_extended) = (at, false, true);
+        deadline.at = at;
+        deadline.ending = false;
+        deadline.is_extended = true;
         self.queue.insert((at, key.clone()));
         self.extended.entry(worker.name.clone()).or_default().insert(key.clone());
         true
@@ -375,7 +382,9 @@ impl TimerQueue {
                 self.mark_seen(name);
                 self.extended.remove(name);
                 self.stop(&TimerKey::Silent(name.clone()));
-                self.quarantines_on(name).iter().for_each(|key| self.stop(key));
+                for key in self.quarantines_on(name).iter() {
+                    self.stop(key);
+                }
             }
         }
     }
@@ -389,7 +398,8 @@ impl TimerQueue {
     pub fn begin(&mut self, leader: Leader) {
         let leader_term =
             Some(LeaderTerm { leader, since: Instant::now(), stopped: Duration::ZERO });
-        let (lifecycle, workers_seen) = (self.lifecycle.clone(), Some(BTreeSet::new()));
+        let lifecycle = self.lifecycle.clone();
+        let workers_seen = Some(BTreeSet::new());
         *self = TimerQueue { leader_term, lifecycle, workers_seen, ..TimerQueue::default() };
     }
 
@@ -404,7 +414,9 @@ impl TimerQueue {
         let workers_seen = self.workers_seen.take().unwrap_or_default();
         let others =
             state.workers_after(None).filter(|worker| !workers_seen.contains(&worker.name));
-        others.for_each(|worker| self.track_worker(worker));
+        for worker in others {
+            self.track_worker(worker);
+        }
         for allocation in state.leaving() {
             if !self.deadlines.contains_key(&TimerKey::Overdue(allocation.name().clone())) {
                 self.track_end(allocation);
@@ -518,7 +530,9 @@ impl ApplyObserver for Timers {
         }
         let mut timers = self.timers();
         if timers.leader_term.is_some() {
-            events.iter().for_each(|event| timers.on_event(event));
+            for event in events.iter() {
+                timers.on_event(event);
+            }
         }
     }
 }

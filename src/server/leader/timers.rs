@@ -183,7 +183,9 @@ async fn propose_due(node: &Node, timers: &Timers, last: &mut Instant) {
         let answer = written.map(|written| written.applied);
         match &answer {
             Ok(Applied { outcome: Ok(Outcome::Stopping(Some(held))), .. }) => {
-                let (name, worker, owner) = (held.name(), &held.worker, &held.owner);
+                let name = held.name();
+                let worker = &held.worker;
+                let owner = &held.owner;
                 warn!(%name, %worker, %owner, "allocation has not ended in time");
             }
             Ok(Applied { outcome: Ok(_), revision }) => {

@@ -443,7 +443,8 @@ pub(super) fn excess_memory(gpu: &Gpu, seen: &GpuUse) -> Option<String> {
     if is_alone || seen.used_bytes <= held + GPU_OVERHEAD_BYTES * (holders + 1) {
         return None;
     }
-    let (used, held) = (seen.used_bytes >> 20, held >> 20);
+    let used = seen.used_bytes >> 20;
+    let held = held >> 20;
     let by = match seen.foreign.first() {
         Some(process) => format!(", {process} holds none of them"),
         _ if seen.pid != 0 => format!(", process {} holds none of them", seen.pid),
@@ -512,7 +513,8 @@ impl WorkerEvidence {
         if silent || falls {
             self.reset_streaks();
         }
-        (self.number, self.at) = (sample.number, Some(now));
+        self.number = sample.number;
+        self.at = Some(now);
         Ok(self.count(context))
     }
 
@@ -574,7 +576,8 @@ impl WorkerEvidence {
             && self.foreign_ports.is_empty()
             && worker.gpus.iter().all(clear);
         if unverified && sample.revision >= worker.version && nothing_else {
-            let (name, by) = (worker.name.clone(), Actor::Leader(under));
+            let name = worker.name.clone();
+            let by = Actor::Leader(under);
             commands.push(Command::VerifyWorker { name, by });
         }
         commands.extend(self.marks_of_open_ports(context).take(COMMANDS_MAX));
@@ -589,7 +592,9 @@ impl WorkerEvidence {
             .filter_map(move |name| state.allocation(name))
             .filter(|held| held.confirmed && held.liveness.is_none() && !held.seen_open)
             .map(move |held| {
-                let (name, token, version) = (held.name().clone(), held.token, held.version);
+                let name = held.name().clone();
+                let token = held.token;
+                let version = held.version;
                 Command::MarkSeenOpen { name, token, version, under }
             })
     }
@@ -601,7 +606,8 @@ impl WorkerEvidence {
         let seen_open = std::mem::take(&mut self.seen_open);
         let unprovable = std::mem::take(&mut self.unprovable);
         let grace_ends = std::mem::take(&mut self.grace_ends);
-        let (mut commands, mut reclaims_of) = (Vec::new(), BTreeMap::<_, usize>::new());
+        let mut commands = Vec::new();
+        let mut reclaims_of = BTreeMap::<_, usize>::new();
         for held in state.allocations_on(worker, None) {
             let was_open = held.seen_open
                 || seen_open.get(held.name()) == Some(&held.token)
@@ -642,7 +648,8 @@ impl WorkerEvidence {
             let reclaims = reclaims_of.entry(&held.granted_by).or_default();
             if proven && *reclaims < RECLAIMS_MAX {
                 *reclaims += 1;
-                let (identity, seen) = (sample.identity.clone(), sample.revision);
+                let identity = sample.identity.clone();
+                let seen = sample.revision;
                 commands.push(Command::Reclaim {
                     name: held.name().clone(),
                     token: held.token,
@@ -687,7 +694,9 @@ impl WorkerEvidence {
                 _ => {}
             }
         }
-        let (name, by, seen) = (&worker.name, Actor::Leader(under), sample.revision);
+        let name = &worker.name;
+        let by = Actor::Leader(under);
+        let seen = sample.revision;
         let quarantine = (!unfit.is_empty()).then(|| Command::QuarantineGpus {
             worker: name.clone(),
             gpus: unfit,

@@ -104,7 +104,8 @@ pub(super) fn review(
     for held in &holders {
         let text = texts.get(held.name()).map_or("", String::as_str);
         if held.notice.as_deref().unwrap_or_default() != text {
-            let (name, token) = (held.name().clone(), held.token);
+            let name = held.name().clone();
+            let token = held.token;
             warned.insert(name.clone(), Instant::now());
             commands.push(Command::SetNotice { name, token, text: text.into(), under });
         }
@@ -131,7 +132,8 @@ fn gpu_holders(state: &State) -> Vec<Arc<Allocation>> {
 
 /// Reviews the idle GPUs while this node leads, until Raft ends.
 pub(crate) async fn run(node: Node) {
-    let (mut warned, mut reviewed_under) = (Warned::new(), None);
+    let mut warned = Warned::new();
+    let mut reviewed_under = None;
     while node.runs() {
         sleep(REVIEW_INTERVAL).await;
         let Some(under) = node.inner.leader.timers.leader() else { continue };
@@ -140,7 +142,8 @@ pub(crate) async fn run(node: Node) {
         if !node.with_state(is_needed) {
             continue;
         }
-        let (began, mut state) = (Instant::now(), node.with_state(State::clone));
+        let began = Instant::now();
+        let mut state = node.with_state(State::clone);
         let samples = node.inner.leader.sweeper.sweeps().measurements(node.worker_lost_after());
         let reviewed =
             spawn_blocking(move || (review(&mut state, &samples, &mut warned, under), warned));
@@ -149,7 +152,8 @@ pub(crate) async fn run(node: Node) {
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => return, // the runtime is ending
         };
-        (warned, reviewed_under) = (still_warned, Some(under));
+        warned = still_warned;
+        reviewed_under = Some(under);
         let rest = began.elapsed() * REST_FACTOR;
         for command in commands {
             info!(?command, "acting on idle GPUs");

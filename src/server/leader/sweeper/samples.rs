@@ -108,7 +108,8 @@ impl Sweeps {
         let taken = samples.evidence.take(context);
         if taken.is_ok() {
             samples.unprovable = samples.evidence.unprovable(context);
-            let (revision, gpus) = (sample.revision, sample.gpus.clone());
+            let revision = sample.revision;
+            let gpus = sample.gpus.clone();
             let observed_for = samples.evidence.observed_for;
             samples.measurement =
                 Some(Arc::new(Measurement { received: now, revision, gpus, observed_for }));
@@ -179,7 +180,8 @@ fn reported_problems(context: SampleContext<'_>) -> Vec<String> {
     let unknown = Some(&sample.unknown).filter(|unknown| !unknown.is_empty());
     let unknown = unknown.map(|what| format!("the agent of worker {} {what}", worker.name));
     let foreign = attributed_gpus(context).filter_map(|(gpu, seen)| {
-        let ((holder, _), process) = (gpu.holders().next()?, seen.foreign_compute()?);
+        let (holder, _) = gpu.holders().next()?;
+        let process = seen.foreign_compute()?;
         Some(format!(
             "foreign {process} uses GPU {} of worker {}, which is granted to {holder}; ask its user \
              to end it, and to start it with `portwarden run`",
