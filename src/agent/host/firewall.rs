@@ -363,7 +363,7 @@ impl Rule {
             all_ports.extend(ports.clone());
             if let Some(name) = &element.chain {
                 let before = self.ports.clone();
-                for ports in ports {
+                if let Some(ports) = ports {
                     self.matches(vec![ports]);
                 }
                 self.leads_to(Next::Jump(self.beside(name.clone())));
