@@ -1,6 +1,6 @@
 //! Counts the bytes of requests and responses against the budget of their caller.
 //!
-//! The module `net::budget` lists all limits, and explains what happens above them.
+//! The module `net::budget` explains what happens above a limit.
 //!
 //! - The bytes of a request count from their arrival until the call has ended. A request that does not arrive completely
 //!   within [`REQUEST_TIMEOUT`] fails.
@@ -16,6 +16,7 @@ use std::time::Duration;
 use http_body::{Body as _, Frame, SizeHint};
 use portwarden_net::budget::{ConnectionBudget, RequestBytes, UNCOUNTED_MAX_BYTES};
 use portwarden_net::connections::ConnectInfo;
+use portwarden_net::pool::Busy;
 use portwarden_server::{CallError, Deadline, RETRY_AFTER};
 use prost::bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -55,26 +56,27 @@ impl CallBudget {
     }
 
     /// Counts a stream, such as a watch, until the permits are dropped.
-    pub fn start_stream(&self, weight: u32) -> Result<ResponsePermits, Status> {
+    pub fn start_stream(&self) -> Result<ResponsePermits, Status> {
         let permits = ResponsePermits::default();
         if let Some(budget) = &self.0 {
-            permits.set(budget.start_stream(weight).ok_or_else(overloaded)?);
+            permits.set(budget.start_stream().ok_or_else(overloaded)?);
         }
         Ok(permits)
     }
 
     /// Limits the time and the size of a request that arrives.
     pub fn limit(&self, body: Body) -> RequestBody {
-        RequestBody { body, bytes: self.0.clone().map(RequestBytes::new), time_limit: None }
+        let bytes = self.0.clone().map(RequestBytes::new);
+        RequestBody { body, bytes, max_bytes: self.request_max_bytes(), time_limit: None }
     }
 
-    /// Reads the request of an account before tonic gets it. tonic reserves the length that a message declares, which no limit
-    /// counts while the message arrives.
-    pub async fn receive_of_account(&self, body: &mut RequestBody) -> Result<(), Status> {
-        if self.0.iter().any(|budget| budget.account_share().is_some()) {
-            *body = self.limit(Body::new(axum::body::Body::from(body.read_all().await?)));
-        }
-        Ok(())
+    pub fn request_max_bytes(&self) -> usize {
+        self.0.as_ref().map_or(REQUEST_MAX_BYTES, |budget| budget.caps().request_bytes)
+    }
+
+    /// Keeps the connection from counting as idle until the value is dropped.
+    pub fn busy(&self) -> Option<Busy> {
+        self.0.as_ref().map(|budget| budget.busy())
     }
 
     /// Counts a received message until the value is dropped.
@@ -115,7 +117,7 @@ impl CallBudget {
 
     /// Counts the bytes of a response until they have been sent, and then returns the permits.
     pub fn count_response<B>(&self, body: B, permits: ResponsePermits) -> ResponseBody<B> {
-        ResponseBody { body, budget: self.0.clone(), permits }
+        ResponseBody { body, budget: self.0.clone(), permits, _busy: self.busy() }
     }
 }
 
@@ -184,6 +186,7 @@ impl LargeResponse {
 pub(super) struct RequestBody {
     body: Body,
     bytes: Option<RequestBytes>,
+    max_bytes: usize,
     /// The timer starts only when the node first has to wait for data, because most requests arrive in one piece.
     time_limit: Option<Pin<Box<Sleep>>>,
 }
@@ -191,17 +194,17 @@ pub(super) struct RequestBody {
 impl RequestBody {
     /// Reads the whole request.
     pub async fn read_all(&mut self) -> Result<Vec<u8>, Status> {
-        let too_large = || {
-            Status::out_of_range(format!("the request must have at most {REQUEST_MAX_BYTES} bytes"))
-        };
-        if self.size_hint().lower() > REQUEST_MAX_BYTES as u64 {
+        let max_bytes = self.max_bytes;
+        let too_large =
+            || Status::out_of_range(format!("the request must have at most {max_bytes} bytes"));
+        if self.size_hint().lower() > max_bytes as u64 {
             return Err(too_large());
         }
         let mut received = Vec::new();
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut *self).poll_frame(cx)).await {
             let Ok(data) = frame?.into_data() else { continue };
             received.extend_from_slice(&data);
-            if received.len() > REQUEST_MAX_BYTES {
+            if received.len() > max_bytes {
                 return Err(too_large());
             }
         }
@@ -217,7 +220,7 @@ impl http_body::Body for RequestBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let RequestBody { body, bytes, time_limit } = self.get_mut();
+        let RequestBody { body, bytes, time_limit, .. } = self.get_mut();
         let frame = match Pin::new(body).poll_frame(cx) {
             Poll::Pending if bytes.is_some() => {
                 let limit = time_limit.get_or_insert_with(|| Box::pin(sleep(REQUEST_TIMEOUT)));
@@ -251,6 +254,7 @@ pub(super) struct ResponseBody<B> {
     body: B,
     budget: Option<Arc<ConnectionBudget>>,
     permits: ResponsePermits,
+    _busy: Option<Busy>,
 }
 
 impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ResponseBody<B> {
@@ -261,7 +265,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ResponseBody<
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let ResponseBody { body, budget, permits } = self.get_mut();
+        let ResponseBody { body, budget, permits, .. } = self.get_mut();
         let frame = ready!(Pin::new(body).poll_frame(cx));
         let counted = |data: Bytes| match &*budget {
             Some(budget) if budget.counts_unsent(data.len()) => {
@@ -328,6 +332,7 @@ where
 mod tests {
     use futures::{FutureExt as _, StreamExt as _, stream};
     use portwarden_net::budget::{LARGE_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX_BYTES};
+    use portwarden_net::caps::Caps;
     use portwarden_net::pool::{Slot, SlotPool};
     use tokio::time::Instant;
     use tonic::Code;
@@ -335,8 +340,8 @@ mod tests {
     use super::*;
 
     fn connection() -> (Slot, CallBudget) {
-        let place = SlotPool::new(1).enter().expect("there is a free place");
-        let budget = ConnectionBudget::new(Arc::default(), &place);
+        let place = SlotPool::new(1).enter(None).expect("there is a free place");
+        let budget = ConnectionBudget::new(Arc::default(), &place, &Caps::FLEET);
         (place, CallBudget(Some(budget)))
     }
 

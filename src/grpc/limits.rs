@@ -1,11 +1,9 @@
 //! The limits of a node on the size of messages and on the number of concurrent calls.
 //!
-//! The limits of a single caller are in `net::budget`.
+//! The limits of a single caller are in `net::caps`.
 
-/// Maximum size of a request, as protobuf or as JSON.
-///
-/// The largest valid request has two thirds of this size. The server refuses a larger request without reading it.
-pub const REQUEST_MAX_BYTES: usize = 1 << 20;
+pub use portwarden_net::caps::REQUEST_MAX_BYTES;
+
 /// Maximum estimated memory of a decoded request.
 pub const DECODED_REQUEST_MAX_BYTES: usize = 16 << 20;
 /// Maximum number of objects in a request with JSON. Each takes up to 1 KiB of memory while it is converted.
@@ -23,5 +21,3 @@ pub const BATCH_RESPONSE_MAX_BYTES: usize = 32 << 20;
 pub const CALLS_IN_FLIGHT_MAX: usize = 16_384;
 /// Additional capacity for calls with [`Priority::Urgent`](portwarden_proto::methods::Priority).
 pub const URGENT_CALLS_MAX: usize = 4_096;
-/// The results of one batch of an ordinary Unix account stop at this size. Its client retries the other commands.
-pub const ACCOUNT_BATCH_RESPONSE_MAX_BYTES: usize = 1 << 20;

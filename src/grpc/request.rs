@@ -35,14 +35,9 @@ use super::call::Call;
 use super::deadline::timeout_of;
 use super::handler::Handler;
 use super::json::{self, WebAccess};
-use super::limits::{BATCH_RESPONSE_MAX_BYTES, REQUEST_MAX_BYTES, RESPONSE_MAX_BYTES};
+use super::limits::{BATCH_RESPONSE_MAX_BYTES, RESPONSE_MAX_BYTES};
 use super::services::{self, Services, cluster, queue, watch};
 use super::telemetry::record_denial;
-
-/// This many headers take about as much memory as a request, although HPACK needs only one byte for each.
-const HEADERS_PER_REQUEST: usize = 16;
-/// A call of reflection counts as this many streams. Its service buffers large responses, which no other limit counts.
-const REFLECTION_WEIGHT: u32 = 8;
 
 /// Passes each request of the client listener to its method.
 pub(super) struct Router {
@@ -55,7 +50,7 @@ pub(super) struct Router {
 /// The client of one connection. All requests of the connection share this value.
 pub(super) struct Client {
     /// The identity in its certificate.
-    caller: Caller,
+    pub caller: Caller,
     /// The simulation has no TCP connections, and so no budgets. Its connections have only a `Caller`.
     pub connection: Option<ConnectInfo>,
 }
@@ -93,27 +88,25 @@ enum Protocol {
 }
 
 impl Router {
-    /// Serves one HTTP request of a [limited](Client::limited) client. The request counts at once, before it becomes a task.
+    /// Serves one HTTP request of a [limited](Client::limited) client.
     pub fn respond_within(
         self: Arc<Self>,
         budget: Arc<ConnectionBudget>,
         client: Arc<Client>,
         request: Request<Body>,
     ) -> impl Future<Output = Response<Body>> {
-        let streams = budget.open_streams(1 + request.headers().len() / HEADERS_PER_REQUEST);
+        budget.count_unauthenticated_request();
         let is_http2 = request.version() == Version::HTTP_2;
         if is_http2 {
             budget.set_http2();
         }
         // A request with HTTP/1 runs in the task of its connection.
-        let share = budget.account_share().filter(|_| is_http2);
-        let unstarted = share.and_then(|share| share.turns.delay_next());
+        let unstarted = is_http2.then(|| budget.turns().delay_next());
         async move {
             drop(unstarted);
             let respond = async { Box::pin(self.respond(&client, request)).await };
             let response = client.account().run(respond).await;
-            drop(streams);
-            count_error(&budget, response)
+            if client.caller.is_account() { count_error(&budget, response) } else { response }
         }
     }
 
@@ -160,6 +153,7 @@ impl Router {
             connection.set_proven(&identity.caller);
         }
         let budget = CallBudget::of(connection);
+        let _busy = budget.busy();
         let request_id = headers.get("x-request-id").cloned();
         let call = Call { identity, address, request_id, arrived, deadline, large_response: None };
 
@@ -200,10 +194,9 @@ impl Router {
             response_bytes.store(response.len(), Ordering::Relaxed);
             Ok(response)
         };
-        let mut request = request.map(|body| budget.limit(body));
+        let request = request.map(|body| budget.limit(body));
         let response = match protocol {
             Protocol::Grpc => {
-                budget.receive_of_account(request.body_mut()).await?;
                 let max_bytes =
                     if is_batch { BATCH_RESPONSE_MAX_BYTES } else { RESPONSE_MAX_BYTES };
                 // The future of the call is large. Without the box, each future between here and the listener would
@@ -211,7 +204,7 @@ impl Router {
                 let serve = service_fn(|request: tonic::Request<Bytes>| {
                     Box::pin(serve(request.into_inner())).map_ok(tonic::Response::new)
                 });
-                grpc(BytesCodec, max_bytes).unary(serve, request).await
+                grpc(BytesCodec, budget, max_bytes).unary(serve, request).await
             }
             Protocol::Json => {
                 let serve = |message| serve(message).map_ok(|data| Account::current().count(data));
@@ -241,13 +234,8 @@ impl Router {
         budget: &CallBudget,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        let is_reflection = request.uri().path().starts_with("/grpc.reflection.");
-        let permits = budget.start_stream(if is_reflection { REFLECTION_WEIGHT } else { 1 })?;
+        let permits = budget.start_stream()?;
         let api = &self.services.api;
-        let received = |request: Request<Body>| async move {
-            let mut request = request.map(|body| budget.limit(body));
-            budget.receive_of_account(request.body_mut()).await.map(|()| request)
-        };
         let response = match request.uri().path() {
             path if path == methods::WATCH.info.path && protocol == Protocol::Json => {
                 json::watch(api, call, request.into_parts().0).await?
@@ -256,8 +244,8 @@ impl Router {
                 let serve = service_fn(|request: tonic::Request<Bytes>| {
                     watch::serve(api, call, request.into_inner()).map_ok(tonic::Response::new)
                 });
-                let request = received(request).await?;
-                grpc(BytesCodec, RESPONSE_MAX_BYTES).server_streaming(serve, request).await
+                let request = request.map(|body| budget.limit(body));
+                grpc(BytesCodec, budget, RESPONSE_MAX_BYTES).server_streaming(serve, request).await
             }
             path if path == methods::SNAPSHOT.info.path => {
                 let codec = ProstCodec::<v1::SnapshotChunk, v1::SnapshotRequest>::default();
@@ -265,8 +253,8 @@ impl Router {
                     let chunks = cluster::serve_backup(api, call, request.get_ref().history);
                     chunks.await.map(tonic::Response::new)
                 });
-                let request = received(request).await?;
-                grpc(codec, RESPONSE_MAX_BYTES).server_streaming(serve, request).await
+                let request = request.map(|body| budget.limit(body));
+                grpc(codec, budget, RESPONSE_MAX_BYTES).server_streaming(serve, request).await
             }
             path if path.starts_with("/grpc.") => {
                 let Ok(response) = self.standard.clone().oneshot(request).await;
@@ -279,8 +267,8 @@ impl Router {
     }
 }
 
-fn grpc<C: Codec>(codec: C, response_max_bytes: usize) -> Grpc<C> {
+fn grpc<C: Codec>(codec: C, budget: &CallBudget, response_max_bytes: usize) -> Grpc<C> {
     Grpc::new(codec)
-        .max_decoding_message_size(REQUEST_MAX_BYTES)
+        .max_decoding_message_size(budget.request_max_bytes())
         .max_encoding_message_size(response_max_bytes)
 }

@@ -30,12 +30,8 @@ use super::limits::QUERY_MAX_BYTES;
 use super::request::{Client, Router};
 use super::services::{SERVICES, Services};
 
-/// Maximum number of concurrent calls on a connection.
-pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 /// Maximum size of the request line and the headers with HTTP/1.1. It also limits the read buffer of the connection.
 const HEAD_MAX_BYTES: usize = 32 << 10;
-/// The buffers of a connection take about as much memory as this many streams.
-const CONNECTION_STREAMS: usize = 11;
 /// Maximum number of streams on a connection that the node resets because of an invalid or a late frame. One more closes the
 /// connection. Each reset takes about 300 bytes that no budget counts. Frames are late if their call was refused early.
 const RESETS_MAX: usize = 65_536;
@@ -123,10 +119,8 @@ async fn run_within_share<F: Future>(client: &Client, connection: F) -> Option<F
     let Some(budget) = client.limited() else { return Some(connection.await) };
     let run = match client.account() {
         Account(None) => {
-            // The socket of `up` limits the connections of accounts. Only the budget limits those of unknown clients.
-            drop(budget.open_streams(CONNECTION_STREAMS));
-            let turns = &budget.account_share()?.turns;
-            turns.run_while(|| client.limited().is_some(), connection).left_future()
+            budget.set_unauthenticated();
+            budget.turns().run_while(|| client.limited().is_some(), connection).left_future()
         }
         account => account.run(connection).right_future(),
     };
@@ -145,6 +139,7 @@ async fn run_within_share<F: Future>(client: &Client, connection: F) -> Option<F
 fn http_server(client: &Client) -> auto::Builder<TokioExecutor> {
     let http2_only = client.connection.as_ref().is_some_and(|it| it.has_agreed_on_http2);
     let resets_max = if client.limited().is_some() { LIMITED_RESETS_MAX } else { RESETS_MAX };
+    let caps = client.caller.caps();
     let mut server = auto::Builder::new(TokioExecutor::new());
     // The timer enables hyper's limit of 30 s for the head of a request.
     server.http1().timer(TokioTimer::new()).max_buf_size(HEAD_MAX_BYTES);
@@ -153,9 +148,11 @@ fn http_server(client: &Client) -> auto::Builder<TokioExecutor> {
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
+        .max_header_list_size(caps.headers_bytes)
+        .initial_connection_window_size(caps.request_bytes as u32)
+        .max_concurrent_streams(caps.streams_per_connection)
         // A client may cancel all its calls at the same time, and often. Above the default limit, h2 closes the connection.
-        .max_pending_accept_reset_streams(STREAMS_PER_CONNECTION_MAX as usize)
+        .max_pending_accept_reset_streams(caps.streams_per_connection as usize)
         .max_local_error_reset_streams(resets_max);
     if http2_only { server.http2_only() } else { server }
 }

@@ -8,6 +8,7 @@
 //! 2. Then it gets a slot of its kind. If there is none, the oldest connection that has not
 //!    [proven](ConnectInfo::set_proven) itself is closed for it. If all have, the new connection is closed, and the
 //!    client tries another node. Only the connections of a caller up to half of the slots are protected in this way.
+//!    Without TLS, callers have no names, so [the address with the most connections](super::pool) loses an idle one.
 //! 3. A connection that sends nothing is closed after some time. A client without a certificate must show a valid access
 //!    token within 10 s.
 //!
@@ -46,13 +47,16 @@ use rustix::net::sockopt::set_tcp_user_timeout;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use tracing::{debug, warn};
 
 use super::budget::{ConnectionBudget, NodeBudget};
+use super::caps::Caps;
 use super::handshakes::{HANDSHAKES_MAX, Handshakes, source_of};
 use super::pool::{Slot, SlotPool};
+use super::refusal::refuse;
 use super::relay::{ByteStream, serve_tunnels};
 use super::tls::{ServerTls, Socket, id_of};
 
@@ -223,6 +227,8 @@ struct Limits {
     kind: Kind,
     tls: Option<ServerTls>,
     handshakes: Handshakes,
+    /// Bounds the refused connections that wait for the reason. They use the descriptors that handshakes would need with TLS.
+    refusals: Arc<Semaphore>,
     pool: Arc<SlotPool>,
     /// The smaller pools: for each certificate of another node, or for each source of HTTP connections.
     origins: Mutex<BTreeMap<Arc<str>, Weak<SlotPool>>>,
@@ -236,7 +242,10 @@ async fn admit(entrance: Entrance, tcp: TcpStream) -> Option<Connection> {
     let (kind, from) = (entrance.limits.kind, tcp.peer_addr().ok());
     match entrance.limits.secure(tcp).await {
         Ok((socket, caller)) => {
-            let open = entrance.limits.enter(&caller, from)?;
+            let Some(open) = entrance.limits.enter(&caller, from) else {
+                entrance.limits.refuse(socket);
+                return None;
+            };
             let has_tunnels = matches!(&socket, Socket::Right(tls) if tls.get_ref().1.alpn_protocol() == Some(TUNNEL_PROTOCOL));
             let connection = Connection::new(socket, caller, open);
             if !has_tunnels {
@@ -264,6 +273,7 @@ impl Limits {
             kind,
             tls,
             handshakes: Handshakes::new(handshakes),
+            refusals: Arc::new(Semaphore::new(handshakes)),
             pool: SlotPool::new(max),
             origins: Mutex::default(),
             closed: Mutex::new(ClosedLog { kind, max, unreported: 0, reported_at: None }),
@@ -282,17 +292,36 @@ impl Limits {
         Ok((socket, caller))
     }
 
+    fn serves_clients_without_tls(&self) -> bool {
+        self.kind == Kind::Client && self.tls.is_none()
+    }
+
+    /// Closes a connection that has got no slot. A client without TLS gets the reason.
+    fn refuse(&self, socket: Socket) {
+        if self.serves_clients_without_tls()
+            && let Ok(permit) = self.refusals.clone().try_acquire_owned()
+        {
+            let why = format!("the node has reached its limit of {} connections", self.pool.max());
+            tokio::spawn(async move {
+                let _ = refuse(socket, &why).await; // fails if the client has gone
+                drop(permit);
+            });
+        }
+    }
+
     /// Takes a slot for a connection. If none is free, this closes an older connection, or refuses the new one.
     fn enter(&self, caller: &Caller, from: Option<SocketAddr>) -> Option<OpenConnection> {
+        let source =
+            from.filter(|_| self.serves_clients_without_tls()).map(|from| source_of(from.ip()));
         let pools = self.pool_of_origin(caller, from).into_iter();
         let slots: Option<Vec<_>> =
-            pools.chain([self.pool.clone()]).map(|pool| pool.enter()).collect();
+            pools.chain([self.pool.clone()]).map(|pool| pool.enter(source)).collect();
         if slots.iter().flatten().any(Slot::has_evicted) || slots.is_none() {
             guard(&self.closed).record();
         }
         let mut slots = slots?;
         let slot = slots.pop()?;
-        Some(OpenConnection::new(self, slot, slots.pop()))
+        Some(OpenConnection::new(self, caller, slot, slots.pop()))
     }
 
     /// The slots that a connection shares with the others from the same node or source.
@@ -331,6 +360,10 @@ impl Caller {
     /// Whether the caller is an ordinary Unix user.
     pub fn is_account(&self) -> bool {
         self.principal().is_some_and(|caller| caller.is_limited_to_own())
+    }
+
+    pub fn caps(&self) -> &'static Caps {
+        Caps::of(self.principal().map(Arc::as_ref))
     }
 
     /// Returns the identity of a known caller.
@@ -395,10 +428,15 @@ struct OpenConnection {
 }
 
 impl OpenConnection {
-    fn new(limits: &Limits, slot: Slot, slot_of_origin: Option<Slot>) -> OpenConnection {
+    fn new(
+        limits: &Limits,
+        caller: &Caller,
+        slot: Slot,
+        slot_of_origin: Option<Slot>,
+    ) -> OpenConnection {
         let kind = limits.kind;
         gauge!("portwarden_connections", "kind" => kind.name()).increment(1);
-        let budget = ConnectionBudget::new(limits.budget.clone(), &slot);
+        let budget = ConnectionBudget::new(limits.budget.clone(), &slot, caller.caps());
         OpenConnection { kind, slot, is_proven: AtomicBool::new(false), budget, slot_of_origin }
     }
 
@@ -449,7 +487,7 @@ pub struct ConnectInfo {
 
 impl ConnectInfo {
     /// Records that a request of this connection was authenticated, or did not need to be. From then on, the connection
-    /// cannot be evicted, unless its caller has more than half of the slots or it is on the HTTP listener.
+    /// cannot be evicted, unless its caller has more than half of the slots, it is on the HTTP listener, or it is idle and has no TLS.
     pub fn set_proven(&self, caller: &Caller) {
         self.open.set_proven(caller, self.certificate.as_ref());
         self.carrier.iter().for_each(|carrier| carrier.set_proven(&carrier.caller));
@@ -623,7 +661,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.info.budget().count_write_buffer(buf.len());
+        self.info.budget().check_write_buffer(buf.len());
         let result = Pin::new(&mut self.socket).poll_write(cx, buf);
         self.written(cx, result)
     }
@@ -634,7 +672,7 @@ impl AsyncWrite for Connection {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         // The other slices have the data of a response, which is counted already.
-        self.info.budget().count_write_buffer(bufs.first().map_or(0, |first| first.len()));
+        self.info.budget().check_write_buffer(bufs.first().map_or(0, |first| first.len()));
         let result = Pin::new(&mut self.socket).poll_write_vectored(cx, bufs);
         self.written(cx, result)
     }
@@ -691,11 +729,12 @@ mod tests {
         let held = incoming.next().await.unwrap().unwrap();
         held.info.set_proven(&Caller::Unchecked);
         let mut more = TcpStream::connect(addr).await.unwrap();
-        let closed = async { more.read(&mut [0]).await.unwrap_or(0) };
+        let mut refusal = String::new();
         tokio::select! {
             _ = incoming.next() => panic!("it was taken"),
-            read = closed => assert_eq!(read, 0),
+            read = more.read_to_string(&mut refusal) => assert!(read.is_ok()),
         }
+        assert!(refusal.ends_with("its limit of 1 connections"), "{refusal}");
         drop(held);
         let _next = TcpStream::connect(addr).await.unwrap();
         assert!(incoming.next().await.is_some());

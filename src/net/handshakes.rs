@@ -30,7 +30,6 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::relay::read_user;
 use super::tls::{ServerTls, Socket};
 
 /// Maximum number of concurrent TLS handshakes on one listener. If the process can open fewer than 32 times as many
@@ -179,9 +178,8 @@ async fn accept(tls: &ServerTls, tcp: TcpStream, first_byte: u8) -> io::Result<A
     // The task ends when its handle is dropped, for example after an eviction.
     let (task, handshake) = async move { tls.accept(tcp).await }.remote_handle();
     runtime.spawn(task);
-    let (mut stream, principal) = handshake.await?;
-    let user = read_user(&mut stream, principal.as_ref()).await?;
-    Ok((Socket::Right(Box::new(stream.into())), user.or(principal)))
+    let (stream, principal) = handshake.await?;
+    Ok((Socket::Right(Box::new(stream.into())), principal))
 }
 
 fn overtaken() -> io::Error {

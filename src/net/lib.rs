@@ -2,19 +2,22 @@
 //!
 //! - [`connections`] accepts connections and limits their number. `handshakes` and [`pool`] decide which connection must
 //!   close when there are too many.
-//! - [`budget`] limits how much of a node one caller can use, and [`turns`] its share of the processor.
+//! - [`caps`] says how much of a node one caller can use, [`budget`] counts it, and [`turns`] shares the processor.
 //! - [`tls`] accepts TLS connections, identifies callers by their certificates, and signs certificates.
 //! - [`relay`] carries the connections of Unix users from their machine to a node.
 //! - [`request_id`] keeps the id of the current request, for the logs.
 
 pub mod budget;
+pub mod caps;
 pub mod connections;
 mod handshakes;
 pub mod pool;
+pub mod refusal;
 pub mod relay;
 pub mod request_id;
 pub mod tls;
 pub mod turns;
+mod unauthenticated;
 
 /// Returns the host in `host:port`, without the brackets of an IPv6 address.
 pub fn host_of(address: &str) -> &str {

@@ -7,14 +7,28 @@
 //!
 //! Legitimate clients prove themselves within milliseconds. So they are only evicted if an attacker opens as many
 //! connections as the pool has slots within this time.
+//!
+//! Without TLS, any request proves a connection, so a client that leaks connections could keep all slots. Such connections are
+//! therefore grouped by their source address, and the unproven ones are one more group. The largest group that has an idle
+//! connection loses one. For example, with 512 slots:
+//!
+//! ```text
+//! 10.0.0.1 has 300 connections, each with a watch      none is idle
+//! 10.0.0.2 has 210 connections without a call          the one that has been idle for longest is closed
+//! 2 connections have not sent their first request      they stay
+//! ```
+//!
+//! An address never evicts the connections of an address that has fewer.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
 use portwarden_runtime::guard;
+use tokio::time::Instant;
 
 /// The slots for one kind of connection.
 #[derive(Debug)]
@@ -30,6 +44,33 @@ struct Slots {
     next_id: u64,
     /// The connections that a new one can evict, oldest first.
     evictable: BTreeMap<u64, Arc<CloseSignal>>,
+    /// The proven connections that can be evicted while they are idle.
+    by_source: BTreeMap<IpAddr, BTreeMap<u64, Proven>>,
+}
+
+#[derive(Debug)]
+struct Proven {
+    closing: Arc<CloseSignal>,
+    activity: Arc<Activity>,
+}
+
+impl Slots {
+    /// Removes the connection that must close for a new one from this source.
+    fn take_victim(&mut self, source: Option<IpAddr>) -> Option<Arc<CloseSignal>> {
+        let own = source.and_then(|source| self.by_source.get(&source)).map_or(0, BTreeMap::len);
+        let smallest = own.max(self.evictable.len());
+        let groups = self.by_source.values_mut().filter(|group| group.len() >= smallest);
+        let candidates = groups.filter_map(|group| Some((longest_idle(group)?, group)));
+        match candidates.max_by_key(|(_, group)| group.len()) {
+            Some((id, group)) => group.remove(&id).map(|idle| idle.closing),
+            None => self.evictable.pop_first().map(|(_, oldest)| oldest),
+        }
+    }
+}
+
+fn longest_idle(group: &BTreeMap<u64, Proven>) -> Option<u64> {
+    let idle = group.iter().filter_map(|(id, proven)| Some((proven.activity.idle_since()?, *id)));
+    idle.min().map(|(_, id)| id)
 }
 
 /// The slot of a connection. It is free again once this value is dropped.
@@ -38,6 +79,8 @@ pub struct Slot {
     pool: Arc<SlotPool>,
     id: u64,
     closing: Arc<CloseSignal>,
+    activity: Arc<Activity>,
+    source: Option<IpAddr>,
     has_evicted: bool,
 }
 
@@ -50,9 +93,9 @@ impl SlotPool {
         self.max
     }
 
-    /// Takes a slot for a new connection. If none is free, this closes the oldest connection that can be evicted.
-    /// Returns `None` if there is no such connection.
-    pub fn enter(self: &Arc<SlotPool>) -> Option<Slot> {
+    /// Takes a slot for a new connection. If none is free, this evicts another connection, or returns `None`.
+    /// A connection with a `source` can be evicted whenever it is idle.
+    pub fn enter(self: &Arc<SlotPool>, source: Option<IpAddr>) -> Option<Slot> {
         let mut slots = guard(&self.slots);
         let has_evicted = slots.open >= self.max;
         if has_evicted {
@@ -61,14 +104,20 @@ impl SlotPool {
             if slots.open >= self.max + (self.max / 16).max(1) {
                 return None;
             }
-            let (_, oldest) = slots.evictable.pop_first()?;
-            oldest.close();
+            slots.take_victim(source)?.close();
         }
         let (id, closing) = (slots.next_id, Arc::<CloseSignal>::default());
         slots.next_id += 1;
         slots.open += 1;
         slots.evictable.insert(id, closing.clone());
-        Some(Slot { pool: self.clone(), id, closing, has_evicted })
+        Some(Slot {
+            pool: self.clone(),
+            id,
+            closing,
+            activity: Arc::default(),
+            source,
+            has_evicted,
+        })
     }
 }
 
@@ -83,6 +132,10 @@ impl Slot {
         &self.closing
     }
 
+    pub fn activity(&self) -> &Arc<Activity> {
+        &self.activity
+    }
+
     /// Returns true if an older connection was closed for this one.
     pub fn has_evicted(&self) -> bool {
         self.has_evicted
@@ -93,9 +146,15 @@ impl Slot {
         (self.pool.max / 2).max(1)
     }
 
-    /// From now on, no other connection can evict this one.
+    /// From now on, no other connection can evict this one, unless it has a source and is idle.
     pub fn keep(&self) {
-        guard(&self.pool.slots).evictable.remove(&self.id);
+        let mut slots = guard(&self.pool.slots);
+        if let Some(closing) = slots.evictable.remove(&self.id)
+            && let Some(source) = self.source
+        {
+            let proven = Proven { closing, activity: self.activity.clone() };
+            slots.by_source.entry(source).or_default().insert(self.id, proven);
+        }
     }
 }
 
@@ -104,6 +163,48 @@ impl Drop for Slot {
         let mut slots = guard(&self.pool.slots);
         slots.open -= 1;
         slots.evictable.remove(&self.id);
+        if let Some(source) = self.source
+            && let Some(group) = slots.by_source.get_mut(&source)
+        {
+            group.remove(&self.id);
+            if group.is_empty() {
+                slots.by_source.remove(&source);
+            }
+        }
+    }
+}
+
+/// Records whether a connection is idle: it has had a call, and has no call and no unsent response now.
+#[derive(Debug, Default)]
+pub struct Activity(Mutex<Uses>);
+
+#[derive(Debug, Default)]
+struct Uses {
+    in_progress: usize,
+    last_ended_at: Option<Instant>,
+}
+
+impl Activity {
+    pub fn busy(self: &Arc<Self>) -> Busy {
+        guard(&self.0).in_progress += 1;
+        Busy(self.clone())
+    }
+
+    fn idle_since(&self) -> Option<Instant> {
+        let uses = guard(&self.0);
+        uses.last_ended_at.filter(|_| uses.in_progress == 0)
+    }
+}
+
+/// A connection is not idle while this value exists.
+pub struct Busy(Arc<Activity>);
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        let Busy(activity) = self;
+        let mut uses = guard(&activity.0);
+        uses.in_progress -= 1;
+        uses.last_ended_at = Some(Instant::now());
     }
 }
 
@@ -120,10 +221,14 @@ impl CloseSignal {
         self.task.wake();
     }
 
+    pub fn is_closed(&self) -> bool {
+        self.is_set.load(Ordering::Acquire)
+    }
+
     /// Returns `Ready` once the connection must close. Only one task can wait for this.
     pub fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
         self.task.register(cx.waker());
-        match self.is_set.load(Ordering::Acquire) {
+        match self.is_closed() {
             true => Poll::Ready(()),
             false => Poll::Pending,
         }
@@ -133,21 +238,20 @@ impl CloseSignal {
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
-
-    use futures::FutureExt as _;
+    use std::time::Duration;
 
     use super::*;
 
     fn is_closed(slot: &Slot) -> bool {
-        poll_fn(|cx| slot.closing().poll_closed(cx)).now_or_never().is_some()
+        slot.closing().is_closed()
     }
 
     #[test]
     fn full_pool_replaces_the_oldest_unproven_connection() {
         let pool = SlotPool::new(3);
-        let slots = [(); 3].map(|()| pool.enter().expect("there are free slots"));
+        let slots = [(); 3].map(|()| pool.enter(None).expect("there are free slots"));
         slots[0].keep();
-        let newest = pool.enter().expect("a connection can be replaced");
+        let newest = pool.enter(None).expect("a connection can be replaced");
         assert!(newest.has_evicted() && !slots[0].has_evicted());
         assert_eq!(slots.each_ref().map(is_closed), [false, true, false]);
     }
@@ -155,32 +259,65 @@ mod tests {
     #[test]
     fn pool_of_proven_connections_refuses_more() {
         let pool = SlotPool::new(2);
-        let slots = [(); 2].map(|()| pool.enter().expect("there are free slots"));
+        let slots = [(); 2].map(|()| pool.enter(None).expect("there are free slots"));
         let mut slots = Vec::from(slots);
         slots.iter().for_each(Slot::keep);
-        assert!(pool.enter().is_none());
+        assert!(pool.enter(None).is_none());
         slots.pop();
-        assert!(pool.enter().is_some_and(|slot| !slot.has_evicted()));
+        assert!(pool.enter(None).is_some_and(|slot| !slot.has_evicted()));
     }
 
     #[test]
     fn new_connections_wait_until_replaced_ones_have_closed() {
         let pool = SlotPool::new(2);
-        let mut slots = vec![pool.enter(), pool.enter(), pool.enter()];
+        let mut slots = vec![pool.enter(None), pool.enter(None), pool.enter(None)];
         assert!(slots.iter().all(Option::is_some));
-        assert!(pool.enter().is_none(), "the replaced connection is still open");
+        assert!(pool.enter(None).is_none(), "the replaced connection is still open");
         slots.remove(0);
-        assert!(pool.enter().is_some());
+        assert!(pool.enter(None).is_some());
+    }
+
+    /// Opens a connection from 10.0.0.`host`, and makes one call.
+    fn used(pool: &Arc<SlotPool>, host: u8) -> Option<Slot> {
+        let slot = pool.enter(Some([10, 0, 0, host].into()))?;
+        slot.keep();
+        drop(slot.activity().busy());
+        Some(slot)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn address_with_the_most_connections_loses_the_one_that_was_idle_for_longest() {
+        let pool = SlotPool::new(5);
+        let unproven = pool.enter(None).unwrap();
+        let slots = [1, 2, 2, 2].map(|host| used(&pool, host).unwrap());
+        let _watch = slots[1].activity().busy();
+        tokio::time::advance(Duration::from_secs(1)).await;
+        drop(slots[2].activity().busy());
+        assert!(used(&pool, 3).is_some());
+        assert_eq!(slots.each_ref().map(is_closed), [false, false, false, true]);
+        assert!(!is_closed(&unproven));
+        drop(slots);
+        assert!(guard(&pool.slots).by_source.is_empty());
+    }
+
+    #[test]
+    fn address_evicts_no_connection_of_a_smaller_one() {
+        let pool = SlotPool::new(3);
+        let slots = [1, 2, 2].map(|host| used(&pool, host).unwrap());
+        let _watches = [slots[1].activity().busy(), slots[2].activity().busy()];
+        assert!(used(&pool, 2).is_none());
+        assert!(used(&pool, 3).is_some());
+        assert_eq!(slots.each_ref().map(is_closed), [true, false, false]);
     }
 
     #[tokio::test]
     async fn closing_wakes_the_task_of_the_connection() {
         let pool = SlotPool::new(1);
-        let slot = pool.enter().expect("there is a free slot");
+        let slot = pool.enter(None).expect("there is a free slot");
         let closing = slot.closing().clone();
         let waiting = tokio::spawn(async move { poll_fn(|cx| closing.poll_closed(cx)).await });
         tokio::task::yield_now().await;
-        let _newest = pool.enter().expect("the connection can be replaced");
+        let _newest = pool.enter(None).expect("the connection can be replaced");
         waiting.await.expect("the task has ended");
     }
 }

@@ -7,8 +7,7 @@
 //! portwarden-user: scheduler unix:alice
 //! ```
 //!
-//! The role is `admin` or `scheduler`. The node limits it by the certificate ([`Principal::user`]). A node of an older
-//! version refuses the handshake, so a user never gets the rights of the machine.
+//! The role is `admin` or `scheduler`. The node limits it by the certificate ([`Principal::user`]).
 
 use std::future::ready;
 use std::io;
@@ -17,20 +16,15 @@ use std::time::Duration;
 use hyper::service::service_fn;
 use hyper::{Request, Response, client, server, upgrade};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use portwarden_identity::{PRINCIPAL_TEXT_MAX_BYTES, Principal, Role};
+use portwarden_identity::{Principal, Role};
 use portwarden_transport::hosts::resolve;
 use portwarden_transport::tcp::or_from_privileged_port;
 use portwarden_transport::tls::{ClientTls, TUNNEL_PROTOCOL};
-use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio_rustls::server::TlsStream;
 
 use super::host_of;
 
-/// The application protocol of machines with version 0.2.0. They open a connection for each client, and send the value
-/// of [`USER_HEADER`] as its first line.
-pub(super) const LINE_PROTOCOL: &[u8] = b"portwarden-user";
-const LINE_MAX_BYTES: usize = "scheduler \n".len() + PRINCIPAL_TEXT_MAX_BYTES;
 const USER_HEADER: &str = "portwarden-user";
 /// The flow-control windows. That of the connection exceeds those of all tunnels together, so a user who does not read
 /// cannot block the others.
@@ -95,7 +89,7 @@ pub(super) async fn serve_tunnels(
     let service = service_fn(move |request: Request<_>| {
         let named = request.headers().get(USER_HEADER).and_then(|value| value.to_str().ok());
         let admit = admit.clone();
-        ready(parse_user(named, Some(&machine)).map(|user| {
+        ready(parse_user(named, &machine).map(|user| {
             tokio::spawn(async move {
                 upgrade::on(request).await.map(|tunnel| admit(Box::new(TokioIo::new(tunnel)), user))
             });
@@ -112,22 +106,9 @@ pub(super) async fn serve_tunnels(
         .await
 }
 
-/// Reads the user of a new connection with the [`LINE_PROTOCOL`]. `None` for all other connections.
-pub(super) async fn read_user(
-    stream: &mut TlsStream<TcpStream>,
-    machine: Option<&Principal>,
-) -> io::Result<Option<Principal>> {
-    if stream.get_ref().1.alpn_protocol() != Some(LINE_PROTOCOL) {
-        return Ok(None);
-    }
-    let mut line = String::new();
-    stream.take(LINE_MAX_BYTES as u64).read_line(&mut line).await?;
-    parse_user(line.strip_suffix('\n'), machine).map(Some)
-}
-
 /// Parses the role and the name of a user. `machine` is the identity in the certificate of the client.
-fn parse_user(text: Option<&str>, machine: Option<&Principal>) -> io::Result<Principal> {
+fn parse_user(text: Option<&str>, machine: &Principal) -> io::Result<Principal> {
     let user = text.and_then(|text| text.split_once(' '));
-    let user = user.and_then(|(role, name)| machine?.user(name, role == Role::Admin.name()));
+    let user = user.and_then(|(role, name)| machine.user(name, role == Role::Admin.name()));
     user.ok_or_else(|| io::Error::other(format!("the caller cannot relay for the user {text:?}")))
 }

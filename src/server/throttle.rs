@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use portwarden_identity::{Principal, is_user_name};
+use portwarden_net::caps::ACCOUNT_EVENTS_PER_SECOND_MAX;
 use portwarden_raft::ApplyObserver;
 use portwarden_runtime::{TokenBucket, guard};
 use portwarden_table::{Allocation, Applied, Command, Event, Origin};
@@ -28,8 +29,8 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const RECORD_BYTES: usize = 400;
 /// The same for each port of a record, together with its entry in the index.
 const PORT_BYTES: usize = 56;
-/// Maximum number of events that an account causes in a second, weighted as in the watch hub. It can use two seconds at once.
-const EVENTS_PER_SECOND_MAX: u64 = 10_000;
+/// An account that was idle can cause the events of this time at once, for example to submit all its jobs.
+const BURST_INTERVAL: Duration = Duration::from_secs(4);
 /// The number of quarantined ports that count for one event. A user may report conflicts without having caused them.
 const QUARANTINES_COUNTED_MAX: usize = 1000;
 /// How long the status names a limit after an account has reached it.
@@ -71,7 +72,7 @@ impl Throttle {
             (format!("{name} has reached its limit of {share_mib} MiB of history a day"), debt)
         } else {
             let debt = debt(&self.event_buckets).filter(|_| is_repeatable)?;
-            (format!("{name} is slowed to {EVENTS_PER_SECOND_MAX} events a second"), debt)
+            (format!("{name} is slowed to {ACCOUNT_EVENTS_PER_SECOND_MAX} events a second"), debt)
         };
         self.notify(why.clone());
         Some(CallError::Throttled { why, remaining })
@@ -92,15 +93,12 @@ impl Throttle {
 impl ApplyObserver for Throttle {
     fn applied(&self, origin: &Origin, _: &Command, _: &Applied, events: &[Event]) {
         if let Some(user) = origin.caller.as_ref().filter(|caller| caller.is_limited_to_own()) {
+            let quarantines: usize = events.iter().map(listed_quarantines).sum();
+            let burst = ACCOUNT_EVENTS_PER_SECOND_MAX * BURST_INTERVAL.as_secs();
             guard(&self.event_buckets)
                 .entry(user.name.clone())
-                .or_insert_with(|| {
-                    TokenBucket::new(2 * EVENTS_PER_SECOND_MAX, Duration::from_secs(2))
-                })
-                .take(
-                    self.weigher.weigh(events)
-                        + events.iter().map(listed_quarantines).sum::<usize>(),
-                );
+                .or_insert_with(|| TokenBucket::new(burst, BURST_INTERVAL))
+                .take(self.weigher.weigh(events) + quarantines);
         }
         for event in events {
             if let Event::Released { allocation, .. } = event

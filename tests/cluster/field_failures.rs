@@ -5,9 +5,12 @@
 
 use std::collections::BTreeSet;
 
+use portwarden_proto::v1;
+use portwarden_proto::v1::allocator_client::AllocatorClient;
 use serde_json::Value;
 
-use crate::support::{Cluster, assert_unique, port, ports};
+use crate::hostile_clients::spawn_small;
+use crate::support::{Cluster, assert_unique, port, ports, wait_for};
 
 /// Allocates each name with its own CLI process, all at the same time. They start at different nodes.
 fn allocate_each(cluster: &Cluster, names: &[String], flags: &[&str]) -> Vec<Value> {
@@ -183,4 +186,38 @@ fn kubernetes_64466() {
     take("other").refused(5, "svc");
     cluster.cli(&["release", "svc", "--token", &token(&second)]).ok();
     take("other").ok();
+}
+
+/// A client that leaked connections used up the descriptors of the servers, and locked out all others. A node of portwarden
+/// closes idle connections of the address that has the most. If none is idle, its refusal names the limit.
+#[test]
+fn nomad_3686() {
+    const LIMIT: usize = 256;
+    let mut cluster = Cluster::prepare(1);
+    spawn_small(&mut cluster, 0);
+    cluster.leader();
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let connect = || {
+        let address = format!("http://{}", cluster.nodes[0].client());
+        runtime.block_on(AllocatorClient::connect(address)).expect("a connection")
+    };
+    let watch = || runtime.block_on(connect().watch(v1::WatchRequest::default())).expect("a watch");
+
+    let mut oldest = watch().into_inner();
+    let mut leaked = Vec::new();
+    for _ in 0..LIMIT {
+        let mut client = connect();
+        runtime.block_on(client.list(v1::ListRequest::default())).expect("a listing");
+        leaked.push(client);
+    }
+    cluster.worker("w", 40063);
+    // A connection with a watch is not idle, so it receives the event of the worker.
+    while runtime.block_on(oldest.message()).expect("no error").expect("no end").events.is_empty() {
+    }
+
+    let _watches: Vec<_> = (1..LIMIT).map(|_| watch()).collect();
+    wait_for("the refusal", || {
+        let refused = cluster.cli(&["list", "--timeout", "1s"]);
+        refused.stderr().contains("its limit of 256 connections").then_some(())
+    });
 }

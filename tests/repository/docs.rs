@@ -18,11 +18,14 @@ fn rows(page: &str) -> Vec<Vec<String>> {
     page.lines().filter(|line| line.starts_with('|')).map(row).skip(2).collect()
 }
 
+/// The page of limits has those of the table before this heading.
+const FIRST_HEADING_OF_A_NODE: &str = "### A node's caps for a Unix account";
+
 #[test]
 fn limits_page_lists_every_table_limit() {
     let source = read("src/table/limits.rs");
     let page = read("docs/limits.md");
-    let (of_the_table, _) = page.split_once("## Limits of a process").unwrap();
+    let (of_the_table, _) = page.split_once(FIRST_HEADING_OF_A_NODE).unwrap();
     let mut listed = rows(of_the_table).into_iter();
     for line in source.lines().filter_map(|line| line.strip_prefix("pub const ")) {
         let (name, rest) = line.split_once(": ").unwrap();
@@ -58,7 +61,7 @@ fn sources(dir: &Path, from: &Path, found: &mut Vec<String>) {
 #[test]
 fn limits_page_lists_every_node_limit() {
     let page = read("docs/limits.md");
-    let (_, of_a_node) = page.split_once("## Limits of a process").unwrap();
+    let (_, of_a_node) = page.split_once(FIRST_HEADING_OF_A_NODE).unwrap();
     let listed: BTreeMap<(String, String), String> = rows(of_a_node)
         .into_iter()
         .map(|row| ((row[1].clone(), row[0].clone()), row[2].replace(' ', "")))

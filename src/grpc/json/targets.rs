@@ -20,7 +20,6 @@ use tonic::body::Body;
 
 use super::events::query_fields;
 use super::messages::{JSON, convert};
-use crate::account::Account;
 use crate::api::Api;
 use crate::call::Call;
 use crate::errors;
@@ -28,8 +27,6 @@ use crate::errors;
 pub const TARGETS_PATH: &str = "/prometheus/targets";
 /// Maximum size of the targets in a response. It is enough for about 50 000.
 const TARGETS_MAX_BYTES: usize = 16 << 20;
-/// The same limit for an ordinary Unix account.
-const ACCOUNT_TARGETS_MAX_BYTES: usize = 2 << 20;
 
 /// Serves a request for targets. `list` runs an encoded request of `Allocator.List`.
 pub async fn targets<F: Future<Output = Result<Bytes, Status>>>(
@@ -80,11 +77,9 @@ impl Targets {
             self.0.push(',');
         }
         self.0.push_str(more);
-        let is_account = Account::current().0.is_some();
-        let limit = if is_account { ACCOUNT_TARGETS_MAX_BYTES } else { TARGETS_MAX_BYTES };
-        if self.0.len() > limit {
+        if self.0.len() > TARGETS_MAX_BYTES {
             return Err(Status::out_of_range(format!(
-                "the targets have more than {limit} bytes; split them with selectors"
+                "the targets have more than {TARGETS_MAX_BYTES} bytes; split them with selectors"
             )));
         }
         Ok(())

@@ -5,6 +5,7 @@
 
 use futures::future;
 use portwarden_identity::Principal;
+use portwarden_net::caps::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
 use portwarden_proto::batch::Size;
 use portwarden_proto::{methods, v1};
 use portwarden_server::{CallError, Written};
@@ -19,7 +20,6 @@ use super::method::{Encoded, Method, Read as _, Reply, Write, denial_of, respond
 use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
-use crate::limits::ACCOUNT_BATCH_RESPONSE_MAX_BYTES;
 use crate::telemetry::record_denial;
 
 pub(crate) struct Batch;

@@ -23,7 +23,7 @@ use tonic::Status;
 
 use super::convert::{Lookup, NodeLookup};
 use super::freshness::Freshness;
-use super::pagination::{Page, Paged, allowed_page_size, fill};
+use super::pagination::{Page, Paged, fill};
 use super::state::Services;
 use crate::api::Context;
 use crate::errors::{self, Failure};
@@ -260,7 +260,7 @@ impl<F> PageRequest<'_, F> {
         source: impl Iterator<Item = (impl ToString, Option<T>)>,
     ) -> (Vec<T>, String) {
         let PageRequest { services, view, query, context } = self;
-        let Page { items, after } = fill(source, allowed_page_size(query.size, context));
+        let Page { items, after } = fill(source, query.size);
         (items, services.views.next_page_token(view, query.token.as_ref(), after, context))
     }
 }

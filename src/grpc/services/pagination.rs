@@ -8,8 +8,6 @@
 //! - its listing had its last page [`VIEW_ENDED_TTL`] ago
 //! - more than [`VIEWS_MAX`] views would be cached, and its caller has the most of them
 //! - its caller is an ordinary Unix account, and has [`ACCOUNT_VIEWS_MAX`] newer ones
-//! - its caller is such an account, and the watch hub has evicted a later change. So the view keeps few ended
-//!   allocations in memory that the hub does not keep anyway.
 //!
 //! Views must be dropped because they keep all data in memory that changes after them.
 //!
@@ -22,8 +20,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use portwarden_net::caps::ACCOUNT_VIEWS_MAX;
 use portwarden_runtime::{BackgroundDrop, guard};
-use portwarden_server::watch::Hub;
 use portwarden_table::{Invalid, Revision, State};
 use prost::Message;
 use tokio::time::{Instant, sleep};
@@ -40,8 +38,6 @@ pub const PAGE_SOFT_BYTES: usize = 2 << 20;
 pub const SCAN_MAX: usize = 20_000;
 /// Maximum number of cached views.
 pub const VIEWS_MAX: usize = 64;
-/// Maximum number of cached views of an ordinary Unix account. Each view can hold its own copy of the table's indexes.
-const ACCOUNT_VIEWS_MAX: usize = 4;
 /// How long an unfinished listing may pause between two pages.
 pub const VIEW_IDLE_TTL: Duration = Duration::from_secs(120);
 /// How long a view is kept after the last page, for a client that requests this page again.
@@ -50,14 +46,10 @@ pub const VIEW_ENDED_TTL: Duration = Duration::from_secs(10);
 pub const VIEW_EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The views of the listings on one node. Clones share them.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Views(Arc<Mutex<Cache>>);
 
 impl Views {
-    pub fn new(hub: Hub) -> Views {
-        Views(Arc::new(Mutex::new(Cache { hub, ..Cache::default() })))
-    }
-
     /// Returns the view of the earlier pages of a listing, or the status `PAGE_EXPIRED`.
     pub fn resume(&self, revision: Revision, context: &Context) -> Result<State, Status> {
         guard(&self.0).find(revision, caller_name(context)).ok_or_else(errors::page_expired)
@@ -106,15 +98,12 @@ struct Cache {
     cached: VecDeque<CachedView>,
     /// True while a task calls [`Cache::expire`] regularly.
     is_expiry_running: bool,
-    hub: Hub,
 }
 
 struct CachedView {
     view: State,
     /// The name of the caller, so that callers cannot end the listings of each other. `None` without authentication.
     caller: Option<Box<str>>,
-    /// The caller is an ordinary Unix account.
-    is_of_account: bool,
     until: Instant,
 }
 
@@ -136,7 +125,7 @@ impl Cache {
             drop(BackgroundDrop::from(self.cached.remove(at)));
         }
         let (caller, until) = (caller.map(Box::from), Instant::now() + VIEW_IDLE_TTL);
-        self.cached.push_back(CachedView { view: view.clone(), caller, is_of_account, until });
+        self.cached.push_back(CachedView { view: view.clone(), caller, until });
         !mem::replace(&mut self.is_expiry_running, true)
     }
 
@@ -165,11 +154,8 @@ impl Cache {
 
     /// Removes expired views. Returns true if others remain and the caller must call again.
     fn expire(&mut self) -> bool {
-        let (now, oldest_retained) = (Instant::now(), self.hub.oldest());
-        let is_expired = |cached: &CachedView| {
-            let next_change = Revision(cached.view.revision.0 + 1);
-            cached.until <= now || cached.is_of_account && next_change < oldest_retained
-        };
+        let now = Instant::now();
+        let is_expired = |cached: &CachedView| cached.until <= now;
         let expired: VecDeque<_>;
         (expired, self.cached) = mem::take(&mut self.cached).into_iter().partition(is_expired);
         drop(BackgroundDrop::from(expired));
@@ -240,11 +226,6 @@ pub fn page_size(requested: u32) -> Result<usize, Status> {
     }
 }
 
-/// Limits the page size of an ordinary Unix account, because a full page takes too much memory as JSON.
-pub fn allowed_page_size(size: usize, context: &Context) -> usize {
-    if context.caller.is_account() { size.min(PAGE_SIZE_DEFAULT as usize) } else { size }
-}
-
 /// A page of a listing.
 pub struct Page<T> {
     pub items: Vec<T>,
@@ -277,8 +258,6 @@ pub fn fill<T: Message>(
 
 #[cfg(test)]
 mod tests {
-    use portwarden_raft::ApplyObserver as _;
-
     use super::*;
 
     #[tokio::test]
@@ -292,20 +271,5 @@ mod tests {
         assert!(cache.find(Revision(0), Some("unix:bob")).is_none());
         assert!(cache.find(Revision(1), Some("unix:bob")).is_some());
         assert!(cache.find(Revision(0), Some("unix:alice")).is_some());
-    }
-
-    #[tokio::test]
-    async fn view_of_an_account_expires_with_the_changes_after_it() {
-        let (mut cache, mut view) = (Cache::default(), State::default());
-        let views = [("unix:bob", 1, true), ("unix:bob", 2, true), ("fleet", 1, false)];
-        for (caller, revision, is_of_account) in views {
-            view.revision = Revision(revision);
-            let _ = cache.keep(&view, Some(caller), is_of_account);
-        }
-        view.revision = Revision(2);
-        cache.hub.installed(&view);
-        cache.expire();
-        let found = views.map(|(caller, at, _)| cache.find(Revision(at), Some(caller)).is_some());
-        assert_eq!(found, [false, true, true]);
     }
 }

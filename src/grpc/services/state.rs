@@ -23,7 +23,7 @@ pub(crate) struct Services {
 
 impl Services {
     pub fn new(node: Node) -> Self {
-        let views = Views::new(node.hub().clone());
+        let views = Views::default();
         let (inquiries, queue_order) = Default::default();
         Services { api: Api::new(node), views, inquiries, queue_order }
     }

@@ -265,10 +265,8 @@ impl Watcher {
         Ok(())
     }
 
-    async fn send(&self, mut message: Bytes) -> Result<(), Status> {
-        if let Account(Some(budget)) = Account::current() {
-            message = budget.count_watch_message(message);
-        }
+    async fn send(&self, message: Bytes) -> Result<(), Status> {
+        let message = Account::current().count(message);
         match timeout(SEND_TIMEOUT, self.out.send(Ok(message))).await {
             Ok(_) => Ok(()), // `run` notices a disconnected client
             Err(_) => Err(slow()),

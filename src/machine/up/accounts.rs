@@ -1,7 +1,7 @@
 //! The share of the local socket that each Unix account has: its connections, and the rate of its bytes (decision 32).
 //!
-//! Every request, ping and response is bytes at the socket. So one limit on their rate covers all ways in which an account
-//! can keep a node busy. An account above its rate is only slowed, and its requests wait in its own socket buffers.
+//! Every request, ping and reset is bytes at the socket, so one rate covers all of them. An account above its rate is only slowed,
+//! and its requests wait in its own socket buffers. Responses need no rate, because the node builds them in the account's turns.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,21 +9,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use portwarden_agent::host::accounts::{account_of, administers};
+use portwarden_net::caps::{ACCOUNT_CONNECTIONS_MAX, ACCOUNT_SENT_PER_SECOND_MAX_BYTES};
 use portwarden_runtime::{TokenBucket, guard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-/// Maximum number of bytes that an ordinary account sends in a second.
-pub const SENT_PER_SECOND_MAX_BYTES: u64 = 512 << 10;
-/// An account that was idle can send the bytes of this time at once.
-const BURST_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the account of a user id is cached.
 const LOOKUP_TTL: Duration = Duration::from_secs(10);
 
 pub struct Accounts {
-    /// Maximum number of connections of one account: a quarter of all.
+    /// Maximum number of connections of one account. It is at most a quarter of all.
     share: usize,
+    connections_max: usize,
     /// The connections of all ordinary accounts. Administrators can always connect.
     connections: Arc<Semaphore>,
     /// Bounds the connections that wait for a directory service.
@@ -43,7 +41,8 @@ impl Accounts {
         let (by_uid, by_name) = Default::default();
         let connections = Arc::new(Semaphore::new(connections_max));
         let lookups = Semaphore::new(connections_max);
-        Accounts { share: connections_max / 4, connections, lookups, by_uid, by_name }
+        let share = ACCOUNT_CONNECTIONS_MAX.min(connections_max / 4);
+        Accounts { share, connections_max, connections, lookups, by_uid, by_name }
     }
 
     /// Returns the account of a user id. Its subordinate ids have the same one.
@@ -58,8 +57,8 @@ impl Accounts {
         let _lookup = self.lookups.try_acquire().map_err(io::Error::other)?;
         let name = spawn_blocking(move || account_of(uid)).await??;
         let create = |name: &String| {
-            let burst = SENT_PER_SECOND_MAX_BYTES * BURST_INTERVAL.as_millis() as u64 / 1000;
-            let bytes = Mutex::new(TokenBucket::new(burst, BURST_INTERVAL));
+            let second = Duration::from_secs(1);
+            let bytes = Mutex::new(TokenBucket::new(ACCOUNT_SENT_PER_SECOND_MAX_BYTES, second));
             let connections = Arc::new(Semaphore::new(self.share));
             Arc::new(Account { name: name.clone(), connections, bytes })
         };
@@ -76,7 +75,7 @@ impl Accounts {
         };
         let mut permits = vec![take(&account.connections, &account.name, self.share)?];
         if !administers(uid.into()) {
-            permits.push(take(&self.connections, "all ordinary accounts", 4 * self.share)?);
+            permits.push(take(&self.connections, "all ordinary accounts", self.connections_max)?);
         }
         Ok(permits)
     }

@@ -24,7 +24,9 @@ use portwarden_agent::host::accounts::administers;
 use portwarden_client::{Client, ClientTls};
 use portwarden_enforce::{accept_in_turn, listen_for_all_users};
 use portwarden_identity::{CertificateId, Principal, Role, Scope};
+use portwarden_net::caps::ACCOUNT_SENT_PER_SECOND_MAX_BYTES;
 use portwarden_net::connections::{Entrance, raise_file_limit};
+use portwarden_net::refusal::refuse;
 use portwarden_net::relay::{ByteStream, Tunnels};
 use portwarden_server::Node;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, duplex, split};
@@ -34,22 +36,15 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 use tracing::debug;
 
-use super::accounts::{Account, Accounts, SENT_PER_SECOND_MAX_BYTES};
+use super::accounts::{Account, Accounts};
 use crate::paths;
 
 /// Maximum number of open connections of ordinary accounts, and at most an eighth of the file descriptors.
 const LOCAL_CONNECTIONS_MAX: usize = 4096;
 /// Maximum number of refused connections that stay open until their clients have read the reason.
 const REFUSALS_MAX: usize = 64;
-/// The time that a refused client gets to send its request, and then to read the reason.
-const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 /// The size of the buffer for each direction of a connection.
 const BUFFER_BYTES: usize = 4 << 10;
-/// A new connection counts as this many bytes towards the rate of its account, and each read as some more than it has.
-const CONNECTION_COST_BYTES: usize = 1 << 10;
-const READ_COST_BYTES: usize = 64;
-/// This many bytes of responses count as one byte of requests.
-const RESPONSE_DISCOUNT: usize = 32;
 /// How long a node can take to accept a connection, before the socket tries the next one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the socket checks whether a node still qualifies.
@@ -186,7 +181,6 @@ impl Relay {
             Err(why) => return self.refuse(client, why).await,
         };
         let limited = (!is_admin).then_some(&*account);
-        self.wait_for_turn(limited, CONNECTION_COST_BYTES).await;
         if let Some(own) = self.own_node() {
             let role = if is_admin { Role::Admin } else { Role::Scheduler };
             let user = Principal::new(&account.name, role, Scope::default());
@@ -218,12 +212,12 @@ impl Relay {
         let ((from_client, to_client), (from_node, to_node)) = (client.split(), split(node));
         // A node can close its side while the client still sends, and its last response must reach the client.
         let requests = async {
-            let _ = self.copy(from_client, to_node, limited, 1).await;
+            let _ = self.copy(from_client, to_node, limited).await;
             pending().await
         };
         tokio::select! {
             never = requests => never,
-            copied = self.copy(from_node, to_client, limited, RESPONSE_DISCOUNT) => Ok(copied?),
+            copied = self.copy(from_node, to_client, None) => Ok(copied?),
             _ = end => Ok(()),
         }
     }
@@ -233,11 +227,10 @@ impl Relay {
         mut from: impl AsyncRead + Unpin,
         mut to: impl AsyncWrite + Unpin,
         limited: Option<&Account>,
-        discount: usize,
     ) -> io::Result<()> {
         let mut buffer = vec![0; BUFFER_BYTES];
         while let Ok(read @ 1..) = from.read(&mut buffer).await {
-            self.wait_for_turn(limited, READ_COST_BYTES + read / discount).await;
+            self.wait_for_turn(limited, read).await;
             to.write_all(&buffer[..read]).await?;
         }
         to.shutdown().await
@@ -248,23 +241,15 @@ impl Relay {
             && account.wait_for_turn(bytes).await
             && let Some(own) = &self.own
         {
-            let (name, kib) = (&account.name, SENT_PER_SECOND_MAX_BYTES >> 10);
+            let (name, kib) = (&account.name, ACCOUNT_SENT_PER_SECOND_MAX_BYTES >> 10);
             own.node.report_limit(format!("{name} is slowed to {kib} KiB of requests a second"));
         }
     }
 
-    /// Closes a connection with two frames of HTTP/2: empty `SETTINGS`, and a `GOAWAY` with `ENHANCE_YOUR_CALM` and the
-    /// reason, which gRPC clients show (RFC 9113, section 6.8).
-    async fn refuse(&self, mut client: UnixStream, why: String) -> anyhow::Result<()> {
+    async fn refuse(&self, client: UnixStream, why: String) -> anyhow::Result<()> {
         self.own.iter().for_each(|own| own.node.report_limit(why.clone()));
         let _refusal = self.refusals.try_acquire()?;
-        let settings = [0, 0, 0, 0x4, 0, 0, 0, 0, 0];
-        let [_, length @ ..] = (8 + why.len() as u32).to_be_bytes();
-        let goaway = [0x7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xb];
-        // The client reports the reason only if it has a request in flight.
-        sleep(REFUSAL_DELAY).await;
-        client.write_all(&[&settings[..], &length, &goaway, why.as_bytes()].concat()).await?;
-        sleep(REFUSAL_DELAY).await;
+        refuse(client, &why).await?;
         bail!(why)
     }
 }

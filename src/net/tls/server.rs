@@ -24,7 +24,6 @@ use x509_parser::parse_x509_certificate;
 
 use super::{id_of, principal_of};
 use crate::host_of;
-use crate::relay::LINE_PROTOCOL;
 
 /// The PEM files of a node.
 #[derive(Debug, Clone)]
@@ -141,8 +140,7 @@ fn acceptor(files: &TlsFiles) -> Result<Acceptor, TlsError> {
     let mut config = tls13(ServerConfig::builder_with_provider(provider()))
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
-    config.alpn_protocols =
-        [&b"h2"[..], b"http/1.1", TUNNEL_PROTOCOL, LINE_PROTOCOL].map(Vec::from).into();
+    config.alpn_protocols = [&b"h2"[..], b"http/1.1", TUNNEL_PROTOCOL].map(Vec::from).into();
     // A client could resume its session after its certificate has expired. So it gets no tickets for that.
     config.send_tls13_tickets = 0;
     Ok(Acceptor { tls: TlsAcceptor::from(Arc::new(config)), id, expires_at })

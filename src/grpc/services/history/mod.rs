@@ -25,7 +25,7 @@ use tonic::Status;
 use super::convert;
 use super::freshness::Freshness;
 use super::method::{Encoded, Method, Reply};
-use super::pagination::{PAGE_SOFT_BYTES, allowed_page_size, malformed_token, page_size};
+use super::pagination::{PAGE_SOFT_BYTES, malformed_token, page_size};
 use super::state::Services;
 use crate::api::{Api, Context};
 use crate::errors::{self, Failure};
@@ -393,7 +393,7 @@ impl Method for List {
         (search, size): &Self::Parsed,
         context: &Context,
     ) -> Reply<Self> {
-        let (size, mut bytes) = (allowed_page_size(*size, context), 0);
+        let (size, mut bytes) = (*size, 0);
         let add = move |records: &mut Vec<_>, record: v1::HistoryRecord| {
             bytes += record.encoded_len();
             records.push(record);
