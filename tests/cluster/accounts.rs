@@ -1,35 +1,18 @@
 //! One account cannot stop the others (decision 32). bob attacks a machine of `portwarden up`, while alice and root use it.
 //!
-//! Each flood prints its effect on their commands and on the memory of `up`. Memory keeps growing for a while after a flood
-//! has begun, so this command repeats the measurement each second, and prints the highest values:
-//!
-//! ```sh
-//! PORTWARDEN_ROUNDS=20 cargo test --release --test cluster accounts:: -- --include-ignored --nocapture --test-threads 1
-//! ```
+//! The attacks whose effect on time and memory matters are in `floods.rs`.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::spawned::Spawned;
-use crate::support::{CliOutput, number_from_env, processor_bound, wait_for, wait_within};
+use crate::support::{CliOutput, wait_for, wait_within};
 use crate::up::Host;
 use crate::users::Machine;
 
-/// The memory that a flood may add to `up`.
-const GROWTH_MAX_MB: u64 = 100;
-/// The size of the floods of processes and of costly heads. They would starve an unoptimised build and concurrent tests, so
-/// they have their full size only in a release build, which is used for measurements.
-const SCALE: u32 = if cfg!(debug_assertions) { 1 } else { 32 };
-
-fn peak_resident_mb(process: &Spawned) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a process");
-    peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() * 1024 / 1_000_000
-}
-
 impl Machine {
     /// Starts a machine with two GPUs. They are so large that an account can fill its share of the table on this one worker.
-    fn with_gpus(flags: &str) -> (Machine, Spawned) {
+    pub fn with_gpus(flags: &str) -> (Machine, Spawned) {
         let machine = Machine::new(Host::new(), 2001);
         let up = machine.up("root", &format!("--worker w1 {flags}"));
         machine.cli("root", "worker apply w1 --gpu memory=16TiB --gpu memory=16TiB").ok();
@@ -39,12 +22,12 @@ impl Machine {
     /// The command that runs a function of `floods.py` as bob.
     fn flood_command(&self, name: &str) -> Command {
         let mut command = self.command("bob", &format!("exec python3 -uc \"$FLOODS\" {name}"));
-        command.env("FLOODS", include_str!("floods.py")).env("SCALE", SCALE.to_string());
+        command.env("FLOODS", include_str!("floods.py"));
         command
     }
 
     /// Starts a flood, and waits until it prints this text.
-    fn flood(&self, name: &str, effect: &str) -> Spawned {
+    pub fn flood(&self, name: &str, effect: &str) -> Spawned {
         let mut flood = Spawned::start(&self.host.files, name.into(), self.flood_command(name));
         wait_within(Duration::from_secs(280), effect, || {
             flood.assert_running();
@@ -54,7 +37,7 @@ impl Machine {
     }
 
     /// Returns the durations of alice's `run` and of root's `stop`.
-    fn assert_usable(&self, name: &str) -> [Duration; 2] {
+    pub fn assert_usable(&self, name: &str) -> [Duration; 2] {
         let timed = |user, line: &str| {
             let began = Instant::now();
             self.cli(user, line).ok();
@@ -68,116 +51,41 @@ impl Machine {
         durations
     }
 
-    /// Starts a flood, and checks that the others can use the machine during it, and that `up` stays small.
-    fn withstand(&self, up: &Spawned, name: &str, effect: &str) -> Spawned {
-        let [usual_run, usual_stop] = self.assert_usable(&format!("before-{name}"));
-        let usual_mb = peak_resident_mb(up);
-        let mut flood = self.flood(name, effect);
-        let [mut run, mut stop] = self.assert_usable(&format!("during-{name}"));
-        for sample in 1..number_from_env("PORTWARDEN_ROUNDS").unwrap_or(1) {
-            // This pause only spaces the samples of a measurement. An ordinary test has one sample.
-            std::thread::sleep(Duration::from_secs(1));
-            let [next_run, next_stop] = self.assert_usable(&format!("during-{name}-{sample}"));
-            (run, stop) = (run.max(next_run), stop.max(next_stop));
-        }
-        let growth_mb = peak_resident_mb(up) - usual_mb;
-        println!(
-            "{name}: run {run:.2?} (usually {usual_run:.2?}), stop {stop:.2?} (usually {usual_stop:.2?}), up +{growth_mb} MB"
-        );
-        flood.assert_running();
-        assert!(!up.stderr().contains("Too many open files"), "{name}");
-        assert!(growth_mb <= GROWTH_MAX_MB, "{name}: up has grown by {growth_mb} MB");
-        flood
-    }
-
-    fn wait_for_status(&self, text: &str) {
+    pub fn wait_for_status(&self, text: &str) {
         wait_for(text, || self.cli("root", "status -o json").stdout().contains(text).then_some(()));
     }
 }
 
 #[test]
 #[ignore = "needs root, ip and python3"]
-fn flood_of_leases_ends_at_the_share_of_its_account() {
-    let _turn = processor_bound();
-    let (machine, up) = Machine::with_gpus("");
-    let _flood =
-        machine.withstand(&up, "leases", "bob has reached its limit of leases, which is 20000");
-    machine.wait_for_status("unix:bob has 20000 leases");
-}
+fn account_at_its_caps_gets_the_reason_and_leaves_the_machine_to_the_others() {
+    let (machine, _up) = Machine::with_gpus("");
+    let json = CliOutput::of(&["large_request"], &mut machine.flood_command("large_request"));
+    assert!(json.stdout().contains("at most 65536 bytes"), "{}", json.stderr());
+    let grpc_error =
+        |user| machine.cli(user, "list --prefix $(printf %070000d 0)").stderr().to_string();
+    assert!(grpc_error("bob").contains("65536 bytes"));
+    assert!(!grpc_error("root").contains("65536 bytes"));
 
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn flood_of_labels_ends_at_the_share_of_its_account() {
-    let _turn = processor_bound();
-    let (machine, up) = Machine::with_gpus("");
-    machine.withstand(&up, "labels", "bob has reached its limit of bytes in claims");
-}
+    drop(machine.flood("leases", "bob has reached its limit of leases, which is 2000"));
+    machine.wait_for_status("unix:bob has 2000 leases");
 
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn flood_of_events_is_slowed_and_ends_no_watch() {
-    let _turn = processor_bound();
-    let (machine, up) = Machine::with_gpus("");
-    let mut watch = machine.spawn("alice", "watch --prefix during");
-    machine.withstand(&up, "events", "unix:bob is slowed to 10000 events a second");
-    wait_for("the last event", || watch.stdout().contains("released").then_some(()));
-    watch.assert_running();
-    assert!(!up.stderr().contains("listing it again"), "{}", up.stderr());
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn flood_of_the_history_is_slowed_and_deletes_no_record() {
-    let _turn = processor_bound();
-    for name in ["history", "history_of_ports"] {
-        let (machine, up) = Machine::with_gpus("--history-size 32MiB");
-        machine.cli("alice", "run early --ports 1 -- true").ok();
-        let limit = "unix:bob has reached its limit of 8 MiB of history a day";
-        let _flood = machine.withstand(&up, name, limit);
-        machine.wait_for_status(limit);
-        assert!(machine.cli("alice", "history --owner alice").stdout().contains("early"));
-    }
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn floods_of_connections_and_handshakes_leave_the_socket_to_the_others() {
-    let (machine, up) = Machine::with_gpus("");
-    let _floods = ["handshakes", "connections"].map(|name| machine.withstand(&up, name, name));
+    let _flood = machine.flood("connections", "connections");
     let limit = "connections for unix:bob is reached";
     wait_for("the refusal", || {
         machine.cli("bob", "list --timeout 1s").stderr().contains(limit).then_some(())
     });
     machine.wait_for_status(limit);
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn floods_that_cost_their_sender_few_bytes_leave_the_node_to_the_others() {
-    let _turn = processor_bound();
-    for (name, effect) in [
-        ("storm", "storm"),
-        ("responses", "the results of the batch are too large"),
-        ("metrics", "metrics"),
-        ("hellos", "hellos"),
-        ("heads", "heads"),
-        ("reflection", "calls"),
-        ("pipelined_metrics", "metrics"),
-        ("grants", "released"),
-        ("reports", "reported"),
-        ("burst_of_reports", "reported"),
-    ] {
-        let (machine, up) = Machine::with_gpus("");
-        machine.withstand(&up, name, effect);
-    }
+    machine.assert_usable("web");
 }
 
 #[test]
 #[ignore = "needs root, ip and python3"]
 fn run_finds_the_ports_that_another_user_has_not_used() {
-    for name in ["bound_ports", "closed_connections", "reusable_ports", "shared_port"] {
-        let (machine, up) = Machine::with_gpus("");
-        machine.withstand(&up, name, "ports");
+    for name in ["closed_connections", "reusable_ports"] {
+        let (machine, _up) = Machine::with_gpus("");
+        let _flood = machine.flood(name, "ports");
+        machine.assert_usable("web");
     }
 }
 
@@ -221,122 +129,6 @@ fn run_fails_without_a_leftover_while_another_user_has_bound_all_ports() {
     machine.cli("alice", "run a --ports 1 -- true").refused(5, "no port was free in 10 retries");
     assert_eq!(machine.cli("alice", "list -o json").ok(), serde_json::json!([]));
     machine.cli("alice", "run --gpus 1 -- true").ok();
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn flood_of_processes_leaves_the_machine_to_the_others() {
-    let _turn = processor_bound();
-    let (machine, up) = Machine::with_gpus("");
-    machine.withstand(&up, "processes", "processes");
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn flood_of_allocations_can_end_at_once() {
-    let _turn = processor_bound();
-    let (machine, up) = Machine::with_gpus("");
-    machine.withstand(&up, "revocation", "revoked");
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn flood_that_refills_the_share_of_its_account_keeps_no_old_table() {
-    let _turn = processor_bound();
-    let (machine, up) = Machine::with_gpus("");
-    machine.withstand(&up, "refills", "filled 2 times");
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn floods_of_work_for_the_table_leave_the_queue_to_the_others() {
-    let _turn = processor_bound();
-    for (name, effect) in [
-        ("tiny_shares", "bob has reached its limit of GPU shares below 1 GiB"),
-        ("costly_heads", "100 heads"),
-        ("costly_gangs", "cancelled"),
-        ("subsets_of_victims", "cancelled"),
-        ("stacked_reservations", "all heads"),
-        ("kept_ports", "too many calls at once"),
-        ("reservations", "reserved often"),
-        ("scattered_conflicts", "unix:bob is slowed"),
-        ("quarantines", "unix:bob is slowed"),
-    ] {
-        let (machine, up) = Machine::with_gpus("");
-        machine.withstand(&up, name, effect);
-    }
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn flood_of_warnings_does_not_fill_the_log() {
-    let (machine, up) = Machine::with_gpus("");
-    let _flood = machine.withstand(&up, "drift", "ports");
-    wait_for("the limit", || up.stderr().contains("dropping repeated messages").then_some(()));
-    assert!(up.stderr().lines().count() < 1000);
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn floods_of_streams_lose_their_connections() {
-    let _turn = processor_bound();
-    for name in ["streams", "headers", "anonymous"] {
-        let (machine, up) = Machine::with_gpus("");
-        machine.withstand(&up, name, "closed 100 connections");
-    }
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn floods_of_requests_that_expand_in_memory_stay_within_the_share() {
-    let _turn = processor_bound();
-    for (name, effect) in [
-        ("parked_requests", "all connections"),
-        ("declared_lengths", "all connections"),
-        ("large_errors", "all connections"),
-        ("listings", "1000 listed"),
-        ("targets", "the targets have more than 2097152 bytes"),
-        ("long_lists", "items, and the limit is"),
-        ("stalled_watches", "20 watches"),
-    ] {
-        let (machine, up) = Machine::with_gpus("");
-        machine.withstand(&up, name, effect);
-    }
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn floods_of_frames_without_a_credential_fill_neither_the_memory_nor_the_log() {
-    let _turn = processor_bound();
-    for (name, effect) in
-        [("resets", "closed"), ("oversized_headers", "sending"), ("pongs", "sending")]
-    {
-        let (machine, up) = Machine::with_gpus("");
-        machine.withstand(&up, name, effect);
-        assert!(!up.stderr().contains(" h2::"), "{name}");
-    }
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn floods_of_unread_watches_lose_their_connections() {
-    let _turn = processor_bound();
-    for name in ["json_watches", "grpc_watches", "bundled_watches"] {
-        let (machine, up) = Machine::with_gpus("");
-        let _flood = machine.withstand(&up, name, "all connections");
-        wait_for("the limit", || up.stderr().contains("unread responses").then_some(()));
-    }
-}
-
-#[test]
-#[ignore = "needs root, ip and python3"]
-fn unread_watches_count_with_the_size_of_their_json() {
-    let _turn = processor_bound();
-    let (machine, up) = Machine::with_gpus("");
-    let _flood = machine.withstand(&up, "small_events", "watches");
-    // The node first converts events for all watches, which takes an unoptimised build 10 s of processor time.
-    let is_at_limit = || up.stderr().contains("unread responses").then_some(());
-    wait_within(Duration::from_secs(180), "the limit", is_at_limit);
 }
 
 #[test]

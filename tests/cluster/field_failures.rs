@@ -9,7 +9,6 @@ use portwarden_proto::v1;
 use portwarden_proto::v1::allocator_client::AllocatorClient;
 use serde_json::Value;
 
-use crate::hostile_clients::spawn_small;
 use crate::support::{Cluster, assert_unique, port, ports, wait_for};
 
 /// Allocates each name with its own CLI process, all at the same time. They start at different nodes.
@@ -194,7 +193,7 @@ fn kubernetes_64466() {
 fn nomad_3686() {
     const LIMIT: usize = 256;
     let mut cluster = Cluster::prepare(1);
-    spawn_small(&mut cluster, 0);
+    cluster.spawn_with_few_files(0);
     cluster.leader();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let connect = || {

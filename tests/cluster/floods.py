@@ -24,11 +24,14 @@ PORTS = range(20000, 24000)
 NUMBERS = itertools.count()
 # The seconds between two attempts of a call that the node has refused.
 RETRY_PAUSE = 0.01
-SCALE = int(os.environ["SCALE"])
-# An account can have only 1024 smaller shares.
+# The caps of an account.
+CONNECTIONS, STREAMS, WATCHES_PER_CONNECTION = 512, 100, 32
+REQUEST_BYTES, GANG, SHAPES = 64 << 10, 16, 64
 SHARE = {"count": 1, "memoryBytes": 2**30}
 TINY_SHARE = {"indexes": [0], "memoryBytes": 1}
 LABELS = {f"k{i:062}": "v" * 128 for i in range(32)}
+# A request has room for this many claims with all labels.
+LABELLED_GANG = 8
 
 
 def connect():
@@ -55,9 +58,15 @@ class Api(http.client.HTTPConnection):
         return self.call("Allocator/Allocate", claims=claims, preemptible=True)
 
     def submit(self, claim, **terms):
-        """Requests one claim that is not preemptible."""
-        claim = {"name": f"flood-{next(NUMBERS)}", "uid": "u", "worker": "w1", **claim}
-        return self.call("Allocator/Allocate", claims=[claim], **terms)
+        return self.submit_gang([claim], **terms)
+
+    def submit_gang(self, members, **terms):
+        """Requests claims that are not preemptible."""
+        claims = [
+            {"name": f"flood-{next(NUMBERS)}", "uid": "u", "worker": "w1", **member}
+            for member in members
+        ]
+        return self.call("Allocator/Allocate", claims=claims, **terms)
 
     def cancel(self, names):
         insist(self.call, "Queue/Cancel", claims=[{"name": name, "uid": "u"} for name in names])
@@ -153,18 +162,10 @@ def leases():
     repeat(32, lambda api: api.call("Leases/Grant", ttlMs=3_600_000))
 
 
-def tiny_shares():
-    repeat(2, lambda api: api.allocate(64, gpus=TINY_SHARE, bound=True))
-
-
-def labels():
-    repeat(2, lambda api: api.allocate(64, gpus=SHARE, bound=True, labels=LABELS))
-
-
 def fill_share(allocate):
     """Repeats a call until the account's share of the table is full. Returns the responses."""
     granted = []
-    while "limit of bytes" not in (response := allocate()).get("message", ""):
+    while "reached its limit" not in (response := allocate()).get("message", ""):
         if "code" in response:
             time.sleep(RETRY_PAUSE)
         else:
@@ -173,13 +174,12 @@ def fill_share(allocate):
 
 
 def revocation():
-    """Makes all allocations that an account can have, and ends them at once."""
+    """Makes all allocations that an account can have, with all labels, and ends them at once."""
     api = Api()
-    leases = [api.grant_lease() for _ in range(5)]
-    turns = itertools.cycle(leases)
-    fill_share(lambda: api.allocate(64, gpus=SHARE, bound=True, lease=next(turns)))
-    for lease in leases:
-        insist(api.call, "Leases/Revoke", id=lease)
+    lease = api.grant_lease()
+    fields = {"gpus": TINY_SHARE, "bound": True, "labels": LABELS, "lease": lease}
+    fill_share(lambda: api.allocate(LABELLED_GANG, **fields))
+    insist(api.call, "Leases/Revoke", id=lease)
     print("revoked")
     signal.pause()
 
@@ -188,7 +188,7 @@ def refills():
     """Fills and empties its share of the table, and begins a listing while it is full."""
     api = Api()
     for number in itertools.count(1):
-        gangs = fill_share(lambda: api.allocate(64, gpus=SHARE))
+        gangs = fill_share(lambda: api.allocate(GANG, gpus=SHARE))
         insist(api.call, "Allocator/List", pageSize=1)
         print(f"filled {number} times")
         for gang in gangs:
@@ -196,11 +196,11 @@ def refills():
 
 
 def waiting_behind_holders(api, heads):
-    """At full scale, it has as many shares as eight real GPUs allow, and most of the ports."""
-    kinds = {32: {"gpus": TINY_SHARE}, 20: {"gpus": SHARE}, 100: {"ports": [{"count": 1}]}}
+    """Uses most of the account's claims for preemptible holders, and queues heads behind them."""
+    kinds = {32: {"gpus": TINY_SHARE}, 20: {"gpus": SHARE}, 64: {"ports": [{"count": 1}]}}
     for gangs, fields in kinds.items():
         for _ in range(gangs):
-            insist(api.allocate, SCALE, **fields)
+            insist(api.allocate, GANG, **fields)
     lease = api.grant_lease()
     for number, port in enumerate(PORTS[-heads:]):
         held = insist(api.submit, {"ports": [{"specific": port}]})["allocations"][0]
@@ -213,26 +213,40 @@ def waiting_behind_holders(api, heads):
 
 def costly_heads():
     """Each update makes the queue search again for victims, for each of the heads."""
-    held = waiting_behind_holders(Api(), heads=100)
-    print("100 heads")
+    held = waiting_behind_holders(Api(), heads=SHAPES)
+    print("all heads")
     holder = {"name": held["name"], "token": held["token"]}
     times = itertools.count(10**7)
-    repeat(1 + SCALE // 8, lambda api: api.call("Allocator/Update", **holder, timeMs=next(times)))
+    repeat(4, lambda api: api.call("Allocator/Update", **holder, timeMs=next(times)))
+
+
+def waiting_gangs():
+    """Queues gangs of as many shapes as it can. Only backtracking shows that they do not fit.
+
+    They need all free memory, in even numbers of GiB, and each GPU has an odd number left.
+    """
+    api, sizes = Api(), [4086, 4090, 4092, 4094, 4098, 4100, 4102, 4104]
+    insist(api.submit, {"gpus": {**SHARE, "count": 2}})
+    lease, port_counts = api.grant_lease(), itertools.cycle(range(1, 1 + SHAPES // len(sizes)))
+
+    def submit():
+        ports = [{"count": next(port_counts)}]
+        members = [{"ports": ports, "gpus": {**SHARE, "memoryBytes": gib << 30}} for gib in sizes]
+        return api.submit_gang(members, waitLease=lease)
+
+    print(len(fill_share(submit)), "gangs wait")
+    signal.pause()
 
 
 def costly_gangs():
     """Each search for these gangs takes hundreds of ports again for each holder."""
     api = Api()
     held, lease = waiting_behind_holders(api, heads=1), api.grant_lease()
-    ports = [{"specific": held["ports"][0]["number"]}, *[{"count": 10}] * 63]
-    for number in NUMBERS:
-        names = [f"gang-{number}-{member}" for member in range(len(ports))]
-        claims = [
-            {"name": name, "uid": "u", "worker": "w1", "ports": [wanted]}
-            for name, wanted in zip(names, ports, strict=True)
-        ]
-        insist(api.call, "Allocator/Allocate", claims=claims, waitLease=lease, priority=-1)
-        api.cancel(names[:1])
+    ports = [{"specific": held["ports"][0]["number"]}, *[{"count": 40}] * (GANG - 1)]
+    members = [{"ports": [wanted]} for wanted in ports]
+    while True:
+        gang = insist(api.submit_gang, members, waitLease=lease, priority=-1)
+        api.cancel(gang["waiting"]["names"][:1])
         print("cancelled")
 
 
@@ -240,10 +254,10 @@ def subsets_of_victims():
     """Each request makes the queue compare all subsets of eight preemptible gangs."""
     api = Api()
     for _ in range(100):
-        insist(api.allocate, SCALE, ports=[{"count": 1}])
+        insist(api.allocate, GANG, ports=[{"count": 1}])
     lease, ports = api.grant_lease(), [{"specific": PORTS[50]}, {"count": 1}]
     while True:
-        gangs = [insist(api.allocate, 2 * SCALE, gpus=TINY_SHARE) for _ in range(8)]
+        gangs = [insist(api.allocate, GANG, gpus=TINY_SHARE) for _ in range(8)]
         claim = {"ports": ports, "gpus": {"indexes": [0], "exclusive": True}}
         api.cancel(insist(api.submit, claim, waitLease=lease)["waiting"]["names"])
         for gang in gangs:
@@ -255,11 +269,11 @@ def stacked_reservations():
     """Each head has a higher priority than the last one, and preempts the same victim."""
     api = Api()
     api.allocate(1, ports=[{"specific": PORTS[-1]}])
-    ports, lease = [{"specific": PORTS[-1]}, {"count": 1023}], api.grant_lease()
-    for priority in range(-8 * SCALE, 0):
+    ports, lease = [{"specific": PORTS[-1]}, {"count": 1024 // SHAPES - 1}], api.grant_lease()
+    for priority in range(-SHAPES, 0):
         insist(api.submit, {"ports": ports}, waitLease=lease, priority=priority)
     for _ in range(32):
-        insist(api.allocate, SCALE, gpus=TINY_SHARE)
+        insist(api.allocate, GANG, gpus=TINY_SHARE)
     print("all heads")
     signal.pause()
 
@@ -275,7 +289,7 @@ def reservations():
     lease, held = api.grant_lease(), api.submit({"ports": [{"count": 1}]})["allocations"][0]
     for number in NUMBERS:
         api.cancel(reserve_ports(api, lease, held))
-        print("reserved" if number < 1000 else "reserved often")
+        print("reserved" if number < 200 else "reserved often")
 
 
 def kept_ports():
@@ -293,35 +307,23 @@ def kept_ports():
     repeat(8, step)
 
 
-def report_conflicts(api, held, count, **fields):
-    """Reports each new port of an allocation, and then releases it."""
-    holder = {"name": held["name"], "token": held["token"]}
-    for _ in range(count):
-        port = held["ports"][0]["number"]
-        response = api.call("Allocator/ReportConflict", **holder, port=port, orKeep=True, **fields)
-        print(response.get("message"))
-        held = response.get("allocation", held)
-    insist(api.call, "Allocator/Release", **holder, closed=True)
-
-
-def scattered_conflicts():
-    """Each report lists a port in every block of the table, which copies all of them."""
-
-    def step(api):
-        held = insist(api.allocate, 1, ports=[{"count": 1}])["allocations"][0]
-        report_conflicts(api, held, 31, alsoInUse=[*PORTS[::32]])
-        return {}
-
-    repeat(4, step)
-
-
 def quarantines():
-    """Each event of the worker lists all conflicts, with the long names that reported them."""
+    """Each event of the worker lists all conflicts, with the long names that reported them.
+
+    Each report also lists a port in every block of the table, which copies all of them.
+    """
 
     def step(api):
         claim = {"name": f"{next(NUMBERS):0253}", "ports": [{"count": 1}]}
         held = insist(api.submit, claim)["allocations"][0]
-        report_conflicts(api, held, 8)
+        holder = {"name": held["name"], "token": held["token"]}
+        report = {**holder, "orKeep": True, "alsoInUse": [*PORTS[::32]]}
+        for _ in range(31):
+            port = held["ports"][0]["number"]
+            response = api.call("Allocator/ReportConflict", **report, port=port)
+            print(response.get("message"))
+            held = response.get("allocation", held)
+        insist(api.call, "Allocator/Release", **holder, closed=True)
         return {}
 
     repeat(4, step)
@@ -337,20 +339,10 @@ def drift():
 def processes():
     """Each child ends when its parent has ended, which closes the pipe."""
     reader, _writer = os.pipe()
-    for _ in range(200 if SCALE == 1 else 12_000):
+    for _ in range(4000):
         os.posix_spawnp("cat", ["cat"], {}, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)])
     print("all processes")
     signal.pause()
-
-
-def history():
-    def step(api):
-        response = api.allocate(16, gpus=SHARE, labels=LABELS)
-        for held in response.get("allocations", []):
-            api.call("Allocator/Release", name=held["name"], token=held["token"])
-        return response
-
-    repeat(8, step)
 
 
 def connections():
@@ -360,9 +352,9 @@ def connections():
         held.register(connect(), selectors.EVENT_READ)
         for closed, _ in held.select(0):
             held.unregister(closed.fileobj).fileobj.close()
-        if number == 1100:
-            print("1100 connections")
-        if number >= 1100:
+        if number == CONNECTIONS:
+            print("all connections")
+        if number >= CONNECTIONS:
             time.sleep(0.01)
 
 
@@ -434,11 +426,11 @@ def shared_port():
     bound_ports(left=len(PORTS) - 5)
 
 
-def history_of_ports():
-    """Ends allocations whose records repeat a long name for each of many ports."""
+def history():
+    """Ends allocations whose records have all labels, and a long name for each of many ports."""
 
     def step(api):
-        response = api.allocate(1, ports=[{"name": "p" * 63, "count": 1024}])
+        response = api.allocate(1, ports=[{"name": "p" * 63, "count": 1024}], labels=LABELS)
         for held in response.get("allocations", []):
             api.call("Allocator/Release", name=held["name"], token=held["token"], closed=True)
         return response
@@ -447,22 +439,7 @@ def history_of_ports():
 
 
 def reports():
-    """Reports conflicts with the longest list. Its port has no replacement, so it stays."""
-    held = Api().allocate(1, ports=[{"specific": PORTS[-1]}])["allocations"][0]
-    report = {"name": held["name"], "token": held["token"], "port": PORTS[-1], "orKeep": True}
-    listed = list(range(1, 65536))
-
-    def step(api):
-        response = api.call("Allocator/ReportConflict", **report, alsoInUse=listed)
-        if response.get("kept"):
-            print("reported")
-        return response
-
-    repeat(8, step)
-
-
-def burst_of_reports():
-    """Sends 40 batches of such reports, and then completes all of them at the same time."""
+    """Sends 40 batches of conflicts with long lists, and completes them at the same time."""
     held = Api().allocate(1, ports=[{"specific": PORTS[-1]}])["allocations"][0]
     report = (
         bytes_field(1, held["name"].encode())
@@ -471,16 +448,19 @@ def burst_of_reports():
         + number_field(5, True)  # or_keep
         + bytes_field(6, b"".join(map(varint, PORTS)))
     )
-    batch = bytes_field(1, bytes_field(5, report)) * 16
-    # The window of a connection is 1 MiB.
-    calls = list(grpc_calls(b"/portwarden.v1.Allocator/Batch", [batch], 4))
-    connections = [connect() for _ in range(10)]
-    for connection in connections:
-        connection.sendall(PREFACE + b"".join(start for start, _ in calls))
-    for connection in connections:
-        connection.sendall(b"".join(end for _, end in calls))
-    print("reported")
-    signal.pause()
+    batch = bytes_field(1, bytes_field(5, report)) * 5
+    window = frame(4, 0, 0, struct.pack(">HI", 4, 65535))
+    [(start, end)] = grpc_calls(b"/portwarden.v1.Allocator/Batch", [batch], 1)
+    while True:
+        connections = [connect() for _ in range(40)]
+        for connection in connections:
+            connection.sendall(PREFACE + window + start)
+        for connection in connections:
+            connection.sendall(end)
+        for connection in connections:
+            with connection:
+                wait_for_response(connection)
+            print("reported")
 
 
 def storm():
@@ -550,8 +530,8 @@ def churn():
 def unread_watches(request):
     """Sends this request on each connection. All watches begin with the same large events."""
     api = Api()
-    for _ in range(8):
-        insist(api.allocate, 64, gpus=SHARE, labels=LABELS)
+    for _ in range(16):
+        insist(api.allocate, LABELLED_GANG, gpus=SHARE, labels=LABELS)
     held, hangups = [connect() for _ in range(300)], select.poll()
     for connection in held:
         hangups.register(connection, select.POLLHUP)
@@ -559,7 +539,7 @@ def unread_watches(request):
             connection.sendall(request)
     # A slow node would not reach its limit while it is busy with new watches.
     hangups.poll()
-    keep_sending(request, 700)
+    keep_sending(request, 300)
 
 
 def json_watches():
@@ -567,13 +547,9 @@ def json_watches():
     unread_watches(b"GET %s HTTP/1.1\r\nhost: localhost\r\n\r\n" % path)
 
 
-def grpc_watches(per_connection=1):
+def grpc_watches():
     from_revision = number_field(1, 1)
-    unread_watches(grpc_requests("Allocator/Watch", from_revision, per_connection))
-
-
-def bundled_watches():
-    grpc_watches(per_connection=64)
+    unread_watches(grpc_requests("Allocator/Watch", from_revision, WATCHES_PER_CONNECTION))
 
 
 def stalled_watches():
@@ -594,33 +570,16 @@ def stalled_watches():
             print(len(watchers), "watches")
 
 
-def small_events():
-    """Reads none of its watches of small events, which are several times as large in JSON."""
-    api, held = Api(), [connect() for _ in range(8)]
-    for _ in range(8):
-        insist(api.allocate, 64, gpus=SHARE)
-    path = b"/portwarden.v1.Allocator/Watch?fromRevision=1"
-    # HPACK for GET, http, the path and the authority.
-    headers = b"\x82\x86\x04%c%s\x01\x09localhost" % (len(path), path)
-    # This window lets only the first event of each watch pass.
-    window = frame(4, 0, 0, struct.pack(">HI", 4, 100))
-    watches = b"".join(frame(1, 5, stream, headers) for stream in range(1, 100, 2))
-    for connection in held:
-        connection.sendall(PREFACE + window + watches)
-    print("400 watches")
-    signal.pause()
-
-
 def reflection():
     """Sends queries of a few bytes, whose responses each describe a whole file of the API."""
     path = b"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
     query = bytes_field(4, b"portwarden.v1.Allocator")
-    calls = b"".join(start for start, _ in grpc_calls(path, [query] * 4, 64))
+    calls = b"".join(start for start, _ in grpc_calls(path, [query] * 4, WATCHES_PER_CONNECTION))
     held = [connect() for _ in range(16)]
     for connection in held:
         connection.sendall(PREFACE + calls)
         connection.recv(1)
-    print("1024 calls")
+    print("all calls")
     signal.pause()
 
 
@@ -630,84 +589,54 @@ def parked_requests():
 
 
 def declared_lengths():
-    """Declares messages of 1 MiB, and sends only their first byte."""
+    """Declares the largest messages, and sends only their first byte."""
     path = b"/portwarden.v1.Allocator/Release"
-    headers, start = grpc_headers(b"\x04%c%s" % (len(path), path)), struct.pack(">BIx", 0, 1 << 20)
-    calls = b"".join(frame(1, 4, i, headers) + frame(0, 0, i, start) for i in range(1, 600, 2))
-    keep_sending(PREFACE + calls, 4)
+    headers = grpc_headers(b"\x04%c%s" % (len(path), path))
+    start, streams = struct.pack(">BIx", 0, REQUEST_BYTES), range(1, 2 * STREAMS, 2)
+    calls = b"".join(frame(1, 4, i, headers) + frame(0, 0, i, start) for i in streams)
+    keep_sending(PREFACE + calls, 12)
 
 
 def large_errors():
     """Each error repeats a long path, which HPACK sends only once."""
-    first = grpc_headers(b"\x44\x7f" + varint(3900 - 0x7F) + b"/" + b"%" * 3899)
-    others = b"".join(frame(1, 5, i, grpc_headers(b"\xbe")) for i in range(3, 2000, 2))
-    keep_sending(PREFACE + frame(1, 5, 1, first) + others, 24)
+    first = grpc_headers(b"\x44\x7f" + varint(3700 - 0x7F) + b"/" + b"%" * 3699)
+    others = b"".join(frame(1, 5, i, grpc_headers(b"\xbe")) for i in range(3, 2 * STREAMS, 2))
+    keep_sending(PREFACE + frame(1, 5, 1, first) + others, 240)
 
 
 def listings():
-    """Asks for the largest page of JSON."""
+    """Asks for the largest page of JSON, and for the targets of Prometheus."""
     api = Api()
-    for _ in range(160):
-        insist(api.allocate, 64, gpus=SHARE)
-
-    def step(api):
-        print(len(api.call("Allocator/List", pageSize=10_000)["allocations"]), "listed")
-        return {}
-
-    repeat(4, step)
-
-
-def targets():
-    """Asks for the targets of Prometheus, which repeat all labels."""
-    api = Api()
-    for _ in range(8):
-        insist(api.allocate, 64, ports=[{"count": 1}], bound=True, labels=LABELS)
+    for _ in range(40):
+        insist(api.allocate, LABELLED_GANG, ports=[{"count": 1}], bound=True, labels=LABELS)
 
     def step(api):
         api.request("GET", "/prometheus/targets")
-        print(api.getresponse().read(200))
-        api.close()
+        api.getresponse().read()
+        print(len(insist(api.call, "Allocator/List", pageSize=10_000)["allocations"]), "listed")
         return {}
 
     repeat(4, step)
 
 
-def long_lists():
-    """Each two bytes of these requests become a value of their own."""
-    body = '{"alsoInUse":[' + "1," * 500_000 + "1]}"
-    while True:
-        api = Api()
-        headers = {"content-type": "application/json"}
-        api.request("POST", "/portwarden.v1.Allocator/ReportConflict", body, headers)
-        print(json.load(api.getresponse())["message"])
+def large_request():
+    """Declares one byte too many. Without the cap, the node would wait for the message."""
+    path, api = "/portwarden.v1.Allocator/Get", Api()
+    headers = {"content-type": "application/json", "content-length": REQUEST_BYTES + 1}
+    api.request("POST", path, headers=headers)
+    print(json.load(api.getresponse())["message"])
 
 
-def open_streams(connect, count, more_headers=b""):
-    """Keeps 300 HTTP/2 connections busy with calls of an unknown method, and reads no error."""
+def unknown_calls(count, more_headers=b""):
+    """Returns all bytes of a connection that calls an unknown method, and reads no error."""
     # HPACK for POST, http, the path / and the authority localhost.
     headers = b"\x83\x86\x84\x01\x09localhost" + more_headers
-    data = PREFACE + b"".join(frame(1, 5, 2 * i + 1, headers) for i in range(count))
-
-    def run():
-        while True:
-            with contextlib.suppress(OSError), connect() as stream:
-                stream.sendall(data)
-                while stream.recv(1 << 16):
-                    pass
-            if next(NUMBERS) == 100:
-                print("the node has closed 100 connections")
-
-    for _ in range(300):
-        threading.Thread(target=run).start()
+    return PREFACE + b"".join(frame(1, 5, 2 * i + 1, headers) for i in range(count))
 
 
 def streams():
-    open_streams(connect, 1000)
-
-
-def headers():
-    """Each byte is the header accept-encoding from the static table of HPACK."""
-    open_streams(connect, 20, b"\x90" * 250)
+    """Each added byte is the header accept-encoding from the static table of HPACK."""
+    keep_sending(unknown_calls(STREAMS, b"\x90" * 60), CONNECTIONS)
 
 
 def connect_anonymously(protocol):
@@ -718,7 +647,19 @@ def connect_anonymously(protocol):
 
 
 def anonymous():
-    open_streams(lambda: connect_anonymously("h2"), 1000)
+    data = unknown_calls(1000)
+
+    def run():
+        while True:
+            with contextlib.suppress(OSError), connect_anonymously("h2") as stream:
+                stream.sendall(data)
+                while stream.recv(1 << 16):
+                    pass
+            if next(NUMBERS) == 100:
+                print("the node has closed 100 connections")
+
+    for _ in range(300):
+        threading.Thread(target=run).start()
 
 
 def frames_without_pause(frames):
@@ -738,14 +679,11 @@ def resets():
     frames_without_pause(lambda stream: frame(2, 0, stream, struct.pack(">IB", stream, 1)))
 
 
-def oversized_headers():
-    """HTTP/2 refuses these requests before any limit on calls applies."""
-    frames_without_pause(lambda stream: frame(1, 5, stream, b"\x83\x86\x84" + b"\x90" * 600))
-
-
-def pongs():
-    """Acknowledges pings that the node has not sent."""
-    frames_without_pause(lambda _: frame(6, 1, 0, bytes(8)))
+def useless_frames():
+    """No limit on calls applies to oversized headers, or to responses to unsent pings."""
+    headers, pong = b"\x83\x86\x84" + b"\x90" * 600, frame(6, 1, 0, bytes(8))
+    threading.Thread(target=frames_without_pause, args=[lambda _: pong]).start()
+    frames_without_pause(lambda stream: frame(1, 5, stream, headers))
 
 
 def heads():
@@ -776,30 +714,16 @@ def metrics():
 
     for host in range(200):
         threading.Thread(target=run, args=[f"127.0.1.{host + 1}"]).start()
-    print("200 readers of the metrics")
-
-
-def pipelined_metrics():
-    scraper = socket.create_connection(("127.0.0.1", 7801))
+    pipelined = socket.create_connection(("127.0.0.1", 7801))
     request = b"GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n"
-    threading.Thread(target=scraper.sendall, args=[request * 1_000_000]).start()
-    print("a million requests for the metrics")
-    while scraper.recv(1 << 20):
+    threading.Thread(target=pipelined.sendall, args=[request * 1_000_000]).start()
+    print("201 readers of the metrics")
+    while pipelined.recv(1 << 20):
         pass
 
 
 def handshakes():
-    held = []
-    for number in NUMBERS:
-        held = [*held[-600:], socket.create_connection(("127.0.0.1", 7601))]
-        held[-1].send(b"\x16")
-        if number == 600:
-            print("600 handshakes")
-        time.sleep(0.002)
-
-
-def hellos():
-    """Repeats one ClientHello, which costs the node a key exchange and a signature."""
+    """Stalls after one byte, or after a ClientHello, which costs a key exchange and a signature."""
     hello = ssl.MemoryBIO()
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(
         ssl.MemoryBIO(), hello, server_hostname="localhost"
@@ -813,9 +737,9 @@ def hellos():
                 *held[-1000:],
                 socket.create_connection(("127.0.0.1", [7601, 7701][number % 2]), 0.02),
             ]
-            held[-1].send(hello)
+            held[-1].send(hello if number % 3 else hello[:1])
         if number == 1000:
-            print("1000 hellos")
+            print("1000 handshakes")
 
 
 signal.alarm(300)

@@ -19,6 +19,7 @@ mod durability;
 mod ending;
 mod enforcement;
 mod field_failures;
+mod floods;
 mod gpus;
 mod grpc;
 mod history;

@@ -12,8 +12,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::events::last_complete;
-use super::{TARGETS_PATH, WebAccess};
-use crate::limits::{CALLS_IN_FLIGHT_MAX, REQUEST_MAX_BYTES};
+use super::{TARGETS_PATH, WebAccess, encode_request};
+use crate::limits::{CALLS_IN_FLIGHT_MAX, JSON_ITEMS_MAX, REQUEST_MAX_BYTES};
 use crate::services;
 use crate::services::pagination::PAGE_SIZE_DEFAULT;
 use crate::testing::{TestNode, allocate};
@@ -397,4 +397,11 @@ async fn prometheus_gets_an_error_and_no_empty_list_without_a_leader() {
     let start = format!("GET {TARGETS_PATH}");
     let received = request(&address, &start, "Connect-Timeout-Ms: 100\r\n", "").await;
     assert!(received.status >= 500, "{} {}", received.status, received.body);
+}
+
+#[test]
+fn long_list_is_refused_before_it_is_converted() {
+    let json = format!(r#"{{"alsoInUse":[{}1]}}"#, "1,".repeat(JSON_ITEMS_MAX + 1));
+    let error = encode_request(methods::REPORT_CONFLICT.info.path, json.as_bytes()).unwrap_err();
+    assert!(error.message().contains("200001 items, and the limit is 200000"), "{error}");
 }
