@@ -1,5 +1,5 @@
 //! The fuzz targets: one function for each, which accepts any bytes. A target must never panic, and
-//! everything that it accepts must be valid. `tests/corpora.rs` also runs the targets on the stored inputs,
+//! everything that it accepts must be valid. `tests/storage/corpora.rs` also runs the targets on the stored inputs,
 //! without a fuzzer.
 
 use portwarden_grpc::replay::Request;

@@ -2,12 +2,14 @@
 
 use std::fmt;
 
+use bincode::{BorrowDecode, Encode};
+
 /// Identifies a network namespace during one boot of a machine.
 ///
 /// The boot id and the namespace decide whether two identities mean the same namespace. The machine id is only
 /// used after a reboot, to recognise the same machine. It is not reliable: a container often has none, and a
 /// cloned machine has the id of the original.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
 pub struct WorkerIdentity {
     pub machine_id: String,
     pub boot_id: String,
@@ -15,7 +17,7 @@ pub struct WorkerIdentity {
     /// for another one.
     pub namespace: u64,
     /// The kernel's cookie of the namespace. No other namespace gets the same one during the same boot. It is 0
-    /// if the kernel has no cookies (before Linux 5.14), and in records that older agents wrote.
+    /// if the kernel has no cookies (before Linux 5.14).
     pub cookie: u64,
 }
 

@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use bincode::de::BorrowDecoder;
+use bincode::error::DecodeError;
+use bincode::{BorrowDecode, Encode};
+
 /// Maximum length of the name of a caller, and of each part of its scope.
 pub const PRINCIPAL_TEXT_MAX_BYTES: usize = 253;
 
@@ -9,7 +13,9 @@ pub const PRINCIPAL_TEXT_MAX_BYTES: usize = 253;
 ///
 /// Each role of a client includes the roles before it. Roles matter only where a node uses TLS: without TLS, every
 /// caller can use all methods.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, Encode, BorrowDecode,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum Role {
     /// Another node of the cluster. Only the listener for nodes accepts this role.
@@ -67,7 +73,7 @@ impl Role {
 }
 
 /// The objects that a caller can change. An empty field allows all of them.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct Scope {
     /// The prefix of the instance names that the caller can use. Two teams with different prefixes can share a cluster.
     pub names: Arc<str>,
@@ -86,7 +92,7 @@ impl Scope {
 }
 
 /// A caller that a node has identified by a certificate or an access token, or a Unix user.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode)]
 pub struct Principal {
     pub name: Arc<str>,
     pub role: Role,
@@ -113,6 +119,18 @@ impl Principal {
             return Err(("role", role.name().into(), limit.into()));
         }
         Ok(Principal { name, role, scope })
+    }
+}
+
+/// Decodes through [`Principal::new`], so that stored bytes cannot create an invalid principal.
+impl<'de, Context> BorrowDecode<'de, Context> for Principal {
+    fn borrow_decode<D: BorrowDecoder<'de, Context = Context>>(
+        decoder: &mut D,
+    ) -> Result<Self, DecodeError> {
+        let (name, role, scope) = BorrowDecode::borrow_decode(decoder)?;
+        Principal::new(name, role, scope).map_err(|(field, value, limit)| {
+            DecodeError::OtherString(format!("{field} of a caller: {value:?} must be {limit}"))
+        })
     }
 }
 

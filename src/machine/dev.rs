@@ -62,6 +62,9 @@ impl Cluster {
     }
 
     async fn start_nodes(settings: Settings, nodes: u16) -> anyhow::Result<Cluster> {
+        if let Some(dir) = &settings.data_dir {
+            DataDir::check_format(dir)?;
+        }
         // `PORTWARDEN_DATA_DIR` may be set for `up`.
         if let Some(dir) = settings.data_dir.as_ref().filter(|dir| DataDir::owner(dir).is_ok()) {
             let dir = dir.display();

@@ -91,6 +91,7 @@ pub fn run(settings: Settings, options: Options) -> Running<'static> {
 impl Options {
     fn plan(&self, settings: &Settings) -> anyhow::Result<Plan> {
         let mut plan = Plan::new(settings)?;
+        DataDir::check_format(&plan.config.data_dir)?;
         let stored_id = DataDir::owner(&plan.config.data_dir).ok().filter(|id| *id != 0);
         // With --expect, the node gets its id from the others.
         let id = self.id.or(stored_id).or(self.expect.and(Some(0)));

@@ -224,6 +224,10 @@ impl StateMachine {
                 if level < table::FEATURE_LEVEL_MIN {
                     return Err(StoreError::FeatureLevelTooOld { found: level });
                 }
+                if level > table::FEATURE_LEVEL {
+                    let known = table::FEATURE_LEVEL;
+                    return Err(StoreError::FeatureLevel { found: level, known });
+                }
                 state.feature_level = level;
             }
             for (id, member) in new.nodes() {
@@ -473,6 +477,7 @@ mod tests {
             assert!(matches!(bootstrap(level), Err(StoreError::FeatureLevelTooOld { .. })));
             assert_eq!(view.table().applied, None);
         }
+        assert!(matches!(bootstrap(UNKNOWN_LEVEL), Err(StoreError::FeatureLevel { .. })));
         bootstrap(table::FEATURE_LEVEL_MIN).unwrap();
         assert_eq!(view.table().state.feature_level, table::FEATURE_LEVEL_MIN);
     }

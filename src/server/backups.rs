@@ -213,11 +213,7 @@ mod tests {
             .unwrap();
         std::fs::write(dir.path().join("notes"), "").unwrap();
         for revision in 1..=4 {
-            let restore = portwarden_table::StateBuilder::new(
-                portwarden_table::FEATURE_LEVEL,
-                Revision(revision),
-            );
-            table.state = restore.finish().unwrap();
+            table.state = portwarden_table::make::empty_at(revision);
             let path = write_one(dir.path(), &table, "c").unwrap();
             let read = portwarden_raft::Backup::read(&path).unwrap();
             assert_eq!(read.state, table.state);

@@ -113,12 +113,11 @@ async fn round(raft: &Raft, view: &TableView) -> Result<State, CallError> {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use portwarden_table::{Revision, StateBuilder};
 
     use super::*;
 
     fn at(revision: u64) -> State {
-        StateBuilder::new(portwarden_table::FEATURE_LEVEL, Revision(revision)).finish().unwrap()
+        portwarden_table::make::empty_at(revision)
     }
 
     #[tokio::test]

@@ -522,9 +522,7 @@ mod tests {
     }
 
     fn at(revision: u64) -> State {
-        portwarden_table::StateBuilder::new(portwarden_table::FEATURE_LEVEL, Revision(revision))
-            .finish()
-            .unwrap()
+        portwarden_table::make::empty_at(revision)
     }
 
     /// Publishes a revision, and sends the events at once.

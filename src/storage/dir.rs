@@ -3,7 +3,7 @@
 //! The identity file is text, so an operator can read it:
 //!
 //! ```text
-//! portwarden data directory, format 2
+//! portwarden data directory, format 7
 //! node 1
 //! incarnation 0b9bd6a5-6f3c-4f0e-9a56-5b6b7a1f8d0e
 //! cluster 5be0a9a1-1f0e-4b43-8f27-8c5d5dbe2f6b
@@ -37,7 +37,7 @@ use super::{LogStore, SnapshotStore, StoreError};
 const IDENTITY: &str = "identity";
 /// The file whose lock the process holds, with the id of the process.
 const LOCK: &str = "LOCK";
-const FORMAT: u32 = 2;
+const FORMAT: u32 = super::codec::VERSION as u32;
 const CHECKSUM: &str = "crc32 ";
 const FIRST_LINE: &str = "portwarden data directory, format ";
 
@@ -83,6 +83,17 @@ impl DataDir {
         identity.is_some_and(|identity| identity.cluster_id.is_some())
     }
 
+    /// Fails if the directory has another format version. It changes no file. Opening the directory reports all other
+    /// errors.
+    pub fn check_format(path: &Path) -> Result<(), StoreError> {
+        match DataDir::owner(path) {
+            Err(error @ (StoreError::Version { .. } | StoreError::VersionTooOld { .. })) => {
+                Err(error)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Opens and locks a directory, or creates it if it does not exist.
     ///
     /// `node_id` is 0 if the caller does not know the id. The directory then keeps the id that it has, and a new
@@ -92,7 +103,7 @@ impl DataDir {
     ///
     /// - Another process uses the directory.
     /// - It belongs to another node.
-    /// - Its identity file is damaged.
+    /// - Its identity file is damaged, or has another format version.
     /// - It contains a log or snapshots but no identity file.
     pub fn open(path: &Path, node_id: u64) -> Result<DataDir, StoreError> {
         DataDir::open_under(path, node_id, take_lock)
@@ -104,6 +115,8 @@ impl DataDir {
         node_id: u64,
         lock: fn(&Path) -> Result<File, StoreError>,
     ) -> Result<DataDir, StoreError> {
+        // Taking the lock already writes to the directory.
+        DataDir::check_format(path)?;
         create_private(path).map_err(StoreError::io(path, "cannot be created"))?;
         let absolute = path.canonicalize().map_err(StoreError::io(path, "cannot be found"))?;
         sync_dir(absolute.parent().unwrap_or(&absolute))?;
@@ -366,7 +379,7 @@ impl IdentityFile {
         let format = lines.next().and_then(|line| line.strip_prefix(FIRST_LINE));
         let found: u32 = format.and_then(|f| f.parse().ok()).ok_or_else(damaged)?;
         if found != FORMAT {
-            return Err(StoreError::version(file, "the data directory", found, FORMAT));
+            return Err(StoreError::other_format(file, "the data directory", found));
         }
         let mut field = |name: &str| {
             let value = lines.next().and_then(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -501,8 +514,8 @@ mod tests {
 
     #[test]
     fn identity_file_is_parsed_strictly() {
-        let fixture = "portwarden data directory, format 2\nnode 7\nincarnation a-b\ncluster c-d\n\
-                       crc32 72f57b6d\n";
+        let fixture = "portwarden data directory, format 7\nnode 7\nincarnation a-b\ncluster c-d\n\
+                       crc32 9c563acd\n";
         let path = Path::new("identity");
         let identity = IdentityFile::parse(path, fixture).unwrap();
         assert_eq!(identity.text(), fixture);
@@ -510,17 +523,17 @@ mod tests {
         for wrong in [
             "",
             "something else\n",
-            "portwarden data directory, format 2\nnode x\nincarnation a\n",
-            "portwarden data directory, format 2\nnode 7\nincarnation a\nmore\n",
+            "portwarden data directory, format 7\nnode x\nincarnation a\n",
+            "portwarden data directory, format 7\nnode 7\nincarnation a\nmore\n",
             &fixture.replace("node 7", "node 6"),
             &fixture.replace("c-d", "c-e"),
-            "portwarden data directory, format 2\nnode 7\nincarnation a-b\ncluster c-d\n",
+            "portwarden data directory, format 7\nnode 7\nincarnation a-b\ncluster c-d\n",
         ] {
             let error = IdentityFile::parse(path, wrong).unwrap_err().to_string();
             assert!(error.contains("not an identity file"), "{error}");
         }
-        let newer = fixture.replace("format 2", "format 3");
+        let newer = fixture.replace("format 7", "format 8");
         let error = IdentityFile::parse(path, &newer).unwrap_err().to_string();
-        assert!(error.contains("format version 3, this build reads 2"), "{error}");
+        assert!(error.contains("format version 8, this build reads 7"), "{error}");
     }
 }

@@ -5,7 +5,11 @@ use std::path::{Path, PathBuf};
 
 use portwarden_table::FEATURE_LEVEL_MIN;
 
-use super::codec::{CodecError, Position};
+use super::codec::{self, CodecError, Position};
+
+/// The remedy for data that is too old for this build.
+const START_ANEW: &str = "to start anew, move the old data directory of every machine away, start without a backup, and \
+    record each program that still runs with `portwarden adopt` (\"Start anew\" in docs/operations.md)";
 
 /// A problem with a data directory. Most messages name the affected file, and what the operator can do.
 #[derive(Debug, thiserror::Error)]
@@ -23,15 +27,15 @@ pub enum StoreError {
     Damaged { path: PathBuf, what: String },
     #[error("{}: {what} has format version {found}, this build reads {supported}; start the build that wrote it, or a newer one", .path.display())]
     Version { path: PathBuf, what: &'static str, found: u32, supported: u32 },
+    #[error("{}: {what} has format version {found}, this build reads only {}, and has changed nothing; {START_ANEW}", .path.display(), codec::VERSION)]
+    VersionTooOld { path: PathBuf, what: &'static str, found: u32 },
     #[error(
         "the cluster has feature level {found}, this build supports up to {known}; start the build that the other nodes run, or a newer one"
     )]
     FeatureLevel { found: u32, known: u32 },
     /// The entries after such a snapshot, or in such a log, were applied under rules that this build does not have.
     #[error(
-        "the data has feature level {found}, this build needs at least {FEATURE_LEVEL_MIN}; upgrade through version \
-         0.2.0: start it, run `portwarden member set-feature-level 4`, and then save a new backup or let each node \
-         write two snapshots (\"Upgrade from 0.1.0\" in docs/operations.md)"
+        "the data has feature level {found}, this build needs at least {FEATURE_LEVEL_MIN}; {START_ANEW}"
     )]
     FeatureLevelTooOld { found: u32 },
     #[error("{}: the log begins after entry {purged}, but {}; the entries in between are lost: remove this node from the cluster and let it join on an empty data directory with a new id",
@@ -77,13 +81,21 @@ impl StoreError {
         StoreError::Version { path, what, found, supported }
     }
 
+    /// The error for data whose version is not [`codec::VERSION`].
+    pub(super) fn other_format(path: &Path, what: &'static str, found: u32) -> StoreError {
+        let supported = u32::from(codec::VERSION);
+        if found < supported {
+            StoreError::VersionTooOld { path: path.to_path_buf(), what, found }
+        } else {
+            StoreError::version(path, what, found, supported)
+        }
+    }
+
     /// Converts an error of the codec in `map_err`, and adds the path.
     pub(super) fn codec(path: &Path) -> impl FnOnce(CodecError) -> StoreError {
         let path = path.to_path_buf();
         move |error| match error {
-            CodecError::Version { what, found, supported } => {
-                StoreError::Version { path, what, found, supported }
-            }
+            CodecError::Version { what, found } => StoreError::other_format(&path, what, found),
             CodecError::FeatureLevel { found, known } => StoreError::FeatureLevel { found, known },
             CodecError::FeatureLevelTooOld { found } => StoreError::FeatureLevelTooOld { found },
             CodecError::Malformed { .. } => StoreError::Damaged { path, what: error.to_string() },

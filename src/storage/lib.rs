@@ -28,8 +28,7 @@
 //! Invariants:
 //!
 //! - No write is acknowledged before it is durable, and a failed sync is never retried.
-//! - Only [`codec`] defines the bytes on disk. The types of openraft and of [`portwarden_table`] can change
-//!   without changing the format.
+//! - Data of another format version is refused before anything is written to it.
 //! - The newest good snapshot ends at or after the entry where the log begins, so no entries are
 //!   missing between them.
 //! - This crate does not depend on openraft; `portwarden_raft` implements openraft's traits on top of it.

@@ -3,6 +3,7 @@
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use imbl::OrdMap;
 use portwarden_identity::{Principal, Role};
 
@@ -12,7 +13,7 @@ use super::name::Millis;
 pub type TokenHash = [u8; 32];
 
 /// An access token, without its secret text.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct AccessToken {
     /// The caller that the token identifies. The token has the same name.
     pub principal: Arc<Principal>,

@@ -4,8 +4,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use imbl::OrdMap;
-use smallvec::SmallVec;
 use strum::{IntoStaticStr, VariantArray};
 
 use super::claim::Claim;
@@ -18,6 +18,7 @@ use super::name::{
 };
 use super::queue::Owner;
 use super::shortage::after_colon;
+use super::small::SmallList;
 use super::time::TimeLimit;
 use super::worker::GpuShare;
 
@@ -29,7 +30,9 @@ use super::worker::GpuShare;
 ///   an agent it is freed instead.
 /// - A release makes it `Lingering` too, if the instance may still use its GPUs or host memory.
 /// - A reported port conflict makes it `Reserved` again, with another port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, Encode, BorrowDecode,
+)]
 #[strum(serialize_all = "UPPERCASE")]
 pub enum Phase {
     /// The instance is starting. Its holder has to confirm the allocation within `confirm_within`.
@@ -49,7 +52,7 @@ impl Phase {
 }
 
 /// The ports and GPUs of one worker that were granted for a [`Claim`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Allocation {
     /// The request as the client sent it. It contains the name and the uid of the allocation.
     pub claim: Arc<Claim>,
@@ -116,7 +119,7 @@ pub struct Allocation {
 }
 
 /// A port, or a block of contiguous ports, that an allocation held until a conflict replaced it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Replacement {
     /// The index in [`Allocation::ports`] of the port, or of the first port of the block.
     pub position: u16,
@@ -168,7 +171,7 @@ impl Allocation {
             Handle::Cgroup(text) | Handle::Container(text) => text.len(),
         });
         let gpus: usize = self.gpus.iter().map(|gpu| size_of_val(gpu) + gpu.uuid.len()).sum();
-        let ports = size_of_val(&*self.ports) + size_of_val(&*self.replaced);
+        let ports = size_of_val(self.ports.as_slice()) + size_of_val(&*self.replaced);
         self.claim.data_bytes() + handle + ports + gpus
     }
 
@@ -183,7 +186,7 @@ impl Allocation {
 ///
 /// The mark is never removed. It does not change the version of the allocation, so it invalidates neither a request
 /// of the holder nor the evidence of an agent.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Stop {
     pub cause: StopCause,
     /// The reason that the caller gave; it may be empty.
@@ -198,7 +201,9 @@ pub struct Stop {
 }
 
 /// The command that set a [`Stop`]. A mark replaces an earlier one only if its cause is later in this list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, Encode, BorrowDecode,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum StopCause {
     /// The holder has taken the instance out of service discovery. Nobody has asked the instance to end.
@@ -224,9 +229,9 @@ impl StopCause {
 }
 
 /// The ports of one allocation. A single port needs no heap allocation.
-pub type HeldPorts = SmallVec<[HeldPort; 1]>;
+pub type HeldPorts = SmallList<HeldPort>;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct HeldPort {
     /// The index of the port request in the claim for which this port was granted.
     pub request: u16,
@@ -234,7 +239,7 @@ pub struct HeldPort {
     pub number: u16,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct HeldGpu {
     pub index: u32,
     pub uuid: String,
@@ -251,14 +256,14 @@ impl HeldGpu {
 
 /// A handle that exists exactly as long as the instance does. The holder sends it with its confirmation, and
 /// the worker's agent checks it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Liveness {
     /// The boot of the machine for which the handle is valid.
     pub boot_id: String,
     pub handle: Handle,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Handle {
     /// `start_ticks` is the time from the boot to the start of the process, in clock ticks. It distinguishes
     /// the process from a later one with the same pid.
@@ -346,7 +351,7 @@ pub struct Lease {
 
 /// A record of an allocation that its holder did not release itself. It lets the table explain to a late holder
 /// what happened.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Tombstone {
     /// The revision at which the allocation ended.
     pub revision: Revision,
@@ -359,7 +364,7 @@ pub struct Tombstone {
     pub by: Option<Arc<str>>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Encode, BorrowDecode)]
 pub enum ReleaseReason {
     #[error("released by its holder")]
     ByHolder,
@@ -370,7 +375,19 @@ pub enum ReleaseReason {
 }
 
 /// The reason why the system ended an allocation or made it `Lingering`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    IntoStaticStr,
+    VariantArray,
+    Encode,
+    BorrowDecode,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum Cause {
     /// Another process used one of its ports, and there was no replacement.
@@ -398,7 +415,7 @@ impl Cause {
 
 /// The last change of an allocation. If a client retries the request for it, the table recognises the retry and returns
 /// the same result.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct LastChange {
     /// The version that the change applied to, as its client sent it. After the allocation became `Lingering`,
     /// this may be the version from before.
@@ -406,7 +423,7 @@ pub struct LastChange {
     pub kind: ChangeKind,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum ChangeKind {
     Confirmed,
     Attached,

@@ -1,197 +1,213 @@
-//! Rebuilds the table from a snapshot.
+//! Rebuilds the table from the records of a snapshot.
 
 use std::sync::Arc;
 
 use imbl::OrdMap;
 
 use super::access::AccessTokens;
-use super::allocation::{Allocation, Lease, Tombstone};
+use super::allocation::{Allocation, Lease};
 use super::certificates::Certificates;
 use super::demand::Demand;
-use super::fence::{Fence, Fingerprint};
+use super::fence::Fence;
 use super::invariants::check_invariants;
 use super::limits::TOMBSTONES_MAX;
-use super::name::{InstanceName, LabelKey, LeaseId, Millis, Revision, WorkerName};
-use super::ports::{PastPortState, Pool, Quarantine};
+use super::name::{InstanceName, LeaseId, Revision, WorkerName};
+use super::ports::Pool;
 use super::queue::QueueRecord;
-use super::sizing::Sizing;
+use super::records::{Header, LeaseRecord, Record, WorkerRecord};
 use super::state::State;
-use super::time::Clock;
-use super::worker::{Worker, WorkerPhase, WorkerSpec};
+use super::worker::{Worker, new_pool};
 
-/// Rebuilds a [`State`] from the records of a snapshot.
+/// Rebuilds a [`State`] from [`State::records`].
 ///
-/// Workers and leases must be added first, then allocations, which take their ports and GPUs from the workers. Each
-/// step and [`StateBuilder::finish`] check the records, so that a corrupt snapshot is rejected and never served.
+/// The builder checks the order and the number of the records, and finally all invariants. So a corrupt snapshot is
+/// rejected and never served.
 #[derive(Debug, Default)]
 pub struct StateBuilder {
     state: State,
     queue: Vec<QueueRecord>,
+    last: Option<Key>,
+    /// The number of records that the header has announced, and that were not added yet.
+    missing: u64,
+}
+
+/// The position of a record in a snapshot. Keys must ascend, which also excludes duplicates.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Key {
+    Header,
+    Lease(LeaseId),
+    Worker(WorkerName),
+    Allocation(InstanceName),
+    Tombstone(Revision, InstanceName),
+    Fence,
+    AccessTokens,
+    Certificates,
+    /// The queue checks the order of its own records, so they are only numbered.
+    Queue(usize),
 }
 
 impl StateBuilder {
-    pub fn new(feature_level: u32, revision: Revision) -> Self {
-        StateBuilder {
-            state: State { feature_level, revision, ..State::default() },
-            queue: Vec::new(),
+    /// Adds the next record. After an error, the builder must be discarded.
+    pub fn add(&mut self, record: Record) -> Result<(), String> {
+        self.advance_to(&record)?;
+        let state = &mut self.state;
+        match record {
+            Record::Header(header) => self.set_header(header),
+            Record::Lease(LeaseRecord { id, ttl, owner }) => {
+                let lease = Lease { id, ttl, owner, allocations: OrdMap::new() };
+                state.indexes.count_lease(&lease, true);
+                state.leases.insert(id, Arc::new(lease));
+            }
+            Record::Worker(record) => {
+                let name = record.name.clone();
+                let worker =
+                    restore_worker(record).map_err(|why| format!("worker {name}: {why}"))?;
+                state.workers.insert(name, Arc::new(worker));
+            }
+            Record::Allocation(held) => {
+                take_resources(state, &held)
+                    .map_err(|why| format!("allocation {}: {why}", held.name()))?;
+                state.put_allocation(Arc::unwrap_or_clone(held));
+            }
+            Record::Tombstone(name, tombstone) => {
+                if state.tombstones.contains_key(&name) {
+                    return Err(format!("{name} has two tombstones"));
+                }
+                if state.tombstones.len() == TOMBSTONES_MAX {
+                    return Err("too many tombstones are recorded".into());
+                }
+                state.add_tombstone(name, tombstone);
+            }
+            Record::Fence { evicted, ended } => state.fence = Fence::restore(evicted, ended)?,
+            Record::AccessTokens { bootstrapped, tokens } => {
+                state.access_tokens = AccessTokens::restore(bootstrapped, tokens)?;
+            }
+            Record::Certificates { records, revoked } => {
+                state.certificates = Certificates::restore(records, revoked)?;
+            }
+            Record::Queue(record) => self.queue.push(record),
         }
-    }
-
-    /// Adds a worker. `pools` already contain the cursors, queues and quarantines, but no holders.
-    /// [`StateBuilder::finish`] checks that they match the spec.
-    pub fn worker(
-        &mut self,
-        name: WorkerName,
-        spec: WorkerSpec,
-        (phase, phase_before): (WorkerPhase, WorkerPhase),
-        pools: Vec<Pool>,
-        [created, version, booted]: [Revision; 3],
-    ) -> Result<(), String> {
-        if self.state.worker(&name).is_some() {
-            return Err(format!("worker {name} is recorded twice"));
-        }
-        let new = Worker::with_pools(name, Arc::new(spec), pools.into(), created);
-        let worker = Worker { phase, phase_before, version, booted, ..new };
-        self.state.workers.insert(worker.name.clone(), Arc::new(worker));
         Ok(())
     }
 
-    /// Restores the last state of ports that are now reserved or outside all ranges of a worker that was added
-    /// before.
-    pub fn past(
-        &mut self,
-        worker: &WorkerName,
-        past: impl IntoIterator<Item = (u16, PastPortState)>,
-    ) {
-        if let Some(worker) = self.state.workers.get_mut(worker) {
-            Arc::make_mut(worker).past = past.into_iter().collect();
-        }
-    }
-
-    /// Restores the marks of foreign use of a worker that was added before.
-    pub fn foreign_use(&mut self, worker: &WorkerName, gpus: Vec<u32>) {
-        if let Some(worker) = self.state.workers.get_mut(worker) {
-            Arc::make_mut(worker).foreign_use = gpus.into_iter().collect();
-        }
-    }
-
-    /// Adds the quarantine of a GPU. Its worker must have been added before.
-    pub fn gpu_quarantine(
-        &mut self,
-        worker: &WorkerName,
-        index: u32,
-        quarantine: Quarantine,
-    ) -> Result<(), String> {
-        let Some(found) = self.state.workers.get_mut(worker) else {
-            return Err(format!("GPU {index} of worker {worker}, which does not exist"));
-        };
-        match Arc::make_mut(found).quarantined_gpus.insert(index, Arc::new(quarantine)) {
-            None => Ok(()),
-            Some(_) => Err(format!("worker {worker}: GPU {index} is quarantined twice")),
-        }
-    }
-
-    /// Adds an allocation, which takes its ports and GPUs on its worker.
-    pub fn allocation(&mut self, allocation: Allocation) -> Result<(), String> {
-        let name = allocation.name().clone();
-        let fail = |what: &str| Err(format!("allocation {name}: {what}"));
-        if self.state.allocation(&name).is_some() {
-            return fail("is recorded twice");
-        }
-        if allocation.lease.is_some_and(|lease| self.state.lease(lease).is_none()) {
-            return fail("its lease does not exist");
-        }
-        let Some(worker) = self.state.workers.get_mut(&allocation.worker) else {
-            return fail("its worker does not exist");
-        };
-        if let Err(what) =
-            Arc::make_mut(worker).hold(&allocation.claim, &allocation.ports, &allocation.gpus)
-        {
-            return fail(&what);
-        }
-        self.state.put_allocation(allocation);
-        Ok(())
-    }
-
-    /// Adds a lease without allocations. They are attached when they are added themselves.
-    pub fn lease(
-        &mut self,
-        id: LeaseId,
-        ttl: Millis,
-        owner: Option<Arc<str>>,
-    ) -> Result<(), String> {
-        let lease = Lease { id, ttl, owner, allocations: OrdMap::new() };
-        self.state.indexes.count_lease(&lease, true);
-        match self.state.leases.insert(id, Arc::new(lease)) {
-            None => Ok(()),
-            Some(_) => Err(format!("lease {id} is recorded twice")),
-        }
-    }
-
-    /// Adds a tombstone. The oldest must come first.
-    pub fn tombstone(&mut self, name: InstanceName, tombstone: Tombstone) -> Result<(), String> {
-        let newest = self.state.indexes.tombstones_by_age.get_max().map(|(revision, _)| *revision);
-        if newest.is_some_and(|newest| tombstone.revision < newest)
-            || self.state.tombstones.contains_key(&name)
-        {
-            return Err(format!("the tombstone of {name} is out of order"));
-        }
-        if self.state.tombstones.len() == TOMBSTONES_MAX {
-            return Err("too many tombstones are recorded".into());
-        }
-        self.state.add_tombstone(name, tombstone);
-        Ok(())
-    }
-
-    /// Restores the fence. `ended` must start with the oldest pair.
-    pub fn fence(
-        &mut self,
-        evicted: Revision,
-        ended: impl IntoIterator<Item = (Revision, Fingerprint)>,
-    ) -> Result<(), String> {
-        self.state.fence = Fence::restore(evicted, ended)?;
-        Ok(())
-    }
-
-    pub fn access_tokens(&mut self, tokens: AccessTokens) {
-        self.state.access_tokens = tokens;
-    }
-
-    pub fn clock(&mut self, clock: Clock) {
-        self.state.clock = clock;
-    }
-
-    pub fn sizing(&mut self, sizing: Sizing) {
-        self.state.sizing = Some(sizing);
-    }
-
-    pub fn demand(&mut self, demand: Demand) {
-        self.state.demand = demand;
-    }
-
-    pub fn certificates(&mut self, certificates: Certificates) {
-        self.state.certificates = certificates;
-    }
-
-    pub fn operator_labels(&mut self, keys: Vec<LabelKey>) {
-        self.state.operator_labels = keys.into();
-    }
-
-    pub fn member(&mut self, id: u64, incarnation: &str) {
-        self.state.remember_member(id, incarnation);
-    }
-
-    /// Adds the next record of [`State::queue_records`].
-    pub fn queue_record(&mut self, record: QueueRecord) {
-        self.queue.push(record);
-    }
-
-    /// Builds the indexes, and returns the state if all invariants hold.
+    /// Builds the indexes, and returns the state if it is complete and all invariants hold.
     pub fn finish(mut self) -> Result<State, String> {
+        if self.last.is_none() {
+            return Err("the header is missing".into());
+        }
+        if self.missing > 0 {
+            return Err(format!("{} records are missing", self.missing));
+        }
         let State { workers, indexes, .. } = &mut self.state;
         workers.values().for_each(|worker| indexes.replace(None, Some(worker)));
         self.state.restore_queue(&self.queue)?;
         check_invariants(&self.state)?;
         Ok(self.state)
     }
+
+    /// Checks that this record can be the next one, and counts it.
+    fn advance_to(&mut self, record: &Record) -> Result<(), String> {
+        let key = match record {
+            Record::Header(_) => Key::Header,
+            Record::Lease(lease) => Key::Lease(lease.id),
+            Record::Worker(worker) => Key::Worker(worker.name.clone()),
+            Record::Allocation(held) => Key::Allocation(held.name().clone()),
+            Record::Tombstone(name, tombstone) => Key::Tombstone(tombstone.revision, name.clone()),
+            Record::Fence { .. } => Key::Fence,
+            Record::AccessTokens { .. } => Key::AccessTokens,
+            Record::Certificates { .. } => Key::Certificates,
+            Record::Queue(_) => Key::Queue(self.queue.len()),
+        };
+        if self.last.as_ref().is_some_and(|last| key <= *last) {
+            return Err(format!("the record {key:?} is repeated or out of order"));
+        }
+        if key != Key::Header {
+            if self.missing == 0 {
+                return Err(format!("no header has announced the record {key:?}"));
+            }
+            self.missing -= 1;
+        }
+        self.last = Some(key);
+        Ok(())
+    }
+
+    fn set_header(&mut self, header: Header) {
+        let Header {
+            feature_level,
+            revision,
+            clock,
+            sizing,
+            demand_by_model,
+            demand_granted,
+            members,
+            operator_labels,
+            record_count,
+        } = header;
+        self.missing = record_count;
+        self.state = State {
+            feature_level,
+            revision,
+            clock,
+            sizing,
+            demand: Demand {
+                by_model: demand_by_model.into_iter().collect(),
+                granted: demand_granted,
+            },
+            members: members.into_iter().collect(),
+            operator_labels: operator_labels.into_iter().collect(),
+            ..State::default()
+        };
+    }
+}
+
+/// Returns the worker without any holders.
+fn restore_worker(record: WorkerRecord) -> Result<Worker, String> {
+    let WorkerRecord {
+        name,
+        spec,
+        phase,
+        phase_before,
+        pools,
+        past,
+        quarantined_gpus,
+        foreign_use,
+        created,
+        version,
+        booted,
+    } = record;
+    spec.validate().map_err(|invalid| invalid.to_string())?;
+    if pools.len() != spec.ranges.len() {
+        return Err(format!("it has {} pools for {} ranges", pools.len(), spec.ranges.len()));
+    }
+    let mut restored = Vec::with_capacity(pools.len());
+    for (pool, range) in pools.into_iter().zip(&spec.ranges) {
+        restored.push(Pool::restore(new_pool(range, &spec), pool)?);
+    }
+    Ok(Worker {
+        phase,
+        phase_before,
+        past: past.into_iter().collect(),
+        quarantined_gpus: quarantined_gpus.into_iter().collect(),
+        foreign_use,
+        version,
+        booted,
+        ..Worker::with_pools(name, spec, restored.into(), created)
+    })
+}
+
+/// Makes the allocation the holder of its ports and GPUs. It first checks the values on which the indexes rely, because
+/// the invariants are only checked at the end.
+fn take_resources(state: &mut State, held: &Allocation) -> Result<(), String> {
+    held.claim.validate().map_err(|invalid| invalid.to_string())?;
+    if !held.gpus.is_sorted_by(|a, b| a.index < b.index) {
+        return Err("its GPUs are out of order".into());
+    }
+    if held.limit.is_some_and(|limit| limit.starts.0.checked_add(limit.time.0).is_none()) {
+        return Err("its end is out of range".into());
+    }
+    if held.lease.is_some_and(|lease| state.lease(lease).is_none()) {
+        return Err("its lease does not exist".into());
+    }
+    let worker = state.workers.get_mut(&held.worker).ok_or("its worker does not exist")?;
+    Arc::make_mut(worker).hold(&held.claim, &held.ports, &held.gpus)
 }

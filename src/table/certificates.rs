@@ -10,13 +10,14 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use imbl::{OrdMap, OrdSet};
 use portwarden_identity::{CertificateId, KeyFingerprint};
 
 use super::name::{Millis, WorkerName};
 
 /// The certificates of one machine. They have the same name.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct CertificateRecord {
     pub name: Arc<str>,
     /// The name of the machine, which is that of its worker. `None` for a member without a worker.
@@ -110,11 +111,14 @@ impl Certificates {
         self.records.len() + self.revoked.len()
     }
 
-    /// Restores the certificates of a snapshot. Fails if a name is there twice.
+    /// Restores the certificates of a snapshot. Fails if a name is empty, or is there twice.
     pub fn restore(
         records: Vec<CertificateRecord>,
         revoked: Vec<Arc<str>>,
     ) -> Result<Certificates, String> {
+        if records.iter().map(|record| &record.name).chain(&revoked).any(|name| name.is_empty()) {
+            return Err("a certificate has no name".into());
+        }
         let count = records.len() + revoked.len();
         let mut restored = Certificates { revoked: revoked.into(), ..Certificates::default() };
         records.into_iter().for_each(|record| drop(restored.put(record)));

@@ -6,9 +6,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use itertools::Either;
-use litemap::LiteMap;
-use smallvec::SmallVec;
 
 use super::allocation::Liveness;
 use super::gpu_filter::{GpuFilter, GpuKind};
@@ -18,10 +17,11 @@ use super::name::{
     WorkerName, check_count, check_text, label_bytes,
 };
 use super::selector::Selector;
+use super::small::{SmallList, SmallMap};
 use super::worker::{GpuShare, Worker};
 
 /// The request of one instance. A retry must be equal to the first request.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Claim {
     pub name: InstanceName,
     pub uid: Uid,
@@ -43,13 +43,13 @@ pub struct Claim {
 }
 
 /// The claims of one request. Most requests have one, which needs no heap allocation.
-pub type ClaimList = SmallVec<[Arc<Claim>; 1]>;
+pub type ClaimList = SmallList<Arc<Claim>>;
 
 /// The port requests of one claim. A single one needs no heap allocation.
-pub type PortRequests = SmallVec<[PortRequest; 1]>;
+pub type PortRequests = SmallList<PortRequest>;
 
 /// The workers on which an instance may run.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Placement {
     Worker(WorkerName),
     Select { selector: Selector, policy: Policy },
@@ -84,7 +84,7 @@ impl Placement {
 }
 
 /// The preference among the workers or GPUs that fit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub enum Policy {
     /// The fullest one that fits, which keeps others free for large requests.
     #[default]
@@ -94,14 +94,14 @@ pub enum Policy {
 }
 
 /// A request for ports of one range. `range` defaults to the first range of the worker.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct PortRequest {
     pub name: Option<PortName>,
     pub range: Option<RangeName>,
     pub ports: Ports,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Ports {
     /// This many ports, in any order.
     Count(u32),
@@ -121,7 +121,7 @@ impl Ports {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct GpuRequest {
     pub which: GpuChoice,
     /// Whether to prefer full or empty GPUs. `None` means the policy of the placement.
@@ -151,12 +151,12 @@ impl GpuRequest {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum GpuChoice {
     /// This many GPUs of one worker, and the same share of each.
     Count(u32, GpuShare),
     /// The GPUs with these indexes, each with its own share.
-    Indexes(LiteMap<u32, GpuShare>),
+    Indexes(SmallMap<u32, GpuShare>),
 }
 
 impl GpuChoice {

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use portwarden_identity::Principal;
 use strum::{IntoStaticStr, VariantNames};
 
@@ -48,7 +49,7 @@ use super::worker::{WorkerPatch, WorkerPhase, WorkerSpec};
 /// - `version` must be the allocation's current version. 0 turns this check off.
 /// - `under` and [`Actor::Leader`] name the leader that proposed the command. The command is refused if another
 ///   leader wrote the log entry.
-#[derive(Debug, Clone, PartialEq, Eq, IntoStaticStr, VariantNames)]
+#[derive(Debug, Clone, PartialEq, Eq, IntoStaticStr, VariantNames, Encode, BorrowDecode)]
 #[strum(serialize_all = "snake_case")]
 pub enum Command {
     /// Adds a worker, or replaces the spec of an existing one. An existing worker keeps its allocations and

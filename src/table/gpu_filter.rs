@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use bincode::{BorrowDecode, Encode};
 use itertools::Itertools as _;
 use smol_str::SmolStr;
 
@@ -16,7 +17,7 @@ use super::worker::{GpuSpec, WorkerSpec};
 const MINOR_DIVISOR: u64 = 4;
 
 /// Conditions on the GPUs of a request. The default has none.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct GpuFilter {
     /// A GPU must match one of these names, unless there are none. `A100` and `a100-80gb` match
     /// `NVIDIA A100-SXM4-80GB`, and `A10` does not.

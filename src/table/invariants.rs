@@ -329,7 +329,7 @@ fn check_tombstone(state: &State, name: &InstanceName, record: &Tombstone) -> Re
 
 /// Whether an allocation holds exactly what its claim requests, in the same order.
 fn matches_claim(held: &Allocation) -> bool {
-    let mut ports = &*held.ports;
+    let mut ports = held.ports.as_slice();
     for (i, request) in held.claim.ports.iter().enumerate() {
         let count = request.ports.count() as usize;
         let Some((given, rest)) = ports.split_at_checked(count) else { return false };

@@ -83,6 +83,7 @@ mod owner;
 mod place;
 mod ports;
 mod queue;
+mod records;
 mod refusal;
 mod restore;
 mod rules;
@@ -90,7 +91,9 @@ mod selector;
 mod shortage;
 mod sizing;
 mod slots;
+mod small;
 mod state;
+mod stored;
 #[cfg(any(test, feature = "testing"))]
 mod testing;
 #[cfg(test)]
@@ -116,11 +119,12 @@ pub use links::{GpuLinks, Link};
 pub use name::*;
 pub use outcome::{Applied, Event, Events, Granted, Outcome};
 pub use place::{Explanation, Place, explain, placement_order};
-pub use ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
+pub use ports::{PastPortState, Pool, PoolRecord, PortUnavailable, Quarantine, Source};
 pub use queue::{
     Busy, Departure, Excess, Limit, Owner, QueueRecord, Quota, Rank, Request, Reservation, Scan,
     Standing, Status, Terms, Usage, WaitReason,
 };
+pub use records::{Header, LeaseRecord, Record, WorkerRecord};
 pub use refusal::Refusal;
 pub use restore::RESTORE_GAP;
 pub use rules::access::Target;
@@ -132,6 +136,7 @@ pub use selector::{Selector, Term, Values};
 pub use shortage::{Inventory, Lack, LackKind, SearchLimit, Shortage};
 pub use sizing::Sizing;
 pub use slots::Kept;
+pub use small::{SmallList, SmallMap};
 pub use state::State;
 #[cfg(any(test, feature = "testing"))]
 pub use testing::{make, promises};

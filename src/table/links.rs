@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::limits::{GPU_INDEX_MAX, GPU_LINKS_MAX, NVLINKS_MAX};
 use super::name::{Invalid, check_count};
+use super::stored::stored_as;
 
 /// The connection between two GPUs, from the farthest to the nearest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -25,6 +26,8 @@ pub enum Link {
     /// This many NVLinks, directly or through NVSwitch.
     NvLink(u8),
 }
+
+stored_as!(Link, |link| link.to_string(), |text: &str| text.parse());
 
 const PCIE_LEVELS: [(Link, &str); 5] = [
     (Link::Sys, "SYS"),
@@ -72,6 +75,8 @@ impl FromStr for Link {
 /// An index may belong to no GPU, so that the GPUs and the links of a worker can be changed separately.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct GpuLinks(Arc<BTreeMap<(u32, u32), Link>>);
+
+stored_as!(GpuLinks, |links| Vec::from_iter(links.iter()), |pairs: Vec<_>| GpuLinks::new(pairs));
 
 impl GpuLinks {
     /// Checks the pairs. A pair that is given several times gets the nearest of its links.

@@ -5,10 +5,13 @@
 
 use std::fmt;
 
+use bincode::{BorrowDecode, Encode};
 use derive_more::Display;
 use smol_str::SmolStr;
 
 use super::limits::*;
+use super::small::SmallMap;
+use super::stored::stored_as;
 
 /// A value that violates a limit. `limit` completes the sentence "must be …".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -99,6 +102,8 @@ macro_rules! name_type {
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
         pub struct $name(SmolStr);
 
+        stored_as!($name, |name| name.as_str(), |text: &str| $name::parse(text));
+
         impl $name {
             /// Parses a name. The error contains the field, the value and the limit.
             pub fn parse(value: &str) -> Result<Self, Invalid> {
@@ -169,7 +174,7 @@ name_type!(
 );
 
 /// The labels of a worker or a claim, in a sorted vector. A B-tree would take 544 bytes for a single label.
-pub type Labels = litemap::LiteMap<LabelKey, LabelValue>;
+pub type Labels = SmallMap<LabelKey, LabelValue>;
 
 /// An estimate of the memory for an item of a list, without its text. Limits depend on it, so it must be the same on all
 /// replicas, which `size_of` is not.
@@ -198,6 +203,7 @@ macro_rules! number_type {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Display)]
+        #[derive(Encode, BorrowDecode)]
         pub struct $name(pub u64);
 
         debug_as_number!($name);
@@ -222,7 +228,9 @@ number_type!(
 );
 
 /// A leader of the cluster. No two leaders have the same term and node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Display)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Display, Encode, BorrowDecode,
+)]
 #[display("node {node} in term {term}")]
 pub struct Leader {
     pub term: u64,
@@ -230,7 +238,9 @@ pub struct Leader {
 }
 
 /// A time span in milliseconds, or a Unix time in milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Display)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Display, Encode, BorrowDecode,
+)]
 #[display("{}", humantime::format_duration(std::time::Duration::from_millis(*_0)))]
 pub struct Millis(pub u64);
 
@@ -254,6 +264,7 @@ impl Millis {
 pub struct Port(u16);
 
 debug_as_number!(Port);
+stored_as!(Port, |port| port.0, |number: u16| Port::new("port", number.into()));
 
 impl Port {
     pub fn new(field: &str, number: u64) -> Result<Self, Invalid> {

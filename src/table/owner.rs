@@ -5,6 +5,7 @@ use portwarden_identity::{Principal, Role, Scope, USERS};
 use smol_str::SmolStr;
 
 use crate::name::{InstanceName, Invalid};
+use crate::stored::stored_as;
 
 pub(crate) const TEAM: char = '@';
 
@@ -12,6 +13,8 @@ pub(crate) const TEAM: char = '@';
 /// cannot contain `@`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub struct Owner(SmolStr);
+
+stored_as!(Owner, |owner| owner.as_str(), |text: &str| Owner::parse(text));
 
 impl Owner {
     /// All callers without an identity.

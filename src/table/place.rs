@@ -39,6 +39,7 @@ mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bincode::{BorrowDecode, Encode};
 use itertools::Itertools as _;
 
 use self::budget::WORKER_STEPS;
@@ -64,7 +65,7 @@ use super::state::State;
 use super::worker::{Worker, WorkerPhase};
 
 /// The ports and GPUs of a claim on one worker.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Place {
     pub worker: WorkerName,
     pub ports: HeldPorts,

@@ -18,6 +18,7 @@
 
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use imbl::{OrdMap, Vector};
 use strum::IntoStaticStr;
 
@@ -26,7 +27,7 @@ use super::name::{COUNTER_MAX, InstanceName, Port, RangeName, Revision};
 use super::slots::{Kept, Slot, Slots};
 
 /// The reason why a port or GPU is not granted.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Quarantine {
     pub reason: String,
     pub source: Source,
@@ -35,7 +36,7 @@ pub struct Quarantine {
 }
 
 /// The last state of a port that was used before, and is now reserved or outside all ranges.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum PastPortState {
     Freed,
     /// The port was released at this revision and was not seen closed.
@@ -44,7 +45,9 @@ pub enum PastPortState {
 }
 
 /// The origin of a quarantine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, Encode, BorrowDecode,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum Source {
     /// An operator set the quarantine, and only an operator can lift it.
@@ -102,6 +105,19 @@ pub struct Pool {
     cursor: u32,
     /// The position in the queue of freed ports that the next freed port gets.
     next_freed: u64,
+}
+
+/// The state of a [`Pool`] that follows neither from the spec of its worker nor from the allocations.
+#[derive(Debug, Clone, Encode, BorrowDecode)]
+pub struct PoolRecord {
+    pub cursor: u32,
+    pub next_freed: u64,
+    /// See [`Pool::freed_order`].
+    pub freed: Vec<(u64, u16)>,
+    pub quarantines: Vec<(u16, Quarantine)>,
+    /// The closing ports, each with the revision of its release.
+    pub closing: Vec<(u16, Revision)>,
+    pub kept: Vec<(u16, Kept)>,
 }
 
 impl Pool {
@@ -189,21 +205,26 @@ impl Pool {
         }
     }
 
-    /// Rebuilds a pool from the records of a snapshot. `unused` is a new pool with the same range. The holders
+    pub(super) fn record(&self) -> PoolRecord {
+        PoolRecord {
+            cursor: self.cursor,
+            next_freed: self.next_freed,
+            freed: self.freed_order().collect(),
+            quarantines: self.quarantines().map(|(port, why)| (port, why.clone())).collect(),
+            closing: self.closing().collect(),
+            kept: self.kept().map(|(port, kept)| (port, kept.clone())).collect(),
+        }
+    }
+
+    /// Rebuilds a pool from its record. `unused` is a new pool with the same range. The holders
     /// are added later, with the allocations.
     ///
-    /// Fails if two records contain the same port, or if a port is outside the range. The invariants check
+    /// Fails if the record contains a port twice, or if a port is outside the range. The invariants check
     /// `cursor` and `next_freed` later.
-    pub fn restore(
-        unused: Pool,
-        (cursor, next_freed): (u32, u64),
-        freed: impl IntoIterator<Item = (u64, u16)>,
-        quarantined: impl IntoIterator<Item = (u16, Quarantine)>,
-        closing: impl IntoIterator<Item = (u16, Revision)>,
-        kept: impl IntoIterator<Item = (u16, Kept)>,
-    ) -> Result<Pool, String> {
+    pub(super) fn restore(unused: Pool, record: PoolRecord) -> Result<Pool, String> {
+        let PoolRecord { cursor, next_freed, freed, quarantines, closing, kept } = record;
         let mut pool = Pool { cursor, next_freed, ..unused };
-        for (number, quarantine) in quarantined {
+        for (number, quarantine) in quarantines {
             if !pool.is_unused(number) {
                 return Err(format!("range {}: port {number} cannot be quarantined", pool.name));
             }
@@ -331,11 +352,6 @@ impl Pool {
     /// longest time.
     pub fn freed_order(&self) -> impl ExactSizeIterator<Item = (u64, u16)> + '_ {
         self.slots.queue()
-    }
-
-    /// The values of `cursor` and `next_freed`, which a snapshot stores in addition to [`Pool::freed_order`].
-    pub fn cursors(&self) -> (u32, u64) {
-        (self.cursor, self.next_freed)
     }
 
     /// The held ports with their holders.

@@ -17,6 +17,7 @@
 
 use std::fmt;
 
+use bincode::{BorrowDecode, Encode};
 use derive_more::Display;
 use itertools::Itertools as _;
 use winnow::ascii::multispace0;
@@ -26,6 +27,7 @@ use winnow::token::take_while;
 
 use super::limits::*;
 use super::name::{ITEM_BYTES, Invalid, LabelKey, LabelValue, Labels, WorkerName};
+use super::stored::stored_as;
 
 /// The key that stands for the name of a worker. No label can have it.
 const WORKER_KEY: &str = "@worker";
@@ -33,6 +35,8 @@ const WORKER_KEY: &str = "@worker";
 /// The values of a term, sorted and without duplicates. Most terms have one value, for which a B-tree would take 200 bytes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Values(Box<[LabelValue]>);
+
+stored_as!(Values, |values| values.0, |list: Vec<LabelValue>| Ok(Values::from_iter(list)));
 
 impl Values {
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &LabelValue> {
@@ -51,7 +55,7 @@ impl FromIterator<LabelValue> for Values {
 }
 
 /// A condition on one label.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
 pub enum Term {
     /// The label exists and has one of these values (`=`, `in`).
     In(LabelKey, Values),
@@ -85,6 +89,8 @@ impl Term {
 pub struct Selector {
     pub(super) terms: Vec<Term>,
 }
+
+stored_as!(Selector, |selector| selector.terms, |terms: Vec<Term>| Selector::new(terms));
 
 impl Selector {
     /// An estimate of the memory for the terms, including their texts.

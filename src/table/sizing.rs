@@ -4,11 +4,13 @@
 
 use std::fmt;
 
+use bincode::{BorrowDecode, Encode};
+
 use super::limits::VOTERS_MAX;
 use super::name::{Invalid, Millis};
 
 /// The number of voters that the leader keeps, and when it replaces one that is gone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Sizing {
     /// An odd number. The leader never removes a voter that responds, so the cluster can have more.
     pub voters: u32,

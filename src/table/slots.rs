@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use imbl::Vector;
 
 use super::name::{InstanceName, Revision};
@@ -34,7 +35,7 @@ pub(super) enum Slot {
 }
 
 /// The last holder of a closing port, for which the port is kept. `kept.rs` has the rules.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Kept {
     pub name: InstanceName,
     pub owner: Owner,

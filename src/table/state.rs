@@ -304,11 +304,6 @@ impl State {
         &self.certificates
     }
 
-    /// The label keys that only operators can set, in ascending order.
-    pub fn operator_labels(&self) -> impl Iterator<Item = &LabelKey> {
-        self.operator_labels.iter()
-    }
-
     pub fn fence(&self) -> &Fence {
         &self.fence
     }

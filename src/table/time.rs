@@ -16,6 +16,7 @@
 
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use portwarden_planted::{self as planted, Bug};
 
 use crate::allocation::{Allocation, StopCause};
@@ -37,7 +38,7 @@ const QUEUE_TICK_INTERVAL: Millis = Millis(5000);
 const REVIEW_INTERVAL: Millis = Millis(60_000);
 
 /// The time that leaders have measured and committed. It is unrelated to the Unix time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct Clock {
     pub now: Millis,
     /// The start of the newest time limit. Until then, each tick counts for at most one second.
@@ -45,7 +46,7 @@ pub struct Clock {
 }
 
 /// The time after which an allocation is asked to end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct TimeLimit {
     pub time: Millis,
     /// The value of the cluster clock from which `time` counts.

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use imbl::OrdMap;
 pub use portwarden_identity::WorkerIdentity;
 use smallvec::SmallVec;
@@ -22,7 +23,18 @@ use super::ports::{PastPortState, Pool, PortUnavailable, Quarantine, Source};
 
 /// Whether a worker accepts new allocations. Its existing allocations keep their ports and GPUs in every phase.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, IntoStaticStr, VariantArray,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Default,
+    IntoStaticStr,
+    VariantArray,
+    Encode,
+    BorrowDecode,
 )]
 #[strum(serialize_all = "UPPERCASE")]
 pub enum WorkerPhase {
@@ -47,7 +59,7 @@ impl WorkerPhase {
 }
 
 /// The description of a worker, as an operator or its agent registered it.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct WorkerSpec {
     /// The host name or IP address of the worker, without a port.
     pub address: String,
@@ -69,14 +81,14 @@ pub struct WorkerSpec {
 }
 
 /// A named range of managed ports. It includes both ends.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct RangeSpec {
     pub name: RangeName,
     pub first: Port,
     pub last: Port,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct GpuSpec {
     pub index: u32,
     /// Unique in the cluster; empty if it is not known.
@@ -189,7 +201,7 @@ impl WorkerSpec {
 pub type Specs = BTreeMap<WorkerName, Arc<WorkerSpec>>;
 
 /// Changes to a [`WorkerSpec`]. Fields that are `None` stay as they are.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct WorkerPatch {
     pub address: Option<String>,
     pub advertise_address: Option<String>,
@@ -237,7 +249,7 @@ impl WorkerPatch {
 }
 
 /// The part of a GPU that is requested.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum GpuShare {
     /// This much memory. Other allocations may share the GPU.
     MemoryBytes(u64),

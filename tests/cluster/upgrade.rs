@@ -3,8 +3,9 @@
 //! `tests/upgrade/baseline` names the commit of the last release. `scripts/upgrade-test` builds its program, and runs
 //! the tests named `baseline_*` with the path of that program in [`BASELINE`]. `.ci/run` skips them by that prefix. The
 //! other test needs no old program: it opens the data that the releases have written, from
-//! `tests/upgrade/VERSION.tar.gz`. In `0.1.0-through-0.2.0.tar.gz`, 0.2.0 has raised the level of the data of 0.1.0 and
-//! written one snapshot, so the older snapshot and a part of the log still have level 2.
+//! `tests/upgrade/VERSION.tar.gz`.
+//!
+//! While the file names no commit, this build is its own baseline.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -26,8 +27,7 @@ pub const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade")
 const LEASE_TTL: &str = "10s";
 
 fn baseline() -> PathBuf {
-    let path = std::env::var_os(BASELINE);
-    path.unwrap_or_else(|| panic!("{BASELINE} is not set; run scripts/upgrade-test")).into()
+    std::env::var_os(BASELINE).map_or(BINARY.into(), PathBuf::from)
 }
 
 /// Starts a node with one of the two programs.
@@ -275,7 +275,7 @@ fn assert_refused(cluster: &mut Cluster, at: usize, old: &Path) {
     assert_eq!(cluster.ended(at), Some(1));
     let log = cluster.log(at);
     let error = log.lines().rfind(|line| line.starts_with("error: ")).unwrap_or_default();
-    // An entry has the oldest format that can hold its commands, which need not be the newest.
+    // The new level may also have a new format.
     let reasons = [format!("feature level {FEATURE_LEVEL}"), "has format version".into()];
     assert!(reasons.iter().any(|reason| error.contains(reason)), "{log}");
     println!("{error}");
@@ -393,22 +393,19 @@ pub fn unpack(archive: &Path) -> Cluster {
 fn data_of_every_release_can_be_used() {
     let files =
         std::fs::read_dir(RELEASES).expect("the directory").flatten().map(|file| file.path());
-    let archives: Vec<_> =
-        files.filter(|file| file.extension().is_some_and(|e| e == "gz")).collect();
-    assert!(!archives.is_empty());
-    for archive in archives {
+    for archive in files.filter(|file| file.extension().is_some_and(|e| e == "gz")) {
         println!("{}", archive.display());
         continue_with_data(unpack(&archive));
     }
 }
 
-/// With `UPDATE_FIXTURES=1`, the data becomes an archive for [`data_of_every_release_can_be_used`].
+/// With `UPDATE_GOLDENFILES=1`, the data of a release becomes an archive for [`data_of_every_release_can_be_used`].
 #[test]
 #[ignore = "needs the last release: scripts/upgrade-test"]
 fn baseline_data_can_be_used() {
     let program = baseline();
     let cluster = write_data(&program);
-    if std::env::var_os("UPDATE_FIXTURES").is_some() {
+    if std::env::var_os("UPDATE_GOLDENFILES").is_some() && program != Path::new(BINARY) {
         let version = Command::new(program).arg("--version").output().expect("the program runs");
         let version = String::from_utf8(version.stdout).expect("text");
         let version = version.trim().trim_start_matches("portwarden ");

@@ -8,7 +8,7 @@ use portwarden_agent::host::{boot_id, start_ticks};
 use serde_json::{Value, json};
 
 use crate::spawned::Spawned;
-use crate::support::{BINARY, CliOutput, wait_for};
+use crate::support::{BINARY, CliOutput, Cluster, wait_for};
 use crate::up::Host;
 
 /// Prepares the mount namespace, and keeps it alive. The arguments are the program and the first user id.
@@ -78,12 +78,16 @@ impl Machine {
         up
     }
 
-    /// Starts portwarden from a backup of version 0.2.0, whose allocations have no owner.
+    /// Starts portwarden from the backup of a cluster without TLS. Its allocation `shared` has no owner.
     fn up_from_backup(&self, flags: &str) -> Spawned {
-        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/0.2.0.tar.gz");
-        let mut extract = self.command("root", "tar -xz -C /tmp backup.snap");
-        extract.stdin(File::open(archive).expect("the archive"));
-        assert!(extract.status().expect("tar runs").success());
+        let cluster = Cluster::start(1);
+        cluster.worker("w", 40_063);
+        cluster.cli(&["allocate", "shared", "--worker", "w", "--ports", "1", "--bound"]).ok();
+        let backup = cluster.dir().join("backup.snap");
+        cluster.cli(&["snapshot", "save", &backup.display().to_string()]).ok();
+        let mut copy = self.command("root", "dd of=/tmp/backup.snap status=none");
+        copy.stdin(File::open(backup).expect("the backup"));
+        assert!(copy.status().expect("dd runs").success());
         self.up("root", &format!("{flags} --restore /tmp/backup.snap"))
     }
 

@@ -243,7 +243,7 @@ async fn restarted_follower_catches_up() {
     for command in samples::plain() {
         first = write(&nodes, &[command]).await;
     }
-    let mut expected = samples::state_at(table::FEATURE_LEVEL, &samples::plain());
+    let mut expected = samples::state_of(&samples::plain());
     for node in &nodes {
         expected.remember_member(node.id, &node.incarnation);
     }

@@ -142,7 +142,7 @@ fn phase(name: &str, phase: WorkerPhase, by: Actor) -> Command {
     Command::SetWorkerPhase { name: worker(name), phase, by }
 }
 
-/// Every kind of command at least once. Most of them change the table.
+/// Commands that build on each other. Most of them change the table.
 pub fn commands() -> Vec<Command> {
     [plain(), lifecycle(), with_known_revision(), gpus()].concat()
 }
@@ -331,14 +331,9 @@ pub fn caller() -> Arc<Principal> {
     Arc::new(Principal::new("team-a", Role::Scheduler, scope).expect("a valid name"))
 }
 
-/// The table after these commands, at the feature level of the fixtures.
+/// The table after these commands.
 pub fn state_of(commands: &[Command]) -> State {
-    state_at(4, commands)
-}
-
-/// Like [`state_of`], at any feature level.
-pub fn state_at(level: u32, commands: &[Command]) -> State {
-    let mut state = State::at_level(level);
+    let mut state = State::default();
     for command in commands {
         apply(&mut state, &ORIGIN, command);
     }

@@ -19,10 +19,10 @@ use portwarden_table::{
     Allocation, Claim, ClaimList, Gpu, GpuChoice, GpuFilter, GpuLinks, GpuRequest, GpuShare,
     GpuSpec, Handle, InstanceName, Invalid, LabelKey, LabelValue, Labels, Lease, LeaseId, Liveness,
     Millis, Phase, Placement, Policy, Pool, Port, PortName, PortRequest, Ports, RangeName,
-    RangeSpec, Revision, Selector, Source, Specs, State, Token, Uid, Worker, WorkerIdentity,
-    WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_count, check_text, limits,
+    RangeSpec, Revision, Selector, SmallList, Source, Specs, State, Token, Uid, Worker,
+    WorkerIdentity, WorkerName, WorkerPatch, WorkerPhase, WorkerSpec, check_count, check_text,
+    limits,
 };
-use smallvec::SmallVec;
 use tonic::Status;
 
 use crate::address::check_host;
@@ -475,8 +475,8 @@ pub(super) fn parse_each<T, U>(
     field: &str,
     items: &[T],
     parse: impl Fn(&T) -> Result<U, Invalid>,
-) -> Result<SmallVec<[U; 1]>, Invalid> {
-    let mut all = SmallVec::with_capacity(items.len());
+) -> Result<SmallList<U>, Invalid> {
+    let mut all = SmallList::with_capacity(items.len());
     for (i, item) in items.iter().enumerate() {
         all.push(parse(item).map_err(|e| e.within(format!("{field}[{i}]")))?);
     }

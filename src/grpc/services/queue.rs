@@ -54,7 +54,7 @@ pub(crate) fn claim_ids(claims: &[v1::ClaimId]) -> Result<ClaimIds, Status> {
         return Err(errors::invalid(Invalid::new("claims", &twice.name, "named only once")));
     }
     let parse = |id: &v1::ClaimId| Ok((InstanceName::parse(&id.name)?, Uid::parse(&id.uid)?));
-    Ok(convert::parse_each("claims", claims, parse).map_err(errors::invalid)?.into_vec())
+    Ok(convert::parse_each("claims", claims, parse).map_err(errors::invalid)?.into_iter().collect())
 }
 
 /// Converts a request, without its position and its reason.

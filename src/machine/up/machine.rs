@@ -87,6 +87,7 @@ impl Machine {
     pub fn new(settings: &Settings, options: &Options, data_dir: &Path) -> anyhow::Result<Machine> {
         // `client.toml` gets the paths of the certificates.
         let data_dir = std::path::absolute(data_dir)?;
+        DataDir::check_format(&data_dir)?;
         check_dedicated(&data_dir)?;
         let (stored, has_cluster) = (UpToml::load(&data_dir)?, DataDir::has_cluster(&data_dir));
         let shown = data_dir.display();
@@ -282,7 +283,7 @@ impl Machine {
     /// Locks the data directory, and stores everything in it that a start without flags needs.
     pub async fn open(&self, join_token_file: Option<&Path>) -> anyhow::Result<DataDir> {
         let data = DataDir::open(&self.data_dir, 0)?;
-        // The directory may come from an older version, or from the user.
+        // The user may have created the directory.
         fs::set_permissions(&self.data_dir, fs::Permissions::from_mode(0o700))
             .with_context(|| format!("cannot make {} private", self.data_dir.display()))?;
         self.prepare(join_token_file).await?;

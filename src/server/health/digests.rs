@@ -262,9 +262,7 @@ mod tests {
     use super::*;
 
     fn state(revision: u64) -> State {
-        portwarden_table::StateBuilder::new(portwarden_table::FEATURE_LEVEL, Revision(revision))
-            .finish()
-            .unwrap()
+        portwarden_table::make::empty_at(revision)
     }
 
     fn taken(entry: u64, revision: u64) -> Taken {

@@ -120,7 +120,7 @@ fn stored(record: &v1::HistoryRecord, data: Bytes) -> Record {
     }
 }
 
-/// Decodes a stored record. `is_upper_bound` is derived and not stored, so the records of older versions have it too.
+/// Decodes a stored record. `is_upper_bound` is derived and not stored.
 pub fn decode_record(data: &[u8]) -> io::Result<v1::HistoryRecord> {
     let mut record = v1::HistoryRecord::decode(data)?;
     if let Some(end) = &mut record.end {

@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bincode::{Decode, Encode};
+use bincode::{BorrowDecode, Encode};
 use derive_more::Display;
 use portwarden_identity::KeyFingerprint;
 
-/// Identifies a log entry: its index, and the term and the node id of the leader that proposed it. It is
-/// encoded as it is, so its fields never change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Display)]
+/// Identifies a log entry: its index, and the term and the node id of the leader that proposed it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode, Display)]
 #[display("{index} (term {term}, node {node})")]
 pub struct Position {
     pub term: u64,
@@ -16,8 +15,8 @@ pub struct Position {
     pub index: u64,
 }
 
-/// The vote of a node for a leader in one term. It is encoded as it is, so its fields never change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+/// The vote of a node for a leader in one term.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Ballot {
     pub term: u64,
     pub node: u64,
@@ -27,7 +26,7 @@ pub struct Ballot {
 
 /// The record of a member in the membership. Every record has the cluster id, so the first log entry and
 /// every snapshot have it too.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Member {
     pub cluster_id: String,
     /// The address for other members, `host:port`.
@@ -85,7 +84,7 @@ impl Member {
 }
 
 /// The members of the cluster at one moment.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct MembershipRecord {
     /// Ids of the voters. There are two sets while a membership change is in progress.
     pub configs: Vec<BTreeSet<u64>>,
@@ -94,7 +93,7 @@ pub struct MembershipRecord {
 }
 
 /// Describes the content of a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct SnapshotHead {
     /// The last log entry that the snapshot includes.
     pub last: Option<Position>,

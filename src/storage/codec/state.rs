@@ -1,16 +1,19 @@
 //! Encodes the table as blocks of records, for snapshots and backups. Several threads encode, and one
 //! thread decodes.
 
+use std::hint::black_box;
 use std::num::NonZero;
 use std::sync::{Arc, Mutex, mpsc};
 use std::{mem, thread};
 
+use portwarden_planted::{self as planted, Bug};
 use portwarden_runtime::blocking_threads_disabled;
 use portwarden_runtime::guard;
-use portwarden_table::{Allocation, FEATURE_LEVEL, FEATURE_LEVEL_MIN, State, StateBuilder};
+use portwarden_table::{
+    Allocation, FEATURE_LEVEL, FEATURE_LEVEL_MIN, Header, Record, State, StateBuilder,
+};
 
-use super::mirror;
-use super::value::{CodecError, Kind, append, decode_part, encode};
+use super::value::{CodecError, Kind, append, decode_part};
 
 /// Number of allocations that a thread encodes before it takes new ones. The code calls this group a
 /// *turn*.
@@ -26,7 +29,7 @@ const ENCODERS_MAX: usize = 4;
 const ENCODERS_NICE: i32 = 10;
 
 /// Encodes a table and passes it to `sink` in blocks of about `block_bytes`. Each block is a value of
-/// its own. `mirror::Record` documents the order of the records. The result does not depend on the number of cores.
+/// its own. [`Record`] documents the order of the records. The result does not depend on the number of cores.
 ///
 /// Errors: the first error of `sink` ends the encoding and is returned.
 pub fn encode_state<E>(
@@ -35,22 +38,55 @@ pub fn encode_state<E>(
     mut sink: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut blocks = Blocks::new(block_bytes, &mut sink);
-    blocks.add(mirror::records_before(state))?;
+    blocks.add(state.records_before_allocations().map(with_planted_bug))?;
     if state.allocation_count() <= TURN {
-        blocks.add(mirror::records_of(&state.allocations_after(None).collect::<Vec<_>>()))?;
+        blocks.add(records_of(&state.allocations_after(None).collect::<Vec<_>>()))?;
     } else {
         blocks.cut()?;
         encode_allocations(state, block_bytes, !blocking_threads_disabled(), &mut blocks.sink)?;
     }
-    blocks.add(mirror::records_after(state))?;
-    for record in state.queue_records() {
-        blocks.add(std::iter::once(mirror::Record::Queue((&record).into())))?;
-    }
+    blocks.add(state.records_after_allocations())?;
     blocks.cut()
 }
 
-/// Collects records into blocks of at least `block_bytes`. A block ends early before a record that needs a newer format
-/// version.
+fn with_planted_bug(mut record: Record) -> Record {
+    if planted::is(Bug::SnapshotWithoutQuarantines)
+        && let Record::Worker(worker) = &mut record
+    {
+        worker.pools.iter_mut().for_each(|pool| pool.quarantines.clear());
+    }
+    record
+}
+
+fn records_of(allocations: &[&Arc<Allocation>]) -> impl Iterator<Item = Record> {
+    const AHEAD: usize = 64;
+    allocations
+        .chunks(AHEAD)
+        .inspect(|allocations| fetch(allocations))
+        .flatten()
+        .map(|allocation| Record::Allocation(Arc::clone(allocation)))
+}
+
+/// Reads a few fields of each allocation, so that they are in the processor cache when they are
+/// encoded. These reads do not depend on each other, so the processor loads many cache lines at the
+/// same time. During encoding, it would wait for each one.
+fn fetch(allocations: &[&Arc<Allocation>]) {
+    for a in allocations {
+        black_box((a.token, a.version, a.swaps, a.changed_at, a.worker.as_str().len()));
+        black_box((a.liveness.is_some(), a.reason.is_some(), a.lease, a.last_change.is_some()));
+    }
+    for a in allocations {
+        let claim = &a.claim;
+        black_box((claim.name.as_str().len(), claim.uid.as_str().len(), claim.bound));
+        black_box((claim.lease, claim.labels.len(), claim.ports.len(), claim.gpus.is_some()));
+        black_box(a.ports.first().map(|port| port.number));
+    }
+    for a in allocations {
+        black_box(a.claim.ports.first().map(|port| port.ports));
+    }
+}
+
+/// Collects records into blocks of at least `block_bytes`.
 struct Blocks<S> {
     block: Vec<u8>,
     block_bytes: usize,
@@ -62,14 +98,17 @@ impl<E, S: FnMut(&[u8]) -> Result<(), E>> Blocks<S> {
         Blocks { block: Vec::with_capacity(2 * block_bytes), block_bytes, sink }
     }
 
-    fn add(&mut self, mut records: impl Iterator<Item = impl bincode::Encode>) -> Result<(), E> {
-        records.try_for_each(|record| {
-            if self.block.is_empty() || !append(&record, &mut self.block) {
-                self.cut()?;
-                self.block.extend(encode(Kind::SnapshotRecord, &record));
+    fn add(&mut self, records: impl Iterator<Item = Record>) -> Result<(), E> {
+        for record in records {
+            if self.block.is_empty() {
+                self.block.extend(Kind::SnapshotRecord.prefix());
             }
-            if self.block.len() >= self.block_bytes { self.cut() } else { Ok(()) }
-        })
+            append(&record, &mut self.block);
+            if self.block.len() >= self.block_bytes {
+                self.cut()?;
+            }
+        }
+        Ok(())
     }
 
     /// Passes the current block to the sink, if it is not empty.
@@ -146,7 +185,7 @@ fn encode_turn<E>(
     sink: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut blocks = Blocks::new(block_bytes, sink);
-    blocks.add(mirror::records_of(turn))?;
+    blocks.add(records_of(turn))?;
     blocks.cut()
 }
 
@@ -177,18 +216,18 @@ fn send_turn(
 /// Decodes the blocks written by [`encode_state`]. They must be passed in the same order.
 #[derive(Debug, Default)]
 pub struct StateDecoder {
-    progress: Option<mirror::PartialState>,
+    builder: StateBuilder,
 }
 
 impl StateDecoder {
     /// Decodes the next block.
     pub fn block(&mut self, bytes: &[u8]) -> Result<(), CodecError> {
         let kind = Kind::SnapshotRecord;
-        let (version, mut rest) = kind.split_prefix(bytes)?;
+        let mut rest = kind.strip_prefix(bytes)?;
         while !rest.is_empty() {
-            let record: mirror::Record<'_>;
-            (record, rest) = decode_part(kind, version, rest)?;
-            if let mirror::Record::Header { feature_level: found, .. } = record {
+            let record: Record;
+            (record, rest) = decode_part(kind, rest)?;
+            if let Record::Header(Header { feature_level: found, .. }) = record {
                 if found > FEATURE_LEVEL {
                     return Err(CodecError::FeatureLevel { found, known: FEATURE_LEVEL });
                 }
@@ -196,17 +235,14 @@ impl StateDecoder {
                     return Err(CodecError::FeatureLevelTooOld { found });
                 }
             }
-            mirror::take_record(&mut self.progress, record).map_err(|why| kind.malformed(why))?;
+            self.builder.add(record).map_err(|why| kind.malformed(why))?;
         }
         Ok(())
     }
 
     /// Returns the table. Fails if records are missing or an invariant is violated.
     pub fn finish(self) -> Result<State, CodecError> {
-        let kind = Kind::SnapshotRecord;
-        let progress = self.progress.ok_or_else(|| kind.malformed("the header is missing"))?;
-        let restore: StateBuilder = progress.complete().map_err(|why| kind.malformed(why))?;
-        restore.finish().map_err(|why| kind.malformed(why))
+        self.builder.finish().map_err(|why| Kind::SnapshotRecord.malformed(why))
     }
 }
 
@@ -218,7 +254,6 @@ mod tests {
     use portwarden_table::make::{Ask as _, ORIGIN, allocate, claim, register, spec};
 
     use super::*;
-    use crate::codec::version::Since;
 
     /// A table with one worker and the given number of allocations.
     fn state(allocations: u32) -> State {
@@ -249,19 +284,6 @@ mod tests {
             assert!(here.len() as u32 >= allocations.div_ceil(turn));
             assert!(here == blocks(true), "{allocations} allocations");
         }
-    }
-
-    #[test]
-    fn record_that_uses_a_later_field_begins_a_block_of_that_version() {
-        let records = [(1_u8, 0_u8), (2, 0), (3, 7), (4, 0)];
-        let mut written = Vec::new();
-        let mut blocks = Blocks::new(100, |block: &[u8]| {
-            written.push(block.to_vec());
-            Ok::<_, Infallible>(())
-        });
-        let Ok(()) = blocks.add(records.into_iter().map(|(id, new)| (id, Since::<3, _>(new))));
-        let Ok(()) = blocks.cut();
-        assert_eq!(written, [&b"R\x02\x01\x02"[..], b"R\x03\x03\x07\x04\x00"]);
     }
 
     #[test]

@@ -14,7 +14,6 @@
 use std::cmp::Reverse;
 
 use itertools::Itertools as _;
-use litemap::LiteMap;
 
 use super::budget::{Budget, LINKS_PER_STEP, model_steps};
 use super::connected::Topology;
@@ -24,6 +23,7 @@ use crate::claim::{Claim, GpuChoice, GpuRequest, Policy};
 use crate::gpu_filter::GpuKind;
 use crate::name::InstanceName;
 use crate::shortage::{Inventory, Lack};
+use crate::small::SmallMap;
 use crate::state::State;
 use crate::worker::{Gpu, GpuShare, Worker};
 
@@ -112,7 +112,7 @@ pub(super) fn accepted(
 
 fn with_indexes(
     worker: &Worker,
-    shares: &LiteMap<u32, GpuShare>,
+    shares: &SmallMap<u32, GpuShare>,
     accepted: &[usize],
 ) -> Result<GpuSet, Lack> {
     let find = |(index, share): (&u32, &GpuShare)| {

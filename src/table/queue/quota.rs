@@ -8,6 +8,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use imbl::OrdMap;
 use itertools::Itertools as _;
 use portwarden_identity::is_user_name;
@@ -33,7 +34,7 @@ use crate::time::check_time;
 use crate::worker::{GpuShare, WorkerPhase};
 
 /// The limits of one owner. A field that is `None` has the value of the default quota, or else no limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct Quota {
     pub gpus: Option<u64>,
     pub gpu_memory_bytes: Option<u64>,
@@ -52,7 +53,9 @@ pub struct Quota {
 }
 
 /// A resource that quotas limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, Encode, BorrowDecode,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum Limit {
     Gpus,

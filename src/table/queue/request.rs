@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use portwarden_planted::{self as planted, Bug};
 use strum::IntoStaticStr;
 
@@ -13,7 +14,7 @@ use crate::name::{InstanceName, LeaseId, Millis, Revision, Token};
 use crate::owner::Owner;
 
 /// The conditions under which claims compete with others. The default is that of `Allocate`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, BorrowDecode)]
 pub struct Terms {
     /// A higher priority goes first.
     pub priority: i32,
@@ -26,7 +27,7 @@ pub struct Terms {
 }
 
 /// A gang of claims that waits in the queue. No other request or allocation can use their names meanwhile.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Request {
     pub claims: Vec<Arc<Claim>>,
     /// The time to confirm after the grant, for claims that do not set their own.
@@ -57,7 +58,7 @@ pub struct Request {
 }
 
 /// The order of the heads of one priority, before their turns decide. The default value is the lowest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
 pub enum Standing {
     /// The head has had a reservation since this revision.
     Reserved(Revision),
@@ -74,7 +75,7 @@ impl Default for Standing {
 }
 
 /// A request that is not the head of its line is always `Waiting`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Status {
     Waiting,
     /// The request waits until its owner holds less of this resource. `None`: the request alone exceeds the quota,
@@ -85,7 +86,7 @@ pub enum Status {
 
 /// The position of a request in the order of the queue. The fields are compared from top to bottom, and the lowest rank
 /// goes first. The default value is before all requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Encode, BorrowDecode)]
 pub struct Rank {
     pub preemptible: bool,
     /// `PRIORITY_MAX` minus the priority, so that a higher priority sorts first.

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use itertools::Itertools as _;
 use portwarden_planted::{self as planted, Bug};
 use smallvec::SmallVec;
@@ -33,7 +34,7 @@ use crate::state::State;
 use crate::worker::{GpuShare, Worker, WorkerPhase};
 
 /// The GPUs, ports and host memory that a head gets when their holders have ended, unless it fits elsewhere sooner.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Reservation {
     /// In the order of the claims.
     pub places: Vec<Place>,
@@ -71,7 +72,7 @@ impl Request {
     /// An estimate of the memory for the reserved places.
     pub fn reservation_bytes(&self) -> usize {
         let bytes = |place: &Place| {
-            size_of_val(place) + size_of_val(&*place.ports) + size_of_val(&*place.gpus)
+            size_of_val(place) + size_of_val(place.ports.as_slice()) + size_of_val(&*place.gpus)
         };
         self.places().iter().map(bytes).sum()
     }

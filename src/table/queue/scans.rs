@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use bincode::{BorrowDecode, Encode};
 use imbl::{OrdMap, OrdSet};
 
 use super::lines::ResourceKind;
@@ -19,7 +20,7 @@ use crate::state::State;
 use crate::worker::Worker;
 
 /// A list of heads to examine, named after the change that concerns them.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
 pub enum Scan {
     /// The worker or its allocations have changed. The scan covers the heads with reservations on it, and the first
     /// head of each shape that can use its free resources.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
+
 use super::admission::check_terms;
 use super::lines::Queue;
 use super::quota::Quota;
@@ -14,7 +16,7 @@ use crate::owner::Owner;
 use crate::rules::allocate::check_claims;
 use crate::state::State;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum QueueRecord {
     /// The quota of an owner, or the default quota.
     Quota(Option<Owner>, Quota),

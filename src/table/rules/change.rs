@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use portwarden_identity::{Principal, Role};
 
 use crate::allocation::Allocation;
@@ -29,7 +30,7 @@ pub struct Origin {
 ///
 /// A leader bases its commands on timers and agent reports that only it has. So the table refuses them if
 /// another leader wrote the log entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Actor {
     Operator,
     Leader(Leader),

@@ -1,5 +1,7 @@
 //! Rules for the cluster as a whole: its feature level, its size, and the comparison of its replicas.
 
+use bincode::{BorrowDecode, Encode};
+
 use super::change::Change;
 use crate::digest::Digest;
 use crate::levels::FEATURE_LEVEL;
@@ -14,7 +16,7 @@ use crate::sizing::Sizing;
 /// replica computes its digest in the background, from a clone, and the comparison is a command of its own. A
 /// replica with a different digest stops. The [`Outcome`] does not mention this, because it must be the same on
 /// all replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Checkpoint {
     /// Every replica takes the digest of its table at this position of the log.
     Take,

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
+
 use super::change::{Actor, Change};
 use crate::limits::{
     GPU_INDEX_MAX, GPU_TEXT_MAX_BYTES, GPUS_PER_WORKER_MAX, QUARANTINE_PORTS_MAX, REASON_MAX_BYTES,
@@ -13,7 +15,7 @@ use crate::refusal::Refusal;
 use crate::worker::Worker;
 
 /// A GPU to quarantine.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct SuspectGpu {
     pub index: u32,
     /// The UUID of the GPU that had the problem. If another GPU has taken its index since, that one is not

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bincode::{BorrowDecode, Encode};
 use portwarden_planted::{self as planted, Bug};
 
 use super::change::{Change, check_token};
@@ -20,7 +21,7 @@ use crate::worker::{Worker, WorkerIdentity, WorkerPhase};
 ///
 /// A GPU must not get a new holder while the last one still runs. So an allocation with GPUs or host memory lingers
 /// until the worker's agent has seen its instance end, unless the release states that it has ended (decision 22).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Authority {
     /// The holder is done with the allocation. If that has a handle, the instance may still run.
     Holder(Token),
@@ -56,7 +57,7 @@ impl Authority {
 }
 
 /// The reason why the leader takes an allocation back.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum ReclaimReason {
     /// The holder did not confirm the allocation in time. The instance may still run, so on a worker with an
     /// agent the allocation becomes `Lingering` instead of being freed.

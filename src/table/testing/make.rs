@@ -505,135 +505,67 @@ pub fn size(voters: u32, initial: bool) -> Command {
     Command::SetSizing { sizing: Sizing { voters, replace_after: Millis(60_000) }, initial }
 }
 
-/// The records of a snapshot, as the public methods of a [`State`] return them. Tests change a record to check that a
-/// corrupt snapshot is rejected.
+/// An empty table at this revision.
+pub fn empty_at(revision: u64) -> State {
+    State { revision: Revision(revision), ..State::default() }
+}
+
+/// The records of a table, by kind. Tests change a record to check that a corrupt snapshot is rejected.
 pub struct Parts {
-    pub feature_level: u32,
-    pub revision: Revision,
-    pub leases: Vec<(LeaseId, Millis, Option<std::sync::Arc<str>>)>,
-    pub access_tokens: AccessTokens,
-    pub workers: Vec<WorkerPart>,
+    pub header: Header,
+    pub leases: Vec<LeaseRecord>,
+    pub workers: Vec<WorkerRecord>,
     pub allocations: Vec<Allocation>,
     pub tombstones: Vec<(InstanceName, Tombstone)>,
-    pub evicted: Revision,
-    pub ended: Vec<(Revision, Fingerprint)>,
-    pub members: Vec<(u64, String)>,
-    pub sizing: Option<Sizing>,
-    pub demand: Demand,
+    pub others: Vec<Record>,
     pub queue: Vec<QueueRecord>,
-    pub clock: Clock,
-}
-
-/// The record of a worker.
-pub struct WorkerPart {
-    pub name: WorkerName,
-    pub spec: WorkerSpec,
-    pub phases: (WorkerPhase, WorkerPhase),
-    pub pools: Vec<PoolPart>,
-    pub past: Vec<(u16, PastPortState)>,
-    pub gpu_quarantines: Vec<(u32, Quarantine)>,
-    pub foreign_use: Vec<u32>,
-    /// The revisions `created`, `version` and `booted` of the worker.
-    pub revisions: [Revision; 3],
-}
-
-/// The record of a port range, without the holders of the ports.
-pub struct PoolPart {
-    pub cursor: u32,
-    pub next_freed: u64,
-    pub freed: Vec<(u64, u16)>,
-    pub quarantines: Vec<(u16, Quarantine)>,
-    pub closing: Vec<(u16, Revision)>,
-    pub kept: Vec<(u16, Kept)>,
 }
 
 impl Parts {
     pub fn of(state: &State) -> Parts {
-        let tombstone = |(name, gone): (&InstanceName, &Tombstone)| (name.clone(), gone.clone());
-        Parts {
-            feature_level: state.feature_level,
-            revision: state.revision,
-            leases: state.leases_after(None).map(|l| (l.id, l.ttl, l.owner.clone())).collect(),
-            access_tokens: state.access_tokens().clone(),
-            workers: state.workers_after(None).map(|w| WorkerPart::of(w)).collect(),
-            allocations: state.allocations_after(None).map(|a| Allocation::clone(a)).collect(),
-            tombstones: state.tombstones().map(tombstone).collect(),
-            evicted: state.fence().evicted(),
-            ended: state.fence().ended().collect(),
-            members: state.members().map(|(id, incarnation)| (id, incarnation.into())).collect(),
-            sizing: state.sizing(),
-            demand: state.demand().clone(),
-            queue: state.queue_records().collect(),
-            clock: state.clock(),
-        }
-    }
-
-    /// Rebuilds the state from the records, as the reader of a snapshot does.
-    pub fn restore(self) -> Result<State, String> {
-        let mut restore = StateBuilder::new(self.feature_level, self.revision);
-        let lease = |(id, ttl, owner)| restore.lease(id, ttl, owner);
-        self.leases.into_iter().try_for_each(lease)?;
-        restore.access_tokens(self.access_tokens);
-        restore.clock(self.clock);
-        for WorkerPart {
-            name,
-            spec,
-            phases,
-            pools,
-            past,
-            gpu_quarantines,
-            foreign_use,
-            revisions,
-        } in self.workers
-        {
-            let pool = |(part, range): (PoolPart, &RangeSpec)| {
-                let reserved = spec.reserved.iter().copied();
-                let empty = Pool::new(range.name.clone(), range.first, range.last, reserved);
-                let PoolPart { cursor, next_freed, freed, quarantines, closing, kept } = part;
-                Pool::restore(empty, (cursor, next_freed), freed, quarantines, closing, kept)
-            };
-            let pools = pools.into_iter().zip(&spec.ranges).map(pool).collect::<Result<_, _>>()?;
-            restore.worker(name.clone(), spec, phases, pools, revisions)?;
-            restore.past(&name, past);
-            restore.foreign_use(&name, foreign_use);
-            for (index, quarantine) in gpu_quarantines {
-                restore.gpu_quarantine(&name, index, quarantine)?;
+        let mut records = state.records();
+        let Some(Record::Header(header)) = records.next() else { panic!("the header is missing") };
+        let (leases, workers, allocations, tombstones, others, queue) = Default::default();
+        let mut parts = Parts { header, leases, workers, allocations, tombstones, others, queue };
+        for record in records {
+            match record {
+                Record::Lease(lease) => parts.leases.push(lease),
+                Record::Worker(worker) => parts.workers.push(worker),
+                Record::Allocation(held) => parts.allocations.push(Allocation::clone(&held)),
+                Record::Tombstone(name, tombstone) => parts.tombstones.push((name, tombstone)),
+                Record::Queue(record) => parts.queue.push(record),
+                other => parts.others.push(other),
             }
         }
-        self.allocations.into_iter().try_for_each(|a| restore.allocation(a))?;
-        self.tombstones.into_iter().try_for_each(|(name, gone)| restore.tombstone(name, gone))?;
-        restore.fence(self.evicted, self.ended)?;
-        self.members.iter().for_each(|(id, incarnation)| restore.member(*id, incarnation));
-        self.sizing.into_iter().for_each(|sizing| restore.sizing(sizing));
-        restore.demand(self.demand);
-        self.queue.into_iter().for_each(|record| restore.queue_record(record));
-        restore.finish()
+        parts
     }
-}
 
-impl WorkerPart {
-    fn of(worker: &Worker) -> WorkerPart {
-        let pool = |pool: &Pool| {
-            let (cursor, next_freed) = pool.cursors();
-            let quarantines = pool.quarantines().map(|(n, q)| (n, q.clone())).collect();
-            let (freed, closing) = (pool.freed_order().collect(), pool.closing().collect());
-            let kept = pool.kept().map(|(number, kept)| (number, kept.clone())).collect();
-            PoolPart { cursor, next_freed, freed, quarantines, closing, kept }
-        };
-        WorkerPart {
-            name: worker.name.clone(),
-            spec: WorkerSpec::clone(&worker.spec),
-            phases: (worker.phase, worker.phase_before),
-            pools: worker.pools.iter().map(pool).collect(),
-            past: worker.past.iter().map(|(n, past)| (*n, past.clone())).collect(),
-            gpu_quarantines: worker.gpu_quarantines().map(|(i, q)| (i, q.clone())).collect(),
-            foreign_use: worker.foreign_use.iter().copied().collect(),
-            revisions: [worker.created, worker.version, worker.booted],
+    /// Rebuilds the state. The header gets the right number of records, so a test can add or remove some.
+    pub fn restore(self) -> Result<State, String> {
+        let mut records = Vec::from_iter(self.leases.into_iter().map(Record::Lease));
+        records.extend(self.workers.into_iter().map(Record::Worker));
+        records.extend(self.allocations.into_iter().map(|held| Record::Allocation(held.into())));
+        records.extend(self.tombstones.into_iter().map(|(name, it)| Record::Tombstone(name, it)));
+        records.extend(self.others);
+        records.extend(self.queue.into_iter().map(Record::Queue));
+        let mut builder = StateBuilder::default();
+        builder
+            .add(Record::Header(Header { record_count: records.len() as u64, ..self.header }))?;
+        for record in records {
+            builder.add(record)?;
         }
+        builder.finish()
     }
 }
 
-/// Takes a state apart into the records of a snapshot, and rebuilds it from them.
+/// Encodes the records of a state, and rebuilds the state from these bytes.
 pub fn rebuilt(state: &State) -> Result<State, String> {
-    Parts::of(state).restore()
+    let config = bincode::config::standard();
+    let mut builder = StateBuilder::default();
+    for record in state.records() {
+        let bytes = bincode::encode_to_vec(record, config).unwrap();
+        let (record, _) = bincode::borrow_decode_from_slice(&bytes, config).unwrap();
+        builder.add(record)?;
+    }
+    builder.finish()
 }

@@ -127,12 +127,13 @@ fn claim_can_combine_all_kinds_of_port_requests() {
         ports,
     };
     let a = t.grant(with(claim("a", "w"), |c| {
-        c.ports = smallvec::smallvec![
+        c.ports = [
             named("http", None, Ports::Count(1)),
             named("dist", Some("ray"), Ports::Contiguous(4)),
             named("metrics", None, Ports::Specific(port(41009), 1)),
             named("debug", Some("service"), Ports::Specific(port(40000), 1)),
-        ];
+        ]
+        .into();
     }));
     let shown: Vec<_> = a
         .ports

@@ -3,7 +3,7 @@
 //!
 //! Nodes of different versions apply the same log. If a digest changes here, the tables of such nodes would
 //! differ. So a change of `apply` needs a new feature level, with a new recording. Never overwrite the
-//! recording of a released level. To write the one of an unreleased level, run `PORTWARDEN_WRITE_GOLDEN=1
+//! recording of a released level. To write the one of an unreleased level, run `UPDATE_GOLDENFILES=1
 //! cargo test -p portwarden-table golden`.
 
 use std::fmt::Write;
@@ -489,9 +489,7 @@ fn play(level: u32) -> String {
 fn golden_levels_are_unchanged() {
     for level in FEATURE_LEVEL_MIN..=FEATURE_LEVEL {
         let (played, path) = (play(level), recorded(level));
-        if !RELEASED_LEVELS.contains(&level)
-            && std::env::var_os("PORTWARDEN_WRITE_GOLDEN").is_some()
-        {
+        if !RELEASED_LEVELS.contains(&level) && std::env::var_os("UPDATE_GOLDENFILES").is_some() {
             std::fs::write(&path, &played).unwrap();
         }
         let recorded = std::fs::read_to_string(&path).unwrap();

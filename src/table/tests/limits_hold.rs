@@ -175,7 +175,8 @@ fn claim_limits_are_enforced() {
 fn empty_and_contradictory_claims_are_refused() {
     let named = |c: &mut Claim| {
         c.ports[0].name = Some(PortName::parse("http").unwrap());
-        c.ports.push(c.ports[0].clone());
+        let one_more = c.ports[0].clone();
+        c.ports.push(one_more);
     };
     for (command, words) in [
         (allocate(&[]), "1 to 64 claims"),
@@ -410,13 +411,15 @@ fn oldest_tombstone_is_evicted_at_the_limit() {
 
 #[test]
 fn snapshot_with_too_many_tombstones_is_rejected() {
-    let mut restore = StateBuilder::new(FEATURE_LEVEL, Revision(9));
+    let mut restore = StateBuilder::default();
+    let header = Header { record_count: u64::MAX, ..Parts::of(&empty_at(9)).header };
+    restore.add(Record::Header(header)).unwrap();
     let mut add = |i: usize| {
         let why = ReleaseReason::Forced { reason: String::new() };
         let (revision, token) = (Revision(9), Token(1));
         let tombstone =
             Tombstone { revision, at: Millis(0), worker: worker("w"), token, why, by: None };
-        restore.tombstone(instance(&format!("i{i}")), tombstone)
+        restore.add(Record::Tombstone(instance(&format!("i{i:09}")), tombstone))
     };
     (0..TOMBSTONES_MAX).for_each(|i| add(i).unwrap());
     assert_eq!(add(TOMBSTONES_MAX).unwrap_err(), "too many tombstones are recorded");

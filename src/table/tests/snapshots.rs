@@ -60,13 +60,17 @@ fn damaged(spoil: impl Fn(&mut Parts)) -> Result<State, String> {
 }
 
 impl Parts {
-    fn worker(&mut self, name: &str) -> &mut WorkerPart {
+    fn worker(&mut self, name: &str) -> &mut WorkerRecord {
         self.workers.iter_mut().find(|w| w.name == worker(name)).unwrap()
     }
 
     fn allocation(&mut self, name: &str) -> &mut Allocation {
         self.allocations.iter_mut().find(|a| *a.name() == instance(name)).unwrap()
     }
+}
+
+fn lease_record(id: u64) -> LeaseRecord {
+    LeaseRecord { id: LeaseId(id), ttl: Millis(1_000), owner: None }
 }
 
 fn with_claim(a: &mut Allocation, change: impl FnOnce(&mut Claim)) {
@@ -85,9 +89,9 @@ fn damaged_allocation_is_rejected() {
         ("quarantined port", |a| a.ports[0].number = 40009),
         ("one port too many", |a| {
             let extra = HeldPort { request: 99, number: 41003, ..a.ports[2].clone() };
-            a.ports = [&a.ports, [extra].as_slice()].concat().into();
+            a.ports.push(extra);
         }),
-        ("one port too few", |a| a.ports = a.ports[..a.ports.len() - 1].into()),
+        ("one port too few", |a| drop(a.ports.pop())),
         ("ports out of order", |a| a.ports.swap(0, 2)),
         ("contiguous ports with a gap", |a| a.ports[3].number = 41003),
         ("the same GPU twice", |a| {
@@ -127,11 +131,13 @@ fn damaged_allocation_is_rejected() {
 fn damage_in_other_records_is_rejected() {
     type Spoil = fn(&mut Parts);
     let spoilt: [(&str, Spoil); 28] = [
-        ("a feature level that is too old", |p| p.feature_level = FEATURE_LEVEL_MIN - 1),
-        ("a feature level of another build", |p| p.feature_level = FEATURE_LEVEL + 1),
-        ("an even size", |p| p.sizing = Some(Sizing { voters: 2, replace_after: Millis(0) })),
-        ("the highest possible revision", |p| p.revision = Revision(u64::MAX)),
-        ("a revision below its records", |p| p.revision = Revision(5)),
+        ("a feature level that is too old", |p| p.header.feature_level = FEATURE_LEVEL_MIN - 1),
+        ("a feature level of another build", |p| p.header.feature_level = FEATURE_LEVEL + 1),
+        ("an even size", |p| {
+            p.header.sizing = Some(Sizing { voters: 2, replace_after: Millis(0) })
+        }),
+        ("the highest possible revision", |p| p.header.revision = Revision(u64::MAX)),
+        ("a revision below its records", |p| p.header.revision = Revision(5)),
         ("an invalid handle", |p| p.allocation("d").liveness = process("", 7).map(Arc::new)),
         ("lingering without a reason", |p| p.allocation("l").reason = None),
         ("a change to lingering in phase BOUND", |p| {
@@ -141,11 +147,11 @@ fn damage_in_other_records_is_rejected() {
         }),
         ("lingering without an agent", |p| {
             let w = p.worker("w");
-            (w.spec.identity, w.revisions[2]) = (None, Revision(0));
+            (Arc::make_mut(&mut w.spec).identity, w.booted) = (None, Revision(0));
         }),
-        ("a lease from the future", |p| p.leases.push((LeaseId(99), Millis(1_000), None))),
-        ("a lease with the id 0", |p| p.leases.push((LeaseId(0), Millis(1_000), None))),
-        ("a lease without a time to live", |p| p.leases[0].1 = Millis(0)),
+        ("a lease from the future", |p| p.leases.push(lease_record(99))),
+        ("a lease with the id 0", |p| p.leases.insert(0, lease_record(0))),
+        ("a lease without a time to live", |p| p.leases[0].ttl = Millis(0)),
         ("the same lease twice", |p| p.leases.push(p.leases[0].clone())),
         ("a tombstone of an existing allocation", |p| p.tombstones[0].0 = instance("a")),
         ("a tombstone for a normal release", |p| p.tombstones[0].1.why = ReleaseReason::ByHolder),
@@ -153,17 +159,19 @@ fn damage_in_other_records_is_rejected() {
         ("a tombstone before its grant", |p| p.tombstones[1].1.token = Token(98)),
         ("a tombstone out of order", |p| p.tombstones.swap(0, 1)),
         ("the same tombstone twice", |p| p.tombstones.push(p.tombstones[1].clone())),
-        ("a worker from the future", |p| p.worker("w").revisions[1] = Revision(99)),
+        ("a worker from the future", |p| p.worker("w").version = Revision(99)),
         ("a worker registered after its change", |p| {
-            p.worker("x").revisions[0] = p.revision;
+            p.worker("x").created = p.header.revision;
         }),
-        ("a boot after the last change", |p| p.worker("w").revisions[2] = p.revision),
-        ("a boot without an agent", |p| p.worker("x").revisions[2] = Revision(1)),
-        ("an agent without a boot", |p| p.worker("w").revisions[2] = Revision(0)),
-        ("another phase before READY", |p| p.worker("w").phases.1 = WorkerPhase::Draining),
-        ("a lost worker that returns to LOST", |p| p.worker("y").phases.1 = WorkerPhase::Lost),
+        ("a boot after the last change", |p| p.worker("w").booted = p.header.revision),
+        ("a boot without an agent", |p| p.worker("x").booted = Revision(1)),
+        ("an agent without a boot", |p| p.worker("w").booted = Revision(0)),
+        ("another phase before READY", |p| p.worker("w").phase_before = WorkerPhase::Draining),
+        ("a lost worker that returns to LOST", |p| p.worker("y").phase_before = WorkerPhase::Lost),
         ("a pool is missing", |p| drop(p.worker("w").pools.pop())),
-        ("two workers of one namespace", |p| p.worker("y").spec.identity = Some(booted("b1"))),
+        ("two workers of one namespace", |p| {
+            Arc::make_mut(&mut p.worker("y").spec).identity = Some(booted("b1"))
+        }),
     ];
     for (what, change) in spoilt {
         assert!(damaged(change).is_err(), "{what}");
@@ -178,14 +186,14 @@ fn damaged_pool_is_rejected() {
         since: Revision(since),
     };
     for number in [7, 40004] {
-        let spoil = |p: &mut PoolPart| p.quarantines.push((number, quarantine(1)));
+        let spoil = |p: &mut PoolRecord| p.quarantines.push((number, quarantine(1)));
         assert!(damaged(|p| spoil(&mut p.worker("w").pools[0])).is_err(), "{number}");
     }
     for number in [7, 40004, 40009] {
-        let spoil = |p: &mut PoolPart| p.freed.push((p.next_freed - 1, number));
+        let spoil = |p: &mut PoolRecord| p.freed.push((p.next_freed - 1, number));
         assert!(damaged(|p| spoil(&mut p.worker("w").pools[0])).is_err(), "{number}");
     }
-    type Spoil = fn(&mut PoolPart);
+    type Spoil = fn(&mut PoolRecord);
     let spoilt: [(&str, Spoil); 6] = [
         ("a held port that is closing", |p| p.closing.push((40008, Revision(1)))),
         ("a release in the future", |p| p.closing[0].1 = Revision(99)),
@@ -201,13 +209,22 @@ fn damaged_pool_is_rejected() {
 
 #[test]
 fn duplicate_record_is_rejected() {
-    let twice = |p: &mut Parts| {
-        let again = Parts::of(&busy().state).workers.remove(1);
-        p.workers.push(again);
-    };
-    assert_eq!(damaged(twice).unwrap_err(), "worker x is recorded twice");
-    let twice = |p: &mut Parts| p.allocations.push(p.allocations[0].clone());
-    assert_eq!(damaged(twice).unwrap_err(), "allocation a: is recorded twice");
+    let error = damaged(|p| p.workers.insert(0, p.workers[0].clone())).unwrap_err();
+    assert_eq!(error, r#"the record Worker("w") is repeated or out of order"#);
+    let error = damaged(|p| p.allocations.push(p.allocations[0].clone())).unwrap_err();
+    assert_eq!(error, r#"the record Allocation("a") is repeated or out of order"#);
+}
+
+#[test]
+fn missing_record_is_rejected() {
+    let records: Vec<_> = busy().state.records().collect();
+    for missing in 0..records.len() {
+        let mut rest = records.clone();
+        let record = rest.remove(missing);
+        let mut builder = StateBuilder::default();
+        let added = rest.into_iter().try_for_each(|record| builder.add(record));
+        assert!(added.and_then(|()| builder.finish()).is_err(), "{record:?}");
+    }
 }
 
 #[test]

@@ -152,7 +152,8 @@ fn snapshot_with_overlapping_workers_is_rejected() {
     let mut t = Table::default();
     t.ok(register("a", at("10.9.9.9", &[("s", 40000, 40063)])));
     t.ok(register("b", at("10.9.9.8", &[("s", 40063, 40070)])));
-    let moved = with(Parts::of(&t.state), |p| p.workers[1].spec.address = "10.9.9.9".into());
+    let mut moved = Parts::of(&t.state);
+    std::sync::Arc::make_mut(&mut moved.workers[1].spec).address = "10.9.9.9".into();
     assert_eq!(moved.restore().unwrap_err(), "workers a and b both manage port 40063 at 10.9.9.9");
 }
 

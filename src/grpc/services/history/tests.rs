@@ -111,8 +111,8 @@ fn opencost_3828() {
     };
     let gpu_ms = |record| use_of(record, &filter("{}").unwrap(), 12 * HOUR_MS).gpu_ms;
     assert_eq!(8 * gpu_ms(&share), 12 * HOUR_MS);
-    let of_older_version = v1::HistoryRecord { gpu_capacity_bytes: [].into(), ..share.clone() };
-    assert_eq!(gpu_ms(&of_older_version), 12 * HOUR_MS);
+    let whole_gpu = v1::HistoryRecord { gpu_capacity_bytes: [].into(), ..share.clone() };
+    assert_eq!(gpu_ms(&whole_gpu), 12 * HOUR_MS);
 }
 
 #[test]

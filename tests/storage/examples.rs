@@ -1,0 +1,333 @@
+//! Examples of every stored value, by name. The golden bytes, the round trips and the fuzzers use them.
+
+use std::collections::BTreeMap;
+
+use portwarden_storage::codec::*;
+use portwarden_storage::write_snapshot;
+use portwarden_table::make::{self, Ask as _};
+use portwarden_table::{
+    CertificateRecord, Claim, Command, GpuFilter, GpuLinks, Leader, LeaseId, Link, Millis, Policy,
+    Quota, Revision, Sizing, State, Status, Terms, Token, WorkerPatch, WorkerSpec,
+};
+
+use crate::samples;
+
+/// The command that writes the golden bytes and the initial inputs of the fuzzers.
+pub const UPDATE_COMMAND: &str = "UPDATE_GOLDENFILES=1 cargo test golden";
+
+pub fn is_updating() -> bool {
+    std::env::var_os("UPDATE_GOLDENFILES").is_some()
+}
+
+/// Every kind of command at least once.
+pub fn commands() -> Vec<Command> {
+    [samples::commands(), other_commands()].concat()
+}
+
+fn other_commands() -> Vec<Command> {
+    let sizing = Sizing { voters: 5, replace_after: Millis(0) };
+    let [register, update, allocate] = choice_of_gpus();
+    let terms = Terms { priority: -1, preemptible: true, wait: Some(LeaseId(7)), time: None };
+    let (name, under) = (make::instance("a"), Leader { term: 1, node: 2 });
+    let (token, time) = (Token(7), Some(Millis(9)));
+    let idle = vec![(make::instance("b"), token)];
+    let stop_idle = Command::StopIdle { request: name.clone(), idle, under };
+    let notice = Command::SetNotice { name: name.clone(), token, text: "n".into(), under };
+    let new_terms = Command::Update { name: name.clone(), token, time, priority: Some(-1) };
+    let tick = Command::Tick { from: Millis(8), elapsed: Millis(9), under };
+    let overdue = Command::MarkOverdue { name, token, under };
+    let times = Quota { max_time: time, max_grace: Some(Millis(8)), ..Quota::default() };
+    let quota = Quota { gpus: Some(4), ..Quota::default() };
+    vec![
+        Command::SetSizing { sizing, initial: false },
+        make::stop("a", Token(7), "r"),
+        make::release_may_run("a", Token(7)),
+        make::release_exited("a", Token(7), 3),
+        make::force_now("a", "r"),
+        register,
+        make::mark_foreign_use("w", &[3]),
+        update,
+        allocate,
+        record_certificates(),
+        Command::RevokeCertificates { name: "a".into() },
+        make::submit(&[], terms),
+        make::cancel(&[make::claim("a", "w")]),
+        Command::Dispatch,
+        overdue,
+        make::set_quota(Some("a"), quota),
+        make::set_team("@t", &["a"]),
+        make::release_ended("a", Token(7), true),
+        make::replace("a", Token(7), 8, 9),
+        make::mark_seen_open("a", Token(7), 8),
+        make::unlist("a", Token(7)),
+        make::set_loopback_ports("a", Token(7), &[9]),
+        make::submit(&[], Terms { time, ..terms }),
+        make::set_quota(None, times),
+        tick,
+        new_terms,
+        notice,
+        stop_idle,
+        make::report_many("a", Token(7), 8, 9, false, &[10]),
+        make::allocate(&[make::claim("a", "w").select("@worker notin (v,w)", Policy::Spread)]),
+        make::allocate(&[make::claim("a", "w").specific(1).adopts("b")]),
+    ]
+}
+
+fn record_certificates() -> Command {
+    let (name, machine, host) = ("a".into(), "w".parse().ok(), "h".into());
+    let record = CertificateRecord { name, machine, host, member: Some(2), ..Default::default() };
+    Command::RecordCertificates { records: vec![record] }
+}
+
+/// Commands with links between GPUs, and with conditions on GPUs.
+fn choice_of_gpus() -> [Command; 3] {
+    let links = |link| GpuLinks::new([(0, 1, link)]).unwrap();
+    let spec = WorkerSpec { gpu_links: links(Link::Pix), ..make::machine(&[(2, "T4", 16)]) };
+    let patch = WorkerPatch { gpu_links: Some(links(Link::NvLink(2))), ..WorkerPatch::default() };
+    let filter = GpuFilter { min_memory_bytes: 9, linked: true, ..make::models("T4") };
+    let claim = make::claim("a", "w").gpus_alone(2).filter(filter);
+    [make::register("w", spec), make::update("w", patch), make::allocate(&[claim])]
+}
+
+pub fn at(index: u64) -> Position {
+    Position { term: 3, node: 2, index }
+}
+
+fn membership() -> MembershipRecord {
+    let member = |id: u64| Member {
+        cluster_id: "5be0a9a1".into(),
+        peer: format!("node{id}:7701"),
+        client: format!("node{id}:7601"),
+        incarnation: if id == 5 { String::new() } else { format!("incarnation-{id}") },
+        begins_at_level: 0,
+        fingerprint: (id == 1).then_some([7; 32]),
+        certificate: format!("node{id}"),
+    };
+    MembershipRecord {
+        configs: vec![[1, 2, 3].into(), [2, 3, 4].into()],
+        nodes: (1..=5).map(|id| (id, member(id))).collect(),
+    }
+}
+
+pub fn head() -> SnapshotHead {
+    SnapshotHead { last: Some(at(300)), membership_at: Some(at(7)), membership: membership() }
+}
+
+pub fn batch(commands: &[Command]) -> Payload {
+    Payload::Batch(Batch::new(samples::ORIGIN.at, commands.to_vec()))
+}
+
+pub fn payloads() -> Vec<(String, Payload)> {
+    let commands = commands();
+    let callers = vec![(2, Some(samples::caller())), (1, None)];
+    let with_callers = Batch::with_callers(samples::ORIGIN.at, commands[..3].to_vec(), callers);
+    let mut all = vec![
+        ("entry-blank".to_string(), Payload::Blank),
+        ("entry-membership".into(), Payload::Membership(membership())),
+        ("entry-callers".into(), Payload::Batch(with_callers)),
+    ];
+    // Each kind has its own numbers, so that a new example renames few others.
+    let mut counts = BTreeMap::new();
+    for command in commands {
+        let count = counts.entry(command.kind()).or_insert(0);
+        *count += 1;
+        all.push((format!("entry-{}-{count}", command.kind()), batch(&[command])));
+    }
+    all
+}
+
+pub fn tables() -> Vec<(&'static str, State)> {
+    vec![
+        ("table-sample", samples::state()),
+        ("table-gpu-choice", with_gpu_choice()),
+        ("table-foreign-use", with_foreign_use()),
+        ("table-stops", with_stops()),
+        ("table-loopback-ports", with_loopback_ports()),
+        ("table-queue", with_queue()),
+        ("table-replaced-ports", with_replaced_ports()),
+        ("table-kept-ports", with_kept_ports()),
+        ("table-time-limits", with_time_limits()),
+        ("table-overdue-victim", with_overdue_victim()),
+        ("table-members", with_members()),
+    ]
+}
+
+fn with_gpu_choice() -> State {
+    let state = samples::state_of(&choice_of_gpus());
+    assert_eq!(state.demand().by_model.len(), 1);
+    state
+}
+
+fn with_foreign_use() -> State {
+    let register = make::register("w", make::spec(&[], &[8, 8]));
+    let mut state = State::default();
+    for command in [register, make::mark_foreign_use("w", &[1])] {
+        portwarden_table::apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
+    }
+    state
+}
+
+fn with_stops() -> State {
+    let spec = make::spec(&[("s", 1, 9)], &[8]);
+    let spec = make::with(spec, |spec| spec.identity = Some(make::booted("b")));
+    let adopted = make::claim("a", "w").specific(1).adopts("b");
+    let commands = [
+        make::register("w", spec),
+        make::allocate(&[Claim { program: Some("vllm".into()), ..adopted }]),
+        make::stop("a", Token(2), "enough"),
+        make::allocate(&[make::claim("b", "w").gpus_alone(1)]),
+        make::force("b", "stuck"),
+    ];
+    let state = samples::state_of(&commands);
+    assert_eq!(state.allocations_after(None).filter(|held| held.stop.is_some()).count(), 2);
+    state
+}
+
+fn with_loopback_ports() -> State {
+    let state = samples::state_of(&[
+        make::register("w", make::spec(&[("s", 1, 9)], &[])),
+        make::allocate(&[make::claim("a", "w").count(2)]),
+        make::set_loopback_ports("a", Token(2), &[2]),
+        make::unlist("a", Token(2)),
+    ]);
+    assert_eq!(*state.allocation(&make::instance("a")).unwrap().loopback_ports, [2]);
+    state
+}
+
+fn with_queue() -> State {
+    let gpus = |name, count| [make::claim(name, "w").count(1).gpus_alone(count)];
+    let wait = make::waiting(LeaseId(2));
+    let commands = [
+        make::register("w", make::spec(&[("s", 1, 9)], &[16; 4])),
+        make::grant_lease(10_000),
+        make::set_team("@team", &["a", "b"]),
+        make::set_quota(None, Quota { gpus: Some(4), ..Quota::default() }),
+        make::submit(&gpus("victim", 2), Terms { preemptible: true, ..wait }),
+        make::submit(&gpus("preempting", 3), wait),
+        make::submit(&gpus("parked", 2), wait),
+        Command::Dispatch,
+        Command::Dispatch,
+        make::set_quota(Some("a"), Quota { max_priority: Some(-1), ..Quota::default() }),
+    ];
+    let state = samples::state_of(&commands);
+    let statuses: Vec<_> = state.requests().map(|request| &request.status).collect();
+    assert!(matches!(statuses[..], [Status::Reserved(_), Status::OverQuota(_)]), "{statuses:?}");
+    assert!(state.needs_dispatch());
+    state
+}
+
+fn with_overdue_victim() -> State {
+    let mut state = with_queue();
+    let overdue = make::mark_overdue("victim", Token(5));
+    portwarden_table::apply(&mut state, &make::ORIGIN, &overdue).0.outcome.unwrap();
+    state
+}
+
+fn with_replaced_ports() -> State {
+    let claim = |name| [make::claim(name, "w").count(1).gpus_alone(1)];
+    let commands = [
+        make::register("w", make::spec(&[("s", 1, 9)], &[16])),
+        make::grant_lease(10_000),
+        make::allocate(&claim("a")),
+        make::submit(&claim("b"), make::waiting(LeaseId(2))),
+        make::release("a", Token(3)),
+    ];
+    let mut state = samples::state_of(&commands);
+    let at = Millis(state.requests().next().unwrap().requested_at.0 + 500);
+    let later = portwarden_table::Origin { at, ..make::ORIGIN };
+    portwarden_table::settle(&mut state, &later);
+    let granted = state.allocation(&make::instance("b")).unwrap().clone();
+    let report = make::report("b", granted.token, 0, granted.ports[0].number);
+    portwarden_table::apply(&mut state, &later, &report).0.outcome.unwrap();
+    let held = state.allocation(&make::instance("b")).unwrap();
+    assert_eq!((held.waited, held.replaced.len()), (Millis(500), 1));
+    state
+}
+
+fn with_kept_ports() -> State {
+    let spec = make::spec(&[("s", 1, 9)], &[]);
+    let mut state = State::default();
+    for command in [
+        make::register("w", WorkerSpec { identity: Some(make::booted("b")), ..spec }),
+        make::allocate(&[make::claim("a", "w").count(2)]),
+        make::release("a", Token(2)),
+        make::clear("w", &[1], Revision(3)),
+        make::allocate(&[make::claim("b", "w").count(1)]),
+        make::mark_seen_open("b", Token(5), 5),
+    ] {
+        portwarden_table::apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
+    }
+    assert_eq!(state.worker(&make::worker("w")).unwrap().pools[0].kept().count(), 2);
+    state
+}
+
+fn with_time_limits() -> State {
+    let gpus = |name, count| [make::claim(name, "w").gpus_alone(count)];
+    let timed = |ms| Terms { time: Some(Millis(ms)), ..make::waiting(LeaseId(2)) };
+    let mut state = State::default();
+    let mut run = |command: &dyn Fn(&State) -> Command| {
+        let command = command(&state);
+        portwarden_table::apply(&mut state, &make::ORIGIN, &command).0.outcome.unwrap();
+        portwarden_table::settle(&mut state, &make::ORIGIN);
+        assert_eq!(make::rebuilt(&state).as_ref(), Ok(&state), "after {command:?}");
+    };
+    run(&|_| make::register("w", make::spec(&[], &[16; 3])));
+    run(&|_| make::grant_lease(10_000));
+    run(&|state| make::tick(state, 5000));
+    run(&|_| make::submit(&gpus("over", 1), timed(1000)));
+    run(&|_| make::submit(&gpus("long", 1), Terms { priority: -1, ..timed(600_000) }));
+    run(&|_| make::submit(&gpus("large", 3), timed(700_000)));
+    run(&|_| make::submit(&gpus("short", 1), timed(60_000)));
+    run(&|_| make::submit(&gpus("next", 2), timed(800_000)));
+    for _ in 0..3 {
+        run(&|state| make::tick(state, 1000));
+    }
+    let held = |state: &State, name| state.allocation(&make::instance(name)).unwrap().clone();
+    run(&|state| make::set_notice("long", held(state, "long").token, "idle"));
+    assert!(held(&state, "over").stop.as_ref().is_some_and(|stop| stop.grace.is_some()));
+    assert!(held(&state, "short").backfilled);
+
+    // The new quota leaves a scan unfinished.
+    let quota = make::set_quota(None, Quota { max_idle: Some(Millis(9000)), ..Quota::default() });
+    portwarden_table::apply(&mut state, &make::ORIGIN, &quota).0.outcome.unwrap();
+    state
+}
+
+fn with_members() -> State {
+    let revoke = Command::RevokeCertificates { name: "b".into() };
+    let mut state = samples::state_of(&[make::size(3, false), revoke, record_certificates()]);
+    assert!(state.certificates().has_records());
+    state.remember_member(2, "incarnation-2");
+    state
+}
+
+pub fn blocks_of(state: &State, block_bytes: usize) -> Vec<Vec<u8>> {
+    let mut blocks = Vec::new();
+    encode_state(state, block_bytes, |block| {
+        blocks.push(block.to_vec());
+        Ok::<_, ()>(())
+    })
+    .unwrap();
+    blocks
+}
+
+/// The bytes of all examples. Each table is a single block.
+pub fn encoded() -> BTreeMap<String, Vec<u8>> {
+    let mut all = BTreeMap::new();
+    for (name, payload) in payloads() {
+        all.insert(name, encode_payload(&payload).to_vec());
+    }
+    for (name, state) in tables() {
+        all.insert(name.into(), blocks_of(&state, 1 << 16).concat());
+    }
+    let vote = |committed| encode_ballot(&Ballot { term: 300, node: 2, committed });
+    all.insert("vote".into(), vote(false));
+    all.insert("vote-committed".into(), vote(true));
+    all.insert("position".into(), encode_position(&at(70_000)));
+    all.insert("snapshot-head".into(), encode_head(&head()));
+    all.insert("snapshot-head-of-nothing".into(), encode_head(&SnapshotHead::default()));
+    let mut file = Vec::new();
+    write_snapshot(&mut file, &head(), &State::default()).unwrap();
+    all.insert("snapshot-file".into(), file);
+    all
+}
