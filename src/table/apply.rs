@@ -75,7 +75,7 @@ impl EntryBudget {
         let revision = Revision(state.revision.0 + 1);
         let caller = origin.caller.as_deref();
         let Properties { under, target, growth, .. } = command.properties();
-        let is_over = self.is_spent(origin, growth) || must_await_scans(state, origin, command);
+        let is_over = self.is_spent(origin, growth);
         let mut change = Change {
             revision,
             at: origin.at,
@@ -96,6 +96,9 @@ impl EntryBudget {
             _ => command.validate().map_err(Refusal::from).and_then(|()| {
                 caller.map_or(Ok(()), |caller| check_access(change.state, caller, target))?;
                 command.check_level(change.state.feature_level)?;
+                if must_await_scans(change.state, origin, command) {
+                    return Err(Refusal::Overloaded);
+                }
                 command.run(&mut change)
             }),
         };

@@ -553,8 +553,11 @@ impl Command {
         }
     }
 
-    /// Refuses the command if it needs a higher feature level than `held`.
+    /// Refuses the command if it needs a higher feature level than `held`. Every level has the command that raises it.
     pub fn check_level(&self, held: u32) -> Result<(), Refusal> {
+        if matches!(self, Command::SetFeatureLevel { .. }) {
+            return Ok(());
+        }
         match self.properties().feature_level {
             needed if needed > held => Err(Refusal::NeedsFeatureLevel { needed, held }),
             _ => Ok(()),

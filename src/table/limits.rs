@@ -164,8 +164,8 @@ pub const WORK_PER_ENTRY_MAX: u64 = 65_536;
 // Memory: a claim has at most 16 KiB of text. Of these, 6 KiB are labels (32 × 191 bytes), 4 KiB are names of ports and
 // ranges (32 × 126 bytes), and the selector and the cgroup have 1 KiB each. So 2 000 claims have at most 32 MiB of text.
 //
-// Work: a scan of the queue examines one request of each shape, and these have 64 claims together. One search for each
-// of them covers at most:
+// Work: a scan of the queue examines one request of each shape, and these have 64 claims together. Each request needs a
+// few searches: for a free place, for victims and for a reservation. One search for each request covers at most:
 //
 //     64 claims × 2 048 steps    = 131 072 steps of backtracking
 //     64 shapes × 1 024 ports    =  65 536 ports that the account has reserved

@@ -237,8 +237,9 @@ fn with_holders(holders: u16) -> (State, Terms) {
 
 #[test]
 fn preemption_among_thousands_of_holders_stops_only_those_in_the_way() {
-    let (mut state, terms) = with_holders(3000);
-    let request = submit(&[claim("next", "w").specific(2990).contiguous(2)], terms);
+    // The range is nearly full, so the search must consider all holders.
+    let (mut state, terms) = with_holders(3999);
+    let request = submit(&[claim("next", "w").specific(2990).count(1)], terms);
     apply(&mut state, &ORIGIN, &request).0.outcome.unwrap();
     settle(&mut state, &ORIGIN);
     let stopped: Vec<_> = state.leaving().map(|held| held.name().as_str()).collect();
@@ -262,11 +263,16 @@ fn apply_entry(
 /// A table in which bob is at his caps. He holds the ports 1 to 64, and has as many of these gangs waiting as he can. All
 /// his other claims are preemptible allocations, each with a port and a tiny share of GPU 0.
 fn flooded(gang: fn(u16) -> Vec<Claim>) -> State {
+    flooded_with(ACCOUNT_CLAIMS_MAX - ACCOUNT_SHAPES_MAX, gang)
+}
+
+/// Like [`flooded`], with this many allocations.
+fn flooded_with(allocations: usize, gang: fn(u16) -> Vec<Claim>) -> State {
     let (mut state, bob) = (State::default(), origin_of("unix:bob"));
     run(&mut state, &ORIGIN, register("w", spec(&[("s", 1, 4000)], &[80; 8]))).unwrap();
     let blocker = claim("blocker", "w").ask(None, Ports::Specific(port(1), 64));
     run(&mut state, &bob, allocate(&[blocker])).unwrap();
-    for i in 1..ACCOUNT_CLAIMS_MAX - ACCOUNT_SHAPES_MAX {
+    for i in 1..allocations {
         let held = claim(&format!("held{i}"), "w").count(1).gpus(gpu(0, GpuShare::MemoryBytes(1)));
         let preemptible = Terms { preemptible: true, ..Terms::default() };
         run(&mut state, &bob, submit(&[held], preemptible)).unwrap();
@@ -292,7 +298,6 @@ fn restarts(state: &State) -> Vec<(&'static str, Command)> {
 fn assert_scan_is_cheap(mut state: State) {
     let mut commands = restarts(&state);
     let (_, work) = apply_entry(&mut state.clone(), &commands[..1]);
-    println!("WORK {work}");
     assert!(work < WORK_PER_CALLER_MAX, "a scan costs {work} units");
 
     commands.push(("unix:ann", allocate(&[claim("run", "w").count(1)])));
@@ -326,7 +331,8 @@ fn largest_gangs_are_cheap() {
     }));
 }
 
-/// Returns the work of one scan, and checks that it serves ann's later request although bob keeps trying to restart it.
+/// Checks that the queue serves ann's later request although bob keeps trying to restart its scan. Returns the work
+/// until then.
 fn work_until_ann_is_served(mut state: State) -> u64 {
     let terms = waiting_terms(&mut state, &origin_of("unix:ann"));
     let later = submit(&[claim("run", "w").count(1)], Terms { priority: -1, ..terms });
@@ -338,7 +344,6 @@ fn work_until_ann_is_served(mut state: State) -> u64 {
         assert!(work < WORK_PER_ENTRY_MAX, "an entry costs {work} units");
         total += work;
         if state.allocation(&instance("run")).is_some() {
-            println!("WORK {total}");
             return total;
         }
     }
@@ -346,22 +351,33 @@ fn work_until_ann_is_served(mut state: State) -> u64 {
 }
 
 /// No GPU has room for three of the shares, and the largest leaves no room for a second one. Backtracking cannot prove that.
+fn unpackable(number: u16) -> Vec<Claim> {
+    let member = |gib| claim(&format!("g{number}-{gib}"), "w").gpu_gib(1, gib);
+    (27..42).chain([79]).map(member).collect()
+}
+
 #[test]
-fn gangs_that_exhaust_their_backtracking_do_not_starve_others() {
-    let work = work_until_ann_is_served(flooded(|number| {
-        let member = |gib| claim(&format!("g{number}-{gib}"), "w").gpu_gib(1, gib);
-        (27..42).chain([79]).map(member).collect()
-    }));
-    assert!(work < 2 * WORK_PER_ENTRY_MAX, "the scan costs {work} units");
+fn gangs_that_exhaust_their_backtracking_are_examined_in_one_entry() {
+    let mut state = flooded_with(1, unpackable);
+    let token = Token(state.revision.0 + 1);
+    let commands = [allocate(&[claim("run", "w").count(1)]), release("run", token)];
+    let (outcomes, work) = apply_entry(&mut state, &commands.map(|command| ("unix:ann", command)));
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert!(
+        !state.needs_dispatch() && work < WORK_PER_ENTRY_MAX / 2,
+        "the scan costs {work} units"
+    );
 }
 
 #[test]
 fn heads_with_all_holders_in_their_way_do_not_starve_others() {
-    let state = flooded(|number| vec![blocked(number).gpus(gpu(0, GpuShare::Exclusive))]);
-    let work = work_until_ann_is_served(state);
-    // A search needs two units to remove a holder from a copy of the worker.
-    let pairs = (ACCOUNT_SHAPES_MAX * ACCOUNT_CLAIMS_MAX) as u64;
-    assert!(work < 2 * pairs + WORK_PER_ENTRY_MAX, "the scan costs {work} units");
+    let single = |number| vec![blocked(number).gpus(gpu(0, GpuShare::Exclusive))];
+    for state in [flooded(single), flooded(unpackable)] {
+        let work = work_until_ann_is_served(state);
+        // A search needs two units to remove a holder from a copy of the worker. In the last entry, bob begins another scan.
+        let pairs = (ACCOUNT_SHAPES_MAX * ACCOUNT_CLAIMS_MAX) as u64;
+        assert!(work < 2 * pairs + WORK_PER_ENTRY_MAX, "the scan costs {work} units");
+    }
 }
 
 #[test]
@@ -383,9 +399,9 @@ fn holders_of_others_do_not_keep_a_head_from_reserving() {
 
 #[test]
 fn large_gang_can_preempt_among_thousands_of_holders() {
-    let (mut state, terms) = with_holders(3000);
+    let (mut state, terms) = with_holders(4000 - 64);
     let gang: Vec<_> =
-        (1..=64).map(|port| claim(&format!("g{port}"), "w").specific(port).contiguous(2)).collect();
+        (1..=64).map(|port| claim(&format!("g{port}"), "w").specific(port).count(1)).collect();
     apply(&mut state, &ORIGIN, &submit(&gang, terms)).0.outcome.unwrap();
     settle(&mut state, &ORIGIN);
     assert_eq!(state.leaving().count(), 64);
